@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import cached_property
 from hashlib import sha256
 from typing import Any, Final
 
@@ -52,16 +53,29 @@ class HttpKeys:
         return True
 
     def write(self, writes: list[Write], on_sent: OnSent) -> list[Outcome]:
-        operations = list(map(_operation, writes))
+        operations = {it.key: _operation(it) for it in writes if self._allows(_ttl_s_of(it))}
         with self.client.batch(check=False, timeout=self.timeout_s) as batch:
-            for operation in operations:
+            for operation in operations.values():
                 batch.add(operation)
-        on_sent(sum(each.bytes_count for each in operations))
-        return [_outcome_of(each.pending.error) for each in operations]
+        on_sent(sum(each.bytes_count for each in operations.values()))
+        outcomes = {key: _outcome_of(each.pending.error) for key, each in operations.items()}
+        return [outcomes.get(it.key, "too_large") for it in writes]
+
+    def _allows(self, ttl_s: float | None) -> bool:
+        """The cluster refuses a whole batch if one time to live is outside its limits."""
+        return ttl_s is None or self._limits["ttl_ms_min"] <= ttl_s * 1000 <= self._limits["ttl_ms_max"]
+
+    @cached_property
+    def _limits(self) -> dict[str, int]:
+        return dict(self.client.fetch("GET", "/v1/info", timeout=self.timeout_s)["limits"])
 
 
 def digest(item: Saved | Item) -> bytes:
     return sha256(msgspec.msgpack.encode([item.value, item.content_type, item.lease])).digest()
+
+
+def _ttl_s_of(write: Write) -> float | None:
+    return None if write.ttl_s is None else max(write.ttl_s, TTL_MS_MIN / 1000)
 
 
 def _operation(write: Write) -> Operation[Any]:
@@ -70,7 +84,7 @@ def _operation(write: Write) -> Operation[Any]:
     return op.put(
         write.key,
         write.value,
-        ttl=None if write.ttl_s is None else max(write.ttl_s, TTL_MS_MIN / 1000),
+        ttl=_ttl_s_of(write),
         lease=write.lease,
         content_type=write.content_type,
         if_revision=write.revision,

@@ -34,7 +34,7 @@ KINDS: Final = {
     "lease_ended": "not restored: their lease has ended since",
     "reserved": "not restored: only their own routes or ports write them",
     "raced": "not written: changed since the comparison",
-    "too_large": "not restored: above this cluster's limits",
+    "too_large": "not restored: outside this cluster's limits",
     "over_quota": "not restored: a quota is full",
 }
 _OUTLIVING: Final = {
@@ -118,8 +118,8 @@ def revert(
         problem = f"{count:,} key(s) changed after the comparison, and were left as they are"
         raise Failure(problem, exit_codes.PRECONDITION_FAILED, "to compare them anew, run it again")
     if count := done.counts["too_large"]:
-        problem = f"{count:,} key(s) are too large for this cluster"
-        raise Failure(problem, exit_codes.CHECK_FAILED, "raise its `limits`, and run it again")
+        problem = f"{count:,} key(s) are too large for this cluster, or have a time to live that it refuses"
+        raise Failure(problem, exit_codes.CHECK_FAILED, "widen its `limits`, and run it again")
     if count := done.counts["over_quota"]:
         problem = f"{count:,} key(s) do not fit into a quota"
         raise Failure(

@@ -10,8 +10,10 @@ import pytest
 from kvstore.backup import clocks
 from kvstore.backup.full import copying
 from kvstore.backup.undo import reverting
+from kvstore.base.config.settings import Limits
 from kvstore.client import Client
 from tests.support.live_cluster import problem
+from tests.unit.cli.conftest import cluster_of
 
 
 @pytest.fixture
@@ -112,6 +114,18 @@ def test_deadlines_and_leases_are_the_original_ones(run, kv, tmp_path, monkeypat
     monkeypatch.setattr(reverting, "_now_s", lambda: now_s() + 500)
     assert counts(revert(run, str(tmp_path), "--yes")) == {"created": 2, "expired": 1, "lease_ended": 1}
     assert (kv.get("u/alive").lease, 0 < kv.get("u/long").ttl_s <= 500) == ("alive", True)
+
+
+@cluster_of(1, limits=Limits(ttl_ms_min=3_600_000))
+def test_a_time_to_live_that_the_cluster_refuses_stops_no_other_key(run, kv, tmp_path, monkeypatch):
+    kv.put("u/long", "v", ttl=9000)
+    kv.put("u/short", "v", ttl=3600)
+    run("backup", "create", str(tmp_path))
+    kv.delete_range("u/")
+    now_s = reverting._now_s
+    monkeypatch.setattr(reverting, "_now_s", lambda: now_s() + 500)
+    done = revert(run, str(tmp_path), "--yes")
+    assert (done.exit_code, values(kv), "limits: u/short" in done.stderr) == (7, {"u/long": "v"}, True)
 
 
 def test_a_key_that_differs_in_anything_but_its_value_is_set_back(run, kv, tmp_path, monkeypatch):
