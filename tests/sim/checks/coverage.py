@@ -48,6 +48,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.ports.etcd.transport.frame_reader",
         "kvstore.ports.etcd.transport.frames",
         "kvstore.ports.etcd.transport.grpc",
+        "kvstore.ports.etcd.transport.json_streams",
         "kvstore.ports.etcd.transport.header_blocks",
         "kvstore.ports.etcd.transport.http2",
         "kvstore.ports.etcd.transport.json_api",
