@@ -34,7 +34,7 @@ def reads_without_quorum() -> None:
 
 def reads_anywhere() -> None:
     """A follower serves a linearizable read from its own state, without asking the leader."""
-    from kvstore.node.replication.router import Router
+    from kvstore.node.replication.routing.router import Router
 
     then: Any = Router.read_then
 

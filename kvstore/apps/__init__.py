@@ -6,17 +6,15 @@
     verdict = await AsyncLimiter(kv).check(user="ann", endpoint="POST /api/x")  # across the cluster
     app = LimitASGI(app, AsyncLimiter(kv))
 
-The modules:
+The packages:
 
-    limiter                              a rate limiter for one process
-    async_limiter, blocking_limiter      limiters for the cluster's policies; `base_limiter` asks the cluster
-                                         for both, and `shared_limits` has their logic
-    asgi, wsgi, aiohttp_middleware       rate-limiting middleware
-    flask_limits, django_limits,         limits that see the framework's user; `request_limiter` has the
-    fastapi_limits                       logic of these and of the middlewares
-    limits_storage                       a backend for `limits`, flask-limiter and slowapi
-    caches, near_caches, shared_caches   caches in one process, in front of the store, and in the cluster
-    experiments, flag_overrides          flags and the variants of users, and their values in tests
+    limits           rate limiters, for one process or for the cluster's policies
+    web              those limiters as middlewares, and in Flask, Django and FastAPI
+    limits_storage   a backend for the `limits` library, flask-limiter and slowapi
+    caches           caches in one process, in front of the store, and in the cluster
+    flags            feature flags and experiments, and their values in tests
+
+Loggers are named explicitly, because programs configure them by these names.
 """
 
 from __future__ import annotations
@@ -26,24 +24,24 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
-from kvstore.apps.limiter import Limiter
+from kvstore.apps.limits.limiter import Limiter
 
 if TYPE_CHECKING:
-    from kvstore.apps.aiohttp_middleware import limit_aiohttp
-    from kvstore.apps.asgi import LimitASGI
-    from kvstore.apps.async_limiter import AsyncLimiter
-    from kvstore.apps.caches import Cache
-    from kvstore.apps.django_limits import LimitDjango as LimitDjango
-    from kvstore.apps.django_limits import limit_django as limit_django
-    from kvstore.apps.experiments import AsyncExperiments, Experiments
-    from kvstore.apps.fastapi_limits import LimitExceeded as LimitExceeded
-    from kvstore.apps.fastapi_limits import limit_fastapi as limit_fastapi
-    from kvstore.apps.flag_overrides import override_flags
-    from kvstore.apps.flask_limits import limit_flask as limit_flask
-    from kvstore.apps.near_caches import AsyncNearCache, NearCache
-    from kvstore.apps.shared_caches import AsyncSharedCache, SharedCache
+    from kvstore.apps.caches.local import Cache
+    from kvstore.apps.caches.near import AsyncNearCache, NearCache
+    from kvstore.apps.caches.shared import AsyncSharedCache, SharedCache
+    from kvstore.apps.flags.experiments import AsyncExperiments, Experiments
+    from kvstore.apps.flags.overrides import override_flags
+    from kvstore.apps.limits.async_limiter import AsyncLimiter
     from kvstore.apps.verdict import Verdict
-    from kvstore.apps.wsgi import LimitWSGI
+    from kvstore.apps.web.aiohttp_middleware import limit_aiohttp
+    from kvstore.apps.web.asgi import LimitASGI
+    from kvstore.apps.web.django_limits import LimitDjango as LimitDjango
+    from kvstore.apps.web.django_limits import limit_django as limit_django
+    from kvstore.apps.web.fastapi_limits import LimitExceeded as LimitExceeded
+    from kvstore.apps.web.fastapi_limits import limit_fastapi as limit_fastapi
+    from kvstore.apps.web.flask_limits import limit_flask as limit_flask
+    from kvstore.apps.web.wsgi import LimitWSGI
 
 __all__ = [
     "AsyncExperiments",
@@ -63,25 +61,25 @@ __all__ = [
 ]
 
 _FIRST_USED = {
-    "AsyncExperiments": "experiments",
-    "AsyncLimiter": "async_limiter",
-    "AsyncNearCache": "near_caches",
-    "AsyncSharedCache": "shared_caches",
-    "Cache": "caches",
-    "Experiments": "experiments",
-    "LimitASGI": "asgi",
-    "LimitWSGI": "wsgi",
-    "NearCache": "near_caches",
-    "SharedCache": "shared_caches",
+    "AsyncExperiments": "flags.experiments",
+    "AsyncLimiter": "limits.async_limiter",
+    "AsyncNearCache": "caches.near",
+    "AsyncSharedCache": "caches.shared",
+    "Cache": "caches.local",
+    "Experiments": "flags.experiments",
+    "LimitASGI": "web.asgi",
+    "LimitWSGI": "web.wsgi",
+    "NearCache": "caches.near",
+    "SharedCache": "caches.shared",
     "Verdict": "verdict",
-    "limit_aiohttp": "aiohttp_middleware",
-    "override_flags": "flag_overrides",
+    "limit_aiohttp": "web.aiohttp_middleware",
+    "override_flags": "flags.overrides",
     # Not in `__all__`, so that `import *` needs no framework.
-    "LimitDjango": "django_limits",
-    "LimitExceeded": "fastapi_limits",
-    "limit_django": "django_limits",
-    "limit_fastapi": "fastapi_limits",
-    "limit_flask": "flask_limits",
+    "LimitDjango": "web.django_limits",
+    "LimitExceeded": "web.fastapi_limits",
+    "limit_django": "web.django_limits",
+    "limit_fastapi": "web.fastapi_limits",
+    "limit_flask": "web.flask_limits",
 }
 """The module of each name that is imported on first use. Importing late means that a program with only a
 local `Limiter` does not load the client."""

@@ -21,22 +21,23 @@ from urllib.parse import unquote
 from limits.aio import storage as aio
 from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 
-from kvstore.apps import limit_requests
-from kvstore.client import AsyncClient, Client, codec
+from kvstore.apps.limits import limit_requests
+from kvstore.client import AsyncClient, Client
 from kvstore.client.aio.awaited import awaited
 from kvstore.client.aio.coalesce import Coalescer as AsyncCoalescer
 from kvstore.client.base.driver import BaseDriver
 from kvstore.client.batch import OnOutcome
 from kvstore.client.blocking.coalesce import Coalescer
-from kvstore.client.exchange import Event
-from kvstore.client.plan import ApiCall, Plan, execute
 from kvstore.client.steps import ASYNC, BLOCKING, Runner, Steps, stepwise
+from kvstore.client.transport import codec
+from kvstore.client.transport.exchange import Event
+from kvstore.client.transport.plan import ApiCall, Plan, execute
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.rules.limits.limit import RATE_MAX
 from kvstore.rules.limits.policy import STORAGE_NAME
 
 if TYPE_CHECKING:
-    from kvstore.client.trust import Trust
+    from kvstore.client.transport.trust import Trust
 
 NAME: Final = STORAGE_NAME
 """The name of the limit in every check of this storage. The key from `limits` is the check's subject."""

@@ -15,10 +15,11 @@ from msgspec.structs import replace
 
 from kvstore.backup.clocks import skew_ms_in, skew_text
 from kvstore.backup.events import Notice, OnEvent, Trouble, ignore
-from kvstore.client import api_calls, codec
+from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver, Latch
-from kvstore.client.exchange import Reply
-from kvstore.client.plan import ApiCall, Kind
+from kvstore.client.transport import codec
+from kvstore.client.transport.exchange import Reply
+from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.core.backup.changes import Cut, Item, Position
 from kvstore.core.backup.reader import PAGES_AT_ONCE, Outcomes, Reader, Request, Steps, Wait
 from kvstore.errors import KvError, NotFound, Unsupported

@@ -7,8 +7,8 @@ from email.utils import parsedate_to_datetime
 
 from kvstore.backup.events import OnEvent, Trouble
 from kvstore.client.blocking.driver import Driver
-from kvstore.client.exchange import Reply
-from kvstore.client.plan import ApiCall, Kind
+from kvstore.client.transport.exchange import Reply
+from kvstore.client.transport.plan import ApiCall, Kind
 
 SKEW_S = 3.0
 """A clock that differs from the cluster's by more is reported."""

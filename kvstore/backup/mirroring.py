@@ -20,9 +20,10 @@ from kvstore.backup.events import Notice, OnEvent
 from kvstore.backup.full.copying import Copier
 from kvstore.backup.full.files import PartWriter
 from kvstore.backup.requests import cluster_of
-from kvstore.client import api_calls, codec
+from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
-from kvstore.client.plan import ApiCall, Kind
+from kvstore.client.transport import codec
+from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.core.backup.blocks import Row
 from kvstore.core.backup.changes import Cut, Diverged, Item, Keys, Leases, Position, Records, StreamLost
 from kvstore.core.backup.manifest import LEASES, BackupFile, ShardFile

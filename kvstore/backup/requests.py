@@ -11,9 +11,10 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from kvstore.client import api_calls, codec
+from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
-from kvstore.client.plan import ApiCall, Kind
+from kvstore.client.transport import codec
+from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.core.backup.changes import Diverged, ShardPosition
 from kvstore.core.backup.messages import LeasesPage, LeasesRequest
 from kvstore.core.backup.reader import history_request

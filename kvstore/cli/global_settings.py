@@ -114,7 +114,7 @@ class Settings:
 
     def endpoint_list(self) -> list[str]:
         """Returns HOST:PORT or https://HOST:PORT of each endpoint. Raises UsageError for a malformed one."""
-        from kvstore.client.routes import address_of, speaks_tls
+        from kvstore.client.transport.routes import address_of, speaks_tls
 
         found = self._given("endpoints", self.endpoints)
         sources = self.sources.get("endpoints", "--endpoints")

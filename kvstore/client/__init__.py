@@ -21,8 +21,8 @@ The modules:
     aio, blocking            the two clients, and their drivers, which do the I/O that plans ask for
     op, api_calls            build the request of each call and decode its response
     batch, transactions      do the same for several operations at once
-    plan                     picks the node for a call, and retries it; no I/O
-    coalesce, sharing        combine concurrent calls into few requests
+    transport                picks the node for a call, encodes it and retries it
+    coalesce                 combines concurrent calls into few requests
     watching, coordination   long-running plans: watches, and the renewal of leases and locks
     typed, live, following   values as objects, and copies that a background watch keeps up to date
     steps                    methods of several calls, written once for a class and its asyncio twin

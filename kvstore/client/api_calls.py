@@ -10,11 +10,12 @@ from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from kvstore.client import arguments, codec, op
-from kvstore.client.exchange import Reply
+from kvstore.client import arguments, op
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
-from kvstore.client.plan import ApiCall, Kind
+from kvstore.client.transport import codec
+from kvstore.client.transport.exchange import Reply
+from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.errors import InvalidArgument, ReadTimeout
 
 if TYPE_CHECKING:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from kvstore.client import arguments, codec
-from kvstore.client.exchange import Reply
+from kvstore.client import arguments
 from kvstore.client.op import Operation
-from kvstore.client.plan import ApiCall, Kind
+from kvstore.client.transport import codec
+from kvstore.client.transport.exchange import Reply
+from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.reserved import CACHED
 
 if TYPE_CHECKING:

@@ -1,7 +1,7 @@
 """The requests and plans of leases, locks and elections. This module does no I/O: callers pass in the clock.
 
-A plan is a generator that yields I/O requests (effects) for a driver to perform; see `client/plan.py`. A
-fence is a number that increases with each new holder of a lock.
+A plan is a generator that yields I/O requests (effects) for a driver to perform; see
+`client/transport/plan.py`. A fence is a number that increases with each new holder of a lock.
 
 Leases, locks and leaderships are *claims*: they expire unless they are renewed. The store decides that by its
 own clock, so the client is conservative. It counts the TTL from the moment at which it *sent* the claim or
@@ -17,13 +17,14 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.client import arguments, codec, probes
+from kvstore.client import arguments
 from kvstore.client.api_calls import JSON_BODY
-from kvstore.client.codec import Garbled
-from kvstore.client.exchange import Event, Reply, Sleep
-from kvstore.client.plan import ApiCall, ClientCore, Kind, Plan, execute
 from kvstore.client.results import Leader, LeaseInfo
-from kvstore.client.session import Ticket
+from kvstore.client.transport import codec, probes
+from kvstore.client.transport.codec import Garbled
+from kvstore.client.transport.exchange import Event, Reply, Sleep
+from kvstore.client.transport.plan import ApiCall, ClientCore, Kind, Plan, execute
+from kvstore.client.transport.session import Ticket
 from kvstore.errors import InvalidArgument, KvError, LeaseNotFound, Locked, LockLost, NotApplied, NotFound
 from kvstore.reserved import ELECTIONS, LOCKS
 

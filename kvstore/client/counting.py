@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from kvstore.client import api_calls
 from kvstore.client.api_calls import Range
-from kvstore.client.exchange import Event, Sleep
-from kvstore.client.plan import ClientCore, Plan, execute
+from kvstore.client.transport.exchange import Event, Sleep
+from kvstore.client.transport.plan import ClientCore, Plan, execute
 from kvstore.errors import InvalidArgument
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvstore.client import arguments
-from kvstore.client.routes import addresses_of
+from kvstore.client.transport.routes import addresses_of
 from kvstore.errors import InvalidArgument
 
 

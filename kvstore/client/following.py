@@ -21,7 +21,11 @@ PAUSE_S: Final = 1.0
 """The pause before a failed watch is restarted."""
 
 _WATCH_MODULES: Final = (
-    *("kvstore.client.blocking.watch", "kvstore.client.probes", "kvstore.client.resolver"),
+    *(
+        "kvstore.client.blocking.watch",
+        "kvstore.client.transport.probes",
+        "kvstore.client.transport.resolver",
+    ),
     *("kvstore.base.encoding.api", "kvstore.core.placement", "msgpack"),
 )
 """What a watch imports late. If its thread were importing one during a fork, the child would wait forever for

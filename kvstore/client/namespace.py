@@ -14,9 +14,10 @@ from dataclasses import replace
 from functools import cache, wraps
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
-from kvstore.client import arguments, codec, op
+from kvstore.client import arguments, op
 from kvstore.client.op import Operation, Pending
 from kvstore.client.transactions import Compare
+from kvstore.client.transport import codec
 from kvstore.errors import InvalidArgument
 from kvstore.reserved import RESERVED, prefix_end
 

@@ -12,18 +12,19 @@ import json
 from functools import cache
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from kvstore.client import arguments, codec
+from kvstore.client import arguments
 from kvstore.client.arguments import INT64_MAX, INT64_MIN
-from kvstore.client.codec import Garbled
-from kvstore.client.plan import ApiCall, Kind
+from kvstore.client.transport import codec
+from kvstore.client.transport.codec import Garbled
+from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.errors import InvalidArgument, KvError, RevisionInFuture
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
     from kvstore.client.base.queue import BaseJob, BaseQueue
-    from kvstore.client.exchange import Reply
     from kvstore.client.item import Item
     from kvstore.client.results import DeleteResult, IncrResult, PutResult
+    from kvstore.client.transport.exchange import Reply
 
 T = TypeVar("T")
 

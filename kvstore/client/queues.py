@@ -10,13 +10,14 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from kvstore.client import arguments, codec
+from kvstore.client import arguments
 from kvstore.client.api_calls import ACCEPT_MSGPACK
-from kvstore.client.codec import Garbled
 from kvstore.client.coordination import RELEASE_S_MAX, RENEWALS_PER_TTL, Claim
-from kvstore.client.exchange import Event, Reply, Sleep
-from kvstore.client.plan import ApiCall, ClientCore, Kind, Plan, execute
-from kvstore.client.session import Ticket
+from kvstore.client.transport import codec
+from kvstore.client.transport.codec import Garbled
+from kvstore.client.transport.exchange import Event, Reply, Sleep
+from kvstore.client.transport.plan import ApiCall, ClientCore, Kind, Plan, execute
+from kvstore.client.transport.session import Ticket
 from kvstore.errors import InvalidArgument, ItemLost, NotApplied
 from kvstore.reserved import queue_tag
 

@@ -10,19 +10,20 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvstore.client import api_calls, arguments, codec, op, telemetry
-from kvstore.client.codec import Garbled
-from kvstore.client.exchange import Reply
+from kvstore.client import api_calls, arguments, op, telemetry
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
-from kvstore.client.plan import LAST_ATTEMPT_S_MIN, ApiCall, Kind
+from kvstore.client.transport import codec
+from kvstore.client.transport.codec import Garbled
+from kvstore.client.transport.exchange import Reply
+from kvstore.client.transport.plan import LAST_ATTEMPT_S_MIN, ApiCall, Kind
 from kvstore.errors import Conflict, InvalidArgument, KvError, NotApplied
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
     from kvstore.client.base.queue import BaseJob, BaseQueue
     from kvstore.client.namespace import Namespace
-    from kvstore.client.session import Ticket
+    from kvstore.client.transport.session import Ticket
 
 RERUN_S_MIN = 0.01
 RERUN_S_MAX = 0.5

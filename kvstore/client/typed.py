@@ -9,9 +9,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from kvstore.base.forks import now_s
-from kvstore.client import codec
 from kvstore.client.live import AsyncLive, Live
 from kvstore.client.steps import Steps, run, run_async
+from kvstore.client.transport import codec
 from kvstore.client.typed_json import InvalidValue, JsonCodec, codec_of
 from kvstore.errors import Conflict, KeyNotFound
 

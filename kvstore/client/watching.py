@@ -16,13 +16,14 @@ from collections.abc import Generator, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import quote
 
-from kvstore.client import api_calls, arguments, codec, op, probes, telemetry
+from kvstore.client import api_calls, arguments, op, telemetry
 from kvstore.client.batch import ItemWithoutTtl, ShardBatch
 from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
-from kvstore.client.codec import Garbled
-from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Request, Send, Sleep
 from kvstore.client.item import Item
-from kvstore.client.plan import (
+from kvstore.client.transport import codec, probes
+from kvstore.client.transport.codec import Garbled
+from kvstore.client.transport.exchange import Event, Failure, Fault, Open, Receive, Request, Send, Sleep
+from kvstore.client.transport.plan import (
     ANSWER_SHARE,
     BACKOFF_S_MAX,
     BACKOFF_S_MIN,

@@ -11,8 +11,8 @@ from kvstore.node.replication.calls import Shortcut
 from kvstore.ports.http.documents import document_routes
 from kvstore.ports.http.routes import Route, bound
 from kvstore.service.backend import Backend
-from kvstore.service.document_kind import DocumentKind
-from kvstore.service.documents import Documents
+from kvstore.service.documents.kind import DocumentKind
+from kvstore.service.documents.operations import Documents
 from kvstore.service.service import Service
 
 S = TypeVar("S")

@@ -14,7 +14,7 @@ from kvstore import __version__
 from kvstore.base.config.errors import ConfigError, printable
 from kvstore.base.runtime.log_lines import LogLines
 from kvstore.gateway.certificates import GatewayCertificates
-from kvstore.gateway.loading import Source, as_config_error, load
+from kvstore.gateway.config.loading import Source, as_config_error, load
 
 OK, USAGE = 0, 2
 STDERR = 2

@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple
 
 from msgspec import UNSET
 
-from kvstore.apps.callers import Callers, network_of
+from kvstore.apps.web.callers import Callers, network_of
 from kvstore.gateway import passport
 from kvstore.gateway.call import Step
 from kvstore.gateway.chain import Chain

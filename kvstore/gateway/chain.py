@@ -23,7 +23,7 @@ from typing import Final
 
 from multidict import istr
 
-from kvstore.apps.callers import Callers
+from kvstore.apps.web.callers import Callers
 from kvstore.base.encoding.api import split_target
 from kvstore.errors import InvalidArgument, KvError, MethodNotAllowed
 from kvstore.gateway.call import GatewayCall, Step

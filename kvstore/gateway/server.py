@@ -22,19 +22,19 @@ from kvstore.base.runtime.allocator import keep_large_blocks
 from kvstore.base.runtime.open_files import raise_limit
 from kvstore.base.tcp.listener import TlsPort
 from kvstore.errors import Fatal
-from kvstore.gateway.access_log import AccessLog
-from kvstore.gateway.admin import Admin, Readiness
 from kvstore.gateway.assembly import Parts, assemble
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.certificates import GatewayCertificates
 from kvstore.gateway.chain import Chain
+from kvstore.gateway.config.loading import Contents, Loaded, Source, as_config_error, contents, load
 from kvstore.gateway.gateway import Gateway
-from kvstore.gateway.journal import Journal, RequestRecord
 from kvstore.gateway.jwks import JwtKeys, KeyRing
-from kvstore.gateway.loading import Contents, Loaded, Source, as_config_error, contents, load
-from kvstore.gateway.metrics import GatewayMetrics
-from kvstore.gateway.openapi import document
+from kvstore.gateway.monitoring.access_log import AccessLog
+from kvstore.gateway.monitoring.admin import Admin, Readiness
+from kvstore.gateway.monitoring.journal import Journal, RequestRecord
+from kvstore.gateway.monitoring.metrics import GatewayMetrics
+from kvstore.gateway.monitoring.openapi import document
 from kvstore.gateway.registry import Registry
 from kvstore.gateway.settings import origin_of
 from kvstore.gateway.steps.body import BodyHolder

@@ -9,9 +9,9 @@ import ssl
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final, TypeVar
 
-from kvstore.apps.async_limiter import AsyncLimiter
-from kvstore.apps.near_caches import AsyncNearCache
-from kvstore.apps.shared_limits import WithoutPolicies
+from kvstore.apps.caches.near import AsyncNearCache
+from kvstore.apps.limits.async_limiter import AsyncLimiter
+from kvstore.apps.limits.shared_limits import WithoutPolicies
 from kvstore.base.runtime.promises import Promise
 from kvstore.client.aio.client import AsyncClient
 from kvstore.errors import Denied, KvError, RateLimited

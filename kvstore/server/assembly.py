@@ -12,9 +12,9 @@ from kvstore.ports.http.dispatch import Api
 from kvstore.ports.protocol import ClientProtocol
 from kvstore.ports.redis.protocol import RedisProtocol
 from kvstore.service.backend import Backend
-from kvstore.service.cluster_control import ClusterControl
-from kvstore.service.node_view import NodeView
+from kvstore.service.cluster.control import ClusterControl
 from kvstore.service.service import Service
+from kvstore.service.view.node_view import NodeView
 
 PROTOCOLS: Final = (EtcdProtocol, RedisProtocol)
 """The protocols beside HTTP."""

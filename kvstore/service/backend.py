@@ -16,7 +16,7 @@ from kvstore.errors import KvError, Unavailable, WrongRoute
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
 from kvstore.node.meta.access import Access
 from kvstore.node.replication.calls import Answer, in_doubt
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.telemetry.audit import Act
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.node.watch import Watches
@@ -24,8 +24,8 @@ from kvstore.service.answer_budget import AnswerBudget
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import Guard
 from kvstore.service.lease_grants import LeaseGrants
-from kvstore.service.node_view import NodeView
-from kvstore.service.route_epoch import predates
+from kvstore.service.view.node_view import NodeView
+from kvstore.service.view.route_epoch import predates
 from kvstore.store import commands
 from kvstore.store.kv.ops import lease_of
 from kvstore.store.results import REFUSED, CommandResult, require_ok

@@ -17,11 +17,11 @@ from typing import Final
 from kvstore.errors import Denied
 from kvstore.node.leases.owners import leases_with_keys_outside, owners_of, uses_of
 from kvstore.node.meta.access import Access
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.rules.access.caller import Caller
 from kvstore.rules.access.grants import ADMIN, printable
 from kvstore.service.context import Context
-from kvstore.service.node_view import NodeView
+from kvstore.service.view.node_view import NodeView
 from kvstore.store.kv.ops import Put, lease_of
 from kvstore.store.leases.ops import ANY_GENERATION
 from kvstore.store.leases.queries import LeaseUses

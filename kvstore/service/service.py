@@ -4,28 +4,28 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.service.activity import Activities
-from kvstore.service.admin import Admin
 from kvstore.service.backend import Backend
-from kvstore.service.backup import Backups
-from kvstore.service.batch import Batches
-from kvstore.service.changes import Changes
-from kvstore.service.cluster_control import ClusterControl
-from kvstore.service.kv import Keys
-from kvstore.service.leases import Leasing
-from kvstore.service.locks import Locks
-from kvstore.service.monitoring import Monitoring
-from kvstore.service.overview import Overviews
-from kvstore.service.queue_takes import Lines
-from kvstore.service.queues import Queues
-from kvstore.service.quotas import Quotas
-from kvstore.service.ranges import Ranges
-from kvstore.service.restore import Restores
-from kvstore.service.standby import Standbys
-from kvstore.service.switchover import Switchovers
-from kvstore.service.txn import Txns
-from kvstore.service.users import Accounts
-from kvstore.service.watch import Watching
+from kvstore.service.backup.changes import Changes
+from kvstore.service.backup.full import Backups
+from kvstore.service.backup.restore import Restores
+from kvstore.service.backup.standby import Standbys
+from kvstore.service.backup.switchover import Switchovers
+from kvstore.service.cluster.activity import Activities
+from kvstore.service.cluster.admin import Admin
+from kvstore.service.cluster.control import ClusterControl
+from kvstore.service.cluster.monitoring import Monitoring
+from kvstore.service.cluster.overview import Overviews
+from kvstore.service.cluster.quotas import Quotas
+from kvstore.service.cluster.users import Accounts
+from kvstore.service.coordination.leases import Leasing
+from kvstore.service.coordination.locks import Locks
+from kvstore.service.coordination.queue_takes import Lines
+from kvstore.service.coordination.queues import Queues
+from kvstore.service.keys.batch import Batches
+from kvstore.service.keys.kv import Keys
+from kvstore.service.keys.ranges import Ranges
+from kvstore.service.keys.txn import Txns
+from kvstore.service.keys.watch import Watching
 
 
 class Service:

@@ -18,7 +18,7 @@ from typing import Any
 
 from growthbook import GrowthBook
 
-from kvstore.apps.experiments import Experiments
+from kvstore.apps.flags.experiments import Experiments
 from kvstore.client import Client, Put, Resynced
 from kvstore.reserved import EXPERIMENTS
 

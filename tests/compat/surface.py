@@ -19,7 +19,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from kvstore.base.config.settings import describe_settings
 from kvstore.cli.main import cli
 from kvstore.gateway import __main__ as kvgateway
-from kvstore.gateway.metrics import GatewayMetrics
+from kvstore.gateway.monitoring.metrics import GatewayMetrics
 from kvstore.server import main as kvstored
 from tests.support.api_node import ApiNode
 

@@ -23,7 +23,7 @@ from kvstore import __version__
 from kvstore.base.config import parse_config, split_address
 from kvstore.base.config.cores import own_addresses
 from kvstore.cli.backup.archive_commands import follow
-from kvstore.gateway.reading import parse
+from kvstore.gateway.config.reading import parse
 from tests.support.certificates import Certificates
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster

@@ -14,7 +14,7 @@ import pytest
 from playwright.sync_api import expect
 
 from kvstore.rules.access import tokens
-from kvstore.service.cluster_state import StandbyRow
+from kvstore.service.view.cluster_state import StandbyRow
 from tests.support.balancers import haproxy, nginx
 from tests.support.console import LONG_NAME, PAGES, Api, chromium, furnish, furnish_redis
 from tests.support.gateway_process import service

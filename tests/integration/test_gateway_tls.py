@@ -15,7 +15,7 @@ from kvstore.base.config import ConfigError
 from kvstore.cli.apps.gateway import new_token as new_gateway_token
 from kvstore.cli.security.access import new_token
 from kvstore.client import Client
-from kvstore.gateway.loading import Source, load
+from kvstore.gateway.config.loading import Source, load
 from tests.support.certificates import Certificates
 from tests.support.gateway_process import WAIT_S, gateway, service, to
 from tests.support.processes import until

@@ -13,7 +13,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore.errors import Fatal
-from kvstore.gateway.loading import Source, load
+from kvstore.gateway.config.loading import Source, load
 from kvstore.gateway.workers.process import WorkerProcess
 from kvstore.gateway.workers.supervisor import Supervisor
 from tests.support.gateway_process import Process, gateway, service, to

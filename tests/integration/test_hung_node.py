@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 from chaos.targets.local import LocalCluster
-from kvstore.client import AsyncClient, Client, probes, watching
+from kvstore.client import AsyncClient, Client, watching
+from kvstore.client.transport import probes
 
 pytestmark = pytest.mark.slow
 

@@ -1,6 +1,6 @@
 """metrics.md: from the families that a node with all its ports, and a gateway, register."""
 
-from kvstore.gateway.metrics import GatewayMetrics, WorkerMetrics
+from kvstore.gateway.monitoring.metrics import GatewayMetrics, WorkerMetrics
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.protocol import export_connections
 from kvstore.ports.redis.resp.port import RedisPort

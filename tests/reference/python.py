@@ -5,11 +5,11 @@ import inspect
 import re
 
 from kvstore import apps, client
-from kvstore.apps.blocking_limiter import BlockingLimiter
-from kvstore.apps.caches import CacheStats
-from kvstore.apps.exposures import Exposure
-from kvstore.apps.limiter import BYTES_MAX
-from kvstore.apps.request_limiter import RequestLimiter
+from kvstore.apps.caches.local import CacheStats
+from kvstore.apps.flags.exposures import Exposure
+from kvstore.apps.limits.blocking_limiter import BlockingLimiter
+from kvstore.apps.limits.limiter import BYTES_MAX
+from kvstore.apps.web.request_limiter import RequestLimiter
 from kvstore.client import op
 from kvstore.client.base.client import TTL_S_DEFAULT
 from kvstore.client.blocking.client import Scan

@@ -11,8 +11,8 @@ from kvstore.base.config import reading as node_reading
 from kvstore.base.config import settings as node
 from kvstore.base.config.conversion import SettingsGroup
 from kvstore.gateway import __main__ as kvgateway
-from kvstore.gateway import reading as gateway_reading
 from kvstore.gateway import settings as gateway
+from kvstore.gateway.config import reading as gateway_reading
 from kvstore.server import main as kvstored
 from tests.reference.markdown import (
     codes,

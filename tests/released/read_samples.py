@@ -31,7 +31,7 @@ def documents_reader(documents):
 def readers():
     yield "cluster.yaml", import_module(CONFIG).parse_config
     with contextlib.suppress(ModuleNotFoundError):
-        gateway = import_module("kvstore.gateway.reading")
+        gateway = import_module("kvstore.gateway.config.reading")
         yield "gateway.yaml", lambda text: gateway.parse(text, "f", {})
     for kind, (variable, *modules) in DOCUMENTS.items():
         for module in modules:

@@ -33,12 +33,12 @@ from kvstore.node.meta.access import Access
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings, NodeRecord
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Shortcut
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.telemetry.activity import Activity
 from kvstore.node.watch import Watches
 from kvstore.server.assembly import build_api
 from kvstore.service.backend import Backend
-from kvstore.service.cluster_state import (
+from kvstore.service.view.cluster_state import (
     AddedNodeRow,
     CanStopRow,
     ClusterRow,
@@ -56,7 +56,7 @@ from kvstore.service.cluster_state import (
     TornRow,
     VerifyRow,
 )
-from kvstore.service.node_view import Survey
+from kvstore.service.view.node_view import Survey
 from kvstore.store import StoreLimits, commands, queries
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.leases import ops as lease_commands

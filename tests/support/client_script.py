@@ -6,10 +6,10 @@ import json
 from typing import Any
 
 from kvstore.client.changes import Change
-from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Reply, Send, Sleep
-from kvstore.client.plan import ApiCall, ClientCore, Plan, execute
-from kvstore.client.routes import Routes
-from kvstore.client.session import Sessions
+from kvstore.client.transport.exchange import Event, Failure, Fault, Open, Receive, Reply, Send, Sleep
+from kvstore.client.transport.plan import ApiCall, ClientCore, Plan, execute
+from kvstore.client.transport.routes import Routes
+from kvstore.client.transport.session import Sessions
 from kvstore.client.watching import Emit, Watched, WatchOptions, follow
 from kvstore.core.placement import ShardMap
 

@@ -13,8 +13,8 @@ from contextlib import asynccontextmanager, contextmanager
 from kvstore.base.http.server import HttpLimits, HttpServer
 from kvstore.gateway.assembly import Parts, assemble
 from kvstore.gateway.call import GatewayCall
+from kvstore.gateway.config.reading import parse
 from kvstore.gateway.gateway import Gateway
-from kvstore.gateway.reading import parse
 from kvstore.gateway.registry import Registry
 from kvstore.gateway.steps.authentication import Verifier
 from kvstore.gateway.steps.body import BodyHolder

@@ -21,7 +21,7 @@ from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.node.replication.heartbeats import NodeHeartbeats
 from kvstore.node.replication.host import Host, HostHooks, HostSettings
 from kvstore.node.replication.replica import Replica, ReplicaLimits
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.node.replication.state_hashes import StateHashes
 from kvstore.store import commands

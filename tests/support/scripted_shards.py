@@ -9,7 +9,7 @@ from kvstore.base.runtime.promises import Promise
 from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError, OutcomeUnknown
 from kvstore.node.replication.calls import Answer
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.results import OK, CommandResult
 from kvstore.store.txn.apply import COMMITTED, NO, YES

@@ -13,7 +13,7 @@ from typing import Any
 import msgpack
 
 from kvstore.client import AsyncClient
-from kvstore.client.exchange import Failure, Fault, Open, Reply, Request, Send
+from kvstore.client.transport.exchange import Failure, Fault, Open, Reply, Request, Send
 from tests.support.live_cluster import LiveCluster
 
 

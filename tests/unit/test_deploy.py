@@ -12,8 +12,8 @@ import yaml
 from prometheus_client import ProcessCollector
 
 from kvstore.cli.backup.archive_commands import follow
-from kvstore.gateway.metrics import GatewayMetrics
-from kvstore.gateway.reading import parse
+from kvstore.gateway.config.reading import parse
+from kvstore.gateway.monitoring.metrics import GatewayMetrics
 from kvstore.node.telemetry.metrics import NodeMetrics
 from tests.reference.metrics import families
 

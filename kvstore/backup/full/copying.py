@@ -30,9 +30,10 @@ from kvstore.backup.requests import (
     records,
     release,
 )
-from kvstore.client import api_calls, codec
+from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
-from kvstore.client.plan import ApiCall, Kind
+from kvstore.client.transport import codec
+from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.core.backup.changes import ShardPosition
 from kvstore.core.backup.manifest import FORMAT, LEASES, MANIFEST, RECORDS, BackupFile, Manifest, ShardFile
 from kvstore.core.backup.pace import Pace

@@ -63,7 +63,7 @@ class Restore(msgspec.Struct, forbid_unknown_fields=True):
     """For `begin`: the highest value of any shard's replicated clock in the store that was backed up."""
     rows: list[list[Any]] = []
     """Leases, keys, etcd's keys, Redis' records, queues' holds, or for `end` the records of the meta shard.
-    `service/restore.py` defines the rows."""
+    `service/backup/restore.py` defines the rows."""
 
 
 class MirrorClaim(msgspec.Struct, forbid_unknown_fields=True, tag_field="step", tag="claim"):

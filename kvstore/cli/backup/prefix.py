@@ -18,8 +18,8 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.progress import Progress, show
-from kvstore.client import codec
-from kvstore.client.plan import ApiCall, Kind
+from kvstore.client.transport import codec
+from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.core.backup.undo import UNDO_LEVEL
 from kvstore.reserved import ETCD, REDIS, RESERVED
 

@@ -19,10 +19,10 @@ import msgpack
 
 from kvstore.base.runtime.aio import run_on_best_loop
 from kvstore.cli.bench.histogram import Histogram
-from kvstore.client import codec
 from kvstore.client.blocking.client import Client
-from kvstore.client.http1 import Response
-from kvstore.client.routes import Routes, address_of
+from kvstore.client.transport import codec
+from kvstore.client.transport.http1 import Response
+from kvstore.client.transport.routes import Routes, address_of
 
 KEY_FORMAT = "bench/%09d"
 TIMER_STEP_S = 0.002

@@ -10,7 +10,8 @@ from kvstore.cli import output
 from kvstore.cli.cluster.responses import as_object
 from kvstore.cli.command import Command
 from kvstore.cli.global_settings import Settings
-from kvstore.client import api_calls, codec
+from kvstore.client import api_calls
+from kvstore.client.transport import codec
 
 TIMEOUT_S = 10.0
 ROUTE = "/v1/followers"

@@ -14,8 +14,8 @@ from kvstore.cli import output
 from kvstore.cli.command import Command
 from kvstore.cli.failures import of_error
 from kvstore.cli.global_settings import Settings
-from kvstore.client import codec
-from kvstore.client.plan import ApiCall, Kind
+from kvstore.client.transport import codec
+from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.errors import OutcomeUnknown, ReadTimeout, Unavailable
 
 STEP_S = 30.0

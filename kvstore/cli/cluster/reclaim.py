@@ -11,7 +11,8 @@ from kvstore.cli.cluster.responses import as_object
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.client import api_calls, codec
+from kvstore.client import api_calls
+from kvstore.client.transport import codec
 
 RECLAIM_S = 300.0
 """Default of --timeout. Every node may have to rewrite all of its files."""

@@ -16,9 +16,9 @@ from kvstore.cli.global_settings import Settings
 from kvstore.cli.keys.comparison import Differences, Pruning
 from kvstore.cli.keys.etcd_dump import Dump, DumpedKey
 from kvstore.cli.progress import Progress
-from kvstore.client import codec
 from kvstore.client.blocking.driver import Driver
-from kvstore.client.plan import ApiCall, Kind
+from kvstore.client.transport import codec
+from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.errors import Denied, InvalidArgument, TooLarge, Unsupported
 from kvstore.reserved import ETCD_KEYS
 from kvstore.rules.access.grants import printable

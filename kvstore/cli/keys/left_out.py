@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from kvstore.client import codec
+from kvstore.client.transport import codec
 from kvstore.errors import KvError
 from kvstore.reserved import ETCD, ETCD_KEYS, QUEUES, REDIS
 

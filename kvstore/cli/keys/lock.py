@@ -19,8 +19,8 @@ from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
 from kvstore.cli.keys.kv import key_of, value_of
 from kvstore.cli.processes.child import graceful_termination, run_while_held
 from kvstore.cli.waiting import INTERVAL_S, show_status
-from kvstore.client import codec
 from kvstore.client.coordination import ClaimQueue
+from kvstore.client.transport import codec
 from kvstore.errors import KvError, NotFound
 
 if TYPE_CHECKING:

@@ -15,8 +15,8 @@ from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
 from kvstore.cli.keys.kv import key_of, value_of
 from kvstore.client.clock import claim_s
-from kvstore.client.plan import ApiCall
 from kvstore.client.queues import QueueCalls, Taking
+from kvstore.client.transport.plan import ApiCall
 
 T = TypeVar("T")
 

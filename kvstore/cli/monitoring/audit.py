@@ -12,7 +12,7 @@ from kvstore.cli import output
 from kvstore.cli.cluster.responses import as_object
 from kvstore.cli.command import Command
 from kvstore.cli.global_settings import Settings
-from kvstore.client import codec
+from kvstore.client.transport import codec
 from kvstore.errors import NotFound, Unsupported
 
 ROUTE = "/v1/audit"

@@ -27,7 +27,7 @@ from kvstore.cli.failures import Failure, writing_to, writing_whole
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.monitoring.doctor import findings_of
 from kvstore.cli.monitoring.samples import THREADS_MAX
-from kvstore.client.routes import address_of
+from kvstore.client.transport.routes import address_of
 from kvstore.errors import Denied, KvError, Unauthenticated
 from kvstore.service.diagnosis.samples import single_nodes
 

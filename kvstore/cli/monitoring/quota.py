@@ -16,7 +16,8 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.client import api_calls, codec
+from kvstore.client import api_calls
+from kvstore.client.transport import codec
 
 _SCOPES = ("prefix", "etcd", "redis", "queue", "queue_prefix")
 _LIMITS = ("max_bytes", "max_keys")

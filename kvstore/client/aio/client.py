@@ -23,8 +23,8 @@ from kvstore.client.base.lock import holder_name
 from kvstore.client.batch import Batch, send
 from kvstore.client.coordination import ClaimQueue
 from kvstore.client.item import Item
-from kvstore.client.plan import prepare
 from kvstore.client.telemetry import with_spans
+from kvstore.client.transport.plan import prepare
 
 if TYPE_CHECKING:
     from kvstore.client.aio.queue import Queue

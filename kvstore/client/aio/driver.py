@@ -1,6 +1,6 @@
 """Runs plans on asyncio: performs each effect and passes its outcome back to the plan.
 
-A plan is a generator that yields I/O requests, called effects; see `client/plan.py`.
+A plan is a generator that yields I/O requests, called effects; see `client/transport/plan.py`.
 """
 
 # mypy: disable-error-code="override"
@@ -17,10 +17,10 @@ from weakref import WeakSet
 from kvstore.base import forks
 from kvstore.client.aio.http import Connections, Stream
 from kvstore.client.base.driver import BaseDriver, check_pause
-from kvstore.client.exchange import CLOSED, Event, Failure, Open, Receive, Reply, Send, Sleep, Spawn
-from kvstore.client.plan import ApiCall, Plan, execute
-from kvstore.client.session import BACKGROUND_S_MAX, end_session
-from kvstore.client.sharing import SharedPlan
+from kvstore.client.transport.exchange import CLOSED, Event, Failure, Open, Receive, Reply, Send, Sleep, Spawn
+from kvstore.client.transport.plan import ApiCall, Plan, execute
+from kvstore.client.transport.session import BACKGROUND_S_MAX, end_session
+from kvstore.client.transport.sharing import SharedPlan
 from kvstore.errors import KvError, Unavailable
 
 if TYPE_CHECKING:

@@ -10,9 +10,9 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, cast
 
 from kvstore.base import forks
-from kvstore.client.exchange import CLOSED, QUIET, Failure, Fault, Open, Pending, Reply, Send
-from kvstore.client.http1 import Response, describe_error, encode
-from kvstore.client.resolver import Resolver
+from kvstore.client.transport.exchange import CLOSED, QUIET, Failure, Fault, Open, Pending, Reply, Send
+from kvstore.client.transport.http1 import Response, describe_error, encode
+from kvstore.client.transport.resolver import Resolver
 
 if TYPE_CHECKING:
     from kvstore.base.tls.client import ClientTls

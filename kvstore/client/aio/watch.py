@@ -8,13 +8,13 @@ import asyncio
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING
 
-from kvstore.client import probes
 from kvstore.client.aio.driver import Driver, event
 from kvstore.client.aio.http import Stream
 from kvstore.client.base.watch import BaseWatch, Effect
 from kvstore.client.changes import Change, elected
-from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
 from kvstore.client.results import Leader
+from kvstore.client.transport import probes
+from kvstore.client.transport.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
 from kvstore.client.watching import Emit, optional_seconds
 from kvstore.errors import Unavailable
 

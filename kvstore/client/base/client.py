@@ -11,9 +11,10 @@ import os
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
-from kvstore.client import api_calls, arguments, codec, op
+from kvstore.client import api_calls, arguments, op
 from kvstore.client.base.driver import BaseDriver, OneReader
 from kvstore.client.item import Item
+from kvstore.client.transport import codec
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -21,11 +22,11 @@ if TYPE_CHECKING:
     from kvstore.client.base.watch import BaseWatch
     from kvstore.client.namespace import Namespace
     from kvstore.client.op import Operation
-    from kvstore.client.plan import ApiCall
     from kvstore.client.queues import QueueInfo
     from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
     from kvstore.client.transactions import Committed, Compare
-    from kvstore.client.trust import Trust
+    from kvstore.client.transport.plan import ApiCall
+    from kvstore.client.transport.trust import Trust
 
 T = TypeVar("T")
 Scan = TypeVar("Scan", bound="BaseScan")

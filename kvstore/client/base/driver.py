@@ -1,6 +1,6 @@
 """The base class of the drivers, which perform the I/O of `Client` and of `AsyncClient`.
 
-A plan is a generator that yields I/O requests, called effects; see `client/plan.py`.
+A plan is a generator that yields I/O requests, called effects; see `client/transport/plan.py`.
 """
 
 from __future__ import annotations
@@ -11,16 +11,16 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from kvstore.base import forks
 from kvstore.client import arguments
-from kvstore.client.exchange import CLOSED, Event, Send, Sleep
-from kvstore.client.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
-from kvstore.client.routes import Routes
-from kvstore.client.session import Sessions
+from kvstore.client.transport.exchange import CLOSED, Event, Send, Sleep
+from kvstore.client.transport.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
+from kvstore.client.transport.routes import Routes
+from kvstore.client.transport.session import Sessions
 from kvstore.errors import Unavailable
 
 if TYPE_CHECKING:
     from kvstore.base.tls.client import ClientTls
     from kvstore.client.arguments import Duration
-    from kvstore.client.trust import Trust
+    from kvstore.client.transport.trust import Trust
 
 T = TypeVar("T")
 U = TypeVar("U")
@@ -59,7 +59,9 @@ class BaseDriver(forks.PerProcess):
         self._tls: ClientTls | None = None
         routes = Routes(endpoints)
         if routes.is_tls or trust is not None:
-            from kvstore.client.trust import tls_of  # imported late, so that one-shot commands start faster
+            from kvstore.client.transport.trust import (
+                tls_of,  # imported late, so that one-shot commands start faster
+            )
 
             self._tls = tls_of(routes, trust)
         self._reset()

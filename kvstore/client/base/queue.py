@@ -18,7 +18,6 @@ from kvstore.client.base.supervisor import Stop, Supervisor, is_outage, set_at_s
 from kvstore.client.base.txn import may_run_again
 from kvstore.client.clock import claim_s
 from kvstore.client.coordination import Claim, Release
-from kvstore.client.plan import ApiCall, Plan
 from kvstore.client.queues import (
     DELAY_S_MAX,
     TTL_S_MAX,
@@ -31,6 +30,7 @@ from kvstore.client.queues import (
     dead_letters,
 )
 from kvstore.client.steps import Steps
+from kvstore.client.transport.plan import ApiCall, Plan
 from kvstore.errors import ItemLost, KvError
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final
 
-from kvstore.client.exchange import CLOSED
 from kvstore.client.steps import Steps
+from kvstore.client.transport.exchange import CLOSED
 from kvstore.errors import DiskFull, KvError, Locked, LockLost, OutcomeUnknown, TxnConflict
 
 PAUSE_S: Final = 0.5

@@ -10,8 +10,8 @@ from contextvars import ContextVar
 from kvstore.client import op
 from kvstore.client.base.driver import BaseDriver
 from kvstore.client.item import Item
-from kvstore.client.plan import ApiCall, Plan, execute
 from kvstore.client.transactions import Committed, OptimisticTxn, read_all
+from kvstore.client.transport.plan import ApiCall, Plan, execute
 from kvstore.errors import Conflict, KvError, NotApplied, OutcomeUnknown
 
 _COMMITTED = "has been committed"

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from kvstore.client.base.driver import BaseDriver, OneReader
 from kvstore.client.changes import Change, Progress
-from kvstore.client.exchange import Event, Open, Receive, Send, Sleep
+from kvstore.client.transport.exchange import Event, Open, Receive, Send, Sleep
 from kvstore.client.watching import Emit, Watched, WatchOptions, WatchPlan, follow, optional_seconds
 
 if TYPE_CHECKING:

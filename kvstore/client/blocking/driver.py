@@ -1,6 +1,6 @@
 """Runs plans with blocking I/O: performs each effect and passes its outcome back to the plan.
 
-A plan is a generator that yields I/O requests, called effects; see `client/plan.py`.
+A plan is a generator that yields I/O requests, called effects; see `client/transport/plan.py`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,24 @@ from kvstore.base import forks
 from kvstore.base.forks import now_s
 from kvstore.client.base.driver import BaseDriver, check_pause
 from kvstore.client.blocking.http import Pool, Stream
-from kvstore.client.exchange import CLOSED, Event, Failure, Fault, Open, Receive, Reply, Send, Sleep, Spawn
-from kvstore.client.plan import Plan
-from kvstore.client.session import BACKGROUND_S_MAX, end_session
+from kvstore.client.transport.exchange import (
+    CLOSED,
+    Event,
+    Failure,
+    Fault,
+    Open,
+    Receive,
+    Reply,
+    Send,
+    Sleep,
+    Spawn,
+)
+from kvstore.client.transport.plan import Plan
+from kvstore.client.transport.session import BACKGROUND_S_MAX, end_session
 from kvstore.errors import KvError, Unavailable
 
 if TYPE_CHECKING:
-    from kvstore.client.sharing import SharedPlan
+    from kvstore.client.transport.sharing import SharedPlan
 
 T = TypeVar("T")
 

@@ -13,12 +13,12 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore.base import forks
 from kvstore.base.forks import now_s
-from kvstore.client.exchange import CLOSED, QUIET, Failure, Fault, Open, Pending, Reply, Send
-from kvstore.client.http1 import Response, describe_error, encode
+from kvstore.client.transport.exchange import CLOSED, QUIET, Failure, Fault, Open, Pending, Reply, Send
+from kvstore.client.transport.http1 import Response, describe_error, encode
 
 if TYPE_CHECKING:
     from kvstore.base.tls.client import ClientTls
-    from kvstore.client.resolver import Resolver
+    from kvstore.client.transport.resolver import Resolver
 
 CONNECT_S_MAX = 1.0
 IDLE_CONNECTIONS_MAX = 8
@@ -175,7 +175,9 @@ class Pool:
             return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
         with self._lock:
             if self._resolver is None:
-                from kvstore.client.resolver import Resolver  # late, so that one-shot commands start faster
+                from kvstore.client.transport.resolver import (
+                    Resolver,  # late, so that one-shot commands start faster
+                )
 
                 self._resolver = Resolver()
         try:

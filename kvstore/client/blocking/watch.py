@@ -8,13 +8,13 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from kvstore.base.forks import now_s
-from kvstore.client import probes
 from kvstore.client.base.watch import BaseWatch, Effect
 from kvstore.client.blocking.driver import Driver, event
 from kvstore.client.blocking.http import Stream
 from kvstore.client.changes import Change, elected
-from kvstore.client.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
 from kvstore.client.results import Leader
+from kvstore.client.transport import probes
+from kvstore.client.transport.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
 from kvstore.client.watching import Emit, Watched, WatchOptions, optional_seconds
 from kvstore.errors import Unavailable
 

@@ -7,7 +7,7 @@ from kvstore.extensions.caches.service import Caches
 from kvstore.extensions.extension import Extension, Metric
 from kvstore.rules.access.grants import ADMIN
 from kvstore.rules.caches.definition import document_of, parse_definition
-from kvstore.service.document_kind import DocumentKind
+from kvstore.service.documents.kind import DocumentKind
 
 
 def _metric(name: str, count: str, text: str) -> Metric:

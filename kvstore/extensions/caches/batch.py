@@ -12,7 +12,7 @@ from kvstore.core.wire.cache_messages import CachedGet, CacheRequest
 from kvstore.errors import KvError, ShardSealed
 from kvstore.extensions.caches.pools import Hit, LeaderAnswer, Outcome, Pools, outcome_of
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.node.replication.parts import Part
+from kvstore.node.replication.routing.parts import Part
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done

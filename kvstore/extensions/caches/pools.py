@@ -19,11 +19,11 @@ from kvstore.core.wire.cache_messages import CacheCounts, CachedGet, CachedPut, 
 from kvstore.errors import Conflict, KvError, NotFound, OutcomeUnknown
 from kvstore.node.replication.calls import Call, Done, Shortcut
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.rules.caches.dedup import PutStatus, RecentPuts
 from kvstore.rules.caches.definition import CacheDefinition
 from kvstore.rules.caches.entries import Entries
-from kvstore.service.document_copy import DocumentCopy
+from kvstore.service.documents.copy import DocumentCopy
 from kvstore.store.answer_size import SHARD_ANSWER_BYTES_MAX, too_large
 from kvstore.store.results import (
     OK,

@@ -14,12 +14,12 @@ from kvstore.errors import InvalidArgument, NotFound, TooLarge
 from kvstore.extensions.caches.batch import BatchOutcomes, BatchRun
 from kvstore.extensions.caches.pools import Counts, LeaderAnswer, Outcome, Pool, Pools, outcome_of, weight_of
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.node.replication.parts import ask_shards, grouped
+from kvstore.node.replication.routing.parts import ask_shards, grouped
 from kvstore.reserved import CACHED, CACHES
 from kvstore.rules.caches.definition import CacheDefinition, parse_definition
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
-from kvstore.service.documents import Documents
+from kvstore.service.documents.operations import Documents
 from kvstore.types import ShardId
 
 

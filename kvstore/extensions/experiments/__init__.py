@@ -4,7 +4,7 @@ from kvstore import reserved
 from kvstore.extensions.experiments import http, service
 from kvstore.extensions.extension import Extension
 from kvstore.rules.experiments import stored
-from kvstore.service.document_kind import DocumentKind
+from kvstore.service.documents.kind import DocumentKind
 
 EXTENSION = Extension(
     DocumentKind(

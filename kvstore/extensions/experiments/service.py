@@ -16,7 +16,7 @@ from kvstore.rules.experiments.experiment import Experiment, Variant
 from kvstore.rules.experiments.validation import validate_definition
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.service.documents import Documents
+from kvstore.service.documents.operations import Documents
 
 log = logging.getLogger(__name__)
 

@@ -5,7 +5,7 @@ from kvstore.extensions.extension import Extension, Metric
 from kvstore.extensions.limits import http, run, service
 from kvstore.extensions.limits.policies import load_rule
 from kvstore.rules.limits.policy import as_written, levels_needed, parse_new_policy, stored_form
-from kvstore.service.document_kind import DocumentKind
+from kvstore.service.documents.kind import DocumentKind
 from kvstore.store.counters.ops import CHARGE
 
 EXTENSION = Extension(

@@ -14,7 +14,7 @@ from kvstore.rules.limits.matching import Match, Rule, matches
 from kvstore.rules.limits.policy import LOG_COST_MAX, STORAGE_NAME, parse_own_limit, parse_policy
 from kvstore.rules.limits.subject import Caller, caller
 from kvstore.rules.patterns import problems_of
-from kvstore.service.document_copy import DocumentCopy
+from kvstore.service.documents.copy import DocumentCopy
 from kvstore.store.counters.ops import COUNTERS_MAX, SUBJECT_BYTES_MAX, Counted
 
 log = logging.getLogger(__name__)

@@ -35,7 +35,7 @@ from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError, OutcomeUnknown, ShardSealed
 from kvstore.extensions.limits.policies import MatchedCheck
 from kvstore.node.replication.calls import Answer, Call, Shortcut
-from kvstore.node.replication.parts import Part, ask_by_key
+from kvstore.node.replication.routing.parts import Part, ask_by_key
 from kvstore.rules.limits import algorithms
 from kvstore.rules.limits.algorithms import Verdict
 from kvstore.rules.limits.headers import PolicyVerdict, never_passes

@@ -25,7 +25,7 @@ from kvstore.rules.limits.matching import Rule
 from kvstore.rules.limits.subject import parse_subject
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.service.documents import Documents
+from kvstore.service.documents.operations import Documents
 from kvstore.store import commands
 from kvstore.store.counters import ops
 from kvstore.store.counters.apply import taken_of

@@ -10,8 +10,8 @@ import asyncio
 from typing import Final
 from weakref import WeakValueDictionary
 
-from kvstore.apps.caches import Cache
-from kvstore.apps.limiter import Limiter
+from kvstore.apps.caches.local import Cache
+from kvstore.apps.limits.limiter import Limiter
 from kvstore.base.runtime.promises import Promise
 from kvstore.gateway.problems import LimitReached
 from kvstore.gateway.store import TOKENS_MAX, Store

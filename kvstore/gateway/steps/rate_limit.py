@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
-from kvstore.apps.limiter import Limiter
+from kvstore.apps.limits.limiter import Limiter
 from kvstore.apps.verdict import Verdict
 from kvstore.base.runtime.promises import Promise
 from kvstore.gateway.call import GatewayCall

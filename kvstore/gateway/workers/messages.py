@@ -10,7 +10,7 @@ from typing import TypeVar
 
 import msgspec
 
-from kvstore.gateway.admin import Readiness
+from kvstore.gateway.monitoring.admin import Readiness
 
 T = TypeVar("T")
 

@@ -14,11 +14,11 @@ from kvstore.base.http.messages import Request
 from kvstore.base.http.server import HttpServer
 from kvstore.base.runtime.aio import wait_at_most
 from kvstore.errors import Fatal
-from kvstore.gateway.admin import Admin, Readiness
-from kvstore.gateway.loading import Loaded, Source
-from kvstore.gateway.metrics import WorkerMetrics
-from kvstore.gateway.openapi import document
-from kvstore.gateway.reading import parse
+from kvstore.gateway.config.loading import Loaded, Source
+from kvstore.gateway.config.reading import parse
+from kvstore.gateway.monitoring.admin import Admin, Readiness
+from kvstore.gateway.monitoring.metrics import WorkerMetrics
+from kvstore.gateway.monitoring.openapi import document
 from kvstore.gateway.server import DRAIN_S, listen_on
 from kvstore.gateway.workers.messages import Report, Start
 from kvstore.gateway.workers.process import WorkerProcess

@@ -16,7 +16,7 @@ from prometheus_client import ProcessCollector
 
 from kvstore.base.config import ConfigError
 from kvstore.base.runtime.log_lines import LogLines
-from kvstore.gateway.loading import Source, as_config_error, load
+from kvstore.gateway.config.loading import Source, as_config_error, load
 from kvstore.gateway.server import Server, run_loop
 from kvstore.gateway.workers.messages import Report, Start, receive, send
 from kvstore.gateway.workers.totals import samples_of

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from kvstore.base.runtime.promises import gather, sleep, spawn
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import Unavailable
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.majority_loss.queries import ROWS_MAX, TxnRow, Txns
 from kvstore.store.txn.apply import COMMITTED, YES

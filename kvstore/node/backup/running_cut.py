@@ -25,7 +25,7 @@ from kvstore.base.runtime.protocols import Runtime
 from kvstore.core.backup.messages import ShardCut
 from kvstore.errors import ShardSealed, Unavailable
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store.journal import Commit
 from kvstore.store.kv.queries import Revision
 from kvstore.store.queries import A, Query

@@ -13,7 +13,7 @@ from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import MetricsReply, MetricsRequest, SiblingReadiness
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.questions import Questions
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.types import NodeId, machine_of
 
 CHECK_S: Final = 0.1

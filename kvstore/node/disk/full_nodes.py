@@ -15,7 +15,7 @@ from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import DiskNearlyFull
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.types import NodeId, ReplicaId, node_of
 
 log = logging.getLogger(__name__)

@@ -22,8 +22,8 @@ from kvstore.files import Files, join
 from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.disk.rewrites import Rewrites
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.parts import ask_shards
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.parts import ask_shards
+from kvstore.node.replication.routing.router import Router
 from kvstore.store.kv.ops import CompactHistory, CompactResult
 from kvstore.types import NodeId, ShardId
 

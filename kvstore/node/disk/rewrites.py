@@ -20,7 +20,7 @@ from kvstore.errors import DiskFailed, DiskFull, Fatal
 from kvstore.node.disk.maintenance import MIB, Maintenance
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store.machine import Machine
 
 DELETED_SHARE_MIN: Final = 0.25

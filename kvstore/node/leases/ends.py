@@ -17,7 +17,7 @@ from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.node.leases.deletion import delete_keys, shards_with_keys
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import EndedGeneration
 from kvstore.store.leases.queries import EndedLeases

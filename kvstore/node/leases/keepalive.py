@@ -28,8 +28,8 @@ from kvstore.base.runtime.scatter import Scatter
 from kvstore.errors import KvError, NotApplied, OutcomeUnknown, ShardSealed, Unavailable
 from kvstore.node.leases.deletion import delete_keys, shards_with_keys
 from kvstore.node.replication.calls import Answer, ReadAnswer
-from kvstore.node.replication.parts import Part, ask_by_key
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.parts import Part, ask_by_key
+from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.format import keys
 from kvstore.store.kv.ops import PutOptions, attached, lease_of

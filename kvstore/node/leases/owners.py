@@ -11,8 +11,8 @@ from typing import Final
 
 from kvstore.base.runtime.promises import gather, spawn
 from kvstore.node.leases.deletion import shards_with_keys
-from kvstore.node.replication.parts import Part, ask_by_key, ask_shards
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.parts import Part, ask_by_key, ask_shards
+from kvstore.node.replication.routing.router import Router
 from kvstore.store.leases.ops import HOME_PREFIX, Own
 from kvstore.store.leases.queries import KeysOutside, LeaseOwners, LeaseUse, LeaseUses
 from kvstore.types import ShardId

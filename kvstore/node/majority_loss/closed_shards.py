@@ -16,8 +16,8 @@ from kvstore.errors import ShardSealed
 from kvstore.node.majority_loss.plan import Survey
 from kvstore.node.majority_loss.transactions import Known, Ledger, Torn, questions, settle
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.node.replication.descendants import holders_of
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.descendants import holders_of
+from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.majority_loss.ops import EndRecovery, Settle
 from kvstore.store.majority_loss.queries import TxnRow, Txns, Written

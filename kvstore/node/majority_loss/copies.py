@@ -34,7 +34,7 @@ from kvstore.node.repair.writing import LogTail, TabletWriter, error_text, tail_
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.questions import Questions
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery
 from kvstore.store.splits.copier import FIRST_INDEX

@@ -43,7 +43,7 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.splitter import OBSTACLES
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.restore.queries import FindRestore
 from kvstore.store.splits.ops import Seal

@@ -20,7 +20,7 @@ from kvstore.node.meta.cluster_map import JOINING, ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.refusals import NO_CREDENTIALS, RefusalLog
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.telemetry.audit import AuditLog
 from kvstore.reserved import ETCD, QUEUES, REDIS, reserved_at
 from kvstore.rules.access import directory as directories

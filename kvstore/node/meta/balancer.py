@@ -47,7 +47,7 @@ from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.splitter import Splitter
 from kvstore.node.meta.steering import Steering
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, Term
 

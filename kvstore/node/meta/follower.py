@@ -21,7 +21,7 @@ from kvstore.node.boot.sealed import seal, unseal
 from kvstore.node.features import QUOTAS_KEY, SPLITS_KEY
 from kvstore.node.meta.cluster_map import ClusterMap, encode, placement_key
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.scans import scan_all
 from kvstore.node.watch.source import ChangeSource
 from kvstore.store.kv.ops import Item

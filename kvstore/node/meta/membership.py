@@ -32,7 +32,7 @@ from kvstore.node.meta.observation import living_shards
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.removals import lost_without
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
 from kvstore.types import NodeId, is_extra, machine_of
 

@@ -8,7 +8,7 @@ from kvstore.core.placement import Member
 from kvstore.core.placement.balancer import Observation, ObservedShard
 from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.node.meta.cluster_map import DEAD, DRAINING, MEMBER, ClusterMap
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
 
 

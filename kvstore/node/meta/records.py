@@ -15,8 +15,8 @@ from kvstore.base.runtime.turns import detach
 from kvstore.errors import KvError
 from kvstore.node.features import LEVEL_KEY
 from kvstore.node.meta.cluster_map import NodeRecord, merge_announcement, node_key
-from kvstore.node.replication.parts import read_shards
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.parts import read_shards
+from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.kv.ops import Item, Put
 from kvstore.store.kv.queries import Get, Row, Scan

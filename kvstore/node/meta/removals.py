@@ -22,7 +22,7 @@ from kvstore.node.meta.cluster_map import DRAINING, REMOVED, ClusterMap, decode_
 from kvstore.node.meta.observation import living_shards
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
 from kvstore.types import META_SHARD, NodeId, ShardId, node_of
 

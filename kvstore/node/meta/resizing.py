@@ -23,7 +23,7 @@ from kvstore.node.meta.cluster_map import MEMBER, ClusterMap, decode_settings, d
 from kvstore.node.meta.observation import observe
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.status import Status, newest_leaders
 from kvstore.types import NodeId, ShardId, is_extra
 

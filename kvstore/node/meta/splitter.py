@@ -22,7 +22,7 @@ from kvstore.errors import ShardSealed
 from kvstore.node.features import SPLITS_KEY
 from kvstore.node.meta.cluster_map import ClusterMap, DesiredPlacement, decode_splits, encode, placement_key
 from kvstore.node.meta.records import MetaRecords
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.ops import BaseOp, R
 from kvstore.store.splits.ops import HAS_PREPARED, IS_CLOSED, IS_PINNED, NO_OBSTACLE, OTHER_MEMBERS, Seal

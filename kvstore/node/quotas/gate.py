@@ -20,9 +20,9 @@ from kvstore.node.quotas import record
 from kvstore.node.quotas.ledger import Ledger, Survey
 from kvstore.node.replication.calls import Call, Done
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.parts import ask_shards
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.parts import ask_shards
+from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.ops import Packed, unpack
 from kvstore.store.quotas.ops import Refuse

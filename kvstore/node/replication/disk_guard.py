@@ -30,7 +30,7 @@ from kvstore.store.standby.ops import Stage
 from kvstore.types import META_SHARD, NodeId, ShardId, Term, node_of
 
 if TYPE_CHECKING:
-    from kvstore.node.replication.router import Router
+    from kvstore.node.replication.routing.router import Router
 
 HELD_ANSWER_S: Final = 0.5
 """A delete that waits for disk space is told so this long before its deadline."""

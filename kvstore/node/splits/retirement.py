@@ -17,7 +17,7 @@ from kvstore.errors import KvError
 from kvstore.node.moves.hosting import Hosting
 from kvstore.node.repair.lineage import supersedes
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store.restore.queries import FindRestore
 
 ANSWER_S: Final = 2.0

@@ -16,7 +16,7 @@ from kvstore.base.runtime.protocols import Lane
 from kvstore.core.placement.hashing import SHARDS_MAX
 from kvstore.core.wire.peer import ShardsSealed
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.types import NodeId, ShardId
 
 

@@ -40,8 +40,8 @@ from kvstore.errors import (
 )
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
 from kvstore.node.replication.calls import Answer
-from kvstore.node.replication.descendants import write_to_heir
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.descendants import write_to_heir
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.txn.plan import TxnPlan
 from kvstore.store import commands
 from kvstore.store.kv.ops import Item, attached, lease_of

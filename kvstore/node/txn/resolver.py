@@ -12,7 +12,8 @@ transactions are asked about less often, and the initial wait grows with the mea
 one op to all participants and their answers.
 
 A committed record stays until every participant has committed. After `REMIND_S` the leader resends the
-commit. If a participant has split, its heir (`replication/descendants.py`) answers and resends in its place.
+commit. If a participant has split, its heir (`replication/routing/descendants.py`) answers and resends in its
+place.
 """
 
 from __future__ import annotations
@@ -21,10 +22,10 @@ from typing import Any, Final
 
 from kvstore.base.runtime.promises import gather, spawn
 from kvstore.errors import KvError
-from kvstore.node.replication.descendants import write_to_heir
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.descendants import write_to_heir
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.txn.coordinator import ShardReply, reply_of
 from kvstore.store import commands
 from kvstore.store.txn.apply import COMMITTED, NO, UNKNOWN, YES, decision_of

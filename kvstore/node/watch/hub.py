@@ -14,7 +14,7 @@ from typing import Any, Final
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.core.placement import ShardMap
 from kvstore.errors import Overloaded, Unavailable
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.watch.events import Encoding, Event, Stream
 from kvstore.node.watch.feed import Feed
 from kvstore.node.watch.interests import Interest

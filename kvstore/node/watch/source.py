@@ -8,7 +8,7 @@ from typing import Final
 
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.node.replication.calls import Call, ReadAnswer, ReadDone
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store.kv.changes import ChangeOptions
 from kvstore.store.kv.queries import ChangePage, Changes, WantedChanges
 from kvstore.types import ShardId

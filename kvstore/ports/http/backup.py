@@ -13,8 +13,8 @@ from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.ports.http.shards import parse_shard
-from kvstore.service.backup import PIN_MS, BackupPage, Cut
-from kvstore.service.restore import RestoreProgress
+from kvstore.service.backup.full import PIN_MS, BackupPage, Cut
+from kvstore.service.backup.restore import RestoreProgress
 from kvstore.store.restore.ops import BACKUP_ID_BYTES_MAX
 from kvstore.types import META_SHARD
 

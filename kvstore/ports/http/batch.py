@@ -16,9 +16,9 @@ from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import OpResult, item_fields, outcome_fields
 from kvstore.ports.http.kv import incr_of, ttl_ms_of
 from kvstore.ports.http.routes import IDENTITY, PER_OPERATION, Parameter, Routes
-from kvstore.service.batch import BatchResult
-from kvstore.service.bulk_puts import BulkPuts
-from kvstore.service.key_ops import Get, Operation, ttl_ms
+from kvstore.service.keys.batch import BatchResult
+from kvstore.service.keys.bulk_puts import BulkPuts
+from kvstore.service.keys.key_ops import Get, Operation, ttl_ms
 from kvstore.store.kv.ops import Delete, Incr, Item, Put, PutOptions, PutResult
 
 routes = Routes()

@@ -8,7 +8,8 @@ from kvstore.base.encoding import api
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, Parameter, Routes
-from kvstore.service.cluster_state import (
+from kvstore.service.cluster.overview import Overview
+from kvstore.service.view.cluster_state import (
     AddedNodeRow,
     CanStopRow,
     ClusterRow,
@@ -18,7 +19,6 @@ from kvstore.service.cluster_state import (
     RecoveryRow,
     UpgradeRow,
 )
-from kvstore.service.overview import Overview
 from kvstore.types import NodeId
 
 

@@ -17,9 +17,9 @@ from kvstore.ports.http.kv import add_conditions
 from kvstore.ports.http.routes import IDENTITY, Route, Routes
 from kvstore.reserved import RESERVED
 from kvstore.rules.documents import depth_of
-from kvstore.service.document_copy import Document
-from kvstore.service.document_kind import DocumentKind
-from kvstore.service.documents import Documents
+from kvstore.service.documents.copy import Document
+from kvstore.service.documents.kind import DocumentKind
+from kvstore.service.documents.operations import Documents
 from kvstore.store.kv.ops import PutOptions
 
 SHOWN_DEPTH_MAX: Final = 256

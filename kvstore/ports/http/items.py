@@ -9,7 +9,7 @@ from typing import Any, Required, TypedDict
 from kvstore.base.encoding import api
 from kvstore.base.encoding.bodies import named_bytes
 from kvstore.errors import KvError, OutcomeUnknown, drop_frames
-from kvstore.service.key_ops import Outcome
+from kvstore.service.keys.key_ops import Outcome
 from kvstore.store.kv import ops
 from kvstore.store.kv.queries import Row
 from kvstore.store.results import RevisionResult

@@ -16,8 +16,8 @@ from kvstore.errors import Conflict, InvalidArgument, KeyNotFound, KvError
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import Deleted, Incremented, Touched, Written, write_fields
 from kvstore.ports.http.routes import IDENTITY, VALUE, Parameter, Routes
-from kvstore.service import kv
-from kvstore.service.kv import CONSISTENCIES, WAIT_MS_MAX, Read
+from kvstore.service.keys import kv
+from kvstore.service.keys.kv import CONSISTENCIES, WAIT_MS_MAX, Read
 from kvstore.store.kv.ops import (
     Delete,
     DeleteResult,

@@ -13,7 +13,7 @@ from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import failure_fields
 from kvstore.ports.http.kv import ttl_ms_of
 from kvstore.ports.http.routes import ANY_USER, IDENTITY, Parameter, Routes
-from kvstore.service.leases import PAGE_ITEMS, PAGE_ITEMS_MAX
+from kvstore.service.coordination.leases import PAGE_ITEMS, PAGE_ITEMS_MAX
 from kvstore.store.leases.ops import Renewal
 from kvstore.types import META_SHARD, ShardId
 

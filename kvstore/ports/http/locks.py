@@ -13,7 +13,7 @@ from kvstore.base.encoding.bodies import Duration, Text, bytes_of, named_bytes
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.kv import FRESHNESS, consistency_of
 from kvstore.ports.http.routes import IDENTITY, Routes
-from kvstore.service.locks import CurrentHolder, Queue, Terms
+from kvstore.service.coordination.locks import CurrentHolder, Queue, Terms
 from kvstore.store.locks.ops import TTL_MS_MAX, TTL_MS_MIN, WAIT_MS_MAX
 
 

@@ -12,10 +12,10 @@ from kvstore.base.runtime.metrics import CONTENT_TYPE
 from kvstore.node.telemetry.audit import KEPT_LINES_MAX
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import ANY_USER, PUBLIC, Parameter, Routes
-from kvstore.service import cluster_state
-from kvstore.service.activity import ClusterActivity
 from kvstore.service.audit import RecentAudit, recent_lines
-from kvstore.service.monitoring import Diagnostics, Health, Info
+from kvstore.service.cluster.activity import ClusterActivity
+from kvstore.service.cluster.monitoring import Diagnostics, Health, Info
+from kvstore.service.view import cluster_state
 
 
 class Explained(TypedDict, total=False):

@@ -12,8 +12,8 @@ from kvstore.base.http.messages import Response
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.routes import IDENTITY, VALUE, Parameter, Routes
-from kvstore.service.queue_takes import WAIT_MS_MAX, Taking
-from kvstore.service.queues import Counts, Queue, Token
+from kvstore.service.coordination.queue_takes import WAIT_MS_MAX, Taking
+from kvstore.service.coordination.queues import Counts, Queue, Token
 from kvstore.store.queues.ops import DELAY_MS_MAX, DELIVERIES_MAX, PUT_DELAY_MS_MAX, TTL_MS_MAX, TTL_MS_MIN
 from kvstore.store.queues.queries import DeadRow
 

@@ -12,7 +12,7 @@ from kvstore.node.quotas.record import Quota
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.reserved import ETCD_KEYS
-from kvstore.service.quotas import QuotaRow, Usage
+from kvstore.service.cluster.quotas import QuotaRow, Usage
 
 
 class QuotaList(TypedDict):

@@ -14,7 +14,7 @@ from kvstore.ports.http.items import Item, item_fields
 from kvstore.ports.http.kv import FRESHNESS, consistency_of
 from kvstore.ports.http.routes import IDENTITY, Parameter, Routes
 from kvstore.service.answer_budget import AnswerBytes
-from kvstore.service.scans import Cursor, Freshness, KeyRange, Scan
+from kvstore.service.keys.scans import Cursor, Freshness, KeyRange, Scan
 from kvstore.store.kv.queries import Row
 
 _STREAM_PAGE_ITEMS: Final = 512

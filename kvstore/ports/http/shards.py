@@ -10,8 +10,8 @@ from kvstore.base.encoding import api
 from kvstore.errors import NotFound
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
-from kvstore.service.admin import check_shard
-from kvstore.service.cluster_state import MoveRow, RebuildRow, ShardRow, Transferred, VerifyRow
+from kvstore.service.cluster.admin import check_shard
+from kvstore.service.view.cluster_state import MoveRow, RebuildRow, ShardRow, Transferred, VerifyRow
 from kvstore.types import META_SHARD, NodeId, ShardId
 
 

@@ -12,7 +12,7 @@ from kvstore.core.backup.switchover import SourceState, SourceStep, TargetState,
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
-from kvstore.service.standby import MirrorProgress, Promotion
+from kvstore.service.backup.standby import MirrorProgress, Promotion
 
 _DECODER: Final = msgspec.msgpack.Decoder(MirrorClaim | MirrorFeed)
 _ERRORS: Final = (409, 501, 503, 504)

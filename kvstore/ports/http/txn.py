@@ -13,8 +13,8 @@ from kvstore.ports.http.batch import key_op_of
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import OpResult, outcome_fields
 from kvstore.ports.http.routes import IDENTITY, PER_OPERATION, Routes
-from kvstore.service.key_ops import Outcome
-from kvstore.service.txn import TxnOperation
+from kvstore.service.keys.key_ops import Outcome
+from kvstore.service.keys.txn import TxnOperation
 from kvstore.store.queues.ops import PUT_DELAY_MS_MAX, Append
 from kvstore.store.txn.ops import FIELDS, OPERATORS, Compare
 

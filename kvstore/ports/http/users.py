@@ -14,7 +14,7 @@ from kvstore.base.encoding import api
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import ANY_USER, Parameter, Routes
 from kvstore.rules.access.directory import MODES
-from kvstore.service.users import Auth, OwnGrants, Role, User
+from kvstore.service.cluster.users import Auth, OwnGrants, Role, User
 
 Tokens = Annotated[dict[str, str], Meta(description="The SHA-256 of each token in hexadecimal, by token id.")]
 

@@ -19,7 +19,8 @@ from kvstore.extensions.limits.policies import OWN_LIMITS_MAX
 from kvstore.rules.access import directory
 from kvstore.rules.experiments import document
 from kvstore.rules.limits import policy
-from kvstore.service import leases, watch
+from kvstore.service.coordination import leases
+from kvstore.service.keys import watch
 from kvstore.store.locks import ops as locks
 from kvstore.store.queues.ops import NAME_BYTES_MAX
 from tests.integration.most_expensive.nodes import DEFAULTS, SHARDS, VALUE, WAIT_S, Cases, pieces

@@ -9,7 +9,7 @@ import msgspec
 
 from chaos.history import Outcome
 from kvstore.base.http.messages import Response
-from kvstore.service import backup
+from kvstore.service.backup import full as backup
 from tests.sim.checks.pace import DRIFT_MAX
 from tests.sim.clients.caller import Ask, Attempt, Caller, parse
 from tests.sim.clients.txn_clients import Accounts

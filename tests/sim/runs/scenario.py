@@ -24,7 +24,7 @@ from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.disk.trim import TrimSettings
 from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.raft_trace import Trace
-from kvstore.service import backup
+from kvstore.service.backup import full as backup
 from kvstore.store.splits.copier import Copier
 from kvstore.types import NodeId, ShardId
 from tests.sim.checks.births import watch_births

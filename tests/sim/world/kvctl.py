@@ -26,7 +26,7 @@ from kvstore.cli import global_settings, output
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.main import cli
 from kvstore.client.blocking import driver
-from kvstore.client.exchange import CLOSED, QUIET, Failure, Fault, Reply, Send
+from kvstore.client.transport.exchange import CLOSED, QUIET, Failure, Fault, Reply, Send
 from tests.sim.world import threads
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.threads import Event, Future, Program, this_program

@@ -6,12 +6,13 @@ import json
 
 import pytest
 
-from kvstore.apps.contact import ELECTION_S, OUTAGE_FAILURES, SILENCE_S, Contact, ask
-from kvstore.client.codec import pack
-from kvstore.client.exchange import Event, Failure, Fault, Reply, Send, Sleep
-from kvstore.client.plan import ClientCore
-from kvstore.client.routes import Routes
-from kvstore.client.session import Sessions
+from kvstore.apps.contact import ELECTION_S, OUTAGE_FAILURES, SILENCE_S, Contact
+from kvstore.apps.limits.asking import ask
+from kvstore.client.transport.codec import pack
+from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Send, Sleep
+from kvstore.client.transport.plan import ClientCore
+from kvstore.client.transport.routes import Routes
+from kvstore.client.transport.session import Sessions
 from kvstore.errors import InvalidArgument, NoLeader, Unavailable
 
 

@@ -23,8 +23,8 @@ from kvstore.apps import (
     Limiter,
     NearCache,
     SharedCache,
-    experiments,
 )
+from kvstore.apps.flags import experiments
 from kvstore.client import AsyncClient, Client, LeaseNotFound, Unavailable
 from tests.support.forks import fork_without_hooks, in_child
 from tests.support.live_cluster import LiveCluster, problem
@@ -165,7 +165,7 @@ def test_a_worker_does_not_wait_for_the_lock_of_a_cache(worker):
 
 @pytest.mark.slow
 def test_a_worker_does_not_wait_for_the_lock_of_a_limiter(worker, monkeypatch):
-    monkeypatch.setattr("kvstore.apps.limiter.HELD_S_MAX", 0.01, raising=False)
+    monkeypatch.setattr("kvstore.apps.limits.limiter.HELD_S_MAX", 0.01, raising=False)
     limiter = Limiter("1/minute")
     limiter._counters._lock.acquire()
     assert in_child(lambda: worker(lambda: [limiter.allow("ann"), limiter.allow("ann")])) == [True, False]

@@ -18,7 +18,7 @@ from kvstore.client import Client
 from kvstore.extensions.caches.http import Cache
 from kvstore.extensions.experiments.http import Experiment
 from kvstore.extensions.limits.http import Policy
-from kvstore.gateway import reading as gateway_file
+from kvstore.gateway.config import reading as gateway_file
 from kvstore.gateway.settings import Settings
 
 FILES = {"certificate": "c.pem", "key": "k.pem", "ca": "ca.pem"}

@@ -8,11 +8,11 @@ import pytest
 from kvstore.cli.cluster import node as node_commands
 from kvstore.cli.monitoring import samples, top
 from kvstore.client import Client
-from kvstore.service.cluster_state import NodeRow, ReclaimedNodeRow
 from kvstore.service.diagnosis import checks
 from kvstore.service.diagnosis.load import cluster_load
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
-from kvstore.service.machines import machine_row, reclaimed_row
+from kvstore.service.view.cluster_state import NodeRow, ReclaimedNodeRow
+from kvstore.service.view.machines import machine_row, reclaimed_row
 from kvstore.types import by_machine
 from tests.support.kvctl import run_kvctl
 

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from kvstore.client import api_calls, op
-from kvstore.client.exchange import Reply
-from kvstore.client.plan import Kind
+from kvstore.client.transport.exchange import Reply
+from kvstore.client.transport.plan import Kind
 from kvstore.errors import InvalidArgument
 
 

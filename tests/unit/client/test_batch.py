@@ -9,10 +9,10 @@ import pytest
 
 from kvstore.client import AsyncClient, Client
 from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX, Batch, ShardBatch, divide, send_batch
-from kvstore.client.exchange import Event, Fault
 from kvstore.client.item import Item
 from kvstore.client.results import DeleteResult, IncrResult, PutResult
-from kvstore.client.routes import Routes
+from kvstore.client.transport.exchange import Event, Fault
+from kvstore.client.transport.routes import Routes
 from kvstore.errors import Conflict, InvalidArgument, NoLeader, OutcomeUnknown, TooLarge
 from tests.support.client_script import ENDPOINTS, Script, known_core, routes_document
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem

@@ -29,7 +29,7 @@ from kvstore.client import (
     Unavailable,
 )
 from kvstore.client.op import Operation
-from kvstore.client.plan import _Execution
+from kvstore.client.transport.plan import _Execution
 from tests.support.first_release import refuse_newer_requests
 from tests.support.live_cluster import Answer, Drop, LiveCluster, Seen, problem
 
@@ -153,8 +153,8 @@ def test_scans_page_through_all_keys_in_order(kv: Any, cluster: LiveCluster) -> 
 @pytest.fixture
 def short_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node stops counting after 100 keys of each shard."""
-    monkeypatch.setattr("kvstore.service.ranges.COUNT_SLICE_S", 0.0)
-    monkeypatch.setattr("kvstore.service.scans._COUNT_STEP", 100)
+    monkeypatch.setattr("kvstore.service.keys.ranges.COUNT_SLICE_S", 0.0)
+    monkeypatch.setattr("kvstore.service.keys.scans._COUNT_STEP", 100)
 
 
 def cursors_of(cluster: LiveCluster) -> list[str]:

@@ -25,8 +25,8 @@ from kvstore.client.coalesce import (
     Lanes,
     send_part,
 )
-from kvstore.client.exchange import Event, Failure, Reply, Send
 from kvstore.client.results import IncrResult
+from kvstore.client.transport.exchange import Event, Failure, Reply, Send
 from tests.support.client_script import Script, known_core
 from tests.support.first_release import omit_ttls
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem

@@ -19,8 +19,8 @@ from kvstore.client.coordination import (
     keep_lease,
     revoke,
 )
-from kvstore.client.exchange import Event, Failure, Fault, Reply, Request, Send, Sleep
-from kvstore.client.plan import WAIT_ANSWER_S
+from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Request, Send, Sleep
+from kvstore.client.transport.plan import WAIT_ANSWER_S
 from kvstore.errors import InvalidArgument, OutcomeUnknown
 from tests.support.client_script import Script, known_core, plain_core
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvstore.client import AsyncClient, Client, InvalidArgument, ItemLost, QueueInfo, TooLarge, Unavailable
 from kvstore.client.blocking.http import Pool
-from kvstore.service import queues
+from kvstore.service.coordination import queues
 from tests.support.either_client import cluster, kv, loop_over  # noqa: F401
 from tests.support.live_cluster import Drop, problem
 from tests.support.processes import until

@@ -8,9 +8,9 @@ import json
 import pytest
 
 from kvstore.client import AsyncClient, Client, api_calls, op
-from kvstore.client.exchange import Event, Failure, Fault, Send
-from kvstore.client.plan import ClientCore
-from kvstore.client.session import SESSION_END_S, end_session
+from kvstore.client.transport.exchange import Event, Failure, Fault, Send
+from kvstore.client.transport.plan import ClientCore
+from kvstore.client.transport.session import SESSION_END_S, end_session
 from kvstore.errors import Conflict
 from tests.support.client_script import ENDPOINTS, Script, known_core
 from tests.support.live_cluster import Answer, LiveCluster, Seen

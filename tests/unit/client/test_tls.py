@@ -16,7 +16,7 @@ import uvloop
 from kvstore.base.tcp.listener import TlsPort
 from kvstore.base.tls.certificates import Certificate, client_context
 from kvstore.client import AsyncClient, Client, InvalidArgument, Unavailable
-from kvstore.client.routes import Routes
+from kvstore.client.transport.routes import Routes
 from tests.support.certificates import Certificates
 from tests.support.http_socket import serving
 from tests.support.kvctl import run_kvctl

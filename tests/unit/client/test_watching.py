@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.client import Compacted, Delete, Expire, InvalidArgument, Progress, Put, Resynced, Unavailable
-from kvstore.client.exchange import Fault, Open, Receive, Send, Sleep
+from kvstore.client.transport.exchange import Fault, Open, Receive, Send, Sleep
 from kvstore.client.watching import OPEN_S_MAX, SILENCE_S_MAX, Watched, WatchOptions, watched
 from tests.support.client_script import ENDPOINTS, WatchScript, known_core, plain_core, routes_document
 

@@ -15,8 +15,8 @@ from kvstore.rules.access.grants import PLAIN, SCOPED, Grant, Rights
 from kvstore.rules.documents import refuse
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.service.document_kind import DocumentKind
-from kvstore.service.documents import Documents
+from kvstore.service.documents.kind import DocumentKind
+from kvstore.service.documents.operations import Documents
 from tests.support.api_node import ApiNode
 from tests.support.users import as_user, secured
 

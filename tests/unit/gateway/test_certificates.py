@@ -4,7 +4,7 @@ import time
 
 from kvstore.gateway import __main__ as command
 from kvstore.gateway.certificates import GatewayCertificates
-from kvstore.gateway.loading import Source, load
+from kvstore.gateway.config.loading import Source, load
 from tests.support.certificates import signed, written
 from tests.support.gateway_process import to
 

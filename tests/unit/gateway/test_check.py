@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.gateway import __main__ as main
 from kvstore.gateway import server
-from kvstore.gateway.loading import Source, load
+from kvstore.gateway.config.loading import Source, load
 from tests.support.shares import few_rows
 
 GOOD = {

@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import pytest
 
-from kvstore.gateway import access_log
-from kvstore.gateway.journal import RequestRecord
-from kvstore.gateway.metrics import GatewayMetrics
-from kvstore.gateway.openapi import document
-from kvstore.gateway.reading import parse
+from kvstore.gateway.config.reading import parse
+from kvstore.gateway.monitoring import access_log
+from kvstore.gateway.monitoring.journal import RequestRecord
+from kvstore.gateway.monitoring.metrics import GatewayMetrics
+from kvstore.gateway.monitoring.openapi import document
 
 ENTRY = RequestRecord(1.5, 0.0123, "id", "GET", "/a\n\udcff", 200, 7, "1.1.1.1", "/*", "b", "", "")
 

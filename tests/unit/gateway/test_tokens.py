@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from kvstore.apps import near_caches
+from kvstore.apps.caches import near as near_caches
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import hash_of, parse_record, read_token

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.service.document_kind import DocumentKind
+from kvstore.service.documents.kind import DocumentKind
 
 PREFIX = b"_limits/"
 KIND = DocumentKind(PREFIX, "limit", "number", "numbers", int, lambda _, n, __: b"%d" % n, loads_at_once=True)

@@ -16,8 +16,8 @@ from kvstore.errors import InvalidArgument, NoLeader, NotFound
 from kvstore.node.features import SUPPORTED
 from kvstore.node.replication.status import newest_leaders
 from kvstore.rules.access.caller import UNRESTRICTED
-from kvstore.service.cluster_control import ClusterControl
-from kvstore.service.node_view import NodeView
+from kvstore.service.cluster.control import ClusterControl
+from kvstore.service.view.node_view import NodeView
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, Term
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
 

@@ -11,7 +11,7 @@ import pytest
 from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import NotReady
 from kvstore.node.watch import Watches
-from kvstore.service.document_copy import Document, DocumentCopy
+from kvstore.service.documents.copy import Document, DocumentCopy
 from kvstore.store import StoreLimits, commands
 from kvstore.types import NodeId
 from tests.support.host_group import N1, N2, HostGroup

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from kvstore.base.runtime.promises import spawn
-from kvstore.service.document_copy import DocumentCopy
+from kvstore.service.documents.copy import DocumentCopy
 from kvstore.store import StoreLimits, commands
 from tests.support.api_node import ApiNode
 from tests.unit.service.number_documents import KIND, PREFIX

@@ -32,11 +32,11 @@ from kvstore.ports.http.watch_lines import STYLES
 from kvstore.ports.redis.engine.replies import CommandError
 from kvstore.ports.redis.service.subscriptions import Subscriptions
 from kvstore.ports.redis.service.wire import Multi, Pipeline, Watch
-from kvstore.service.key_ops import Get
-from kvstore.service.locks import Terms
-from kvstore.service.scans import Freshness, KeyRange
+from kvstore.service.coordination.locks import Terms
+from kvstore.service.keys.key_ops import Get
+from kvstore.service.keys.scans import Freshness, KeyRange
+from kvstore.service.keys.watch import WatchPlan
 from kvstore.service.service import Service
-from kvstore.service.watch import WatchPlan
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.etcd import tree
 from kvstore.store.kv.ops import Delete, Incr, Put

@@ -6,7 +6,7 @@ from typing import Any
 
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.server.measures import measures_of
-from kvstore.service.overview import FRESH_S, INTERVAL_S_MAX, INTERVAL_S_MIN
+from kvstore.service.cluster.overview import FRESH_S, INTERVAL_S_MAX, INTERVAL_S_MIN
 from tests.support.api_node import ApiNode
 
 

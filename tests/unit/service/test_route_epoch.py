@@ -1,5 +1,5 @@
 from kvstore.core.placement import ShardMap
-from kvstore.service.route_epoch import epoch_of, predates
+from kvstore.service.view.route_epoch import epoch_of, predates
 
 
 def test_routes_predate_only_the_shards_that_later_splits_have_made() -> None:

@@ -9,8 +9,8 @@ from kvstore.errors import InvalidArgument, TooLarge
 from kvstore.ports.etcd.service.checks import require_write
 from kvstore.ports.etcd.service.space import Space
 from kvstore.service.backend import Backend
+from kvstore.service.backup.standby import REVISIONS_PER_S
 from kvstore.service.context import Context
-from kvstore.service.standby import REVISIONS_PER_S
 from kvstore.store import commands
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdAdvance, EtcdLargeShrink, EtcdTxn, TreeResult

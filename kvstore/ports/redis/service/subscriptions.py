@@ -34,7 +34,7 @@ from kvstore.ports.redis.service.checks import Checks
 from kvstore.ports.redis.service.publications import Starts
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.service.revisions import read_revisions
+from kvstore.service.keys.revisions import read_revisions
 from kvstore.store.kv.queries import Get
 from kvstore.store.redis.space import PREFIXES
 

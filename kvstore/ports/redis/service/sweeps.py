@@ -18,7 +18,7 @@ from kvstore.node.features import REDIS_LEVEL
 from kvstore.node.replication.calls import Answer, pinned_call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.reserved import prefix_end
 from kvstore.store import commands
 from kvstore.store.engine.interface import TooManyDeleted

@@ -9,7 +9,7 @@ from unittest.mock import patch
 from kvstore.extensions.caches import pools
 from kvstore.extensions.caches.pools import Pools
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.rules.caches.dedup import PutStatus, RecentPuts
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim

@@ -13,7 +13,7 @@ from kvstore.ports.redis.service.execution.executor import NotRun, Stopped
 from kvstore.ports.redis.service.execution.overlay import Overlay
 from kvstore.ports.redis.service.wire import Multi
 from kvstore.rules.access.directory import Directory
-from kvstore.service.backup import Backups
+from kvstore.service.backup.full import Backups
 from kvstore.store.journal import Journal
 from kvstore.store.kv import mvcc
 from kvstore.store.restore import apply as restore

@@ -14,8 +14,8 @@ from kvstore.node.disk.overdue import Overdue
 from kvstore.node.disk.rewrites import Rewrites
 from kvstore.node.meta import balancer
 from kvstore.node.replication.disk_guard import DiskGuard
-from kvstore.node.replication.router import Router
-from kvstore.service.backup import Backups
+from kvstore.node.replication.routing.router import Router
+from kvstore.service.backup.full import Backups
 from kvstore.store.kv import compaction
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim

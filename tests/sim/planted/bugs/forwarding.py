@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
-from kvstore.node.replication.held_reads import HeldReads
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.held_reads import HeldReads
+from kvstore.node.replication.routing.router import Router
 from tests.sim.planted.plant import planted
 
 STORIES = "tests/sim/stories/replication/test_forwarding.py::"

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from kvstore.node.peers.lanes import Lanes
 from kvstore.node.peers.relay import Relay
 from kvstore.node.replication import stuck_leaders
-from kvstore.node.replication.forwarding import Forwarder
+from kvstore.node.replication.routing.forwarding import Forwarder
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import sick
 

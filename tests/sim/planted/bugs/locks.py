@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.client import probes
+from kvstore.client.transport import probes
 from kvstore.ports.etcd.service.queue_reads import QueueReads
 from kvstore.store.locks.ops import ENTER_SEMAPHORE
 from kvstore.store.locks.queue import Queue

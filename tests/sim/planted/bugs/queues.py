@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from kvstore.service.queue_takes import Lines, Taking
-from kvstore.service.queues import Queue
+from kvstore.service.coordination.queue_takes import Lines, Taking
+from kvstore.service.coordination.queues import Queue
 from kvstore.store.queues.layout import Hold, decoded
 from kvstore.store.queues.stored import StoredQueue
 from kvstore.store.txn import apply as txn

@@ -18,7 +18,7 @@ from kvstore.core.wal.segment import Segment
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store.machine import Machine
 from kvstore.types import LogIndex
 from tests.sim.planted.plant import planted

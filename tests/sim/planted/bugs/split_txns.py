@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from kvstore.errors import ShardSealed
 from kvstore.node.leases import deletion
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.txn.coordinator import ShardReply, Transactions
 from kvstore.store import commands
 from kvstore.store.kv.ops import PUT

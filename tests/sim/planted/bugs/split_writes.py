@@ -7,11 +7,11 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.core.placement import ShardMap
-from kvstore.node.replication import parts
 from kvstore.node.replication.calls import Call
-from kvstore.node.replication.parts import Part
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing import parts
+from kvstore.node.replication.routing.parts import Part
+from kvstore.node.replication.routing.router import Router
 from tests.sim.planted.plant import planted
 
 TESTS = "tests/sim/stories/splits/test_writes.py::"
@@ -34,7 +34,7 @@ def indexes_count_within_the_child() -> Iterator[None]:
 
     with (
         patch.object(Part, "cut", from_zero(cut)),
-        patch("kvstore.service.batch.numbered", from_zero(numbered)),
+        patch("kvstore.service.keys.batch.numbered", from_zero(numbered)),
     ):
         yield
 

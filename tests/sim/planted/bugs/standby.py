@@ -8,7 +8,7 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.core.backup.switchover import is_last_cut
-from kvstore.service import standby as service
+from kvstore.service.backup import standby as service
 from kvstore.store.kv.ops import Put
 from kvstore.store.ops import Runs
 from kvstore.store.standby import apply
@@ -127,7 +127,7 @@ def last_cut_by_revisions() -> Iterator[None]:
     def by_revisions(position, ends):
         return is_last_cut(position, [(shard, revision, 0) for shard, revision, _ in ends])
 
-    with patch("kvstore.service.switchover.is_last_cut", by_revisions):
+    with patch("kvstore.service.backup.switchover.is_last_cut", by_revisions):
         yield
 
 

@@ -13,9 +13,9 @@ from kvstore.core.wal import Wal, recovery
 from kvstore.errors import Corrupt, DiskFailed, DiskFull
 from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.disk.tablets import Tablets
-from kvstore.node.replication.forwarding import Forwarder, ForwardReceiver
 from kvstore.node.replication.log_writer import LogWriter
 from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.routing.forwarding import Forwarder, ForwardReceiver
 from kvstore.node.snapshots.sender import SnapshotSender
 from kvstore.store import apply
 from kvstore.store.engine.memory import MemoryEngine

@@ -52,7 +52,7 @@ SCALED = {
     "kvstore.store.standby.apply.HOLD_MS": (500,),
     "kvstore.store.standby.apply.RECORDS_MAX": (20, 10_000),
     "kvstore.core.backup.mirror.BATCH_ROWS": (25, 1000),
-    "kvstore.service.backup.PAGE_ITEMS": (20, 1000),
+    "kvstore.service.backup.full.PAGE_ITEMS": (20, 1000),
     "kvstore.ports.redis.engine.commands.keys._DROPPED_KEYS_MAX": (1,),
 }
 """Bounds that the little data and time of a run would not reach. The seed chooses a value."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-from kvstore.client.exchange import Failure, Reply, Send
+from kvstore.client.transport.exchange import Failure, Reply, Send
 from tests.sim.runs.copies.ports import Failed, Ports
 from tests.sim.runs.copies.view import View, is_settled, view_of
 from tests.sim.runs.copies.workload import Workload

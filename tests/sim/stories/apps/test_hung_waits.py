@@ -11,11 +11,11 @@ import pytest
 
 from kvstore.client import api_calls
 from kvstore.client.coordination import Acquisition, ClaimOptions, ClaimQueue
-from kvstore.client.exchange import Event, Send, Sleep
-from kvstore.client.plan import ApiCall, ClientCore, Plan, execute
 from kvstore.client.queues import QueueCalls
-from kvstore.client.routes import Routes
-from kvstore.client.session import Sessions
+from kvstore.client.transport.exchange import Event, Send, Sleep
+from kvstore.client.transport.plan import ApiCall, ClientCore, Plan, execute
+from kvstore.client.transport.routes import Routes
+from kvstore.client.transport.session import Sessions
 from tests.sim.stages.script import N1, N2, Script
 from tests.sim.world import threads
 from tests.sim.world.kvctl import endpoints, exchange

@@ -10,7 +10,7 @@ import pytest
 from chaos.checkers.limits import ADMITTED_SHARE
 from kvstore.core.wire import peer
 from kvstore.extensions.limits.run import Run
-from kvstore.node.replication.parts import Part
+from kvstore.node.replication.routing.parts import Part
 from kvstore.types import META_SHARD, NodeId
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 

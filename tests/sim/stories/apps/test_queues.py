@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from kvstore.node.features import SUPPORTED
-from kvstore.service.queues import Queue
+from kvstore.service.coordination.queues import Queue
 from tests.sim.clients.queue_clients import QueueClient
 from tests.sim.runs.bad_day import full_disks
 from tests.sim.stages.script import N1, N2, N3, Script

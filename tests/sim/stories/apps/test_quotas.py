@@ -15,9 +15,9 @@ from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.server.scrape import fill_quotas
+from kvstore.service.cluster.quotas import quotas_in
 from kvstore.service.diagnosis import checks
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
-from kvstore.service.quotas import quotas_in
 from kvstore.store.quotas.use import Use
 from kvstore.store.redis.space import prefix_of
 from kvstore.types import NodeId, ShardId

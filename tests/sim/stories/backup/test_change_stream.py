@@ -338,7 +338,7 @@ def test_pins_keep_the_history_through_a_split_and_then_expire() -> None:
     follower.read()
     assert len(assert_like_a_backup(follower).rows) == 40
 
-    with patch("kvstore.service.changes.PIN_MS", 1000):
+    with patch("kvstore.service.backup.changes.PIN_MS", 1000):
         follower.restart().caught_up()
     follower.kill()
     script.run(1.5)

@@ -106,7 +106,7 @@ def test_a_shard_refuses_reads_while_it_has_a_part_of_a_cut() -> None:
     assert standby.get(N1, "k0").status == 503
     assert standby.promote()["reason"] == "no-cut"
     standby.feed(all_at("1"), cut(1))
-    with patch.object(apply, "RECORDS_MAX", 5), patch("kvstore.service.standby.WORK_S", 0.0):
+    with patch.object(apply, "RECORDS_MAX", 5), patch("kvstore.service.backup.standby.WORK_S", 0.0):
         pending = standby.begin_step(standby.stage(all_at("2"), cut(2)))
         standby.run_until(lambda: pending.is_done, 1.0, "a part of the cut is drained")
         assert standby.get(N1, "k0").status == 503, "half a cut is read"
@@ -176,8 +176,8 @@ def test_nothing_expires_until_the_promotion_and_then_leases_have_their_whole_ti
     assert standby.say(N1, "GET r") == NIL
     assert sum(standby.replica(N1, shard).machine.key_count for shard in (0, 1)) == 15, "the standby expires"
     with (
-        patch("kvstore.service.standby.WORK_S", 0.0),
-        patch("kvstore.service.standby.LEASES_MAX", 1),
+        patch("kvstore.service.backup.standby.WORK_S", 0.0),
+        patch("kvstore.service.backup.standby.LEASES_MAX", 1),
         patch("kvstore.store.standby.queries.LEASES_MAX", 1),
         patch.object(apply, "RECORDS_MAX", 1),
     ):
@@ -244,7 +244,7 @@ def test_a_write_that_overtakes_the_first_claim_leaves_the_cluster_writable() ->
     standby = Standby(nodes=1, shards=2)
     shard_of = standby.cluster.shard_map.shard_of
     standby.put(N1, next(name for name in NAMES if shard_of(name.encode()) != shard_of(HOME_KEY)), "1")
-    with patch("kvstore.service.standby._check_target"):
+    with patch("kvstore.service.backup.standby._check_target"):
         assert standby.claim()["reason"] == "not-empty"
     standby.fill(N1, 12)
 
@@ -394,7 +394,7 @@ def test_holds_and_delays_of_queues_stand_still_until_the_promotion_whatever_the
         return [standby.json("GET", f"/v1/queues/{name}")["held"] for name in names]
 
     assert held() == [2, 2]
-    with patch.object(apply, "RECORDS_MAX", 1), patch("kvstore.service.standby.WORK_S", 0.0):
+    with patch.object(apply, "RECORDS_MAX", 1), patch("kvstore.service.backup.standby.WORK_S", 0.0):
         standby.promote()
     standby.promote()
     standby.run(1.5)

@@ -17,7 +17,7 @@ from kvstore.core.wal.segment import Segment
 from kvstore.errors import DiskFailed, WalPoisoned
 from kvstore.node.replication import log_writer
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.types import NodeId, ShardId
 from tests.sim.planted.guards import acknowledge_before_the_sync
 from tests.sim.stages.script import N1, N2, N3, SHARD, Pending, Script, Tear

@@ -17,7 +17,7 @@ from kvstore.core.raft.messages import AppendRequest
 from kvstore.core.wire import peer
 from kvstore.node.replication.calls import Call, ReadAnswer
 from kvstore.node.replication.replica import Replica
-from kvstore.service.locks import Taking
+from kvstore.service.coordination.locks import Taking
 from kvstore.store import commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.locks import queue as lock_queue

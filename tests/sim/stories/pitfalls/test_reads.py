@@ -23,7 +23,7 @@ from kvstore.node.replication.calls import Call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.leader_lease import Round
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, SHARD, Pending, Script, with_timeouts
 

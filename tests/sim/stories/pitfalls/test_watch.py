@@ -17,13 +17,13 @@ from kvstore.base.config.settings import History
 from kvstore.core.raft.messages import AppendRequest
 from kvstore.errors import Compacted
 from kvstore.node.disk.maintenance import MaintenanceSettings
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.node.watch import positions
 from kvstore.node.watch.events import Event
 from kvstore.node.watch.feed import Feed, LogCursor
 from kvstore.node.watch.watcher import Watcher
-from kvstore.service.scans import Scan
-from kvstore.service.watch import Watching
+from kvstore.service.keys.scans import Scan
+from kvstore.service.keys.watch import Watching
 from kvstore.store.kv.queries import Changes, Revision
 from kvstore.types import NodeId
 from tests.sim.planted.guards import Remove

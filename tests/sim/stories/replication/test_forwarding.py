@@ -4,7 +4,7 @@ import pytest
 
 from kvstore.core.wire import peer
 from kvstore.core.wire.link_messages import Relayed
-from kvstore.node.replication import held_reads
+from kvstore.node.replication.routing import held_reads
 from tests.sim.stages.script import SHARD, Script
 
 VALUE = "v" * 20_000

@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.txn import resolver
-from kvstore.service import backup
+from kvstore.service.backup import full as backup
 from kvstore.store import commands
 from kvstore.store.results import OK
 from kvstore.store.txn.apply import COMMITTED, YES

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.service import backup
+from kvstore.service.backup import full as backup
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run, cluster_of
 

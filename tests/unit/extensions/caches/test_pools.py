@@ -27,7 +27,7 @@ from kvstore.extensions.caches import pools as caches_module
 from kvstore.extensions.caches.pools import Pools, weight_of
 from kvstore.node.features import SUPPORTED
 from kvstore.node.watch import Watches
-from kvstore.service.document_copy import DocumentCopy
+from kvstore.service.documents.copy import DocumentCopy
 from kvstore.store import commands
 from kvstore.store.results import OK, SESSION_UNKNOWN
 from kvstore.types import NodeId

@@ -8,7 +8,7 @@ import socket
 
 import pytest
 
-from kvstore.gateway.metrics import GatewayMetrics
+from kvstore.gateway.monitoring.metrics import GatewayMetrics
 from kvstore.gateway.steps.body import BodyHolder
 from tests.support.gateway import OK, backend, dead_port, gateway, to
 from tests.support.http_socket import get, post_of, problem_of, read_answer, status_of, until

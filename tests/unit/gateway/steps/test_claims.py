@@ -9,8 +9,8 @@ import jwt
 import pytest
 
 from kvstore.errors import Unauthenticated
+from kvstore.gateway.config.reading import parse
 from kvstore.gateway.jwks import JwtKeys
-from kvstore.gateway.reading import parse
 from kvstore.gateway.steps.claims import ClaimReader
 from kvstore.gateway.steps.jwt import JwtVerifier
 from tests.support.gateway import backend, gateway, to

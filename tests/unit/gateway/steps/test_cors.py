@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvstore.base.config import ConfigError
+from kvstore.gateway.config.reading import parse
 from kvstore.gateway.origins import origin_pattern
-from kvstore.gateway.reading import parse
 from kvstore.gateway.settings import origin_of
 from tests.support.gateway import backend, gateway, to
 from tests.support.http_socket import read_answer

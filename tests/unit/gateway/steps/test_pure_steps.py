@@ -7,7 +7,7 @@ from random import Random
 import pytest
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from kvstore.apps.callers import Callers, network_of
+from kvstore.apps.web.callers import Callers, network_of
 from kvstore.errors import InvalidArgument, MethodNotAllowed
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.headers import request_fields

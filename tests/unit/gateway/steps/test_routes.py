@@ -6,8 +6,8 @@ import json
 
 import pytest
 
-from kvstore.gateway.openapi import document
-from kvstore.gateway.reading import parse
+from kvstore.gateway.config.reading import parse
+from kvstore.gateway.monitoring.openapi import document
 from tests.support.gateway import backend, gateway
 from tests.support.http_socket import status_of
 

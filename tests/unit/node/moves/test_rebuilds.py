@@ -5,7 +5,7 @@ import pytest
 from kvstore.core.raft.messages import Configuration
 from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.errors import InvalidArgument, Unavailable
-from kvstore.service.cluster_control import check_lost, newest_on, pending_on
+from kvstore.service.cluster.control import check_lost, newest_on, pending_on
 from kvstore.types import LogIndex, NodeId, ReplicaId, Term
 from tests.unit.node.moves.groups import LEARNING, N1, NEW, OLD, SHARD, SWAPPED, THREE
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from kvstore.service import backup
+from kvstore.service.backup import full as backup
 from tests.support.api_node import ApiNode
 
 MSGPACK = "application/msgpack"

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from kvstore.base.config import Limits
 from kvstore.errors import NoLeader
 from kvstore.ports.http import batch as general
-from kvstore.service.batch import Batches
+from kvstore.service.keys.batch import Batches
 from kvstore.store import StoreLimits
 from kvstore.store.commands import PUT
 from kvstore.types import NodeId

@@ -13,8 +13,8 @@ from kvstore.base.config import Limits
 from kvstore.base.encoding import api
 from kvstore.errors import NoLeader, OutcomeUnknown
 from kvstore.reserved import prefix_end
-from kvstore.service import ranges, scans
-from kvstore.service.scans import Cursor, KeyRange
+from kvstore.service.keys import ranges, scans
+from kvstore.service.keys.scans import Cursor, KeyRange
 from tests.support.api_node import ApiNode
 from tests.support.shares import few, few_rows
 from tests.unit.ports.http.watch_calls import keys_of

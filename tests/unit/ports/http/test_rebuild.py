@@ -2,7 +2,7 @@ import pytest
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.errors import KvError, Unavailable
-from kvstore.service.cluster_state import RebuildRow
+from kvstore.service.view.cluster_state import RebuildRow
 from kvstore.types import META_SHARD, NodeId, ShardId
 from tests.support.api_node import ApiNode
 

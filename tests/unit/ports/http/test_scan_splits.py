@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.base.encoding import api
 from kvstore.core.placement import ShardMap
-from kvstore.service import ranges, scans
+from kvstore.service.keys import ranges, scans
 from kvstore.store import commands
 from tests.support.api_node import ApiNode
 from tests.unit.ports.http.watch_calls import events_of, forget_splits, keys_of, watch

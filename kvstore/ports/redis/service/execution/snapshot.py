@@ -16,7 +16,7 @@ from sortedcontainers import SortedSet
 
 from kvstore.errors import Unavailable
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.router import Router
+from kvstore.node.replication.routing.router import Router
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import BLANK_KEY, HEAD_BYTES, unpack_head
 from kvstore.store.redis.ops import Record

@@ -29,8 +29,8 @@ from kvstore.errors import (
     Unavailable,
 )
 from kvstore.node.replication.calls import Call, Stage, UnloggedAnswer, pinned_call
-from kvstore.node.replication.forwarding import WAIT_SLICE_S
 from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.routing.forwarding import WAIT_SLICE_S
 from kvstore.ports.redis.engine.table import lookup
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import FULL_RECORDS, Executor

@@ -13,8 +13,8 @@ from kvstore.ports.redis.engine.replies import CommandError, encode
 from kvstore.ports.redis.engine.table import Arguments
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.service.ranges import Ranges
-from kvstore.service.scans import Freshness, KeyRange, Scan
+from kvstore.service.keys.ranges import Ranges
+from kvstore.service.keys.scans import Freshness, KeyRange, Scan
 
 CURSORS_MAX: Final = 4096
 """A node remembers this many cursors, and drops the oldest first. A Redis cursor must be a number, so it

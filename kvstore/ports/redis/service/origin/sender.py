@@ -31,7 +31,7 @@ from kvstore.errors import (
     Unavailable,
 )
 from kvstore.node.replication.calls import Call, Done, UnloggedAnswer
-from kvstore.node.replication.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
+from kvstore.node.replication.routing.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
 from kvstore.ports.redis.engine.table import COMMANDS, Command
 from kvstore.ports.redis.service import wire
 from kvstore.ports.redis.service.error_replies import reply_for

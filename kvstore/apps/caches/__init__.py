@@ -1,0 +1,1 @@
+"""Caches: in one process, in front of the store's keys, and shared through the cluster."""

@@ -1,0 +1,289 @@
+"""A cache in this process."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import threading
+import time
+from collections.abc import Awaitable, Callable, Hashable, Iterable
+from datetime import timedelta
+from types import CoroutineType, MethodType
+from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack, cast, overload
+
+from kvstore.apps.caches.functions import (
+    FunctionCall,
+    check_keys,
+    check_options,
+    not_cached,
+    qualified_name,
+    spellings,
+    unwrapped,
+    warn_if_impossible,
+)
+from kvstore.apps.caches.loads import ABSENT, Absent, Loads
+from kvstore.errors import InvalidArgument
+from kvstore.rules.caches.entries import Entries
+from kvstore.units import duration_ms
+
+K = TypeVar("K", bound=Hashable)
+V = TypeVar("V")
+D = TypeVar("D")
+F = TypeVar("F", bound=Callable[..., Any])
+
+TTL_MS_MAX: Final = 3650 * 86_400_000
+_KEYS: Final = "_kvstore_local_keys"
+"""The name of an attribute that `cached` sets on a function if it was given a `key` or a `name`. The
+attribute maps the id of each cache to the function that builds the cache keys."""
+_CACHED: Final = "_kvstore_cached"
+"""The attribute in which a decorated function stores what must accept the arguments of `forget`: its `key`,
+or else the function that `cached` was given."""
+
+
+class CachedOptions(TypedDict, total=False):
+    key: Callable[..., Hashable] | None
+    ttl: float | str | timedelta | None
+    name: str | None
+
+
+class CacheStats(NamedTuple):
+    """What a `Cache` holds now, and what it has counted so far."""
+
+    entries: int
+    weight: int
+    hits: int
+    misses: int
+    evictions: int
+
+
+class Cache(Generic[K, V]):
+    """A thread-safe cache in this process, bounded by the number or the weight of its values.
+
+        users = Cache(10_000, policy="sieve", ttl=60)
+        users.get_or_load("ann", load_user)
+
+    Args:
+        capacity: the maximum number of entries, or with `weigh` the maximum sum of their weights.
+        policy: the eviction policy: "lru" (default), "lfu", "fifo" or "sieve".
+        ttl: the lifetime of an entry: seconds, a timedelta, or text like "10m". None keeps it until it is
+            evicted.
+        weigh: returns the weight of a value as an integer; 0 counts as 1. `len` suits bytes and text."""
+
+    def __init__(
+        self,
+        capacity: int,
+        *,
+        policy: str = "lru",
+        ttl: float | str | timedelta | None = None,
+        weigh: Callable[[V], int] | None = None,
+    ) -> None:
+        self._loads: Loads[K, V] = Loads(self._find, self._keep, self._forked)
+        self._entries = Entries(capacity, policy, time.monotonic, self._loads.lock)
+        self._ttl_s = _seconds(ttl)
+        self._weigh = weigh
+        self._decorated: set[str] = set()
+        """The qualified names of the functions that `cached` has decorated without a `key` or a `name`."""
+        if type(self).get is Cache.get:
+            # Bind `get` directly to the entries. The extra method call would take a quarter of a hit's time.
+            self.get = self._entries.get  # type: ignore[method-assign]
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+    @overload
+    def get(self, key: K) -> V | None: ...
+    @overload
+    def get(self, key: K, default: D) -> V | D: ...
+
+    def get(self, key: K, default: Any = None) -> Any:
+        """Return the key's value, or `default` if it is missing or has expired."""
+        return self._entries.get(key, default)
+
+    def get_many(self, keys: Iterable[K]) -> dict[K, V]:
+        """Return the values of those keys that are cached."""
+        found = ((key, self.get(key, ABSENT)) for key in check_keys(keys))
+        return {key: value for key, value in found if value is not ABSENT}
+
+    def put(self, key: K, value: V, *, ttl: float | str | timedelta | None = None) -> None:
+        """Store a value, unless it is heavier than the capacity. `ttl` overrides the cache's TTL."""
+        ttl_s = self._ttl_s if ttl is None else _seconds(ttl)
+        with self._loads.lock:
+            self._loads.forget(key)
+            self._entries.put(key, value, self._weight(value), ttl_s)
+
+    def delete(self, key: K) -> bool:
+        """Remove an entry and return whether it existed. The result of a load in progress will not be
+        stored."""
+        with self._loads.lock:
+            self._loads.forget(key)
+            return self._entries.delete(key)
+
+    def clear(self) -> None:
+        """Remove all entries."""
+        with self._loads.lock:
+            self._loads.forget_all()
+            self._entries.clear()
+
+    def stats(self) -> CacheStats:
+        """Return the number and the weight of the entries, and the counts of hits, misses and evictions."""
+        with self._loads.lock:
+            entries = self._entries
+            return CacheStats(len(entries), entries.weight, entries.hits, entries.misses, entries.evictions)
+
+    # Loading what is missing.
+
+    def get_or_load(self, key: K, load: Callable[[K], V]) -> V:
+        """Return the cached value, or else store and return `load(key)`. Concurrent callers for the same key
+        share one load. If it raises, they all get the exception, which is not cached."""
+        found: V | Absent = self._entries.get(key, ABSENT)
+        return self._loads.get(key, functools.partial(_loaded, load)) if found is ABSENT else found
+
+    async def get_or_await(self, key: K, load: Callable[[K], Awaitable[V]]) -> V:
+        """Like `get_or_load`, but awaits `load`. If the loading task is cancelled, a waiting task takes
+        over."""
+        found: V | Absent = self._entries.get(key, ABSENT)
+        return await self._loads.get_async(key, load) if found is ABSENT else found
+
+    @overload
+    def cached(self, function: F, **options: Unpack[CachedOptions]) -> F: ...
+    @overload
+    def cached(self, **options: Unpack[CachedOptions]) -> Callable[[F], F]: ...
+
+    def cached(
+        self,
+        function: Any = None,
+        *,
+        key: Callable[..., Hashable] | None = None,
+        ttl: float | str | timedelta | None = None,
+        name: str | None = None,
+    ) -> Any:
+        """Decorate a `def` or `async def` to cache its results by its arguments, which must be hashable.
+        Several functions may share a cache.
+
+            @users.cached
+            def load_user(name): ...
+
+        Args:
+            key: gets the arguments of a call, and returns what identifies the result in their place.
+            ttl: overrides the cache's TTL.
+            name: functions with the same name share their results."""
+        ttl_s = _seconds(ttl)
+        if function is None:
+            return functools.partial(self.cached, key=key, ttl=ttl, name=name)
+        check_options(function, key, name)
+        calls = cast("Cache[Any, Any]", self)
+
+        def key_of(args: tuple[Any, ...], keywords: dict[str, Any]) -> Hashable:
+            owner = name or function
+            call = (
+                _call(owner, args, keywords) if key is None else _call(owner, (key(*args, **keywords),), {})
+            )
+            return call if ttl_s is None else _TimedCall(call, ttl_s)
+
+        made: Any
+        if inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__):
+
+            async def made(*args: Any, **keywords: Any) -> Any:
+                return await calls.get_or_await(key_of(args, keywords), lambda _: function(*args, **keywords))
+        else:
+
+            def made(*args: Any, **keywords: Any) -> Any:
+                return calls.get_or_load(key_of(args, keywords), lambda _: function(*args, **keywords))
+
+        functools.update_wrapper(made, function)
+        setattr(made, _CACHED, key or function)
+
+        def keys_to_forget(args: tuple[Any, ...], keywords: dict[str, Any]) -> list[Hashable]:
+            call = FunctionCall(function, args, keywords)
+            return [key_of(each.args, each.keywords) for each in ([call] if key else spellings(call))]
+
+        if key is None and name is None:
+            self._decorated.add(qualified_name(function))
+        else:
+            setattr(made, _KEYS, getattr(made, _KEYS, {}) | {id(self): keys_to_forget})
+        return made
+
+    def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
+        """Remove a decorated function's result for these arguments, and return whether it was cached:
+        `users.forget(load_user, "ann")`. Raises TypeError if this cache has not decorated the function."""
+        layers = list(unwrapped(FunctionCall(cached, args, keywords)))
+        for layer in layers:
+            if hasattr(layer.function, _CACHED) and not isinstance(layer.function, MethodType):
+                warn_if_impossible(layer._replace(function=getattr(layer.function, _CACHED)))
+                break
+        for layer in layers:
+            keys_of = getattr(layer.function, _KEYS, {}).get(id(self))
+            # A bound method exposes its function's attributes, but its arguments lack `self`.
+            if keys_of is not None and not isinstance(layer.function, MethodType):
+                return self._delete_all(keys_of(layer.args, layer.keywords))
+        calls = [each for each in layers if qualified_name(each.function) in self._decorated]
+        if not calls:
+            raise not_cached(cached)
+        # A wrapper has the name of the function that it wraps, so any of the layers may be the cached one.
+        return self._delete_all([_call(*each) for call in calls for each in spellings(call)])
+
+    def _delete_all(self, keys: list[Any]) -> bool:
+        return sum(self.delete(cast("K", key)) for key in [*filter(_is_hashable, keys)] or keys) > 0
+
+    def _forked(self, lock: threading.RLock) -> None:
+        """Keep the entries after a fork, unless a thread of the parent was changing them at that moment."""
+        inherited, self._entries.lock = self._entries.lock, lock
+        if inherited is not None and not inherited.acquire(False):
+            self._entries.clear()
+
+    def _find(self, key: K) -> V | Absent:
+        found: V | Absent = self._entries.peek(key, ABSENT)
+        return found
+
+    def _keep(self, key: K, value: V) -> None:
+        ttl_s = key.ttl_s if isinstance(key, _TimedCall) else self._ttl_s
+        self._entries.put(key, value, self._weight(value), ttl_s)
+
+    def _weight(self, value: V) -> int:
+        if self._weigh is None:
+            return 1
+        weight = self._weigh(value)
+        if type(weight) is not int or weight < 0:
+            raise InvalidArgument(f"weigh must return a whole number of at least 0, got {weight!r:.80}")
+        return weight or 1
+
+
+class _TimedCall(tuple[Any, ...]):
+    """The cache key of a function call whose result has its own TTL. It compares equal to the same tuple
+    without a TTL."""
+
+    ttl_s: float
+
+    def __new__(cls, call: tuple[Any, ...], ttl_s: float) -> _TimedCall:
+        made = super().__new__(cls, call)
+        made.ttl_s = ttl_s
+        return made
+
+
+def _call(function: object, args: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Any, ...]:
+    return function, args, tuple(sorted(keywords.items()))
+
+
+def _is_hashable(key: Hashable) -> bool:
+    try:
+        hash(key)
+    except TypeError:
+        return False
+    return True
+
+
+def _loaded(load: Callable[[K], V], key: K) -> V:
+    value = load(key)
+    if isinstance(value, CoroutineType):
+        value.close()
+        raise TypeError(
+            "the function returned a coroutine, which cannot be kept: use get_or_await, or decorate the "
+            "`async def` itself"
+        )
+    return value
+
+
+def _seconds(ttl: float | str | timedelta | None) -> float | None:
+    if isinstance(ttl, timedelta):
+        ttl = ttl.total_seconds()
+    return None if ttl is None else duration_ms(str(ttl), "ttl", 1, TTL_MS_MAX) / 1000

@@ -1,0 +1,77 @@
+"""Decides what a shared cache does while the store is unreachable. With `on_outage="open"` it bypasses the
+store, and reads are misses. With "closed" the errors are raised."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from kvstore.apps.contact import Contact
+from kvstore.base.forks import now_s
+from kvstore.client.transport.plan import is_session_unknown
+from kvstore.errors import InvalidArgument, KvError, NotApplied, TooLarge
+
+if TYPE_CHECKING:
+    from kvstore.client import AsyncClient, Client
+
+log = logging.getLogger("kvstore.apps.cache_outage")
+
+
+class CacheOutage:
+    def __init__(self, kv: Client | AsyncClient, name: str, on_outage: str) -> None:
+        if on_outage not in ("open", "closed"):
+            raise InvalidArgument(f'on_outage must be "open" or "closed", got {on_outage!r:.80}')
+        self._kv, self._name, self._is_open = kv, name, on_outage == "open"
+        # The circuit breaker is kept on the client, because a program may create a new cache object for each
+        # request.
+        self._contact: Contact = kv._driver.attached.setdefault((CacheOutage, name), Contact())
+
+    def may_read(self) -> bool:
+        return not self._is_open or self._contact.may_ask(now_s())
+
+    def may_fill(self) -> bool:
+        """Return whether to store a loaded value. With "open", it is not stored after a failed request,
+        because the caller would probably wait for a second timeout."""
+        return not self._is_open or self._contact.is_healthy
+
+    @contextmanager
+    def asking(self) -> Iterator[float | None]:
+        """Wrap an optional request, and yield its timeout (None for the client's default). With "open",
+        suppress errors that indicate an outage. Others, such as a missing grant, are raised."""
+        if not self._is_open:
+            yield None
+            return
+        contact, asked_at = self._contact, now_s()
+        try:
+            yield min(self._kv._driver.timeout_s, contact.timeout_s(asked_at))
+        except KvError as error:
+            is_refusal = isinstance(error, NotApplied) and not error.retryable
+            if is_refusal or is_session_unknown(error) or self._kv.is_closed:
+                self._answered()
+                raise
+            if contact.is_healthy:
+                log.warning("the cache %s is bypassed until the store answers: %s", self._name, error)
+            contact.failed(asked_at, now_s())
+        else:
+            self._answered()
+
+    @contextmanager
+    def filling(self) -> Iterator[float | None]:
+        """Like `asking`, for the put of a loaded value. It suppresses all errors of the store."""
+        try:
+            with self.asking() as timeout:
+                yield timeout
+        except TooLarge as error:
+            warned: set[str] = self._kv._driver.attached.setdefault(TooLarge, set())
+            if self._name not in warned:
+                warned.add(self._name)
+                log.warning("the cache %s cannot keep a value, so each call loads it: %s", self._name, error)
+        except KvError:
+            pass
+
+    def _answered(self) -> None:
+        if not self._contact.is_healthy:
+            log.info("the cache %s is in use again", self._name)
+        self._contact.answered()

@@ -1,0 +1,368 @@
+"""Caches that several programs share, kept in the memory of the nodes or as ordinary keys of the store."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Awaitable, Callable, Hashable, Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypedDict, TypeVar, Unpack, overload
+
+from kvstore.apps.caches.functions import FunctionCall, FunctionNames, Keys, check_keys, qualified_name
+from kvstore.apps.caches.outage import CacheOutage
+from kvstore.apps.caches.serializers import Outdated, Serializer, TypedJson, check_serializer
+from kvstore.apps.caches.store_loads import loads_of
+from kvstore.client import Item, api_calls, arguments, cached, op
+from kvstore.client.aio.awaited import awaited
+from kvstore.client.following import check_client
+from kvstore.client.op import Operation
+from kvstore.client.steps import ASYNC, BLOCKING, Runner, Steps, stepwise
+from kvstore.client.transport.plan import ApiCall, is_session_unknown
+from kvstore.errors import Conflict, KvError, OutcomeUnknown
+from kvstore.reserved import CACHED, CACHES
+from kvstore.rules.documents import check_name
+
+if TYPE_CHECKING:
+    from kvstore.client import AsyncClient, Client
+    from kvstore.client.arguments import Duration
+
+C = TypeVar("C", "Client", "AsyncClient")
+D = TypeVar("D")
+K = TypeVar("K", bound=str | bytes)
+F = TypeVar("F", bound=Callable[..., Any])
+
+REPLICATED_TTL: Final = "10m"
+
+
+class CachedOptions(TypedDict, total=False):
+    key: Callable[..., Any] | None
+    ttl: Duration | None
+    name: str | None
+    serializer: Serializer | None
+
+
+class _Entries:
+    """Builds the operations of one cache: on the nodes' memory, or on ordinary keys if it is replicated."""
+
+    def __init__(self, name: str, replicated: bool, ttl: Duration | None) -> None:
+        check_name(name)
+        self._name, self.is_replicated = name, replicated
+        self._path = f"/v1/caches/{name}"
+        self.prefix = CACHED + f"{name}/".encode()
+        default_ttl = REPLICATED_TTL if replicated else None
+        self._ttl = default_ttl if ttl is None else arguments.seconds(ttl, "ttl")
+
+    def get(self, key: str | bytes) -> Operation[Any]:
+        return op.get(self._key(key)) if self.is_replicated else cached.get(self._name, key)
+
+    def put(
+        self, key: str | bytes, value: str | bytes, ttl: Duration | None, *, if_absent: bool = False
+    ) -> Operation[Any]:
+        ttl = self._ttl if ttl is None else ttl
+        if self.is_replicated:
+            return op.put(self._key(key), value, ttl=ttl, if_absent=if_absent)
+        return cached.put(self._name, key, value, ttl, if_absent=if_absent)
+
+    def delete(self, key: str | bytes) -> Operation[Any]:
+        return op.delete(self._key(key)) if self.is_replicated else cached.delete(self._name, key)
+
+    def describe(self) -> ApiCall[tuple[Any, int]]:
+        """Build the call that reads the settings and statistics. To answer it, every leader first loads the
+        latest settings. So after `redefine`, this call makes all leaders drop their entries."""
+        return self._on_settings(api_calls.get_document(self._path))
+
+    def redefine(self, described: dict[str, Any], revision: int) -> ApiCall[Any]:
+        """Write the settings unchanged, which empties the cache. The call raises Conflict if they were
+        written or deleted since `describe`, which has emptied the cache too."""
+        settings = {field: described[field] for field in ("capacity", "policy", "ttl") if field in described}
+        return self._on_settings(api_calls.put_document(self._path, settings, revision))
+
+    def _on_settings(self, call: ApiCall[D]) -> ApiCall[D]:
+        """Route a call on the cache's settings. All such calls have the same routing key, so they reach the
+        same node, which therefore has the latest settings."""
+        return call._replace(key=CACHES + self._name.encode())
+
+    def values(self, reads: dict[K, Operation[Any]]) -> dict[K, bytes]:
+        found = ((key, self.value(read.pending.result())) for key, read in reads.items())
+        return {key: value for key, value in found if value is not None}
+
+    def value(self, found: Item | bytes | None) -> bytes | None:
+        return found.value if isinstance(found, Item) else found
+
+    def was_there(self, result: Any) -> bool:
+        return bool(result.deleted if self.is_replicated else result)
+
+    def _key(self, key: str | bytes) -> bytes:
+        return self.prefix + arguments.octets(key, "key")
+
+
+class _Shared(Generic[C]):
+    """What `SharedCache` and `AsyncSharedCache` share."""
+
+    _runner: Runner
+
+    def __init__(
+        self,
+        kv: C,
+        name: str,
+        *,
+        replicated: bool = False,
+        ttl: Duration | None = None,
+        on_outage: Literal["open", "closed"] = "closed",
+        serializer: Serializer | None = None,
+    ) -> None:
+        check_client(kv, is_blocking=self._runner is BLOCKING)
+        self._kv: C = kv
+        self._entries = _Entries(name, replicated, ttl)
+        self._outage = CacheOutage(kv, name, on_outage)
+        self._serializer = TypedJson() if serializer is None else check_serializer(serializer)
+        self._cache = (name, replicated)
+        # Stored with the client, because a program may create several objects for the same cache.
+        self._loads = loads_of(kv)
+        self._names: FunctionNames = kv._driver.attached.setdefault(
+            (FunctionNames, self._cache), FunctionNames()
+        )
+
+    @overload
+    def cached(self, function: F, **options: Unpack[CachedOptions]) -> F: ...
+    @overload
+    def cached(self, **options: Unpack[CachedOptions]) -> Callable[[F], F]: ...
+
+    def cached(
+        self,
+        function: Any = None,
+        *,
+        key: Callable[..., Any] | None = None,
+        ttl: Duration | None = None,
+        name: str | None = None,
+        serializer: Serializer | None = None,
+    ) -> Any:
+        """Decorate a function to cache its results, keyed by its name and arguments, for all programs.
+
+            @pages.cached
+            def load_user(name): ...
+
+        Args:
+            key: gets the arguments of a call, and returns what identifies the result in their place.
+            ttl: overrides the cache's TTL.
+            name: replaces the function's name in the keys. Closures and bound methods need it if they differ
+                only in the objects that they use; without it, the second one runs uncached.
+            serializer: overrides the cache's serializer."""
+        if function is None:
+            return functools.partial(self.cached, key=key, ttl=ttl, name=name, serializer=serializer)
+        if self._runner is BLOCKING and inspect.iscoroutinefunction(function):
+            raise TypeError("an `async def` is not awaited here: decorate it with an AsyncSharedCache")
+        ttl_s = None if ttl is None else arguments.seconds(ttl, "ttl")
+        codec = self._serializer if serializer is None else check_serializer(serializer)
+        keys = self._names.give(function, key, name)
+        return keys.mark(self._wrap(function, keys, codec, ttl_s))
+
+    def _wrap(self, function: Any, keys: Keys, codec: Serializer, ttl_s: float | None) -> Callable[..., Any]:
+        """Return the function that looks up the results of `function`, and calls it on a miss."""
+        raise NotImplementedError
+
+    def _load_key(self, key: str | bytes) -> Hashable:
+        return self._cache, arguments.octets(key, "key")
+
+    @stepwise
+    def _get(self, key: str | bytes, default: object) -> Steps[Any]:
+        read, found = self._entries.get(key), None
+        if self._outage.may_read():
+            with self._outage.asking() as timeout:
+                found = self._entries.value((yield self._kv._call(read, timeout)))
+        return default if found is None else found
+
+    def _write(self, key: str | bytes, build: Callable[[], Operation[Any]]) -> Steps[Any]:
+        return self._loads.write(self._runner, [self._load_key(key)], lambda: self._kv._call(build(), None))
+
+    @stepwise
+    def _fill(self, key: str | bytes, ttl: Duration | None, value: bytes) -> Steps[Any]:
+        if self._outage.may_fill():
+            # The caller gets the loaded value even if caching it fails.
+            with self._outage.filling() as timeout:
+                yield self._kv._call(self._entries.put(key, value, ttl, if_absent=True), timeout)
+
+    @stepwise
+    def _remove_all(self) -> Steps[None]:
+        entries, call = self._entries, self._kv._driver.call
+        if entries.is_replicated:
+            yield self._kv.delete_range(entries.prefix)
+            return
+        with suppress(Conflict):
+            settings, revision = yield call(entries.describe(), None)
+            yield call(entries.redefine(settings, revision), None)
+        yield call(entries.describe(), None)
+
+
+class SharedCache(_Shared["Client"]):
+    """A thread-safe cache that is shared by all programs that use the same name.
+
+        pages = SharedCache(kv, "pages")
+        pages.get_or_load("/home", render)
+
+    Entries are kept in the memory of the nodes: `get` returns the last `put`, or nothing if the node that had
+    the entry is gone. Create the cache and set its size with `kvctl cache create pages`. With
+    `replicated=True`, entries are instead the keys `_cached/NAME/KEY`, which survive the loss of a node.
+
+    Args:
+        ttl: the lifetime of an entry. The default is the cache's setting, or 10 minutes if it is replicated.
+        on_outage: with "open", a read that the store does not answer is a miss, so cached functions run.
+            `put`, `delete`, `forget` and `clear` raise in any case.
+        serializer: has `dumps` and `loads` for the results of cached functions. The default is JSON, with
+            datetimes and dataclasses.
+    """
+
+    _runner = BLOCKING
+
+    @overload
+    def get(self, key: str | bytes) -> bytes | None: ...
+    @overload
+    def get(self, key: str | bytes, default: D) -> bytes | D: ...
+
+    def get(self, key: str | bytes, default: object = None) -> object:
+        """Return the entry's value, or `default` on a miss."""
+        return self._get(key, default)
+
+    def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
+        """Return the values of those keys that are cached, with one request to each node. The reads are
+        independent: they do not form a snapshot."""
+        reads = {key: self._entries.get(key) for key in check_keys(keys)}
+        if reads and self._outage.may_read():
+            with self._outage.asking() as timeout:
+                with self._kv.batch(timeout=timeout) as batch:
+                    for read in reads.values():
+                        batch.add(read)
+                return self._entries.values(reads)
+        return {}
+
+    @stepwise
+    def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> Steps[None]:
+        """Store a value. `ttl` overrides the cache's TTL."""
+        try:
+            yield from self._write(key, lambda: self._entries.put(key, value, ttl))
+        except OutcomeUnknown as error:
+            if not is_session_unknown(error):
+                raise
+            # The leader changed, so the put may be lost. Remove the entry, which may now be an older value.
+            yield self.delete(key)
+
+    @stepwise
+    def delete(self, key: str | bytes) -> Steps[bool]:
+        """Remove an entry, and return whether it existed."""
+        return self._entries.was_there((yield from self._write(key, lambda: self._entries.delete(key))))
+
+    @stepwise
+    def clear(self) -> Steps[None]:
+        """Remove all entries, for all programs. Unless the cache is replicated, this writes its settings
+        again, which needs the grant `admin`."""
+        keys = self._loads.keys_in_progress()
+        own: list[Hashable] = [key for key in keys if isinstance(key, tuple) and key[0] == self._cache]
+        yield from self._loads.write(self._runner, own, self._remove_all)
+
+    def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
+        """Return the cached value. If there is none, return `load(key)` and cache it, unless another process
+        has cached a value first. Concurrent callers in this process share one load."""
+        return self._get_or_load(key, load, None)
+
+    def _get_or_load(
+        self, key: str | bytes, load: Callable[[str | bytes], str | bytes], ttl: Duration | None
+    ) -> bytes:
+        def loaded() -> bytes:
+            value = arguments.synchronous(load(key), "load", "use an AsyncSharedCache")
+            return arguments.octets(value, "what was loaded")
+
+        put = functools.partial(self._fill, key, ttl)
+        return self._loads.load_and_put(self._load_key(key), lambda: self.get(key), loaded, put)
+
+    def _wrap(self, function: Any, keys: Keys, codec: Serializer, ttl_s: float | None) -> Callable[..., Any]:
+        @functools.wraps(function)
+        def made(*args: Any, **keywords: Any) -> Any:
+            def load(_: str | bytes) -> str | bytes:
+                result = arguments.synchronous(
+                    function(*args, **keywords), qualified_name(function), "use an AsyncSharedCache"
+                )
+                return codec.dumps(result)
+
+            if not keys.is_own:
+                return codec.loads(arguments.octets(load(""), "what was loaded"))
+            entry = keys.of(args, keywords)
+            stored = self._get_or_load(entry, load, ttl_s)
+            with suppress(Outdated):
+                return codec.loads(stored)
+            with suppress(KvError):
+                self.delete(entry)
+            return codec.loads(arguments.octets(load(entry), "what was loaded"))
+
+        return made
+
+    @stepwise
+    def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> Steps[bool]:
+        """Remove a decorated function's result for these arguments: `pages.forget(load_user, "ann")`."""
+        was_there = False
+        for key in self._names.keys_to_forget(FunctionCall(cached, args, keywords)):
+            was_there = (yield self.delete(key)) or was_there
+        return was_there
+
+
+class AsyncSharedCache(_Shared["AsyncClient"]):
+    """`SharedCache` for an AsyncClient."""
+
+    _runner = ASYNC
+
+    put = awaited(SharedCache.put)
+    delete = awaited(SharedCache.delete)
+    clear = awaited(SharedCache.clear)
+    forget = awaited(SharedCache.forget)
+
+    @overload
+    async def get(self, key: str | bytes) -> bytes | None: ...
+    @overload
+    async def get(self, key: str | bytes, default: D) -> bytes | D: ...
+
+    async def get(self, key: str | bytes, default: object = None) -> object:
+        """Return the entry's value, or `default` on a miss."""
+        return await self._get(key, default)
+
+    async def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
+        """Like `SharedCache.get_many`."""
+        reads = {key: self._entries.get(key) for key in check_keys(keys)}
+        if reads and self._outage.may_read():
+            with self._outage.asking() as timeout:
+                async with self._kv.batch(timeout=timeout) as batch:
+                    for read in reads.values():
+                        batch.add(read)
+                return self._entries.values(reads)
+        return {}
+
+    async def get_or_load(
+        self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]]
+    ) -> bytes:
+        """Like `SharedCache.get_or_load`, but awaits `load`."""
+        return await self._get_or_load(key, load, None)
+
+    async def _get_or_load(
+        self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]], ttl: Duration | None
+    ) -> bytes:
+        async def loaded() -> bytes:
+            return arguments.octets(await load(key), "what was loaded")
+
+        put = functools.partial(self._fill, key, ttl)
+        return await self._loads.load_and_put_async(self._load_key(key), lambda: self.get(key), loaded, put)
+
+    def _wrap(self, function: Any, keys: Keys, codec: Serializer, ttl_s: float | None) -> Callable[..., Any]:
+        @functools.wraps(function)
+        async def made(*args: Any, **keywords: Any) -> Any:
+            async def load(_: str | bytes) -> str | bytes:
+                return codec.dumps(await function(*args, **keywords))
+
+            if not keys.is_own:
+                return codec.loads(arguments.octets(await load(""), "what was loaded"))
+            entry = keys.of(args, keywords)
+            stored = await self._get_or_load(entry, load, ttl_s)
+            with suppress(Outdated):
+                return codec.loads(stored)
+            with suppress(KvError):
+                await self.delete(entry)
+            return codec.loads(arguments.octets(await load(entry), "what was loaded"))
+
+        return made

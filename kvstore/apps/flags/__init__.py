@@ -1,0 +1,1 @@
+"""Feature flags and experiments, evaluated in the program from a copy of their documents."""

@@ -1,0 +1,1 @@
+"""Rate limiters: in one process, and for the policies of a cluster."""

@@ -1,0 +1,58 @@
+"""Sends rate-limit checks to the cluster, and tells the circuit breaker whether it answered."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvstore.apps.contact import SILENCE_S, Contact
+from kvstore.apps.limits import limit_requests
+from kvstore.apps.limits.limit_requests import Outcome
+from kvstore.client.batch import OnOutcome
+from kvstore.client.transport.exchange import Event, Send
+from kvstore.client.transport.plan import ClientCore, Plan, execute
+from kvstore.errors import KvError, Unavailable
+
+
+def ask(
+    core: ClientCore,
+    contact: Contact,
+    checks: Sequence[bytes],
+    on_outcome: OnOutcome,
+    limit_s: float,
+    start: Event,
+) -> Plan[None]:
+    """Send checks in one request, and retry while nodes respond at all, as they do during an election.
+    Records in `contact` whether a verdict came. Raises if the entire request fails."""
+    is_answered = False
+
+    def note_outcome(number: int, outcome: Outcome) -> None:
+        nonlocal is_answered
+        is_answered = is_answered or not contact.is_not_ready(outcome)
+        on_outcome(number, outcome)
+
+    call = limit_requests.check(checks, note_outcome, attempt_s_max=SILENCE_S)
+    plan = execute(core, call, min(limit_s, contact.timeout_s(start.now)), start)
+    now = heard_at = start.now
+    try:
+        effect = next(plan)
+        while True:
+            if contact.is_starting and heard_at == start.now and not isinstance(effect, Send):
+                raise Unavailable("no node can be reached")
+            event = yield effect
+            now = event.now
+            if event.reply is not None:
+                heard_at = now
+            elif isinstance(effect, Send) and now - heard_at >= SILENCE_S:
+                raise Unavailable(f"no node has answered for {SILENCE_S:g} s")
+            effect = plan.send(event)
+    except StopIteration:
+        pass
+    except KvError as error:
+        is_answered = is_answered or contact.is_refusal(error)
+        raise
+    finally:
+        plan.close()
+        if is_answered:
+            contact.answered()
+        else:
+            contact.failed(start.now, now)

@@ -1,0 +1,195 @@
+"""The limiter for the cluster's policies, on asyncio."""
+
+# ruff: noqa: ASYNC109 - a check that times out still returns a verdict.
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from kvstore.apps.contact import ELECTION_S, SILENCE_S
+from kvstore.apps.document_file import FilePath
+from kvstore.apps.limits.base_limiter import BaseLimiter
+from kvstore.apps.limits.shared_limits import Own, RequestKind, WithoutPolicies, check_cost
+from kvstore.apps.limits.waiting import AsyncQueues
+from kvstore.apps.verdict import Verdict
+from kvstore.client.aio.client import AsyncClient
+from kvstore.client.aio.coalesce import Coalescer
+from kvstore.client.following import AsyncBackgroundWatch
+from kvstore.client.steps import run_async
+from kvstore.errors import KvError
+from kvstore.reserved import LIMITS
+
+if TYPE_CHECKING:
+    from kvstore.client.arguments import Duration
+
+
+class AsyncLimiter(BaseLimiter):
+    """Checks requests against the cluster's policies (`kvctl limit apply`), which all processes share.
+
+        limiter = AsyncLimiter(kv)
+        verdict = await limiter.check(user="ann", endpoint="POST /api/x")
+        if not verdict.allowed: ...                             # .retry_after .headers
+
+    It belongs to the event loop of its client, and stops when the client or the limiter is closed.
+
+    Args:
+        file: where the policies are saved, for a process that starts during an outage.
+        without_policies: what a check does in an outage if no policies were ever seen: "open" admits the
+            request, and "closed" rejects it. By default it raises Unavailable."""
+
+    _check_errors = (KvError, TimeoutError)
+
+    def __init__(
+        self,
+        kv: AsyncClient,
+        *,
+        file: FilePath | None = None,
+        without_policies: WithoutPolicies | None = None,
+    ) -> None:
+        if not isinstance(kv, AsyncClient):
+            raise TypeError(f"expected an AsyncClient, not {type(kv).__name__}")
+        super().__init__(kv._driver, file, without_policies)
+        self._coalescer = Coalescer(kv._driver)
+        self._following = AsyncBackgroundWatch(kv, self._callbacks, prefix=LIMITS, snapshot=True)
+
+    def _forked(self) -> None:
+        super()._forked()
+        self._has_policies: asyncio.Event = asyncio.Event()
+        self._queues = AsyncQueues()
+        self._tasks = set[asyncio.Task[None]]()
+        """The tasks that fetch allowances in the background."""
+
+    async def __aenter__(self) -> AsyncLimiter:
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()
+
+    @property
+    def is_in_contact(self) -> bool:
+        """False if the cluster gave no verdict on the last check that was sent to it."""
+        return self._limits.contact.is_healthy
+
+    @property
+    def has_policies(self) -> bool:
+        """Whether policies are known, from the cluster or from the file."""
+        return self._policies.was_read
+
+    def start(self) -> None:
+        """Start watching the policies now. Otherwise the first check starts the watch."""
+        self._following.start()
+
+    async def close(self) -> None:
+        """Stop the background tasks. The client stays open."""
+        self._following.close()
+        self._limits.stop_following()
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+        await self._following.wait_closed()
+
+    async def check(
+        self,
+        *,
+        user: str | None = None,
+        key: str | None = None,
+        ip: str | None = None,
+        endpoint: str | None = None,
+        tier: str | None = None,
+        cost: int = 1,
+        own: Own = (),
+        timeout: Duration | None = None,
+    ) -> Verdict:
+        """Charge the request to all policies that match it, or to none if one of them rejects it.
+
+        Args:
+            key: an API key. Only its hash leaves this process.
+            own: additional limits that are charged with the policies. In an outage they are enforced locally.
+            endpoint: method and path, like "POST /api/x".
+            timeout: how many seconds to wait for the cluster; by default the client's timeout. After that, or
+                after 0.5 s without any response, each policy's `on_outage` decides.
+
+        Raises:
+            InvalidArgument: an argument is invalid, or the cost is more than a policy can ever admit.
+            Unavailable: no node has answered since this limiter was created, and it has no fallback.
+            RuntimeError: the running event loop is not the client's."""
+        self._following.start()
+        if not self._has_policies.is_set() and not self._limits.contact.is_starting:
+            await self._wait_for_policies()
+        kind = self._limits.kind_of((user, key, ip, endpoint, tier), own)
+        if cost != 1 or type(cost) is not int:
+            check_cost(cost)
+        verdict = self._limits.decide_locally(kind, cost)
+        if verdict is None:
+            return await run_async(self._ask(kind, cost, timeout, asyncio.get_running_loop().time()))
+        if self._limits.is_low:
+            self._prefetch_soon(kind)
+            if any(each.is_asking for each in kind.prefetches):
+                # Yield, or a program that awaits nothing else would never receive the new allowance.
+                await asyncio.sleep(0)
+        return verdict
+
+    async def acquire(
+        self,
+        *,
+        user: str | None = None,
+        key: str | None = None,
+        ip: str | None = None,
+        endpoint: str | None = None,
+        tier: str | None = None,
+        cost: int = 1,
+        timeout: Duration | None = None,
+    ) -> Verdict:
+        """Like `check`, but wait until the request is admitted, and then for a leaky bucket's delay.
+
+        Raises RateLimited as soon as it is clear that the request will not be admitted within `timeout`
+        seconds (None: no bound), or if a rate of 0 blocks it."""
+        self._following.start()
+        check = partial(self.check, user=user, key=key, ip=ip, endpoint=endpoint, tier=tier, cost=cost)
+        return await self._queues.acquire((user, key, ip, endpoint, tier), check, timeout)
+
+    def check_here(
+        self,
+        *,
+        user: str | None = None,
+        key: str | None = None,
+        ip: str | None = None,
+        endpoint: str | None = None,
+        tier: str | None = None,
+        own: Own = (),
+    ) -> Verdict | None:
+        """Return the verdict of `check` if it needs no I/O. Otherwise charge nothing and return None."""
+        self._following.check()
+        if not self._has_policies.is_set():
+            return None
+        kind = self._limits.kind_of((user, key, ip, endpoint, tier), own)
+        verdict = self._limits.decide_locally(kind, 1)
+        if self._limits.is_low:
+            self._prefetch_soon(kind)
+        return verdict
+
+    async def _combine(self, check: bytes, limit_s: float) -> Any:
+        # Checks with different timeouts may be sent in one request, so each enforces its own timeout.
+        async with asyncio.timeout(limit_s):
+            return await self._coalescer.combine(self._send, check, ELECTION_S)
+
+    async def _wait_for_policies(self) -> None:
+        """Wait for the policies, until at most `SILENCE_S` after the first check."""
+        loop = asyncio.get_running_loop()
+        self._wait_until = self._wait_until or loop.time() + SILENCE_S
+        if loop.time() < self._wait_until:
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(self._wait_until):
+                    await self._has_policies.wait()
+
+    def _prefetch_soon(self, kind: RequestKind) -> None:
+        for held, call in self._limits.prefetch_calls(kind):
+            task = asyncio.get_running_loop().create_task(
+                run_async(self._prefetch(held, call)), name="kvstore-allowance"
+            )
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)

@@ -1,0 +1,1 @@
+"""Rate limits in web applications: middlewares, and the decorators and dependencies of frameworks."""

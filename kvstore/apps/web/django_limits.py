@@ -1,0 +1,129 @@
+"""Rate limits for Django, which see `request.user`: a decorator for views, and a class for `MIDDLEWARE`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import wraps
+from itertools import dropwhile
+from typing import Any, Final, TypeVar, Unpack, cast
+
+from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.http import HttpRequest, HttpResponse
+from django.utils.module_loading import import_string
+
+from kvstore.apps.caches.functions import FunctionCall, unwrapped
+from kvstore.apps.limits.blocking_limiter import BlockingLimiter
+from kvstore.apps.verdict import Verdict
+from kvstore.apps.web.limit_responses import set_fields, status_of
+from kvstore.apps.web.middleware import endpoint_of, refusal
+from kvstore.apps.web.request_limiter import LocalLimit, Options, Origin, RequestLimiter, awaited, id_of
+
+V = TypeVar("V", bound=Callable[..., Any])
+
+_WAS_ANONYMOUS: Final = "_kvstore_was_anonymous"
+_REST_ADVICE: Final = (
+    "REST framework authenticates later, so put method_decorator(limit_django(...)) on the view's methods"
+)
+
+
+def limit_django(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Options]) -> Callable[[V], V]:
+    """Return a decorator for views, which may be `async def`: `@limit_django("5/minute")`.
+
+    The options are those of `RequestLimiter`. Their functions are plain `def`s, and may use the database.
+    `user` defaults to the name of the logged-in user, else to the id. `on_refused` returns an
+    `HttpResponse`."""
+    options.setdefault("user", _logged_in_user)
+    limits = RequestLimiter(limiter, is_async=False, **options)
+
+    def refuse(request: HttpRequest, verdict: Verdict) -> Any:
+        if (own := limits.own_refusal(request, verdict)) is not None:
+            own.status_code = status_of(own.status_code, verdict)
+            return own
+        headers, body = refusal(verdict)
+        return HttpResponse(body, status=verdict.status, headers=headers)
+
+    def finish(request: HttpRequest, response: Any, verdict: Verdict) -> Any:
+        if _is_authenticated_late(request, response):
+            limits.warn_if_needed({"user"}, _origin_of(request), _REST_ADVICE)
+        elif hasattr(request, _WAS_ANONYMOUS) and not hasattr(request, "user"):
+            limits.warn_if_needed({"user"}, _origin_of(request))
+        set_fields(response.headers, verdict)
+        return response
+
+    def decorate(view: V) -> V:
+        def limited(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
+            verdict = limits.admit(request, _origin_of(request))
+            response = view(request, *arguments, **named) if verdict.allowed else refuse(request, verdict)
+            return finish(request, response, verdict)
+
+        async def limited_async(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
+            verdict = await sync_to_async(limits.check)(request, _origin_of(request))
+            if not verdict.allowed:
+                return finish(request, await sync_to_async(refuse)(request, verdict), verdict)
+            if verdict.delay:
+                await asyncio.sleep(verdict.delay)
+            return finish(request, await awaited(view(request, *arguments, **named)), verdict)
+
+        return cast(V, wraps(view)(limited_async if _is_async(view) else limited))
+
+    return decorate
+
+
+class LimitDjango:
+    """Limits all requests. List "kvstore.apps.LimitDjango" in `MIDDLEWARE`, after the authentication.
+
+    The setting `KVSTORE_LIMITS` holds the arguments of `limit_django`. The limiter and the functions may be
+    given as dotted paths: `{"limiter": "shop.limits.limiter", "skip": ["/livez"]}`."""
+
+    sync_capable = async_capable = True
+
+    def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
+        options = dict(getattr(settings, "KVSTORE_LIMITS", {}))
+        if "limiter" not in options:
+            raise ImproperlyConfigured(
+                'LimitDjango needs a setting like KVSTORE_LIMITS = {"limiter": "100/minute"}'
+            )
+        classes = [each.rpartition(".")[2] for each in settings.MIDDLEWARE]
+        later = dropwhile(lambda name: name != type(self).__name__, classes)
+        if "AuthenticationMiddleware" in later and "user" not in options:
+            raise ImproperlyConfigured("in MIDDLEWARE, LimitDjango must come after AuthenticationMiddleware")
+        for name, value in options.items():
+            is_path = isinstance(value, str) and "." in value and all(map(str.isidentifier, value.split(".")))
+            options[name] = import_string(value) if is_path else value
+        self._limited = limit_django(**options)(get_response)
+        if iscoroutinefunction(get_response):
+            markcoroutinefunction(self)
+
+    def __call__(self, request: HttpRequest) -> Any:
+        return self._limited(request)
+
+
+def _is_async(view: Callable[..., Any]) -> bool:
+    """The `dispatch` of an async class-based view is a plain `def` that returns a coroutine."""
+    owners = (call.args[0] for call in unwrapped(FunctionCall(view, (), {})) if call.args)
+    return iscoroutinefunction(view) or any(getattr(each, "view_is_async", False) for each in owners)
+
+
+def _logged_in_user(request: HttpRequest) -> Any:
+    """None if the request is anonymous, and "" if its user cannot be named."""
+    user = getattr(request, "user", None)
+    if user is not None and user.is_authenticated:
+        return getattr(user, "get_username", str)() or id_of(user)
+    setattr(request, _WAS_ANONYMOUS, True)
+    return None
+
+
+def _origin_of(request: HttpRequest) -> Origin:
+    endpoint = endpoint_of(request.method, request.path, request.path.removesuffix(request.path_info))
+    return Origin(endpoint, request.META.get("REMOTE_ADDR"), request.META.get("HTTP_X_FORWARDED_FOR", ""))
+
+
+def _is_authenticated_late(request: HttpRequest, response: Any) -> bool:
+    """Whether REST framework has authenticated a request that was anonymous when it was checked."""
+    if not (hasattr(request, _WAS_ANONYMOUS) and "auth" in vars(request)):
+        return False
+    inner = (getattr(response, "renderer_context", None) or {}).get("request")
+    return getattr(inner, "successful_authenticator", None) is not None

@@ -1,0 +1,654 @@
+"""Executes one call: picks a node, retries, and decides what a failure means.
+
+A write's *identity* is its session and sequence number. The *shard clock* is a shard's replicated time.
+
+A plan is a generator that yields effects (`Send`, `Sleep`) and ends with the call's result or error. It does
+no I/O, reads no clock and draws no random number: these arrive in the `Event` that answers each effect. Both
+clients drive the same plans, and tests drive them by hand.
+
+The rules:
+
+1. The shard's leader is tried first, then the other nodes. Nodes that failed recently come last.
+2. A failed request is repeated at another node at once, even if it may have arrived: reads change
+   nothing, and a write carries an identity (`session.py`) by which it is applied only once.
+3. Errors like `no-leader` and `overloaded` are retried with backoff and full jitter until the deadline.
+4. A write that may have been applied raises `OutcomeUnknown` at the deadline, or if a later attempt is
+   rejected. Errors at the deadline list what happened at each node.
+
+Each attempt has its own, growing timeout, so that a frozen node costs one attempt and not the entire call.
+A long attempt ends early if its node fails a probe (`probes.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Mapping
+from enum import Enum
+from typing import TYPE_CHECKING, Generic, NamedTuple, NoReturn, Protocol, TypeVar
+
+from kvstore.client import arguments, telemetry
+from kvstore.client.transport import codec
+from kvstore.client.transport.codec import Garbled
+from kvstore.client.transport.exchange import (
+    CLOSED,
+    OVERDUE,
+    Event,
+    Failure,
+    Fault,
+    Reply,
+    Request,
+    Send,
+    Sleep,
+)
+from kvstore.client.transport.routes import Routes
+from kvstore.client.transport.session import Sessions, Ticket
+from kvstore.errors import (
+    Conflict,
+    InvalidArgument,
+    ItemLost,
+    KvError,
+    Locked,
+    LockLost,
+    NotANumber,
+    NotReady,
+    OutcomeUnknown,
+    OutOfRange,
+    Overloaded,
+    ReadTimeout,
+    Unavailable,
+    WrongRoute,
+)
+
+if TYPE_CHECKING:
+    from kvstore.client.arguments import Duration
+    from kvstore.client.transport.probes import Probe, Probing
+
+T = TypeVar("T")
+Plan = Generator[Send | Sleep, Event, T]
+
+BACKOFF_S_MIN = 0.05
+BACKOFF_S_MAX = 1.0
+ATTEMPT_S_MIN = 1.0
+"""The timeout of an attempt until two attempts have timed out; it then doubles with each timeout. It must be
+well above a busy node's worst latency, because an attempt that is abandoned too early doubles the work."""
+LAST_ATTEMPT_S_MIN = 0.01
+"""No attempt is made with less time than this."""
+FAIR_ATTEMPT_S = 0.1
+"""The time that must be left to retry a write that has certainly not been applied. If a quarter of the call's
+timeout is less, that is enough. A hurried attempt could time out, which would turn a certain failure into an
+unknown outcome."""
+SERVED_S_MAX = 600.0
+"""The longest that a node works on a request (`KV-Timeout`)."""
+ANSWER_SHARE = 0.9
+"""The share of an attempt's timeout that the server may use, so that its error arrives before we give up."""
+WAIT_ANSWER_S = 5.0
+"""The margin by which the `KV-Timeout` of a long poll exceeds its wait. With less, the server would cut the
+wait short."""
+CONTACT_S_MIN = 0.9
+"""If an attempt lasts longer than this before it fails, assume that a live node was serving the long poll."""
+REFRESH_S_MAX = 1.0
+WRONG_ROUTES_MAX = 3
+"""After this many 421 (wrong node) responses in one call, the `KV-Epoch` header is left out. Without that
+header, a node forwards the request to the leader instead of rejecting it."""
+RESTARTS_MAX = 2
+
+_IS_RESULT = (Conflict, NotANumber, OutOfRange, Locked, LockLost, ItemLost)
+"""Errors that the store records as a write's result. They are final even if an earlier attempt's outcome is
+unknown."""
+_IS_TIMEOUT = (ReadTimeout, OutcomeUnknown)
+"""The errors by which a node reports that an attempt timed out."""
+
+
+class Kind(Enum):
+    READ = "read"
+    WRITE = "write"
+    """Carries a session and sequence number, so that retries are applied once."""
+    REPEATABLE = "repeatable"
+    """An idempotent write, which needs no sequence number."""
+
+
+class Parts(Protocol[T]):
+    """Tracks a call with many parts, like a batch, in which each attempt may settle only some parts."""
+
+    def merge(self, earlier: T | None, later: T) -> T:
+        """Combine the results of two attempts, keeping the parts that are already settled."""
+        ...
+
+    def unsettled(self, result: T) -> KvError | None:
+        """Return an error that is worth another attempt, or None."""
+        ...
+
+    def is_refused(self, result: T) -> bool:
+        """Whether all writes were rejected with `session-unknown`, so that none was applied by this
+        attempt."""
+        ...
+
+    def abandon(self, result: T, *, is_unknown: bool, tried: list[tuple[str, str]]) -> T:
+        """Return the final result at the deadline. With `is_unknown`, unsettled writes may have been applied.
+        `tried` lists what happened at each node, for the errors."""
+        ...
+
+
+class ApiCall(NamedTuple, Generic[T]):
+    """A request and the decoder of its response, independent of nodes and attempts."""
+
+    kind: Kind
+    method: str
+    target: str
+    decode: Callable[[Reply], T]
+    """Decodes a successful response, or a 404 with a code in `absent`. Raises Garbled or a KvError."""
+    body: bytes = b""
+    headers: tuple[tuple[str, str], ...] = ()
+    key: bytes | None = None
+    """The key by which the call is routed; None if any node will do."""
+    other_keys: tuple[bytes, ...] = ()
+    """Further keys of a transaction, which may be on other shards."""
+    is_anywhere: bool = False
+    """Any replica may answer (a stale read), so the calls are spread over the nodes."""
+    is_long: bool = False
+    """The request may take seconds, so each attempt gets half of the remaining time."""
+    attempt_s_max: float | None = None
+    """A fixed timeout per attempt, for callers that prefer another node or a failure to waiting."""
+    parts: Parts[T] | None = None
+    absent: tuple[str, ...] = ()
+    """The error codes of a 404 that is passed to `decode`. Any other 404 raises."""
+    wait_s: float = 0.0
+    """For a long poll: how long the server may delay its response, over all attempts."""
+    waiting: Callable[[float], tuple[str, bytes]] | None = None
+    """For a long poll: builds the URL path with query, and the body, for the remaining seconds of the
+    wait."""
+    place_probe: Probe | None = None
+    """Set for a long poll that has a place in a lock's queue: how its node is probed."""
+    on_identity: Callable[[Ticket], None] | None = None
+    """Is called with each identity under which the write is sent."""
+    uses_leader_epoch: bool = False
+    """The data lives only in the memory of the shard's leader. `KV-Clock` and `KV-Since` then carry the
+    leader's epoch, which changes with each term, in place of the shard clock."""
+    end_parted: Callable[[T, bool], T | None] | None = None
+    """Set for a batch that uses the leader's epoch, and called when several shards have answered it. It takes
+    the result so far and whether an earlier attempt may have been applied, and returns the final result, or
+    None to try again."""
+
+    @property
+    def is_write(self) -> bool:
+        return self.kind is Kind.WRITE
+
+    def as_call(self) -> ApiCall[T]:
+        """Lets callers treat an `ApiCall` and an `Operation` alike."""
+        return self
+
+
+class ClientCore:
+    """The state that all calls of a client share. A threaded driver must not advance two plans at once."""
+
+    def __init__(
+        self, routes: Routes, sessions: Sessions, *, is_routing: bool = True, is_patient: bool = True
+    ) -> None:
+        self.routes = routes
+        self.sessions = sessions
+        self.is_routing = is_routing
+        """If False, routes are never fetched and nodes forward the requests. For clients that make a call or
+        two."""
+        self.is_patient = is_patient
+        """False: give up as soon as every endpoint has refused the connection twice."""
+        self.reads_alone_until = float("-inf")
+        """Reads are not coalesced until this time, because some node omits TTLs in batches (`batch`)."""
+        self.single_until: dict[str, float] = {}
+        """For each node that does not support `/v1/requests` (`sharing`): the time at which to try that route
+        again."""
+        self.slow: set[int] = set()
+        """Shards that answered later than a newer request to the same node. Their calls are batched
+        separately, so that they do not delay other shards."""
+
+
+def time_limit_s(timeout: Duration) -> float:
+    """Convert a caller's timeout to seconds. Even a timeout of 0 allows one quick attempt."""
+    found = arguments.seconds(timeout, "timeout", may_be_zero=True, may_be_endless=True)
+    return max(LAST_ATTEMPT_S_MIN, found)
+
+
+def execute(core: ClientCore, call: ApiCall[T], timeout_s: float, start: Event) -> Plan[T]:
+    """Return the plan that executes `call` within `timeout_s`. An abandoned plan must be closed."""
+    return _Execution(core, call, timeout_s, start).run()
+
+
+def prepare(core: ClientCore, timeout_s: float, start: Event) -> Plan[None]:
+    """Fetch the routes if they are due, so that the caller can divide its work by shard."""
+    if core.is_routing and core.routes.is_fetch_due(start.now):
+        yield from _fetch_routes(core.routes, start.now + timeout_s, start)
+
+
+class _Fetched(NamedTuple):
+    event: Event
+    """The last event, which has the current time."""
+    tried: dict[str, str]
+    """The failure at each node that was tried."""
+
+
+def _fetch_routes(routes: Routes, deadline: float, start: Event) -> Plan[_Fetched]:
+    """Try at most two nodes. A failure is not an error, because any node can serve a call without routes."""
+    event, tried = start, dict[str, str]()
+    for address in routes.order(None, event.now)[:2]:
+        limit_s = min(REFRESH_S_MAX, (deadline - event.now) / 4)
+        if limit_s < LAST_ATTEMPT_S_MIN:
+            break
+        event = yield Send(address, Request("GET", "/v1/routes", {}, b""), limit_s)
+        if event.reply is None:
+            routes.note_failure(address, event.now)
+            if event.failure is not None:
+                tried[address] = describe_failure(event.failure)
+            continue
+        try:
+            if event.reply.status == 200:
+                routes.learn(codec.document(event.reply), event.now)
+                routes.note_answer(address)
+                break
+        except Garbled as error:
+            tried[address] = f"routes: {error}"
+    return _Fetched(event, tried)
+
+
+class _Execution(Generic[T]):
+    """The state of one call across its attempts."""
+
+    def __init__(self, core: ClientCore, call: ApiCall[T], timeout_s: float, start: Event) -> None:
+        self.core = core
+        self.routes = core.routes
+        self.call = call
+        self.timeout_s = timeout_s
+        self.now = start.now
+        self.rng = start.rng
+        self.deadline = start.now + timeout_s
+        self.wait_until = start.now + call.wait_s
+        self.contact_at = start.now
+        """The time at which a node was last known to be working on the call."""
+        self.timeout_count = 0
+        self.round_count = 0
+        self.refusal_count = 0
+        self.wrong_route_count = 0
+        self.restart_count = 0
+        self.avoid: set[str] = set()
+        """The nodes that have failed in this round."""
+        self.tried: dict[str, str] = {}
+        """The outcome of the last attempt at each node, for the error message."""
+        self.last_error: KvError | None = None
+        self.attempt = 0
+        """The number of attempts that were sent with the current identity."""
+        self.is_maybe_applied = False
+        self.partial: T | None = None
+        self.shard: int | None = None
+        self.ticket: Ticket | None = None
+        self.since: int | None = None
+        """The value of `KV-Since`: the shard clock known when the identity was created, the same in all
+        attempts."""
+        self.has_new_clock = False
+        """Whether the last response included the shard clock."""
+        self.leader_epoch = 0
+        """The leader's epoch from the last response; see `ApiCall.uses_leader_epoch`."""
+
+    def run(self) -> Plan[T]:
+        call, failed_at = self.call, None
+        if self.timeout_s <= 0:
+            raise Unavailable("there was no time left to send it")
+        probing = self.probing() if call.wait_s or call.is_long else None
+        try:
+            while True:
+                if self.core.is_routing and call.key is not None and self.routes.is_fetch_due(self.now):
+                    yield from self.fetch_routes()
+                self.shard = self.routes.shard_of(call.key) if call.key is not None else None
+                if call.kind is Kind.WRITE and self.ticket is None:
+                    self.begin_identity()
+                address = self.next_address()
+                is_direct = self.shard is not None and address == self.routes.leader_of(self.shard)
+                attempt_s = self.attempt_s()
+                if failed_at is not None:
+                    self.log_retry(failed_at, address)
+                send = Send(address, self.request(is_direct, attempt_s), attempt_s)
+                event = (yield send) if probing is None else (yield from probing.send(send, self.now))
+                if event.reply is not None or event.now - self.now > CONTACT_S_MIN:
+                    self.contact_at = event.now
+                self.now, self.rng = event.now, event.rng
+                try:
+                    return self.settle(address, event)
+                except _Again as again:
+                    wait_s, failed_at = again.wait_s, address
+                yield from self.prepare_next(wait_s)
+                if self.partial is not None and self.is_over():
+                    assert call.parts is not None
+                    return call.parts.abandon(
+                        self.partial, is_unknown=self.is_maybe_applied, tried=self.tried_nodes()
+                    )
+                self.give_up_if_over()
+        finally:
+            if probing is not None:
+                probing.close()
+            if self.ticket is not None:
+                self.ticket.finish()
+
+    # Before an attempt.
+
+    def probing(self) -> Probing | None:
+        from kvstore.client.transport import probes  # late, so that one-shot commands start faster
+
+        if self.call.wait_s:
+            probe = self.call.place_probe
+            return probes.Probing(self.routes, probe or probes.READY, has_place=probe is not None)
+        if len(self.routes.addresses) == 1:
+            return None  # long work would only start again at the same node
+        return probes.Probing(self.routes, probes.ALIVE, has_place=False)
+
+    def fetch_routes(self) -> Plan[None]:
+        fetched = yield from _fetch_routes(self.routes, self.deadline, Event(self.now, self.rng))
+        self.now, self.rng = fetched.event.now, fetched.event.rng
+        for address, what in fetched.tried.items():
+            self.tried.setdefault(address, what)
+
+    def log_retry(self, failed_at: str, address: str) -> None:
+        # The rest of the path has keys and tokens, and the rest of a reason may quote a response.
+        route = "/".join(self.call.target.partition("?")[0].split("/")[:3])
+        why = self.tried.get(failed_at, "session-unknown").partition(":")[0]
+        step = "retrying there" if address == failed_at else f"failing over to {address}"
+        telemetry.debug("%s %s failed at %s (%s): %s", self.call.method, route, failed_at, why, step)
+
+    def begin_identity(self) -> None:
+        self.ticket, self.attempt = self.core.sessions.begin(), 0
+        if self.call.on_identity is not None:
+            self.call.on_identity(self.ticket)
+        if self.call.uses_leader_epoch:
+            routed = 0 if self.shard is None else self.routes.leader_epoch_of(self.shard)
+            self.since = self.leader_epoch or routed
+        elif self.shard is not None:
+            self.since = self.routes.clock_of(self.shard, self.now)
+        if self.since is not None and self.call.other_keys:
+            # `KV-Since` is one value for all shards: send the highest clock, so that no shard rejects the
+            # write as too old.
+            clocks = [self.routes.clock_of(shard, self.now) for shard in self.other_shards()]
+            known = [clock for clock in clocks if clock is not None]
+            self.since = max(self.since, *known) if known and len(known) == len(clocks) else None
+
+    def other_shards(self) -> set[int]:
+        found = (self.routes.shard_of(key) for key in self.call.other_keys)
+        return {shard for shard in found if shard is not None}
+
+    def next_address(self) -> str:
+        shard = None if self.call.is_anywhere else self.shard
+        if shard is not None and not self.avoid:
+            leader = self.routes.leader_of(shard)
+            if leader is not None and not self.routes.is_suspect(leader, self.now):
+                return leader
+        ranked = self.routes.order(shard, self.now)
+        return next((address for address in ranked if address not in self.avoid), ranked[0])
+
+    def attempt_s(self) -> float:
+        remaining_s = max(LAST_ATTEMPT_S_MIN, self.deadline - self.now)
+        if self.call.attempt_s_max is not None:
+            return min(remaining_s, self.call.attempt_s_max)
+        if self.call.is_long:
+            return min(remaining_s, max(ATTEMPT_S_MIN, remaining_s / 2), SERVED_S_MAX)
+        doublings = min(max(0, self.timeout_count - 1), 10)
+        return min(remaining_s, self.wait_left_s() + ATTEMPT_S_MIN * (1 << doublings))
+
+    def wait_left_s(self) -> float:
+        return max(0.0, self.wait_until - self.now) if self.call.wait_s else 0.0
+
+    def request(self, is_direct: bool, attempt_s: float) -> Request:
+        target, body = self.call.target, self.call.body
+        headers = dict(self.call.headers)
+        headers["KV-Timeout"] = codec.milliseconds(min(attempt_s * ANSWER_SHARE, SERVED_S_MAX))
+        if self.call.wait_s:
+            headers["KV-Timeout"] = codec.milliseconds(self.wait_left_s() + WAIT_ANSWER_S)
+            if self.call.waiting is not None:
+                target, body = self.call.waiting(self.wait_left_s())
+        if is_direct and self.routes.epoch is not None and self.wrong_route_count < WRONG_ROUTES_MAX:
+            headers["KV-Epoch"] = self.routes.epoch
+        if self.ticket is not None:
+            self.attempt += 1
+            if self.attempt > 1:
+                headers["KV-Attempt"] = str(self.attempt)
+            headers["KV-Session"] = self.ticket.session
+            headers["KV-Sequence"] = str(self.ticket.sequence)
+            headers["KV-Acked-Below"] = str(self.ticket.acked_below)
+            if self.since is not None:
+                headers["KV-Since"] = str(self.since)
+        return Request(self.call.method, target, headers, body)
+
+    # After an attempt.
+
+    def settle(self, address: str, event: Event) -> T:
+        """Evaluate an attempt: return the call's result, raise its final error, or raise _Again to retry."""
+        reply = event.reply
+        if reply is None:
+            assert event.failure is not None
+            if event.failure is CLOSED:
+                self.tried[address], self.deadline = CLOSED.detail, self.now
+                raise _Again(0.0)
+            if event.failure is OVERDUE:  # no fault of the node
+                self.is_maybe_applied |= self.call.is_write
+                raise _Again(0.0)
+            self.note_failure(address, event.failure)
+            raise _Again(None)
+        self.routes.note_answer(address)
+        self.refusal_count = 0
+        self.learn_from(reply.headers)
+        if self.ticket is not None and self.has_new_clock and reply.status < 500:
+            self.ticket.note_answer(address, int(reply.headers["kv-shard"]))
+        if reply.status >= 400 and not self.is_absence(reply):
+            error = codec.problem(reply, is_write=self.call.kind is Kind.WRITE, address=address)
+            return self.on_error(address, error)
+        try:
+            result = self.call.decode(reply)
+        except Garbled as garbled:
+            is_node = "kv-request-id" in reply.headers
+            detail = str(garbled) if is_node else f"another program answers; {codec.USE_CLIENT_PORT}"
+            self.note_failure(address, Failure(Fault.GARBLED, detail))
+            raise _Again(None) from garbled
+        return self.on_result(address, result)
+
+    def is_absence(self, reply: Reply) -> bool:
+        """Whether the reply is a 404 that this call treats as a result."""
+        absent = self.call.absent
+        return reply.status == 404 and bool(absent) and codec.problem(reply, is_write=False).code in absent
+
+    def on_result(self, address: str, result: T) -> T:
+        parts = self.call.parts
+        if parts is None:
+            return result
+        merged = self.partial = parts.merge(self.partial, result)
+        error = parts.unsettled(merged)
+        if error is None:
+            return merged
+        if isinstance(error, OutcomeUnknown):
+            end_parted = None if self.has_new_clock else self.call.end_parted
+            if end_parted and (ended := end_parted(merged, self.is_maybe_applied)) is not None:
+                return ended
+            if parts.is_refused(merged):
+                if not self.may_start_anew():
+                    return merged
+                self.partial = None
+                self.start_anew()
+            self.is_maybe_applied = True
+        self.tried[address] = error.code
+        self.timeout_count += isinstance(error, _IS_TIMEOUT)
+        raise _Again(self.backoff_s())
+
+    def on_error(self, address: str, error: KvError) -> T:
+        self.tried[address] = error.code if error.code != "internal" else str(error)
+        if isinstance(error, WrongRoute):
+            self.on_wrong_route(error)
+            raise _Again(0.0 if self.wrong_route_count < WRONG_ROUTES_MAX else self.backoff_s())
+        if isinstance(error, OutcomeUnknown):
+            self.on_unknown(error)
+        elif not error.retryable:
+            if self.is_maybe_applied and not isinstance(error, _IS_RESULT):
+                raise OutcomeUnknown(
+                    f"an earlier attempt may have been applied; a later one was refused: {error}",
+                    tried=self.tried_nodes(),
+                ) from error
+            raise error
+        self.last_error = error
+        self.timeout_count += isinstance(error, _IS_TIMEOUT)
+        if isinstance(error, NotReady):
+            self.avoid.add(address)
+            self.routes.note_failure(address, self.now)
+            raise _Again(None)
+        # Forget the leader even after a read timeout: a leader that is cut off from its followers cannot
+        # redirect us to its successor, and its reads just time out.
+        if isinstance(error, Unavailable | ReadTimeout) and self.shard is not None:
+            self.routes.forget_leader(self.shard)
+        raise _Again(self.pause_s(error))
+
+    def on_unknown(self, error: OutcomeUnknown) -> None:
+        """Handle a node's report that the outcome is unknown. A retry with the same identity resolves that.
+
+        The exception is `session-unknown`: the store has no record of the session and cannot rule out that
+        this is a late retry, so it has not applied the attempt. If no earlier attempt can have been applied
+        either, the write starts again with a new identity and the clock from this response."""
+        if is_session_unknown(error):
+            if not self.may_start_anew():
+                raise error
+            self.start_anew()
+        self.is_maybe_applied = True
+
+    def may_start_anew(self) -> bool:
+        return not self.is_maybe_applied and self.ticket is not None and self.restart_count < RESTARTS_MAX
+
+    def start_anew(self) -> NoReturn:
+        assert self.ticket is not None
+        self.ticket.finish()
+        self.ticket = self.since = None
+        self.restart_count += 1
+        if self.shard is not None and not self.has_new_clock:
+            self.routes.forget_clock(self.shard)
+        for shard in self.other_shards():
+            self.routes.forget_clock(shard)
+        raise _Again(0.0)
+
+    def on_wrong_route(self, error: WrongRoute) -> None:
+        """Adopt the route from a 421 response. The next attempt may go to the same node. A response without a
+        route means that shards have been split."""
+        self.wrong_route_count += 1
+        shard, leader, address = (error.fields.get(name, "") for name in ("shard", "leader", "address"))
+        try:
+            self.routes.learn_leader(int(shard), str(leader), str(address))
+        except (TypeError, ValueError, InvalidArgument):
+            self.routes.invalidate()
+
+    def learn_from(self, headers: Mapping[str, str]) -> None:
+        shard, clock = headers.get("kv-shard", ""), headers.get("kv-clock", "")
+        self.has_new_clock = shard.isascii() and shard.isdigit() and clock.isascii() and clock.isdigit()
+        if self.has_new_clock and self.shard is not None and not self.routes.has_shard(int(shard)):
+            self.routes.invalidate()
+        if self.has_new_clock and self.call.uses_leader_epoch:
+            self.leader_epoch = int(clock)
+            self.routes.learn_leader_epoch(int(shard), self.leader_epoch)
+        elif self.has_new_clock:
+            self.routes.learn_clock(int(shard), int(clock), self.now)
+
+    def note_failure(self, address: str, failure: Failure) -> None:
+        self.tried[address] = describe_failure(failure) + suspicion(self.routes, failure)
+        self.avoid.add(address)
+        if failure.fault is Fault.NOT_SENT:
+            self.refusal_count += 1
+        else:
+            self.refusal_count = 0
+            self.timeout_count += failure.fault is Fault.TIMED_OUT
+            if self.call.kind is Kind.WRITE:
+                self.is_maybe_applied = True
+        self.routes.note_failure(address, self.now)
+
+    # Between attempts.
+
+    def prepare_next(self, wait_s: float | None) -> Plan[None]:
+        """Pause for `wait_s`. If that is None, pause only when all nodes have failed in this round."""
+        if wait_s is None:
+            if not self.avoid.issuperset(self.routes.addresses):
+                return
+            if not self.core.is_patient and self.refusal_count >= 2 * len(self.routes.addresses):
+                self.deadline = self.now
+                return
+            wait_s = self.backoff_s()
+        self.avoid.clear()
+        if wait_s > 0:
+            # Leave time for a last attempt.
+            left_s = self.deadline - self.now
+            wait_s = min(wait_s, left_s / 2, left_s - self.needed_s())
+            if wait_s >= LAST_ATTEMPT_S_MIN / 2:
+                event = yield Sleep(wait_s)
+                self.now, self.rng = event.now, event.rng
+
+    def backoff_s(self) -> float:
+        """Return a random pause below a bound that doubles each time (full jitter), so that clients spread
+        out."""
+        bound_s = min(BACKOFF_S_MAX, BACKOFF_S_MIN * (1 << min(self.round_count, 10)))
+        self.round_count += 1
+        return self.rng * bound_s
+
+    def pause_s(self, error: KvError) -> float:
+        """Honour `Retry-After` from an overloaded shard. Other errors, like a missing leader, are retried
+        sooner."""
+        retry_after_s = error.fields.get("retry_after")
+        if isinstance(error, Overloaded) and isinstance(retry_after_s, int | float):
+            return float(retry_after_s) * (0.5 + self.rng)
+        return self.backoff_s()
+
+    # Giving up.
+
+    def needed_s(self) -> float:
+        """Return the minimum time that another attempt needs."""
+        if self.call.kind is Kind.WRITE and not self.is_maybe_applied:
+            return max(LAST_ATTEMPT_S_MIN, min(FAIR_ATTEMPT_S, self.timeout_s / 4))
+        return LAST_ATTEMPT_S_MIN
+
+    def is_over(self) -> bool:
+        if self.deadline - self.now < self.needed_s():
+            return True
+        # A long poll still gives up after the normal timeout if no node answers at all.
+        return self.call.wait_s > 0 and self.now - self.contact_at > self.timeout_s - self.call.wait_s
+
+    def give_up_if_over(self) -> None:
+        if not self.is_over():
+            return
+        if CLOSED.detail in self.tried.values():
+            if self.is_maybe_applied:
+                raise self.final(OutcomeUnknown(f"the write may have happened: {CLOSED.detail}"))
+            raise self.final(Unavailable(CLOSED.detail))
+        tried = "; ".join(f"{address}: {what}" for address, what in self.tried.items())
+        # The message leaves out a long poll's wait, which does not start until a node answers.
+        silent_s = self.timeout_s - self.call.wait_s
+        after = f"within {silent_s:g} s" if self.core.is_patient else "at any endpoint"
+        if self.is_maybe_applied:
+            raise self.final(OutcomeUnknown(f"the write may have happened: no verdict {after} ({tried})"))
+        if self.last_error is not None:
+            last = self.last_error
+            raise self.final(type(last)(f"{last.detail} ({tried})", **last.fields), last.request_id)
+        raise self.final(Unavailable(f"no answer {after} ({tried})"))
+
+    def final(self, error: KvError, request_id: str | None = None) -> KvError:
+        error.fields["tried"] = self.tried_nodes()
+        error.request_id = request_id
+        return error
+
+    def tried_nodes(self) -> list[tuple[str, str]]:
+        return list(self.tried.items())
+
+
+def is_session_unknown(error: object) -> bool:
+    return isinstance(error, OutcomeUnknown) and error.fields.get("reason") == "session-unknown"
+
+
+class _Again(Exception):
+    """Requests another attempt after `wait_s` seconds. None means at the next node, without a pause."""
+
+    def __init__(self, wait_s: float | None) -> None:
+        super().__init__()
+        self.wait_s = wait_s
+
+
+def suspicion(routes: Routes, failure: Failure) -> str:
+    """Advice to append to a failure, if no endpoint has ever answered and this one hangs up or is no HTTP."""
+    if routes.has_answer or failure.fault not in (Fault.LOST, Fault.GARBLED):
+        return ""
+    return f"; a Redis port does that, and a peer port with TLS: {codec.USE_CLIENT_PORT}"
+
+
+def describe_failure(failure: Failure) -> str:
+    return f"{failure.fault.value}: {failure.detail}" if failure.detail else failure.fault.value

@@ -1,0 +1,98 @@
+"""Tells a node that has nothing to say yet from one that hangs or is cut off.
+
+Both are silent, and neither closes the connection. So while a long request or a stream is silent, the client
+sends a short request, a *probe*, to the same node on another connection. Nodes of every release answer it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Generator
+from typing import NamedTuple
+
+from kvstore.client.transport import codec
+from kvstore.client.transport.exchange import OVERDUE, QUIET, Event, Failure, Fault, Pending, Request, Send
+from kvstore.client.transport.routes import Routes
+
+LAST_LOOK_S = 0.25
+"""The wait after a failed probe. The response may have arrived meanwhile, or be on its way."""
+SILENCE_S_MAX = 30.0
+"""A long poll is sent again after this time even if its probes pass. Its connection alone may be dead, or a
+load balancer may pass the probes to other nodes."""
+UNAVAILABLE = (502, 503, 504)
+MANY_PERMITS = 16
+"""A larger semaphore is too costly to read as a probe, because the answer lists its holders."""
+
+
+class Probe(NamedTuple):
+    target: str
+    bad_statuses: Container[int]
+    interval_s: float
+    timeout_s: float
+
+
+READY = Probe("/readyz", UNAVAILABLE, interval_s=4.0, timeout_s=1.0)
+"""For long polls and watches, which are cheap to move."""
+ALIVE = Probe("/livez", (), interval_s=2.0, timeout_s=3.0)
+"""For long work, which is costly to repeat, keeps a node busy, and may be what makes it ready."""
+
+
+def of_lock(path: str, permits: int) -> Probe:
+    """Reads the lock, which shows that the node reaches the shard. If it is free, the waiter has missed its
+    turn. The interval is short, because a lock is kept for its next holder for one TTL at most."""
+    if permits > MANY_PERMITS:
+        return READY._replace(interval_s=2.0)
+    return Probe(path, (404, *UNAVAILABLE), interval_s=2.0, timeout_s=1.0)
+
+
+def ask(routes: Routes, address: str, probe: Probe, start: Event) -> Generator[Send, Event, Event]:
+    """Probe a node. The returned event has a failure if the node should be left."""
+    if probe is READY and not routes.is_probe_due(address, start.now):
+        return Event(start.now, start.rng)
+    request = Request("GET", probe.target, {"KV-Timeout": codec.milliseconds(probe.timeout_s)}, b"")
+    event = yield Send(address, request, probe.timeout_s)
+    if event.reply is not None and event.reply.status not in probe.bad_statuses:
+        routes.note_answer(address)
+        return Event(event.now, event.rng)
+    got = "none either" if event.reply is None else event.reply.status
+    return Event(event.now, event.rng, failure=Failure(Fault.TIMED_OUT, f"a probe got {got}"))
+
+
+class Probing:
+    """Sends the attempts of one long call. The caller must close it."""
+
+    def __init__(self, routes: Routes, probe: Probe, *, has_place: bool) -> None:
+        self._routes, self._probe, self._has_place = routes, probe, has_place
+        self._earlier: Pending | None = None
+        """An abandoned attempt that holds the caller's place in a queue until a later one has passed a probe.
+        If its node is alive after all, it would give up that place when the connection closes."""
+
+    def send(self, send: Send, now: float) -> Generator[Send, Event, Event]:
+        """Like `yield send`, but times out early if a probe fails."""
+        probe, until = self._probe, now + send.timeout_s
+        pending = Pending(probe.interval_s)
+        failure: Failure | None = None
+        try:
+            event = yield send._replace(pending=pending)
+            while event.failure is QUIET:
+                if failure is not None:
+                    if self._has_place and self._earlier is None:
+                        self._earlier = pending
+                    return event._replace(failure=failure)
+                if until - event.now > probe.timeout_s + probe.interval_s / 2:
+                    event = yield from ask(self._routes, send.address, probe, event)
+                    if (failure := event.failure) is None:
+                        self.close()
+                        if probe is not ALIVE and event.now - now >= SILENCE_S_MAX:
+                            failure = OVERDUE
+                if failure is not None:
+                    pending.quiet_s = LAST_LOOK_S
+                event = yield send._replace(timeout_s=max(0.0, until - event.now), pending=pending)
+            return event
+        finally:
+            if pending is not self._earlier:
+                pending.close()
+
+    def close(self) -> None:
+        if self._earlier is not None:
+            self._earlier.close()
+            self._earlier = None

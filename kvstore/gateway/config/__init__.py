@@ -1,0 +1,1 @@
+"""Reads and validates the gateway's configuration. `gateway/settings.py` declares it."""

@@ -1,0 +1,112 @@
+"""The access log: one line of JSON per request, on standard output.
+
+Queries, headers and bodies are left out, because they may hold secrets. A thread writes the lines in batches,
+so a slow reader of the log delays no request. Lines beyond `WAITING_MAX` are dropped and counted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import logging
+import os
+import time
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
+from typing import Any, Final
+
+import msgspec
+
+from kvstore.gateway.failure_log import FailureLog
+from kvstore.gateway.monitoring.journal import RequestRecord
+
+WAITING_MAX: Final = 50_000
+
+_encode_lines: Final = msgspec.json.Encoder().encode_lines
+
+log = logging.getLogger("kvstore.gateway.access_log")
+
+
+class Line(msgspec.Struct, omit_defaults=True):
+    time: str
+    id: str
+    method: str
+    path: str
+    status: int
+    ms: float
+    bytes: int
+    address: str
+    route: str = ""
+    backend: str = ""
+    user: str = ""
+    code: str = ""
+    """The error code, if the gateway itself answered with an error or cut the response short."""
+    would_refuse: tuple[str, ...] = ()
+    """The shadow policies that would have rejected the request."""
+
+
+class AccessLog:
+    """Queues lines and writes them to a file descriptor. Pass `is_shared` if other workers write to it
+    too."""
+
+    def __init__(self, descriptor: int, *, is_shared: bool = False) -> None:
+        self._is_shared = is_shared
+        self._descriptor = descriptor
+        self._writer = ThreadPoolExecutor(1, thread_name_prefix="access-log")
+        self._failures = FailureLog(log)
+        # The event loop changes the first two counts and the writer thread the other two, so no lock is
+        # needed.
+        self._taken_count = self._refused_count = 0
+        self._done_count = self._failed_count = 0
+
+    @property
+    def lost_count(self) -> int:
+        return self._refused_count + self._failed_count
+
+    def write(self, records: Sequence[RequestRecord]) -> None:
+        taken = records[: WAITING_MAX - (self._taken_count - self._done_count)]
+        self._taken_count += len(taken)
+        self._refused_count += len(records) - len(taken)
+        if taken:
+            self._writer.submit(self._write_all, _encoded([_line(each) for each in taken]), len(taken))
+
+    def close(self) -> None:
+        """Wait until the queued lines are written."""
+        self._writer.shutdown()
+
+    def _write_all(self, content: bytes, line_count: int) -> None:
+        self._lock(fcntl.LOCK_EX)
+        try:
+            while content:
+                content = content[os.write(self._descriptor, content) :]
+        except OSError as error:  # a closed pipe or a full disk must not stop requests
+            self._failed_count += content.count(b"\n")
+            self._failures.write(time.monotonic(), f"the access log cannot be written: {error}")
+        self._lock(fcntl.LOCK_UN)
+        self._done_count += line_count
+
+    def _lock(self, operation: int) -> None:
+        """Lock or unlock a shared descriptor. Without the lock, large writes of several processes to one pipe
+        could interleave in the middle of a line."""
+        if self._is_shared:
+            with contextlib.suppress(OSError):  # the log is written even where it cannot be locked
+                fcntl.lockf(self._descriptor, operation)
+
+
+def _encoded(lines: list[Line]) -> bytes:
+    try:
+        return _encode_lines(lines)
+    except UnicodeEncodeError:
+        return _encode_lines([Line(*map(_encodable, msgspec.structs.astuple(each))) for each in lines])
+
+
+def _encodable(value: Any) -> Any:
+    """Replace lone surrogates, which text from a request or a token may hold and UTF-8 cannot encode."""
+    return value.encode("utf-8", "replace").decode() if isinstance(value, str) else value
+
+
+def _line(record: RequestRecord) -> Line:
+    wall_s, seconds, request_id, method, path, status = record[:6]
+    ended = datetime.fromtimestamp(wall_s, UTC).isoformat(timespec="milliseconds")
+    return Line(ended, request_id, method, path, status, round(seconds * 1000, 2), *record[6:])

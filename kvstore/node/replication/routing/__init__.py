@@ -1,0 +1,1 @@
+"""Brings each call to a replica that may answer it, on this node or on another."""

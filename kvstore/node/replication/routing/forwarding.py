@@ -1,0 +1,369 @@
+"""Carries calls to another node and their answers back: `Forwarder` sends, `ForwardReceiver` receives.
+
+A write is sent again only if it was certainly not proposed, or if it is `identified`: it carries a session
+and sequence number or an idempotency key, so it cannot be applied twice. The other node may run another
+release, so everything that it sends is validated.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from functools import cache, partial
+from typing import Any
+
+import msgpack
+import msgspec
+
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wire import peer
+from kvstore.errors import (
+    BY_CODE,
+    InvalidArgument,
+    KvError,
+    OutcomeUnknown,
+    Overloaded,
+    ShardSealed,
+    Unavailable,
+    WrongRoute,
+)
+from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Stage
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.routing.held_reads import HELD_READS_MAX, HeldReads
+from kvstore.node.replication.routing.leaders import KnownLeaders
+from kvstore.node.replication.shard_clocks import ShardClocks
+from kvstore.store import queries
+from kvstore.store.results import CommandResult
+from kvstore.types import NodeId, ShardId
+
+REMEMBERED_FORWARDS = 8192
+"""How many ids of forwarded writes the receiver keeps, to recognise duplicate frames."""
+WAIT_SLICE_S = 5.0
+"""A forwarded long poll waits at most this long and is then sent again, so that a lost message is noticed."""
+WAIT_SLACK_S = 1.0
+DOUBT_S = 1.0
+"""If a node does not answer for this long, we stop assuming that it leads the shard."""
+RESEND_S = 2.0
+"""A deferred write (`Shortcut.is_deferred`) without an answer is sent again after this long. Its sender has
+no client that would ask again under the same identity."""
+SMALL_REPLY_BYTES = 1 << 10
+"""A smaller reply overtakes the entries that fill a thin link."""
+LARGE_REPLY_BYTES = 8 << 10
+"""A reply of this size is sent at once, so that it counts in the link's backlog (`held_reads.py`)."""
+
+
+class WriteReply(msgspec.Struct, array_like=True):
+    """The payload of a `ForwardReply` to a write. A later release may append fields."""
+
+    result: CommandResult
+    clock_ms: int
+
+
+class ReadReply(msgspec.Struct, array_like=True):
+    value: Any
+    clock_ms: int
+    staleness_s: float | None
+
+
+_decode_write = msgspec.msgpack.Decoder(WriteReply).decode
+_decode_read = msgspec.msgpack.Decoder(ReadReply).decode
+_encode = msgspec.msgpack.Encoder().encode
+
+
+class Forward(msgspec.Struct):
+    call: Call
+    shard: ShardId
+    """The call's shard when it was sent. Another copy of a resent write may have moved on to a child."""
+    node: NodeId
+    due: float
+    """The time at which the request or its reply counts as lost."""
+    doubt_at: float
+
+
+class Forwarder:
+    """Sends calls to other nodes and waits for the replies. A call that must be retried is passed to
+    `dispatch`, which routes it again at once, or to `park`, which keeps it until the next tick or change of
+    leader. `hear_sealed` gets the number of sealed shards that a reply reveals."""
+
+    def __init__(
+        self,
+        host: Host,
+        clocks: ShardClocks,
+        leaders: KnownLeaders,
+        dispatch: Callable[[Call], None],
+        park: Callable[[Call], None],
+        hear_sealed: Callable[[object], None],
+    ) -> None:
+        self._host = host
+        self._clocks = clocks
+        self._leaders = leaders
+        self._dispatch = dispatch
+        self._park = park
+        self._hear_sealed = hear_sealed
+        self._now = host.runtime.now
+        self._forwards: dict[int, Forward] = {}
+        self._last_id = host.runtime.rng.getrandbits(48)
+        host.register({peer.ForwardReply: self._on_reply})
+
+    def send(self, call: Call, node: NodeId) -> None:
+        number = self._last_id = self._last_id + 1
+        now = self._now()
+        timeout_ms = max(1, int((call.deadline - now) * 1000))
+        due, doubt_at = call.deadline, now + DOUBT_S
+        message: peer.PeerMessage
+        if call.wait_until is not None:
+            wait_s = min(call.wait_until - now, WAIT_SLICE_S)
+            if call.is_unlogged:
+                wait_s = max(0.0, wait_s)
+            due = doubt_at = min(due, now + wait_s + WAIT_SLACK_S)
+        if call.shortcut is not None and call.shortcut.message is not None:
+            call.stage = Stage.PROPOSED
+            if call.shortcut.is_deferred and call.is_write and call.wait_until is None:
+                due = min(due, now + RESEND_S)
+            message = call.shortcut.message(number, call.shard, call.payload, timeout_ms)
+        elif call.wait_until is not None:
+            wait_ms = max(0, int(wait_s * 1000))
+            message = peer.ForwardWait(number, call.shard, msgpack.packb(call.payload), wait_ms, timeout_ms)
+        elif call.is_write:
+            call.stage = Stage.PROPOSED
+            message = peer.ForwardWrite(number, call.shard, call.payload, call.identified, timeout_ms)
+        else:
+            query = msgpack.packb(call.payload)
+            message = peer.ForwardRead(number, call.shard, query, call.consistency or "", timeout_ms)
+        self._forwards[number] = Forward(call, call.shard, node, due, doubt_at)
+        self._host.post(node, Lane.APPEND, message)
+
+    def _on_reply(self, node: NodeId, reply: peer.ForwardReply) -> None:
+        forward = self._forwards.pop(reply.id, None)
+        if forward is None or forward.shard != forward.call.shard:
+            return
+        call = forward.call
+        if reply.error is None:
+            if call.consistency != "stale":
+                self._leaders.set_hint(call.shard, forward.node)
+            self._finish(call, reply.payload)
+        elif reply.error == WrongRoute.code:
+            call.stage = Stage.WAITING
+            self._leaders.on_not_leader(call.shard, forward.node)
+            self._leaders.set_hint(call.shard, reply.fields.get("leader"))
+            self._park(call)
+            self._hear_sealed(reply.fields.get("sealed"))
+        elif reply.error == ShardSealed.code and not call.is_direct:
+            self._on_sealed(call)
+        else:
+            fields = dict(reply.fields)
+            detail = str(fields.pop("detail", ""))
+            unknown = OutcomeUnknown if call.is_write else Unavailable
+            call.fail(BY_CODE.get(reply.error, unknown)(detail, **fields))
+
+    def _finish(self, call: Call, payload: bytes) -> None:
+        """Answer the call from a reply. A malformed reply fails the call and raises `PeerProtocolError`."""
+        try:
+            is_command = call.is_write and not call.is_unlogged
+            reply = _decode_write(payload) if is_command else _decode_read(payload)
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            unknown = OutcomeUnknown if call.is_write else Unavailable
+            call.fail(unknown("another node's answer could not be read"))
+            raise peer.PeerProtocolError(f"malformed answer: {error}") from error
+        self._clocks.hear(call.shard, reply.clock_ms)
+        if isinstance(reply, WriteReply):
+            if reply.result.is_sealed and not call.is_direct:
+                self._on_sealed(call)
+            else:
+                call.finish(Answer(call.shard, reply.result, reply.clock_ms))
+            return
+        wait_until = None if call.is_unlogged else call.wait_until
+        has_time = wait_until is not None and self._now() < wait_until - WAIT_SLACK_S
+        if has_time and call.done is not None and not queries.waiting(call.payload).is_met(reply.value):
+            self._dispatch(call)
+        else:
+            call.finish(
+                ReadAnswer(call.shard, reply.value, reply.clock_ms, reply.staleness_s, is_remote=True)
+            )
+
+    def _on_sealed(self, call: Call) -> None:
+        # Shards are sealed in the order of their ids.
+        self._hear_sealed(call.shard + 1)
+        if call.done is not None:
+            self._dispatch(call)
+
+    def give_up(self, parent: ShardId) -> list[Call]:
+        """Stop waiting for a shard that has split, and return its reads. Writes go on waiting, because only
+        their reply tells whether they were applied. Those that can be resent wait only until `doubt_at`."""
+        reads = []
+        for number, forward in list(self._forwards.items()):
+            if forward.shard != parent or forward.call.is_direct:
+                continue
+            if forward.call.is_write:
+                forward.due = min(forward.due, forward.doubt_at)
+            else:
+                reads.append(self._forwards.pop(number).call)
+        return reads
+
+    def on_new_link(self, node: NodeId) -> None:
+        """Have the calls that wait for `node` resent, because its old link may have lost replies: reads by
+        the next sweep, and writes with an identity once they are overdue."""
+        for forward in self._forwards.values():
+            if forward.node == node and forward.call.wait_until is None:
+                forward.due = min(forward.due, forward.doubt_at) if forward.call.is_write else self._now()
+
+    def on_loss(self, node: NodeId) -> None:
+        """Have the next sweep resend all calls that wait for `node` and can safely be sent twice."""
+        for forward in self._forwards.values():
+            if forward.node == node:
+                forward.due = self._now()
+
+    def sweep(self, now: float) -> dict[ShardId, NodeId]:
+        """Expire, resend or fail the calls whose reply is no longer expected. Return the shards with a call
+        that is overdue, each with the silent node."""
+        silent = {}
+        for number, forward in list(self._forwards.items()):
+            if number not in self._forwards:
+                continue  # the callback of an earlier call has led to `give_up`
+            call, node = forward.call, forward.node
+            if forward.doubt_at <= now and node not in self._host.frames.relays:
+                # The node may hang while its links stay up.
+                self._leaders.drop_hint(call.shard, node)
+                if now < call.deadline:
+                    silent[call.shard] = node
+            if call.deadline <= now or call.done is None:
+                del self._forwards[number]
+                call.expire()
+            elif (forward.due <= now or self._is_lost(call, node)) and (call.identified or not call.is_write):
+                del self._forwards[number]
+                call.is_doubtful = call.is_doubtful or call.is_write
+                self._dispatch(call)
+            elif not self._host.frames.reaches(node) and self._leaders.leader_node(call.shard) != node:
+                # This write cannot be resent, because it could apply twice. Fail it now, not at its deadline.
+                del self._forwards[number]
+                call.fail(OutcomeUnknown(f"{node} led shard {call.shard} and was lost before it answered"))
+        return silent
+
+    def _is_lost(self, call: Call, node: NodeId) -> bool:
+        """Whether `node` cannot be reached, or another node leads the call's shard by now."""
+        if not self._host.frames.reaches(node):
+            return True
+        return self._leaders.leader_node(call.shard) not in (None, node)
+
+
+class ForwardReceiver:
+    """Turns forwarded requests into calls, passes them to `accept`, and sends their answers back.
+
+    Writes and linearizable reads become direct calls, because only the sender knows whether it means to reach
+    a sealed shard. The replica's own answer tells it of the seal."""
+
+    def __init__(self, host: Host, accept: Callable[[Call], None]) -> None:
+        self._host = host
+        self._accept = accept
+        self._now = host.runtime.now
+        self._held_reads_of = cache(partial(HeldReads, host))
+        self._seen: OrderedDict[tuple[NodeId, int], None] = OrderedDict()
+        """The senders and ids of recent writes, oldest first. It is an OrderedDict because removing a plain
+        dict's oldest key gets slow."""
+        host.register({peer.ForwardWrite: self._on_write, peer.ForwardRead: self._on_read})
+        host.register({peer.ForwardWait: self._on_wait})
+
+    def on_unlogged(self, kind: type, handler: Callable[[Any, float, Done], None]) -> None:
+        """Register the handler for a message that forwards a call which bypasses the log
+        (`Shortcut.message`). It is called as `handler(message, deadline, done)`."""
+
+        def on_message(node: NodeId, message: Any) -> None:
+            if self._is_first(node, message.id):
+                deadline = self._now() + message.timeout_ms / 1000
+                handler(message, deadline, self._replier(node, message.id, _read_reply))
+
+        self._host.register({kind: on_message})
+
+    def _on_write(self, node: NodeId, write: peer.ForwardWrite) -> None:
+        # Drop duplicate frames even of idempotent writes: we may have answered "not applied" to the first
+        # frame, and the duplicate must not apply the write after all.
+        if not self._is_first(node, write.id):
+            return
+        deadline = self._now() + write.timeout_ms / 1000
+        done = self._replier(node, write.id, lambda answer: WriteReply(answer.result, answer.clock_ms))
+        call = Call(
+            write.shard, write.command, deadline, done, identified=write.identified, is_forwarded=True
+        )
+        call.is_direct = True
+        self._accept(call)
+
+    def _is_first(self, node: NodeId, number: int) -> bool:
+        if (node, number) in self._seen:
+            return False
+        self._seen[node, number] = None
+        if len(self._seen) > REMEMBERED_FORWARDS:
+            self._seen.popitem(last=False)
+        return True
+
+    def _on_read(self, node: NodeId, read: peer.ForwardRead) -> None:
+        self._run_read(node, read, self._now() + read.timeout_ms / 1000)
+
+    def _run_read(
+        self,
+        node: NodeId,
+        read: peer.ForwardRead,
+        deadline: float,
+        on_ended: Callable[[], None] | None = None,
+    ) -> None:
+        def done(answer: object, error: BaseException | None) -> None:
+            if on_ended is not None:
+                on_ended()
+            reply = _reply(read.id, _read_reply, answer, error)
+            if len(reply.payload) >= LARGE_REPLY_BYTES and (held := self._held_reads_of(node)).is_backed_up:
+                if held.hold(partial(self._run_read, node, read, deadline), len(reply.payload), deadline):
+                    return
+                detail = f"{HELD_READS_MAX} large reads wait for the link from {self._host.me} to {node}"
+                reply = _reply(read.id, _read_reply, None, Overloaded(detail, retry_after=1))
+            self._send(node, reply)
+
+        call = self._read_call(read, read.consistency, deadline, done)
+        if call is not None:
+            call.is_direct = read.consistency == "linearizable"
+            self._accept(call)
+
+    def _on_wait(self, node: NodeId, wait: peer.ForwardWait) -> None:
+        deadline = self._now() + wait.timeout_ms / 1000
+        call = self._read_call(wait, "linearizable", deadline, self._replier(node, wait.id, _read_reply))
+        if call is None:
+            return
+        if isinstance(queries.unpack(call.payload), queries.WaitingQuery):
+            call.wait_until = self._now() + wait.wait_ms / 1000
+            self._accept(call)
+        else:
+            call.fail(InvalidArgument(f"{self._host.me} cannot wait for the answer of {call.payload[0]!r}"))
+
+    def _read_call(
+        self, read: peer.ForwardRead | peer.ForwardWait, consistency: str, deadline: float, done: Done
+    ) -> Call | None:
+        """Build the call for a forwarded read. If its query is invalid, reply so and return None."""
+        try:
+            query = queries.decode(read.query)
+        except InvalidArgument as error:
+            done(None, InvalidArgument(f"{self._host.me} refuses it: {error.detail}"))
+            return None
+        return Call(read.shard, query, deadline, done, consistency=consistency, is_forwarded=True)
+
+    def _replier(self, node: NodeId, number: int, pack: Callable[..., object]) -> Done:
+        return lambda answer, error: self._send(node, _reply(number, pack, answer, error))
+
+    def _send(self, node: NodeId, reply: peer.ForwardReply) -> None:
+        if node in self._host.lanes.congested and len(reply.payload) < SMALL_REPLY_BYTES:
+            self._host.post(node, Lane.CONTROL, reply)
+        elif len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
+            self._host.post(node, Lane.APPEND, reply)
+        else:
+            self._host.frames.send(node, Lane.APPEND, [reply])
+
+
+def _reply(
+    number: int, pack: Callable[..., object], answer: object, error: BaseException | None
+) -> peer.ForwardReply:
+    if error is None:
+        return peer.ForwardReply(number, None, {}, _encode(pack(answer)))
+    if isinstance(error, KvError):
+        return peer.ForwardReply(number, error.code, {"detail": error.detail, **error.fields}, b"")
+    raise error
+
+
+def _read_reply(answer: ReadAnswer[Any]) -> ReadReply:
+    return ReadReply(answer.value, answer.clock_ms, answer.staleness_s)

@@ -1,0 +1,572 @@
+"""Routes every read and write to a replica that may answer it.
+
+Writes go to the shard's leader. If that is another node, they are forwarded, at most one hop. A linearizable
+read is served by the local replica once it has a read index, and is forwarded if there is no local replica. A
+call whose shard has no known leader is parked until there is one or its deadline passes.
+
+A shard that has split is *sealed*. A call that meets the seal comes back to `dispatch` once `shard_map` shows
+it. From there it follows its key to a child, or fails with ShardSealed if it was given no key (`parts.py`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from kvstore.base.runtime.gathering import Waves
+from kvstore.base.runtime.promises import Promise
+from kvstore.core.placement import SHARDS_MAX, ShardMap
+from kvstore.errors import (
+    Fatal,
+    InvalidArgument,
+    Overloaded,
+    TooLarge,
+    Unavailable,
+    WrongRoute,
+)
+from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, ReadDone, Shortcut
+from kvstore.node.replication.disk_guard import DiskGuard
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.lag import LAG_S
+from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.routing.forwarding import DOUBT_S, Forwarder, ForwardReceiver
+from kvstore.node.replication.routing.leaders import KnownLeaders
+from kvstore.node.replication.routing.read_indexes import ReadIndexes
+from kvstore.node.replication.shard_clocks import ShardClocks
+from kvstore.store import commands, deletes
+from kvstore.store.kv.queries import Changes, Revision, WantedChanges
+from kvstore.store.ops import BaseOp, Packed, R
+from kvstore.store.queries import A, Query, WaitingQuery
+from kvstore.types import META_SHARD, NodeId, ShardId, Term, Token, node_of
+
+if TYPE_CHECKING:
+    from kvstore.node.quotas.gate import QuotaGate
+
+PROBE_S = 0.2
+"""While a forwarded call is overdue, the other replicas are asked for their leader this often."""
+
+
+class Router:
+    def __init__(self, host: Host, clocks: ShardClocks, shard_map: ShardMap, waits_max: int = 10_000) -> None:
+        self._host = host
+        self._clocks = clocks
+        self._now = host.runtime.now
+        self.shard_map = shard_map
+        """The newest map that this node knows. A request plans with one map, and keeps it."""
+        self.on_split: list[Callable[[], None]] = []
+        """Called after `shard_map` has been replaced."""
+        self.desired_nodes: Mapping[ShardId, tuple[NodeId, ...]] = {}
+        """The nodes that should hold each shard. They are asked when the leader is unknown."""
+        self._leaders = KnownLeaders(host)
+        self.leader_node = self._leaders.leader_node
+        self.hear_leader = self._leaders.set_hint
+        self._parked: dict[ShardId, list[Call]] = {}
+        """Calls that wait until their shard has a reachable leader."""
+        self._waves: Waves[Call] = Waves(host, self.dispatch)
+        self.read_indexes = ReadIndexes(host, self._leaders)
+        self._forwarder = Forwarder(host, clocks, self._leaders, self.dispatch, self._park, self._hear_sealed)
+        self.on_new_link = self._forwarder.on_new_link
+        host.lanes.on_loss = self._forwarder.on_loss
+        self._next_probe_at = self._next_search_at = 0.0
+        self._receiver = ForwardReceiver(host, self._accept_forwarded)
+        self.on_unlogged = self._receiver.on_unlogged
+        self._waits: dict[Call, None] = {}
+        """The long polls in progress on this node, from clients and from other nodes, as an ordered set."""
+        self.waits_max = waits_max
+        self.is_read_only = False
+        """This node's disk is nearly full."""
+        self.disk_guard = DiskGuard(host, self)
+        self.quotas: QuotaGate | None = None
+        """None while the cluster has no quota."""
+        self._shortcuts: dict[int, Shortcut] = {}
+        """The shortcuts for forwarded commands, by the code of the command's first op."""
+
+    def add_shortcut(self, op_code: int, shortcut: Shortcut) -> None:
+        """Try `shortcut` on commands that other nodes forward and that begin with this op."""
+        assert op_code not in self._shortcuts, f"op {op_code} has a shortcut already"
+        self._shortcuts[op_code] = shortcut
+
+    def learn_sealed(self, sealed: int) -> None:
+        """Note that the seals of the first `sealed` shards are committed."""
+        parents = [ShardId(shard) for shard in range(self.shard_map.sealed, sealed)]
+        if not parents:
+            return
+        shard_map = self.shard_map = ShardMap(self.shard_map.founding, sealed)
+        for parent in parents:
+            self._leaders.inherit(parent, shard_map.children_of(parent))
+        for callback in list(self.on_split):
+            callback()
+        for parent in parents:
+            self._take_back(parent)
+
+    def _hear_sealed(self, sealed: object) -> None:
+        """Like `learn_sealed`, for a field of another node's reply, which may be absent or malformed."""
+        if isinstance(sealed, int) and self.shard_map.founding + sealed <= SHARDS_MAX:
+            self.learn_sealed(sealed)
+
+    def _take_back(self, parent: ShardId) -> None:
+        """Route the calls that wait for a sealed shard again. Its replica here may never see the seal."""
+        replica = self._host.replicas.get(parent)
+        calls = [] if replica is None else replica.take_reads()
+        for call in (*calls, *self._parked.pop(parent, ()), *self._forwarder.give_up(parent)):
+            self._expire_or(call, self._now(), self.dispatch)
+
+    # ---- reads and writes ------------------------------------------------------------------------
+
+    def shard_of(self, key: bytes) -> ShardId:
+        return self.shard_map.shard_of(key)
+
+    def shards(self) -> Sequence[ShardId]:
+        """The data shards, in the order of their hash tokens."""
+        return self.shard_map.shards
+
+    def write_then(
+        self,
+        shard: ShardId,
+        command: bytes,
+        identified: bool,
+        deadline: float,
+        done: Done,
+        key: bytes | Token | None = None,
+        *,
+        is_doubtful: bool = False,
+        is_direct: bool = False,
+    ) -> None:
+        """Commit a command, then call `done(Answer, None)` or `done(None, KvError)` exactly once. `Call`
+        explains the other arguments."""
+        call = Call(shard, command, deadline, done, key)  # Keyword arguments would cost a third more.
+        call.identified, call.is_doubtful, call.is_direct = identified, is_doubtful, is_direct
+        self._waves.admit(call)
+
+    def read_then(
+        self,
+        shard: ShardId,
+        query: Query[A],
+        consistency: str,
+        deadline: float,
+        done: ReadDone[A],
+        max_staleness_s: float | None = None,
+        key: bytes | Token | None = None,
+        *,
+        is_direct: bool = False,
+    ) -> None:
+        """Run a query and call `done` with a `ReadAnswer`. `consistency` is linearizable, lease or stale."""
+        call = Call(shard, query.packed(), deadline, done, key, consistency, query)
+        call.is_direct = is_direct
+        if consistency == "stale" and self._serve_stale(call, max_staleness_s):
+            return
+        self.dispatch(call)
+
+    def write(
+        self,
+        shard: ShardId,
+        command: bytes,
+        identified: bool,
+        deadline: float,
+        key: bytes | Token | None = None,
+        *,
+        is_doubtful: bool = False,
+        is_direct: bool = False,
+    ) -> Promise[Answer]:
+        promise: Promise[Answer] = Promise()
+        done = promise.settle
+        self.write_then(
+            shard, command, identified, deadline, done, key, is_doubtful=is_doubtful, is_direct=is_direct
+        )
+        return promise
+
+    async def run(self, shard: ShardId, op: BaseOp[R], deadline: float, key: bytes | None = None) -> R:
+        """Commit one op that may be applied twice without harm, and return its result. Raises: KvError."""
+        return (await self.write(shard, commands.encode(None, (op,)), True, deadline, key)).result_of(op)
+
+    def read(
+        self,
+        shard: ShardId,
+        query: Query[A],
+        consistency: str,
+        deadline: float,
+        max_staleness_s: float | None = None,
+        key: bytes | Token | None = None,
+        *,
+        is_direct: bool = False,
+    ) -> Promise[ReadAnswer[A]]:
+        promise: Promise[ReadAnswer[A]] = Promise()
+        self.read_then(
+            shard, query, consistency, deadline, promise.settle, max_staleness_s, key, is_direct=is_direct
+        )
+        return promise
+
+    def wait_then(
+        self,
+        shard: ShardId,
+        query: WaitingQuery[A],
+        wait_until: float,
+        deadline: float,
+        done: ReadDone[A],
+        key: bytes | None = None,
+    ) -> Call | None:
+        """Start a waiting read (long poll): a linearizable read that is answered once its result meets the
+        condition in the query, or else at `wait_until`. Returns the call, for `cancel`, or None if too many
+        reads are waiting."""
+        call = Call(shard, query.packed(), deadline, done, key, consistency="linearizable", query=query)
+        call.wait_until = wait_until
+        return call if self._admit_wait(call) else None
+
+    def _admit_wait(self, call: Call) -> bool:
+        # The reads that serve watches are exempt from the limit: each node has at most one per shard, and
+        # many watches depend on it.
+        if len(self._waits) >= self.waits_max and call.payload[0] not in (Changes.NAME, WantedChanges.NAME):
+            detail = f"{len(self._waits)} reads wait on this node already"
+            call.fail(Overloaded(detail, limit="waiting_reads_max", retry_after=1))
+            return False
+        done = call.done
+        assert done is not None
+
+        def answered(answer: object, error: BaseException | None) -> None:
+            self._waits.pop(call, None)
+            done(answer, error)
+
+        call.done = answered
+        self._waits[call] = None
+        self.dispatch(call)
+        return True
+
+    def cancel(self, call: Call) -> None:
+        """Drop a waiting read without answering it."""
+        call.done = None
+        self._waits.pop(call, None)
+        replica = self._host.replicas.get(call.shard)
+        if replica is not None:
+            replica.read_waiters.drop(call)
+
+    @property
+    def wait_count(self) -> int:
+        return len(self._waits)
+
+    def end_waits(self) -> None:
+        """Fail all waiting reads and refuse new ones, because this node is stopping."""
+        self.waits_max = 0
+        for call in list(self._waits):
+            call.fail(Unavailable("this node stops: ask another", retry_after=0))
+
+    def local(self, shard: ShardId) -> Replica | None:
+        """The local replica if it is a voter. A learner may not have the shard's data yet, and a follower
+        that is damaged, cut off or held up by its disk leaves reads to the leader."""
+        replica = self._host.replicas.get(shard)
+        if replica is None or not replica.core.is_voter or self._leaders.is_cut_off(replica):
+            return None
+        is_unfit = replica.damage is not None or (replica.lag.is_lagging and self._waits_for_disk(replica))
+        return None if is_unfit and replica.led_term is None else replica
+
+    def _waits_for_disk(self, replica: Replica) -> bool:
+        """Lag alone is no reason to ask the leader for changes: a thin link would carry them twice."""
+        return replica.core.leader is not None and self._host.log.busy_s(self._now()) > LAG_S
+
+    def hosts(self, replica: Replica) -> bool:
+        """Whether the replica is still in service on this node."""
+        return self._host.replicas.get(replica.shard) is replica and not self._host.is_stopped
+
+    def is_connected(self, node: NodeId) -> bool:
+        return node == self._host.me or self._host.transport.is_connected(node)
+
+    def reaches(self, node: NodeId) -> bool:
+        """Like `is_connected`, but a relay counts too. It carries calls, and no entries."""
+        return node == self._host.me or self._host.frames.reaches(node)
+
+    def led_term(self, shard: ShardId) -> Term | None:
+        """The term in which this node leads the shard, or None."""
+        replica = self._host.replicas.get(shard)
+        return None if replica is None else replica.led_term
+
+    def leads_paused_shard(self) -> bool:
+        """Whether new transactions are paused on a living shard that this node leads."""
+        now = self._now()
+        return any(
+            replica.led_term is not None
+            and not self.shard_map.is_sealed(replica.shard)
+            and replica.machine.intents.is_paused(replica.stamp_ms(now))
+            for replica in self._host.replicas.values()
+        )
+
+    @property
+    def level(self) -> int:
+        """The cluster's feature level, as far as this node knows."""
+        return self._host.features.level
+
+    def may_ask(self, query: type[Query[Any]]) -> bool:
+        """Whether the cluster's feature level allows the query."""
+        return query.NAME not in self._host.features.queries
+
+    def clock_of(self, shard: ShardId) -> int | None:
+        """An estimate of the shard's clock (`shard_clocks.py`) in ms, for deadlines. None if it is
+        unknown."""
+        return self._clocks.of(shard)
+
+    def set_read_only(self, is_read_only: bool) -> None:
+        self.is_read_only = is_read_only
+        self.disk_guard.update()
+
+    def refuses_growth(self, replica: Replica) -> bool:
+        """Whether the shard takes no writes that add data, because no majority of its voters has room.
+
+        Were it to go on, a disk that every commit needs would run out, and not even a delete could commit.
+        The meta shard refuses nothing: its records are small, and every repair must write them."""
+        if replica.shard == META_SHARD:
+            return False
+        full = self._host.full_nodes
+        if not full:
+            return self.is_read_only
+        nodes = [node_of(voter) for voter in replica.core.configuration.voters]
+        roomy = [node for node in nodes if node not in full and self.is_connected(node)]
+        return 2 * len(roomy) <= len(nodes) and not full.isdisjoint(nodes)
+
+    # ---- routing ---------------------------------------------------------------------------------
+
+    def dispatch(self, call: Call) -> None:
+        """Pass the call to the local replica, forward it, or park it."""
+        if call.shard < self.shard_map.sealed and not (call.is_direct or call.follow_split(self.shard_map)):
+            return
+        if call.is_doubtful and call.shortcut is not None:
+            call.payload = call.shortcut.for_resend(call.payload)
+        replica = self._host.replicas.get(call.shard)
+        if replica is not None and replica.led_term is not None:
+            self._at_leader(replica, call)
+        elif call.is_forwarded:
+            refusal = WrongRoute("this node does not lead the shard", leader=self.leader_node(call.shard))
+            if self.shard_map.is_sealed(call.shard):
+                # The shard's replicas may all be gone, so that no leader is left to tell the sender.
+                refusal.fields["sealed"] = self.shard_map.sealed
+            call.fail(refusal)
+        elif (
+            not call.is_write
+            and not call.is_unlogged
+            and replica is not None
+            and replica.core.is_voter
+            and replica.damage is None
+            and not replica.lag.is_lagging
+            and not self._leaders.is_cut_off(replica)
+            and not self._leaders.has_stale_leader(replica)
+            and not self._is_out_of_space(replica)
+        ):
+            replica.reads.new.append(call)
+            self._host.mark_dirty(replica)
+        else:
+            self._forward(call)
+
+    def _is_out_of_space(self, replica: Replica) -> bool:
+        """A follower whose disk has run out cannot catch up with a read index."""
+        return replica.is_out_of_space or self._host.log.is_disk_full
+
+    def _at_leader(self, replica: Replica, call: Call) -> None:
+        if replica.rests_since is not None:
+            self._host.resting.wake(replica)
+        if call.shortcut is not None and call.shortcut.is_deferred:
+            call.shortcut.answer(replica, call, replica.known_clock_ms)
+        elif call.is_unlogged:
+            self._host.use_lease(replica)
+            has_lease = replica.holds_lease(self._now())
+            # The lease is not enough: a committed seal lets the children serve before it is applied here.
+            if has_lease and replica.has_applied_all:
+                replica.serve(call)
+            else:
+                replica.reads.wants_lease |= not has_lease
+                replica.reads.new.append(call)
+                self._host.mark_dirty(replica)
+        elif call.is_write:
+            # A forwarded command was validated when it arrived.
+            if not call.is_forwarded and self._checked_ops(call) is None:
+                return
+            if self.quotas is not None and not self.quotas.admits(replica, call):
+                return
+            if call.shortcut is None or not self._try_shortcut(replica, call, call.shortcut):
+                self._host.propose(replica, call)
+        else:
+            if call.consistency == "lease":
+                self._host.use_lease(replica)
+                if self._serve_lease(replica, call):
+                    return
+                replica.reads.wants_lease = True
+            replica.reads.new.append(call)
+            self._host.mark_dirty(replica)
+
+    def _checked_ops(self, call: Call) -> list[Packed] | None:
+        """Validate a command and return its ops, or fail the call and return None. A malformed command would
+        halt every replica, and a command that reads too many values would stall them."""
+        try:
+            ops = commands.check(call.payload)
+        except InvalidArgument as error:
+            call.fail(InvalidArgument(f"the shard's leader, {self._host.me}, refuses it: {error.detail}"))
+            return None
+        call.copies = commands.copies(ops)
+        if self._host.disk_guard is not None:
+            call.may_delete = deletes.may_delete(ops)
+        replica = self._host.replicas.get(call.shard)
+        try:
+            if replica is not None and replica.led_term is not None:
+                replica.machine.check_size(call.payload, ops)
+        except TooLarge as error:
+            call.fail(error)
+            return None
+        except Fatal:
+            # The database is damaged. Go on: applying the command hits the same damage and halts the replica.
+            pass
+        return ops
+
+    def _serve_lease(self, replica: Replica, call: Call) -> bool:
+        """Try to serve a read under the leader lease; False if that is not possible. The lease is checked
+        again after the read, because the process may have been paused meanwhile."""
+        if not replica.has_applied_all or not replica.holds_lease(self._now()):
+            return False
+        if replica.machine.intents.writers_met(call.payload):
+            return False
+        done, call.done = call.done, None
+        assert done is not None, "a lease read that was answered already"
+        outcome: list[tuple[ReadAnswer[Any] | None, BaseException | None]] = []
+        probe = Call(
+            call.shard, call.payload, call.deadline, lambda answer, error: outcome.append((answer, error))
+        )
+        probe.is_direct, probe.query = True, call.query
+        replica.serve(probe)
+        if not replica.holds_lease(self._now()):
+            call.done = done
+            return False
+        done(*outcome[0])
+        return True
+
+    def _try_shortcut(self, replica: Replica, call: Call, shortcut: Shortcut) -> bool:
+        """Answer a command from the applied state, like a lease read. False if it must be proposed."""
+        self._host.use_lease(replica)
+        now = self._now()
+        if not replica.has_applied_all or not replica.holds_lease(now):
+            return False
+        clock_ms = max(replica.stamp_ms(now), replica.machine.clock_ms)
+        result = shortcut.answer(replica, call.payload, clock_ms)
+        if result is None or not replica.holds_lease(self._now()):
+            return False
+        call.finish(Answer(call.shard, result, clock_ms))
+        return True
+
+    def _serve_stale(self, call: Call, max_staleness_s: float | None) -> bool:
+        self._host.catch_up(call.shard)
+        replica = self.local(call.shard)
+        if replica is None or (self.shard_map.is_sealed(call.shard) and not call.is_direct):
+            return False
+        self._host.resting.wake(replica)
+        if replica.has_applied_all and replica.holds_lease(self._now()):
+            age = 0.0
+        elif replica.heard_at < 0:
+            return False
+        else:
+            age = self._now() - replica.heard_at
+        if max_staleness_s is not None and age > max_staleness_s:
+            return False
+        replica.serve(call, staleness_s=age)
+        return True
+
+    def _forward(self, call: Call) -> None:
+        node = self.leader_node(call.shard)
+        if node is None or not self._host.frames.reaches(node):
+            # A local replica will learn of the next leader. Without one, another node must be asked.
+            replica = self._host.replicas.get(call.shard)
+            node = self._any_node_for(call) if replica is None or replica.is_left_out else None
+        if node is None or node == self._host.me:
+            self._park(call)
+        elif call.is_unlogged or not self._host.is_too_early(call):
+            self._forwarder.send(call, node)
+
+    def _park(self, call: Call) -> None:
+        self._parked.setdefault(call.shard, []).append(call)
+
+    def _any_node_for(self, call: Call) -> NodeId | None:
+        """Pick a connected node that may lead the shard or know its leader. If none of the shard's nodes is
+        connected, a read goes to any peer. A write does not: if it got lost, its outcome would be unknown."""
+        nodes = self.desired_nodes.get(call.shard, ())
+        connected = [node for node in nodes if self._host.frames.reaches(node)]
+        if nodes and connected in ([], [self._host.me]) and not call.is_write:
+            connected = [node for node in self._host.peers if self._host.frames.reaches(node)]
+        return self._host.runtime.rng.choice(connected) if connected else None
+
+    def _accept_forwarded(self, call: Call) -> None:
+        """Take a call from another node. An unknown consistency is served as linearizable."""
+        if call.is_write:
+            ops = self._checked_ops(call)
+            if ops is not None:
+                call.shortcut = self._shortcuts.get(ops[0][0]) if ops else None
+                self.dispatch(call)
+        elif call.wait_until is not None:
+            self._admit_wait(call)
+        elif call.consistency != "stale" or not self._serve_stale(call, None):
+            self.dispatch(call)
+
+    def sweep(self) -> None:
+        """Expire late calls, and retry those that are parked or unanswered. Runs every tick."""
+        now = self._now()
+        parked, self._parked = self._parked, {}
+        for calls in parked.values():
+            for call in calls:
+                self._expire_or(call, now, self.dispatch)
+        if (silent := self._forwarder.sweep(now)) and now >= self._next_probe_at:
+            self._next_probe_at = now + PROBE_S
+            for shard, node in silent.items():
+                self._probe(shard, node, now)
+        if self._host.lanes.broken and now >= self._next_search_at:
+            self._next_search_at = now + PROBE_S
+            for replica in list(self._host.replicas.values()):
+                self._bypass_if_cut_off(replica, now)
+        self.read_indexes.sweep(now)
+        self.disk_guard.sweep()
+        for replica in list(self._host.resting.awake.values()):
+            if replica.led_term is None and replica.reads.indexed and self._is_out_of_space(replica):
+                for call in replica.reads.take_all():
+                    self._expire_or(call, now, self.dispatch)
+            if not replica.reads.new or replica.led_term is not None:
+                continue
+            if self._leaders.has_stale_leader(replica):
+                for call in replica.reads.take_new():
+                    self._expire_or(call, now, self.dispatch)
+            elif replica.reads.is_due:
+                self._host.mark_dirty(replica)
+
+    def _probe(self, shard: ShardId, silent: NodeId, now: float) -> None:
+        """Ask the shard's other nodes who leads it. Without a replica, this node would not hear that a frozen
+        leader is replaced. The replies set the hint, and the waiting calls follow it."""
+        replica = self._host.replicas.get(shard)
+        if self.leader_node(shard) is not None or not (replica is None or replica.is_left_out):
+            return
+        for node in self.desired_nodes.get(shard, ()):
+            if node not in (silent, self._host.me) and self._host.frames.reaches(node):
+                self._ask_for_leader(shard, node, now)
+
+    def _bypass_if_cut_off(self, replica: Replica, now: float) -> None:
+        """Look for a leader behind a broken link, and pass it the reads and watches that wait here."""
+        host, shard = self._host, replica.shard
+        if replica.core.leader is None and not self.shard_map.is_sealed(shard):
+            leader = self.leader_node(shard)
+            voters = {*map(node_of, replica.core.configuration.voters), *self.desired_nodes.get(shard, ())}
+            for node in sorted(voters & host.lanes.broken.keys()) if leader is None else [leader]:
+                self._ask_for_leader(shard, node, now)
+        if self._leaders.is_cut_off(replica):
+            for call in replica.take_reads():
+                self._expire_or(call, now, self.dispatch)
+            if shard in host.on_applied:
+                host.on_applied[shard]()
+
+    def _ask_for_leader(self, shard: ShardId, node: NodeId, now: float) -> None:
+        call = Call(shard, Revision().packed(), now + DOUBT_S, lambda *_: None, None, "linearizable")
+        call.is_direct = call.is_forwarded = True  # It goes to no further node.
+        self._forwarder.send(call, node)
+
+    @staticmethod
+    def _expire_or(call: Call, now: float, otherwise: Callable[[Call], None]) -> None:
+        if call.deadline <= now:
+            call.expire()
+        elif call.done is not None:
+            otherwise(call)
+
+    def wake(self, shard: ShardId) -> None:
+        """Retry the calls that wait for the shard's leader, which has just changed."""
+        replica = self._host.replicas.get(shard)
+        if replica is not None and replica.reads.new:
+            self._host.mark_dirty(replica)
+        for call in self._parked.pop(shard, []):
+            self._expire_or(call, self._now(), self.dispatch)

@@ -1,0 +1,1 @@
+"""The nodes' side of backups, restores, the change stream and standbys."""

@@ -1,0 +1,313 @@
+"""The parts of a backup: a consistent cut, which is one revision per shard, and the keys at that cut.
+
+A backup pins the history of each shard until it has copied it, and a pinned shard does not split. If a pin
+has expired and the shard has split, the backup must begin again. Only a backup that has given itself an id
+can release its pins; the pins of others expire.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.base.runtime.promises import Promise, gather, spawn
+from kvstore.core.backup.rows import VERSIONS_FORMAT, VERSIONS_LEVEL, KeyRow, has_numbers
+from kvstore.errors import (
+    Compacted,
+    OutcomeUnknown,
+    ReadTimeout,
+    RevisionInFuture,
+    ShardSealed,
+    Unavailable,
+    Unsupported,
+)
+from kvstore.node.backup.cut import cut
+from kvstore.node.meta.cluster_map import IN_BACKUPS
+from kvstore.node.replication.calls import Answer
+from kvstore.node.replication.routing.descendants import has_existed
+from kvstore.node.replication.routing.parts import ask_shards
+from kvstore.reserved import ETCD, REDIS, RESERVED, prefix_end
+from kvstore.rules.access.grants import ADMIN
+from kvstore.service.backend import Backend
+from kvstore.service.backup import timelines
+from kvstore.service.cluster.admin import authorize_shard
+from kvstore.service.context import Context
+from kvstore.service.guard import check_revision
+from kvstore.store import commands
+from kvstore.store.etcd.queries import EtcdState
+from kvstore.store.etcd.space import PREFIX
+from kvstore.store.kv.queries import Revision, Row, Scan, ScanOptions
+from kvstore.store.queries import A, Query
+from kvstore.store.redis.space import PREFIXES as DATABASES
+from kvstore.store.restore.ops import PinHistory, PinNamed
+from kvstore.store.stream.queries import Commits
+from kvstore.store.stream.rows import HOLDERS, PUBLISHED
+from kvstore.types import META_SHARD, ShardId
+
+PAGE_ITEMS: Final = 500
+PAGE_BYTES: Final = 1 << 20
+SLICE_ITEMS: Final = 125
+"""Keys per read. A read blocks the node's event loop, for about a millisecond at this size."""
+SLICE_COST: Final = 10_000
+"""The work of a read in the history, where deleted keys count too: about 10 ms (`ScanOptions.cost`)."""
+METERED_LEVEL: Final = 3
+PAGE_SLICES: Final = 16
+"""A page ends after this many reads, even if it is empty."""
+PIN_MS: Final = 120_000
+"""How long a backup's revisions stay readable without a keepalive."""
+SERVES_S: Final = 5.0
+"""A partial backup leaves out a shard that does not answer for this long, which outlasts an election."""
+
+
+class CutShard(msgspec.Struct, frozen=True):
+    id: ShardId
+    revision: int
+    clock_ms: int
+    timeline: int = 0
+    """Names the history that the revision belongs to. It is 0 below format 3."""
+    lease_mark: int | msgspec.UnsetType = msgspec.UNSET
+    """In format 3: the `at` with which /v1/changes/{shard}/leases lists the leases of this cut."""
+
+
+class Cut(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The revision at which to back up each shard. At these revisions every transaction is visible in all of
+    its shards or in none."""
+
+    shards: list[CutShard]
+    format: int = 1
+    """3 if the caller and the feature level allow it; else 2 if the etcd port or the Redis port is in use.
+    Ask for the pages in this format."""
+    missing: list[int | str] = []
+    """The shards that a partial backup leaves out because they do not serve: numbers, or "meta"."""
+    meta_revision: int | None = None
+    """In format 3: the `revision` at which to read /v1/backup/meta."""
+
+
+class BackupPage(msgspec.Struct, frozen=True, omit_defaults=True):
+    """One page of a shard's keys. An item is `[key, value, content_type, lease, deadline_ms]`, or `[key,
+    value]` in the meta shard. Format 2 appends `revision, create_revision, version` for etcd's keys, and
+    format 3 for all keys but Redis'."""
+
+    items: list[tuple[Any, ...]]
+    next: bytes | None
+    """The `after` of the next page; None on the last page."""
+    cost: int = 0
+    """The further work of reading old versions, counted in keys. The page took longer by so many keys."""
+
+
+class Backups:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._router = backend.router
+
+    async def begin(
+        self,
+        context: Context,
+        format_max: int = 1,
+        *,
+        is_partial: bool = False,
+        backup_id: bytes | None = None,
+    ) -> Cut:
+        """Raises: Unsupported, if the store has keys that the caller's newest format cannot hold."""
+        context.caller.use(ADMIN)
+        shards, missing = await self._pinned_cut(context.deadline, is_partial, backup_id)
+        if self._backend.view.feature_level() < RESERVED[ETCD].level:
+            return Cut(shards, missing=missing)
+        if format_max >= VERSIONS_FORMAT and self._backend.view.feature_level() >= VERSIONS_LEVEL:
+            return await self._with_marks(Cut(shards, VERSIONS_FORMAT, missing), context.deadline)
+        return Cut(shards, await self._format_for(shards, format_max, context.deadline), missing)
+
+    async def _with_marks(self, found: Cut, deadline: float) -> Cut:
+        """The marks are taken after all revisions. So a lease that is alive at its mark has lost no key to
+        its end, and the lease of every key was granted before."""
+
+        async def marked(shard: CutShard) -> CutShard:
+            named = spawn(timelines.current(self._backend, [shard.id], deadline))
+            mark = (await self._read(shard.id, Commits(None), deadline)).applied
+            with _unless_split(shard.id):
+                return replace(shard, lease_mark=mark, timeline=(await named)[0])
+
+        found = replace(found, shards=await gather(spawn(marked(each)) for each in found.shards))
+        if "meta" in found.missing:
+            return found
+        return replace(found, meta_revision=(await self._read(META_SHARD, Revision(), deadline)).newest)
+
+    async def _format_for(self, shards: list[CutShard], format_max: int, deadline: float) -> int:
+        async def has_keys(prefix: bytes) -> bool:
+            if (shard := self._shard_with(prefix, shards)) is None:
+                return False
+            # One of the two may be a record that is left out.
+            options = ScanOptions(revision=shard.revision, limit=2, keys_only=True, cost=SLICE_COST)
+            start, end = prefix, prefix_end(prefix)
+            while True:
+                page = await self._read(shard.id, Scan(start, end, options), deadline)
+                if any(Row(*row).key not in PUBLISHED for row in page.rows):
+                    return True
+                if not page.has_more or page.last_key is None:
+                    return False
+                start = page.last_key + b"\0"
+
+        for port, prefixes in (("etcd", (PREFIX,)), ("Redis", DATABASES)):
+            if any(await gather(spawn(has_keys(prefix)) for prefix in prefixes)):
+                if format_max < 2:
+                    raise Unsupported(
+                        f"the store has keys of the {port} port, which need backup format 2: take the backup "
+                        "with the kvctl of release 0.3.0 or later"
+                    )
+                return 2
+        if (shard := self._shard_with(PREFIX, shards)) is None:
+            return 1
+        # An open key space of etcd may have leases even if it has no keys.
+        state = await self._read(shard.id, EtcdState(), deadline)
+        return 1 if state.history_limits is None else min(format_max, 2)
+
+    def _shard_with(self, prefix: bytes, shards: list[CutShard]) -> CutShard | None:
+        """None if a partial backup leaves it out."""
+        home = self._router.shard_of(prefix)
+        return next((each for each in shards if home in self._router.shard_map.descendants_of(each.id)), None)
+
+    async def _pinned_cut(
+        self, deadline: float, is_partial: bool, backup_id: bytes | None
+    ) -> tuple[list[CutShard], list[int | str]]:
+        """Returns the cut, and the shards that it leaves out."""
+        router, runtime = self._router, self._backend.runtime
+
+        async def serves(ask: Callable[[float], Awaitable[object]]) -> bool:
+            now = runtime.now()
+            try:
+                await ask(now + min(SERVES_S, (deadline - now) / 2) if is_partial else deadline)
+            except (Unavailable, ReadTimeout, OutcomeUnknown):
+                if not is_partial:
+                    raise
+                return False
+            return True
+
+        while True:
+            read_meta = partial(router.read, META_SHARD, Scan(b"", None, {"limit": 1}), "linearizable")
+            meta = spawn(serves(read_meta)) if is_partial else None
+            # Pin the history before the cut, so that compaction cannot remove the cut's revisions in between.
+            pinned = await ask_shards(
+                router, router.shards(), lambda shard, _: serves(partial(self._pin, backup_id, shard, None))
+            )
+            serving = [shard for shard, is_pinned in pinned.items() if is_pinned]
+            if not serving:
+                raise Unavailable("no shard serves, so there is nothing to back up")
+            missing: list[int | str] = [*sorted(pinned.keys() - serving)]
+            lacks_meta = meta is not None and not await meta
+            # A shard splits only if the cut takes so long that its pin expires.
+            with suppress(ShardSealed):
+                points = await cut(router, runtime, serving, deadline, is_partial=bool(missing))
+                shards = [
+                    CutShard(shard, point.revision, point.clock_ms) for shard, point in sorted(points.items())
+                ]
+                return shards, [*missing, "meta"] if lacks_meta else missing
+
+    async def keep_alive(
+        self, context: Context, shard: ShardId, revision: int, backup_id: bytes | None = None
+    ) -> None:
+        """Keep a revision readable for another `PIN_MS`."""
+        await self._authorize(context, shard)
+        check_revision(revision, "the revision")
+        with _unless_split(shard):
+            answer = await self._pin(backup_id, shard, revision, context.deadline)
+        readable = answer.result_of(PinHistory)
+        if revision < readable.oldest:
+            raise Compacted(f"revision {revision} is no longer kept: the oldest is {readable.oldest}")
+        if revision > readable.newest:
+            raise RevisionInFuture(f"revision {revision} is beyond the shard's, {readable.newest}")
+
+    async def release(self, context: Context, shard: ShardId, backup_id: bytes) -> None:
+        """End the backup's pin, if it has one. Below feature level 3 it has none of its own."""
+        await self._authorize(context, shard)
+        if self._names_pins():
+            with suppress(ShardSealed):
+                command = commands.encode(None, [PinNamed(backup_id, None, 0)])
+                await self._router.write(shard, command, True, context.deadline)
+
+    async def keys(
+        self, context: Context, shard: ShardId, revision: int, after: bytes | None, backup_format: int = 1
+    ) -> BackupPage:
+        """Return a shard's keys in order, without the keys that show the holders of locks and elections, and
+        without Redis' published messages."""
+        await self._authorize(context, shard)
+        check_revision(revision, "the revision")
+        rows: list[Row] = []
+        bytes_left, has_more = PAGE_BYTES, True
+        has_redis = self._backend.view.feature_level() >= RESERVED[REDIS].level
+        options: ScanOptions = {"cost": SLICE_COST} if has_redis else {}
+        if self._backend.view.feature_level() >= METERED_LEVEL:
+            options["metered"] = True
+        cost = 0
+        for _ in range(PAGE_SLICES):
+            options |= {"limit": min(SLICE_ITEMS, PAGE_ITEMS - len(rows)), "bytes": bytes_left}
+            start: ScanOptions = {} if after is None else {"after": after}
+            query = Scan(b"", None, {"revision": revision, **options, **start})
+            page = await self._read(shard, query, context.deadline)
+            cost += page.cost
+            read = [Row(*row) for row in page.rows]
+            rows += read
+            bytes_left -= sum(len(row.key) + len(row.value or b"") for row in read)
+            has_more, after = page.has_more, page.last_key
+            if not has_more or len(rows) >= PAGE_ITEMS or bytes_left <= 0:
+                break
+        if has_redis:
+            rows = [row for row in rows if row.key not in PUBLISHED]
+        items = [_item(row, backup_format) for row in rows if not row.key.startswith(HOLDERS)]
+        return BackupPage(items, after if has_more else None, cost)
+
+    async def records(self, context: Context, after: bytes, revision: int | None = None) -> BackupPage:
+        """Return a page of the meta shard's records that belong in a backup (`IN_BACKUPS`): as of `revision`
+        if the shard still has it, and else the current ones. Records about this cluster's nodes, placement
+        and settings are left out."""
+        authorize_shard(self._backend, context, META_SHARD)
+        options = ScanOptions(after=after, limit=PAGE_ITEMS)
+        if revision is not None:
+            check_revision(revision, "the revision")
+            with suppress(Compacted, RevisionInFuture):
+                return await self._records(options | {"revision": revision}, context.deadline)
+        return await self._records(options, context.deadline)
+
+    async def _records(self, options: ScanOptions, deadline: float) -> BackupPage:
+        page = await self._read(META_SHARD, Scan(b"", None, options), deadline)
+        rows = (Row(*row) for row in page.rows)
+        items = [(row.key, row.value) for row in rows if row.key.startswith(IN_BACKUPS)]
+        return BackupPage(items, page.last_key if page.has_more else None)
+
+    async def _authorize(self, context: Context, shard: ShardId) -> None:
+        context.caller.use(ADMIN)
+        # Another node may have begun the backup, and know of a split that this node has not heard of.
+        await has_existed(self._router, shard, context.deadline)
+        authorize_shard(self._backend, context, shard)
+
+    def _pin(
+        self, backup_id: bytes | None, shard: ShardId, revision: int | None, deadline: float
+    ) -> Promise[Answer]:
+        op: PinHistory | PinNamed = PinHistory(revision, PIN_MS)
+        if backup_id is not None and self._names_pins():
+            op = PinNamed(backup_id, revision, PIN_MS)
+        return self._router.write(shard, commands.encode(None, [op]), True, deadline)
+
+    def _names_pins(self) -> bool:
+        return self._backend.view.feature_level() >= PinNamed.SPEC.level
+
+    async def _read(self, shard: ShardId, query: Query[A], deadline: float) -> A:
+        with _unless_split(shard):
+            return (await self._router.read(shard, query, "linearizable", deadline)).value
+
+
+def _item(row: Row, backup_format: int) -> tuple[Any, ...]:
+    numbers = (row.revision, row.create_revision, row.version) if has_numbers(row.key, backup_format) else ()
+    return tuple(KeyRow(row.key, row.value, row.content_type, row.lease, row.deadline_ms, *numbers).packed())
+
+
+@contextmanager
+def _unless_split(shard: ShardId) -> Iterator[None]:
+    try:
+        yield
+    except ShardSealed:
+        raise Compacted(f"shard {shard} has split since this backup began: begin a new one") from None

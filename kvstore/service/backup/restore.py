@@ -1,0 +1,332 @@
+"""Fills an empty store from a backup, in idempotent steps: begin, leases, keys, leases again, holds, end.
+
+From `begin` to `end` the shards are *closed*: they refuse clients' requests. `store/restore/apply.py`
+describes what the steps do to a shard. This module keeps no state: `kvctl backup restore` may send each step
+to any node, and repeats all of them after a crash on either side.
+
+A closed shard does not split. But a shard may split just before `begin` or just after `end`, and a node may
+learn of an earlier split only during a step.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Annotated, Any, Final, NamedTuple, TypeVar
+
+import msgspec
+
+from kvstore.base.encoding.admin_bodies import Restore, check_fields
+from kvstore.base.runtime.promises import gather, spawn
+from kvstore.errors import InvalidArgument, KvError, NotFound, ShardSealed, Unavailable
+from kvstore.node.features import ACCESS_KEY, QUOTAS_KEY
+from kvstore.node.leases.keepalive import ATTACHMENTS_MAX
+from kvstore.node.replication.routing.parts import ask_shards, read_shards
+from kvstore.reserved import ETCD, QUEUES, REDIS
+from kvstore.rules.access import directory
+from kvstore.rules.access.directory import ON, Directory
+from kvstore.rules.access.grants import ADMIN
+from kvstore.service.backend import Backend
+from kvstore.service.cluster.quotas import restore_quotas
+from kvstore.service.context import Context
+from kvstore.service.coordination.queues import check_copied
+from kvstore.service.guard import check_lease_id
+from kvstore.store import commands
+from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
+from kvstore.store.etcd.space import PREFIX, TAG
+from kvstore.store.kv.ops import Origin, Put
+from kvstore.store.leases.ops import STAND_IN_TTL_MS, Grant, LeaseId, Own, Owner, Renew
+from kvstore.store.ops import BaseOp, Key, R
+from kvstore.store.queues.layout import hold_in
+from kvstore.store.redis.restore import RedisRestore, RedisRow
+from kvstore.store.restore import ops
+from kvstore.store.restore.apply import COMPLETE, EMPTYING, FILLING
+from kvstore.store.restore.queries import FindRestore, RestoreAnswer
+from kvstore.store.results import REFUSED
+from kvstore.types import ShardId
+
+_Row = TypeVar("_Row")
+_TtlMs = Annotated[int, msgspec.Meta(ge=1, le=1 << 51)]
+"""A TTL in a backup. Its upper bound exceeds any `limits.ttl_ms_max`, but cannot make a deadline overflow."""
+_CLOSED: Final = (FILLING, EMPTYING)
+_ETCD_LEASE_ID: Final = re.compile(re.escape(TAG) + rb"[0-9a-f]{16}")
+
+
+class KeyRow(NamedTuple):
+    key: Key
+    value: bytes
+    content_type: Annotated[str, msgspec.Meta(pattern=r"\A[^\r\n]*\Z")] | None
+    lease: LeaseId | None
+    ttl_ms: _TtlMs | None
+    origin: Origin | None = None
+
+
+class LeaseRow(NamedTuple):
+    lease_id: LeaseId
+    ttl_ms: _TtlMs
+    owner: Owner | None = None
+
+
+class RecordRow(NamedTuple):
+    key: Key
+    value: bytes
+
+
+class RestoreProgress(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The answer to the step `begin`. The answers to the other steps are empty."""
+
+    id: bytes = b""
+    state: str = ""
+    """`filling`: send all steps. `filled`: only `end` is left. `open`: the restore is complete."""
+    merges_users: bool = False
+    """Whether the step `end` restores the backup's users and roles. Older releases do not restore them."""
+
+
+class Restores:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def check_undo(self, context: Context) -> None:
+        """Only an administrator may announce a restore into the live cluster in the audit log."""
+        context.caller.use(ADMIN)
+
+    async def run(self, context: Context, step: Restore) -> RestoreProgress:
+        context.caller.use(ADMIN)
+        check_fields(step)
+        size = sum(len(field) for row in step.rows for field in row if type(field) is bytes)
+        self._backend.guard.check_bytes("the step", "batch_bytes_max", size)
+        shards = _AllShards(self._backend, context.deadline)
+        while True:
+            with suppress(ShardSealed):
+                return await self._run_once(shards, step)
+
+    @staticmethod
+    async def _run_once(shards: _AllShards, step: Restore) -> RestoreProgress:
+        match step.step:
+            case "begin":
+                return await shards.begin(step)
+            case "leases":
+                await shards.grant_leases(step.id, _rows(step, list[LeaseRow]))
+            case "keys":
+                await shards.put_keys(step.id, _rows(step, list[KeyRow]))
+            case "etcd":
+                await shards.put_etcd_keys(step.id, _rows(step, list[EtcdRow]))
+            case "redis":
+                await shards.put_redis_records(step.id, _rows(step, list[RedisRow]))
+            case "holds":
+                await shards.put_holds(step.id, _rows(step, list[ops.HoldRow]))
+            case "end":
+                await shards.end(step.id, _rows(step, list[RecordRow]))
+            case "abort":
+                await shards.abort()
+        return RestoreProgress()
+
+
+class _AllShards:
+    """Carries out one step on the shards, within one deadline."""
+
+    def __init__(self, backend: Backend, deadline: float) -> None:
+        self._backend = backend
+        self._router = backend.router
+        self._deadline = deadline
+
+    async def begin(self, step: Restore) -> RestoreProgress:
+        """Close all shards, or resume an earlier restore of this backup. Raises InvalidArgument, and changes
+        nothing, if the store holds other keys."""
+        if not step.id:
+            raise InvalidArgument("$.id must be the id of the backup")
+        before = await self._states()
+        earlier = [each for each in before.values() if each.restore_id.startswith(step.id)]
+        has_keys = any(each.key_count for each in before.values())
+        if has_keys and earlier and all(each.state == COMPLETE for each in before.values()):
+            return RestoreProgress(earlier[0].restore_id, "open")
+        # Each restore gets a new id, so that delayed ops of an aborted restore do not apply to this one.
+        unfinished = [each.restore_id for each in earlier if each.state == FILLING]
+        restore_id = unfinished[0] if unfinished else step.id + self._backend.fresh_bytes(8)
+        _check_free(restore_id, before)
+        after = await self._write_all(ops.BeginRestore(restore_id, step.revision, step.clock_ms))
+        try:
+            _check_free(restore_id, after)
+        except KvError:
+            # A write or another restore came in between. Reopen the empty shards that we have closed.
+            await gather(
+                spawn(self._empty(shard, restore_id))
+                for shard, each in after.items()
+                if (each.restore_id, each.state, each.key_count) == (restore_id, FILLING, 0)
+            )
+            raise
+        # No shard is opened before all are filled, so one open shard proves that all keys have arrived.
+        if any(each.state == COMPLETE for each in after.values()):
+            return RestoreProgress(restore_id, "filled")
+        return RestoreProgress(restore_id, "filling", merges_users=True)
+
+    async def grant_leases(self, restore_id: bytes, rows: list[LeaseRow]) -> None:
+        """Grant the leases that are missing, and renew those that exist."""
+        grants: dict[ShardId, list[Any]] = {}
+        further: dict[ShardId, list[Own | ops.StartStandIns]] = {}
+        has_stand_ins = self._backend.view.feature_level() >= ops.StartStandIns.SPEC.level
+        for index, (lease_id, ttl_ms, owner) in enumerate(rows):
+            if _ETCD_LEASE_ID.fullmatch(lease_id):
+                self._backend.guard.check_reserved(ETCD, "the backup's leases of etcd")
+            else:
+                check_lease_id(lease_id, f"$.rows[{index}][0]")
+            home = self._backend.leases.home_of(lease_id)
+            grants.setdefault(home, []).extend((Grant(lease_id, ttl_ms), Renew([lease_id])))
+            if owner is not None:
+                further.setdefault(home, []).append(Own([lease_id], owner))
+            if ttl_ms == STAND_IN_TTL_MS and has_stand_ins:
+                further.setdefault(home, []).append(ops.StartStandIns([lease_id]))
+        await gather(spawn(self._write(home, ops.Restore(restore_id, each))) for home, each in grants.items())
+        await gather(
+            self._router.write(home, commands.encode(None, each), True, self._deadline)
+            for home, each in further.items()
+        )
+
+    async def put_keys(self, restore_id: bytes, rows: list[KeyRow]) -> None:
+        puts: dict[ShardId, list[Any]] = {}
+        for index, (key, value, content_type, lease, ttl_ms, _) in enumerate(rows):
+            self._backend.guard.check_restorable(key)
+            check_copied(self._backend, key, value)
+            if lease is not None and lease.startswith(TAG):
+                raise InvalidArgument(f"$.rows[{index}][3]: only etcd's keys can have a lease of etcd")
+            for check in self._backend.before_restore:
+                check(key, value)
+            given = {"content_type": content_type, "lease": lease, "ttl_ms": ttl_ms}
+            options: Any = {name: option for name, option in given.items() if option is not None}
+            puts.setdefault(self._router.shard_of(key), []).append(Put(key, value, options or None))
+        origins = {row.key: row.origin for row in rows if row.origin}
+        if origins:
+            self._backend.guard.check_level(ops.RestoreVersions.SPEC.level, "restoring the versions of keys")
+        await gather(spawn(self._put(restore_id, shard, each, origins)) for shard, each in puts.items())
+
+    async def _put(
+        self, restore_id: bytes, shard: ShardId, puts: list[Any], origins: dict[bytes, Origin]
+    ) -> None:
+        """Write keys to one shard. A key is skipped unless an earlier step has granted its lease."""
+        for _ in range(ATTACHMENTS_MAX):
+            own = [origins.get(put.key) for put in puts]
+            puts = await self._backend.leases.attach_all(puts, shard, self._deadline)
+            op = ops.RestoreVersions(restore_id, puts, own) if origins else ops.Restore(restore_id, puts)
+            results = (await self._write(shard, op)).results
+            puts = [put for put, result in zip(puts, results, strict=True) if result and result[0] == REFUSED]
+            if not puts:
+                return
+        raise Unavailable("a lease or the shard's clock changes too fast", retry_after=1)
+
+    async def put_etcd_keys(self, restore_id: bytes, rows: list[EtcdRow]) -> None:
+        self._backend.guard.check_reserved(ETCD, "the backup's keys of etcd")
+        op = EtcdRestore(restore_id, rows)
+        if problem := op.problem():
+            raise InvalidArgument(f"$.rows: {problem}")
+        await self._write(self._router.shard_of(PREFIX), op)
+
+    async def put_redis_records(self, restore_id: bytes, rows: list[RedisRow]) -> None:
+        self._backend.guard.check_reserved(REDIS, "the backup's keys of Redis")
+        if problem := RedisRestore(restore_id, rows).problem():
+            raise InvalidArgument(f"$.rows: {problem}")
+        parts: dict[ShardId, list[RedisRow]] = {}
+        for row in rows:
+            parts.setdefault(self._router.shard_of(row.key), []).append(row)
+        await gather(
+            spawn(self._write(shard, RedisRestore(restore_id, each))) for shard, each in parts.items()
+        )
+
+    async def put_holds(self, restore_id: bytes, rows: list[ops.HoldRow]) -> None:
+        self._backend.guard.check_reserved(QUEUES, "the backup's queues")
+        parts: dict[ShardId, list[ops.HoldRow]] = {}
+        for index, row in enumerate(rows):
+            if hold_in(row.key, row.value) is None:
+                raise InvalidArgument(f"$.rows[{index}]: expected the key and the value of an item's hold")
+            check_copied(self._backend, row.key, row.value)
+            parts.setdefault(self._router.shard_of(row.key), []).append(row)
+        await gather(
+            spawn(self._write(shard, ops.RestoreHolds(restore_id, each))) for shard, each in parts.items()
+        )
+
+    async def end(self, restore_id: bytes, records: list[RecordRow]) -> None:
+        """Open all shards. The caller must have received the answers to all earlier steps.
+
+        The users are restored first, so that the keys are never readable without authentication if the
+        backed-up cluster required it."""
+        for index, (key, value) in enumerate(records):
+            if key == ACCESS_KEY:
+                await self._merge_users(restore_id, _directory_in(value, f"$.rows[{index}][1]"))
+            elif key == QUOTAS_KEY and await self._is_filling(restore_id):
+                await restore_quotas(self._backend, value, self._deadline)
+        results = await self._write_all(ops.EndRestore(restore_id, True))
+        if any(result.state != COMPLETE for result in results.values()):
+            raise NotFound("this backup is not being restored: begin first")
+
+    async def _merge_users(self, restore_id: bytes, backup: Directory) -> None:
+        """Add the backup's users and roles to the cluster's. This happens only while all shards are closed,
+        so that a delayed `end` cannot bring back a user that was removed later.
+
+        Raises: AccessRefused, and the store then stays closed."""
+        if await self._is_filling(restore_id):
+            await self._backend.access.change(lambda current: current.merged(backup), self._deadline)
+            if backup.mode == ON:
+                await self._backend.access.until_in_force()
+
+    async def _is_filling(self, restore_id: bytes) -> bool:
+        states = await self._states()
+        return all((each.restore_id, each.state) == (restore_id, FILLING) for each in states.values())
+
+    async def abort(self) -> None:
+        """Empty and reopen the shards that any restore has closed."""
+        states = await self._states()
+        closed = {shard: each.restore_id for shard, each in states.items() if each.state in _CLOSED}
+        if not closed:
+            raise NotFound("no backup is being restored")
+        if any(each.state == COMPLETE and each.restore_id in closed.values() for each in states.values()):
+            raise InvalidArgument(
+                "everything is restored, and some shards serve it: restore again to open the others"
+            )
+        await gather(spawn(self._empty(shard, restore_id)) for shard, restore_id in closed.items())
+
+    async def _empty(self, shard: ShardId, restore_id: bytes) -> None:
+        """Delete the restored keys and reopen the shard. One op deletes a limited number of keys, so it is
+        repeated."""
+        state = EMPTYING
+        # A shard that has split is open again.
+        with suppress(ShardSealed):
+            while state == EMPTYING:
+                state = (await self._write(shard, ops.EndRestore(restore_id, False))).state
+
+    async def _states(self) -> dict[ShardId, RestoreAnswer]:
+        found = await read_shards(self._router, self._router.shards(), FindRestore(), self._deadline)
+        return {shard: answer.value for shard, answer in found.items()}
+
+    async def _write_all(self, op: BaseOp[R]) -> dict[ShardId, R]:
+        return await ask_shards(self._router, self._router.shards(), lambda shard, _: self._write(shard, op))
+
+    async def _write(self, shard: ShardId, op: BaseOp[R]) -> R:
+        return await self._router.run(shard, op, self._deadline)
+
+
+def _check_free(restore_id: bytes, states: Mapping[ShardId, RestoreAnswer | ops.BeginRestoreResult]) -> None:
+    """Raise InvalidArgument unless every shard is empty and open, or belongs to this restore."""
+    for shard, each in states.items():
+        if each.restore_id == restore_id and each.state in (FILLING, COMPLETE):
+            continue
+        if each.state in _CLOSED:
+            detail = "another restore is under way, or was given up: end it with --abort"
+            raise InvalidArgument(detail, restore=each.restore_id.hex() if each.state == FILLING else None)
+        if each.key_count:
+            detail = f"the store is not empty: shard {shard} holds {each.key_count} keys"
+            raise InvalidArgument(detail, shard=shard)
+
+
+def _rows(step: Restore, kind: type[list[_Row]]) -> list[_Row]:
+    """Validate all rows before any is written. Raises: InvalidArgument, which names the bad row."""
+    try:
+        return msgspec.convert(step.rows, kind, builtin_types=(bytes,))
+    except msgspec.ValidationError as error:
+        raise InvalidArgument(f"the step {step.step!r}: {str(error).replace('`$', '`$.rows')}") from error
+
+
+def _directory_in(record: bytes, where: str) -> Directory:
+    try:
+        return directory.decode(record)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidArgument(f"{where}: expected the record of users and roles: {error}") from error

@@ -1,0 +1,159 @@
+"""Both sides of a planned switch of sites. `backup/switchover.py` sends the steps, in the order that
+`docs/internals/standby.md` explains. A step may go to any node, and may be repeated."""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+
+from kvstore.core.backup.changes import are_all_shards
+from kvstore.core.backup.mirror import position_of
+from kvstore.core.backup.switchover import Ends, SourceState, SourceStep, TargetState, TargetStep, is_last_cut
+from kvstore.errors import InvalidArgument, StandbyRefused
+from kvstore.node.meta.cluster_map import IN_BACKUPS
+from kvstore.node.replication.routing.parts import ask_shards, read_shards
+from kvstore.rules.access.grants import ADMIN
+from kvstore.service.backend import Backend
+from kvstore.service.backup.standby import are_whole
+from kvstore.service.context import Context
+from kvstore.store.locks.queries import LastHold
+from kvstore.store.ops import BaseOp, R
+from kvstore.store.standby.queries import FindStandby
+from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_of
+from kvstore.store.switchover.ops import (
+    BarrierResult,
+    DecideSwitchover,
+    FindSwitchover,
+    LiftBarrier,
+    SetBarrier,
+)
+from kvstore.store.switchover.state import barrier_of, decision_of
+from kvstore.types import META_SHARD, ShardId
+
+
+class Switchovers:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._router = backend.router
+
+    # ---- at the source ---------------------------------------------------------------------------
+
+    async def source(self, context: Context, *, with_locks: bool = False) -> SourceState:
+        """The meta shard speaks for all shards: its barrier is set first, and lifted last."""
+        own_id, name = self._checked(context)
+        found = await self._router.read(META_SHARD, FindSwitchover(), "linearizable", context.deadline)
+        barrier = barrier_of(found.value.barrier)
+        # With the time, numbers also grow if the meta shard has lost entries with its majority.
+        unused = max(barrier.number + 1, int(self._backend.runtime.wall_s() * 1000))
+        number = barrier.number if barrier.target_id else unused
+        locks_ms = await self._locks_ms(context.deadline) if with_locks else 0
+        return SourceState(own_id, name, number, barrier.target_id, barrier.target, locks_ms=locks_ms)
+
+    async def _locks_ms(self, deadline: float) -> int:
+        async def left_in(shard: ShardId, _is_doubtful: bool) -> int:
+            left_ms = 0
+            start: bytes | None = b""
+            while start is not None:
+                page = await self._router.read(shard, LastHold(start), "linearizable", deadline)
+                # A resting replica answers with the clock of its last tick.
+                clock_ms = max(page.clock_ms, self._router.clock_of(shard) or 0)
+                left_ms, start = max(left_ms, page.value.due_ms - clock_ms), page.value.next
+                await self._backend.turns.next()
+            return left_ms
+
+        return max((await ask_shards(self._router, self._router.shards(), left_in)).values())
+
+    async def step_source(self, context: Context, step: SourceStep) -> SourceState:
+        """Raises: StandbyRefused."""
+        own_id, name = self._checked(context, step.source_id)
+        if step.step == "close":
+            ends = await self._close(step, context.deadline)
+            return SourceState(own_id, name, step.number, step.target_id, step.target, ends)
+        op = LiftBarrier(step.number, step.target_id)
+        await self._write_all(op, context.deadline)
+        await self._router.run(META_SHARD, op, context.deadline)
+        return await self.source(context)
+
+    async def _close(self, step: SourceStep, deadline: float) -> Ends:
+        # This read also fails if a shard is down, before any other shard refuses writes.
+        states = await read_shards(self._router, self._router.shards(), FindStandby(), deadline)
+        if any(standby_of(each.value.standby).phase == FOLLOWING for each in states.values()):
+            raise StandbyRefused("the source is itself a standby", reason="other-source")
+        op = SetBarrier(step.number, step.target_id, step.target, [])
+        _require_set(await self._router.run(META_SHARD, replace(op, only=[*IN_BACKUPS]), deadline))
+        # The end of a lease deletes keys in other shards, so only the revisions of a second round are final.
+        for _ in range(2):
+            results = await self._write_all(op, deadline)
+            _require_set(*results.values())
+            if not all(each.is_settled for each in results.values()):
+                return []
+        return [(shard, each.revision, each.index) for shard, each in sorted(results.items())]
+
+    async def _write_all(self, op: BaseOp[R], deadline: float) -> dict[ShardId, R]:
+        router = self._router
+        return await ask_shards(router, router.shards(), lambda shard, _: router.run(shard, op, deadline))
+
+    # ---- at the standby --------------------------------------------------------------------------
+
+    async def target(self, context: Context) -> TargetState:
+        """Raises: StandbyRefused, if this cluster has never been a standby."""
+        own_id, name = self._checked(context)
+        home, deadline = self._router.shard_of(HOME_KEY), context.deadline
+        found = await self._router.read(home, FindSwitchover(), "linearizable", deadline, key=HOME_KEY)
+        ledger, decision = ledger_of(found.value.ledger), decision_of(found.value.decision)
+        if ledger is None:
+            raise StandbyRefused(f"the target, {name}, is not a standby", reason="no-standby")
+        return TargetState(
+            own_id,
+            name,
+            ledger.source_id,
+            ledger.cut.facts.time_ms if ledger.cut else 0,
+            decision.cancelled,
+            decision.is_committed,
+            ledger.is_promoted,
+        )
+
+    async def step_target(self, context: Context, step: TargetStep) -> TargetState:
+        """The answer shows whether the step took effect. Raises: StandbyRefused."""
+        self._checked(context, step.target_id)
+        commits = step.step == "commit"
+        if commits and not step.ends:
+            raise InvalidArgument("$.ends is empty, expected the `ends` from the source's answer to `close`")
+        if (await self.target(context)).source_id != step.source_id:
+            raise StandbyRefused("the target is the standby of another cluster", reason="other-source")
+        if not commits or await self._has_reached(step.ends, context.deadline):
+            op = DecideSwitchover(step.number, commits)
+            await self._router.run(self._router.shard_of(HOME_KEY), op, context.deadline, HOME_KEY)
+        return await self.target(context)
+
+    async def _has_reached(self, ends: Ends, deadline: float) -> bool:
+        """Whether every shard has applied a cut that has all of the source's data."""
+        answers = await read_shards(self._router, self._router.shards(), FindStandby(), deadline)
+        states = [each.value for each in answers.values()]
+        ledger = next((ledger_of(each.ledger) for each in states if each.ledger), None)
+        if ledger is None or ledger.cut is None:
+            return False
+        try:
+            position = position_of(ledger.cut.position)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            return False
+        return (
+            are_all_shards((each.shard, 0) for each in position.shards)
+            and is_last_cut(position, ends)
+            and are_whole([standby_of(each.standby) for each in states], ledger)
+        )
+
+    def _checked(self, context: Context, expected_id: str | None = None) -> tuple[str, str]:
+        """Checks the grant, the feature level and the cluster's id. Returns that id and the name."""
+        context.caller.use(ADMIN)
+        self._backend.guard.check_level(SetBarrier.SPEC.level, "a switchover")
+        own_id = self._backend.view.cluster_id().hex()
+        if expected_id not in (None, own_id):
+            detail = f"another cluster answers: its id is {own_id}, expected {expected_id}"
+            raise StandbyRefused(detail, reason="other-cluster")
+        return own_id, self._backend.config.cluster
+
+
+def _require_set(*results: BarrierResult) -> None:
+    if not all(each.is_set for each in results):
+        raise StandbyRefused("this switchover was cancelled, or another has begun", reason="superseded")

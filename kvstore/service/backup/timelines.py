@@ -1,0 +1,54 @@
+"""Names the history that a cut belongs to, and checks it later. See `store/stream/timelines.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+from kvstore.base.runtime.promises import gather, spawn
+from kvstore.errors import Unavailable
+from kvstore.node.features import LEVEL_KEY
+from kvstore.node.meta.records import MetaRecords
+from kvstore.node.replication.routing.descendants import has_existed
+from kvstore.node.replication.routing.parts import read_shards
+from kvstore.service.backend import Backend
+from kvstore.store.stream.timelines import BeginTimeline, FindTimeline
+from kvstore.types import ShardId
+
+LEVEL: Final = BeginTimeline.SPEC.level
+
+
+async def current(backend: Backend, shards: Iterable[int], deadline: float) -> list[int]:
+    """Returns each shard's timeline, or 0 below `LEVEL`. Call it after the cut was taken, so that the
+    timelines reach its revisions. Raises: ShardSealed."""
+    if backend.view.feature_level() < LEVEL:
+        return [0 for _ in shards]
+
+    async def of(shard: ShardId) -> int:
+        found = await backend.router.read(shard, FindTimeline(0), "linearizable", deadline)
+        if found.value.current:
+            return found.value.current
+        op = BeginTimeline(int.from_bytes(backend.fresh_bytes(4), "big") or 1)
+        return (await backend.router.run(shard, op, deadline)).current
+
+    return await gather(spawn(of(ShardId(shard))) for shard in shards)
+
+
+async def diverged(backend: Backend, points: list[tuple[int, int, int]], deadline: float) -> list[int]:
+    """Each point is a shard, a timeline and a revision. Returns the shards whose history lacks theirs."""
+    router = backend.router
+    if backend.view.feature_level() < LEVEL:
+        if int(await MetaRecords(router, backend.runtime).get(LEVEL_KEY, deadline) or 0) >= LEVEL:
+            raise Unavailable("this node has not yet heard of the cluster's upgrade", retry_after=1)
+        return [shard for shard, _, _ in points]
+
+    async def has(shard: int, timeline: int, revision: int) -> bool:
+        if not await has_existed(router, ShardId(shard), deadline):
+            return False
+        found = await read_shards(router, [ShardId(shard)], FindTimeline(timeline), deadline)
+        return all(
+            each.value.reached is not None and each.value.reached >= revision for each in found.values()
+        )
+
+    answers = await gather(spawn(has(*point)) for point in points)
+    return [point[0] for point, is_there in zip(points, answers, strict=True) if not is_there]

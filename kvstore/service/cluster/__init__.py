@@ -1,0 +1,1 @@
+"""What operators do: change and monitor the cluster, and manage its users and quotas."""

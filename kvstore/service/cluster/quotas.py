@@ -1,0 +1,202 @@
+"""Sets, lists and removes quotas, and finds out which prefixes take the space."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from heapq import nlargest
+from typing import Any, Final, Required, TypedDict
+
+import msgspec
+
+from kvstore.base.runtime.promises import sleep
+from kvstore.errors import InvalidArgument, KvError, NotFound, Overloaded, ReadTimeout, ShardSealed
+from kvstore.node.features import QUEUE_PREFIX_LEVEL, QUOTAS_KEY, QUOTAS_LEVEL
+from kvstore.node.meta.records import MetaRecords
+from kvstore.node.quotas import record
+from kvstore.node.quotas.record import Quota
+from kvstore.node.replication.routing.parts import read_shards
+from kvstore.rules.access.grants import ADMIN
+from kvstore.service.backend import Backend
+from kvstore.service.cluster.key_spaces import InSpace, fields_of
+from kvstore.service.context import Context
+from kvstore.store.quotas.queries import QuotaUse, Sizes
+from kvstore.store.quotas.use import NOTHING, Use
+
+USE_S: Final = 1.0
+"""The list of quotas waits this long for their use."""
+GROUPS_MAX: Final = 100
+KEPT_GROUPS_MAX: Final = 20_000
+"""While a walk has more groups, it forgets the smaller half."""
+WALKS_MAX: Final = 2
+PAGE_PAUSE_S: Final = 0.002
+WALK_SHARE: Final = 0.9
+"""A walk may use this share of the request's time. Then it answers with what it has."""
+
+
+class QuotaRow(TypedDict, total=False):
+    """The use is null while a shard is counting or does not answer."""
+
+    name: Required[str]
+    prefix: str
+    etcd: str
+    redis: int
+    queue: str
+    queue_prefix: str
+    max_bytes: Required[int | None]
+    max_keys: Required[int | None]
+    used_bytes: Required[int | None]
+    used_keys: Required[int | None]
+
+
+class GroupRow(InSpace, total=False):
+    prefix: str
+    prefix_b64: str
+    bytes: Required[int]
+    keys: Required[int]
+
+
+class Usage(TypedDict):
+    """`groups` are the largest. If `complete` is false, time has run out and all numbers are too low."""
+
+    complete: bool
+    bytes: int
+    keys: int
+    groups: list[GroupRow]
+
+
+class Quotas:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+        self._router = backend.router
+        self._runtime = backend.runtime
+        self._records = MetaRecords(backend.router, backend.runtime)
+        self._walk_count = 0
+
+    async def all(self, context: Context) -> list[QuotaRow]:
+        context.caller.use(ADMIN)
+        return await self._rows(record.decode(await self._records.get(QUOTAS_KEY, context.deadline)))
+
+    async def put(self, context: Context, name: str, quota: Quota) -> QuotaRow:
+        context.caller.use(ADMIN)
+        _check_level(self._backend, quota)
+        await self._change(context, lambda quotas: record.with_quota(quotas, name, quota))
+        [row] = await self._rows({name: quota})
+        return row
+
+    async def remove(self, context: Context, name: str) -> None:
+        context.caller.use(ADMIN)
+
+        def without(quotas: dict[str, Quota]) -> dict[str, Quota]:
+            if quotas.pop(name, None) is None:
+                raise NotFound(f"there is no quota {name[: record.NAME_CHARS_MAX]!r}")
+            return quotas
+
+        await self._change(context, without)
+
+    async def _change(self, context: Context, change: Callable[[dict[str, Quota]], dict[str, Quota]]) -> None:
+        self._backend.guard.check_level(QUOTAS_LEVEL, "a quota")
+        await self._records.replace(
+            QUOTAS_KEY, lambda stored: record.encode(change(record.decode(stored))), context.deadline
+        )
+        await self._backend.access.until_in_force()
+
+    async def _rows(self, quotas: Mapping[str, Quota]) -> list[QuotaRow]:
+        query = QuotaUse([quota.stored_prefix() for quota in quotas.values()])
+        deadline = self._runtime.now() + USE_S
+        try:
+            found = await read_shards(self._router, self._router.shards() if quotas else (), query, deadline)
+            answers = [answer.value for answer in found.values()]
+        except KvError:
+            answers = [[None] * len(quotas)]
+        rows: list[Any] = []
+        for (name, quota), *uses in zip(quotas.items(), *answers, strict=True):
+            used = None if None in uses else sum(uses, NOTHING)
+            rows.append(
+                {"name": name, **msgspec.to_builtins(quota)}
+                | {"max_bytes": quota.max_bytes, "max_keys": quota.max_keys}
+                | {"used_bytes": None if used is None else used.bytes}
+                | {"used_keys": None if used is None else used.keys}
+            )
+        return rows
+
+    async def usage(self, context: Context, prefix: bytes, delimiter: bytes) -> Usage:
+        """Reads every key under the stored prefix, one page at a time. It is no snapshot."""
+        context.caller.use(ADMIN)
+        guard = self._backend.guard
+        guard.check_level(QUOTAS_LEVEL, "measuring prefixes")
+        guard.check_key(delimiter, "the delimiter")
+        guard.check_bytes("the prefix", "key_bytes_max", len(prefix))
+        if self._walk_count >= WALKS_MAX:
+            raise Overloaded(f"this node is measuring {WALKS_MAX} prefixes already", retry_after=5)
+        self._walk_count += 1
+        try:
+            until_s = context.started_s + WALK_SHARE * (context.deadline - context.started_s)
+            return await self._walk(prefix, delimiter, until_s)
+        finally:
+            self._walk_count -= 1
+
+    async def _walk(self, prefix: bytes, delimiter: bytes, until_s: float) -> Usage:
+        router, total = self._router, NOTHING
+        groups: dict[bytes, Use] = {}
+        todo = [(shard, b"") for shard in router.shards()]
+        while todo and self._runtime.now() < until_s:
+            shard, start = todo.pop()
+            try:
+                answer = await router.read(shard, Sizes(prefix, delimiter, start), "linearizable", until_s)
+            except ShardSealed:
+                todo += ((child, start) for child in router.shard_map.descendants_of(shard))
+                continue
+            except ReadTimeout:
+                todo.append((shard, start))
+                break
+            page = answer.value
+            for group, *use in page.groups:
+                groups[group] = groups.get(group, NOTHING) + Use(*use)
+                total += Use(*use)
+            if len(groups) > KEPT_GROUPS_MAX:
+                groups = dict(_largest(groups, KEPT_GROUPS_MAX // 2))
+            if page.rest is not None:
+                todo.append((shard, page.rest))
+                await sleep(self._runtime, PAGE_PAUSE_S)
+        rows = [
+            fields_of(group, "prefix") | {"bytes": use.bytes, "keys": use.keys}
+            for group, use in _largest(groups, GROUPS_MAX)
+        ]
+        return Usage(complete=not todo, bytes=total.bytes, keys=total.keys, groups=rows)
+
+
+def _largest(groups: dict[bytes, Use], count: int) -> list[tuple[bytes, Use]]:
+    return nlargest(count, groups.items(), key=lambda item: item[1].bytes)
+
+
+def _check_level(backend: Backend, quota: Quota) -> None:
+    if quota.queue_prefix is not None:
+        backend.guard.check_level(QUEUE_PREFIX_LEVEL, "a quota on a prefix of queue names")
+
+
+def quotas_in(backend: Backend, stored: bytes, whose: str) -> dict[str, Quota]:
+    """Decodes another cluster's record. Raises: InvalidArgument, Unsupported."""
+    try:
+        quotas = record.decode(stored)
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise InvalidArgument(f"the {whose} quotas cannot be read: {error}") from None
+    for quota in quotas.values():
+        _check_level(backend, quota)
+    return quotas
+
+
+async def restore_quotas(backend: Backend, backed_up: bytes, deadline: float) -> None:
+    """Adds a backup's quotas. Where the cluster has one of the same name or keys, it keeps its own."""
+    restored = quotas_in(backend, backed_up, "backup's")
+
+    def merged(stored: bytes | None) -> bytes:
+        quotas = record.decode(stored)
+        covered = {each.stored_prefix() for each in quotas.values()}
+        for name, quota in restored.items():
+            if name not in quotas and quota.stored_prefix() not in covered:
+                quotas = record.with_quota(quotas, name, quota)
+        return record.encode(quotas)
+
+    if restored:
+        backend.guard.check_level(QUOTAS_LEVEL, "a backup with quotas")
+        await MetaRecords(backend.router, backend.runtime).replace(QUOTAS_KEY, merged, deadline)

@@ -1,0 +1,173 @@
+"""Users, roles and the authentication mode. All but `own_grants` needs `admin`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+
+import msgspec
+
+from kvstore.errors import InvalidArgument
+from kvstore.node.meta.refusals import RefusalRow
+from kvstore.node.replication.routing.parts import read_shards
+from kvstore.rules.access.directory import OFF, ON, Directory
+from kvstore.rules.access.grants import ADMIN
+from kvstore.rules.access.tokens import owner_of
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.store.standby.queries import FindStandby
+from kvstore.store.standby.state import HOME_KEY, ledger_of
+from kvstore.types import NodeId
+
+
+class User(msgspec.Struct, frozen=True):
+    user: str
+    roles: list[str]
+    tokens: list[str]
+    """The ids of the user's tokens."""
+
+
+class Role(msgspec.Struct, frozen=True):
+    role: str
+    grants: list[str]
+    users: list[str]
+
+
+class Auth(msgspec.Struct, frozen=True):
+    mode: str
+    admins: list[str]
+    node: NodeId
+    refused: list[RefusalRow]
+    """The requests that `node` has refused, or would have in the mode `observe`."""
+    admin_made: bool | msgspec.UnsetType = msgspec.UNSET
+    """Whether a change of the mode created the first administrator. Unset in other answers."""
+
+
+class OwnGrants(msgspec.Struct, frozen=True):
+    user: str | None
+    """None if the request is not authenticated."""
+    grants: list[str]
+    is_enforced: bool
+    """Whether a request without its grant is refused, which is so only in the mode `on`."""
+
+
+class Accounts:
+    """Manages users and roles. Arguments named `tokens` map each token's id to its SHA-256 hash."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._access = backend.access
+        self._guard = backend.guard
+        self._router = backend.router
+        self._me = backend.view.me
+
+    def own_grants(self, context: Context) -> OwnGrants:
+        """Return what the caller may do, from the copy by which this node authorizes requests."""
+        self._guard.require_user(context)
+        directory, name = self._access.directory, context.caller.name
+        grants = directory.grants_of_user(name) if name in directory.users else []
+        return OwnGrants(name or None, sorted(set(grants)), directory.mode == ON)
+
+    # ---- users -----------------------------------------------------------------------------------
+
+    async def users(self, context: Context) -> list[User]:
+        directory = await self._read(context)
+        return [_user(directory, name) for name in sorted(directory.users)]
+
+    async def user(self, context: Context, name: str) -> User:
+        return _user(await self._read(context), name)
+
+    async def put_user(
+        self, context: Context, name: str, roles: Sequence[str], tokens: Mapping[str, str]
+    ) -> User:
+        directory = await self._change(context, lambda old: old.with_user(name, roles, tokens))
+        return _user(directory, name)
+
+    async def remove_user(self, context: Context, name: str) -> None:
+        """Remove a user. This also succeeds if there is no such user."""
+        await self._change(context, lambda old: old.without_user(name) if name in old.users else old)
+
+    async def add_tokens(self, context: Context, name: str, tokens: Mapping[str, str]) -> User:
+        directory = await self._change(context, lambda old: old.with_token(name, tokens))
+        return _user(directory, name)
+
+    async def remove_token(self, context: Context, name: str, token_id: str) -> User:
+        context.caller.use(ADMIN)
+        if owner_of(token_id) != name:
+            raise InvalidArgument(f"the ids of {name}'s tokens begin with {name}.", parameter="token")
+        directory = await self._access.change(lambda old: old.without_token(name, token_id), context.deadline)
+        return _user(directory, name)
+
+    # ---- roles -----------------------------------------------------------------------------------
+
+    async def roles(self, context: Context) -> list[Role]:
+        directory = await self._read(context)
+        return [_role(directory, name) for name in sorted(directory.roles)]
+
+    async def role(self, context: Context, name: str) -> Role:
+        return _role(await self._read(context), name)
+
+    async def put_role(self, context: Context, name: str, grants: Sequence[str]) -> Role:
+        directory = await self._change(context, lambda old: old.with_role(name, grants))
+        return _role(directory, name)
+
+    async def remove_role(self, context: Context, name: str) -> None:
+        """Remove a role. This also succeeds if there is no such role."""
+        await self._change(context, lambda old: old.without_role(name) if name in old.roles else old)
+
+    # ---- the authentication mode -----------------------------------------------------------------
+
+    async def auth(self, context: Context) -> Auth:
+        return self._auth(await self._read(context))
+
+    async def set_mode(
+        self, context: Context, mode: str, first_admin: tuple[str, Mapping[str, str]] | None = None
+    ) -> Auth:
+        """Set the authentication mode. `first_admin` is the name and the tokens of a user to create if the
+        cluster has no administrator."""
+        context.caller.use(ADMIN)
+        if mode == ON:
+            self._access.check_level()
+            self._access.check_peers()
+        is_admin_created, is_standby = False, await self._is_standby(context)
+
+        def update(old: Directory) -> Directory:
+            nonlocal is_admin_created
+            admin = None if mode == OFF or old.admins() else first_admin
+            is_admin_created = admin is not None
+            new = old if admin is None else old.with_admin(*admin)
+            return new.with_own_mode(mode) if is_standby else new.with_mode(mode)
+
+        directory = await self._access.change(update, context.deadline)
+        return msgspec.structs.replace(self._auth(directory), admin_made=is_admin_created)
+
+    async def _is_standby(self, context: Context) -> bool:
+        """Asks the ledger, because this node may not have heard of the promotion yet."""
+        if self._access.directory.mirrored is msgspec.UNSET:
+            return False
+        found = await read_shards(
+            self._router, [self._router.shard_of(HOME_KEY)], FindStandby(), context.deadline
+        )
+        ledgers = (ledger_of(answer.value.ledger) for answer in found.values())
+        return any(each is not None and not each.is_promoted for each in ledgers)
+
+    def _auth(self, directory: Directory) -> Auth:
+        return Auth(directory.mode, directory.admins(), self._me, self._access.refusals.rows())
+
+    async def _read(self, context: Context) -> Directory:
+        """Read from the meta shard, because this node's copy may be out of date."""
+        context.caller.use(ADMIN)
+        self._access.check_level()
+        await self._access.refresh()
+        return self._access.directory
+
+    async def _change(self, context: Context, update: Callable[[Directory], Directory]) -> Directory:
+        context.caller.use(ADMIN)
+        return await self._access.change(update, context.deadline)
+
+
+def _user(directory: Directory, name: str) -> User:
+    user = directory.user(name)
+    return User(name, list(user.roles), sorted(user.tokens))
+
+
+def _role(directory: Directory, name: str) -> Role:
+    return Role(name, list(directory.grants_of(name)), directory.holders_of(name))

@@ -1,0 +1,277 @@
+"""Work queues: what a caller can do with one. `store/queues/` keeps them, and `queue_takes.py` waits."""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+import msgspec
+
+from kvstore.base.encoding import api
+from kvstore.base.runtime.promises import Promise, gather, spawn
+from kvstore.core.backup.changes import clocks_by_key
+from kvstore.errors import InvalidArgument, ItemLost, KvError, NotApplied, OutcomeUnknown
+from kvstore.node.replication.calls import Answer, ReadAnswer
+from kvstore.reserved import QUEUES
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.guard import check_duration
+from kvstore.service.keys.scans import Freshness, KeyRange, Scan
+from kvstore.store import commands
+from kvstore.store.kv.queries import CountKeys, GetNewest
+from kvstore.store.ops import BaseOp, R
+from kvstore.store.queries import A, Query
+from kvstore.store.queues import layout, ops
+from kvstore.store.queues.layout import Layout, Summary
+from kvstore.store.queues.queries import DeadLetters, DeadPage, Decided, Front, FrontAnswer
+from kvstore.store.results import Ok, foreign_result, require_ok
+from kvstore.store.standby.queries import FindStandby, StandbyAnswer
+from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_of
+
+LEVEL: Final = ops.Append.SPEC.level
+"""The feature level of turns, delayed puts, dead letters and transactions."""
+LISTED_MAX: Final = 100
+"""The most queues in one page of a listing."""
+RETURNED_COUNTED_MAX: Final = 10_000
+"""At most this many items whose hold has ended are counted as returned. Further ones count as held."""
+
+
+class Counts(NamedTuple):
+    name: str
+    waiting: int
+    held: int
+    dead: int
+    oldest_ms: int | None
+    """How long the item that has waited longest has been ready. None below feature level 4."""
+
+
+class Token(NamedTuple):
+    """Names one delivery of an item."""
+
+    item_id: int
+    secret: bytes
+
+    def __str__(self) -> str:
+        return f"{self.item_id}-{self.secret.hex()}"
+
+    @staticmethod
+    def parsed(text: str) -> Token:
+        number, _, secret = text.partition("-")
+        try:
+            token = Token(int(number), bytes.fromhex(secret))
+        except ValueError:
+            token = Token(0, b"")
+        if len(token.secret) != ops.SECRET_BYTES or token.item_id > api.INT64_MAX:
+            raise ItemLost("this is not a token that a take has given out")
+        return token
+
+
+class Queues:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def open(self, context: Context, name: bytes) -> Queue:
+        queue = self._named(context, name)
+        self._backend.route(context, self._backend.router.shard_of(queue.keys.summary))
+        return queue
+
+    def put_op(self, context: Context, name: bytes, value: bytes, delay_ms: int) -> ops.Append:
+        """A checked and authorized put for a transaction."""
+        self._backend.guard.check_level(LEVEL, "a queue in a transaction")
+        return self._named(context, name).put_op(value, delay_ms, self._backend.fresh_bytes(ops.SECRET_BYTES))
+
+    def acknowledge_op(self, context: Context, name: bytes, token: str) -> ops.Complete:
+        """The same for an acknowledgement."""
+        self._backend.guard.check_level(LEVEL, "a queue in a transaction")
+        return ops.Complete(self._named(context, name).name, *Token.parsed(token))
+
+    def _named(self, context: Context, name: bytes) -> Queue:
+        self._authorize(context, name)
+        if not name:
+            raise InvalidArgument("the name of a queue must have at least one byte")
+        return Queue(self._backend, context, name)
+
+    async def page(self, context: Context, prefix: bytes, after: bytes) -> tuple[list[Counts], str | None]:
+        """Return the queues that follow the name `after`, and the `after` of the next page, if any."""
+        self._authorize(context, prefix)
+        start = Layout(after).summary + b"\x00" if after else b""
+        summaries = KeyRange.of(Layout(prefix).summary.removesuffix(b"}"), start)
+        scan = Scan(self._backend, context, summaries, Freshness(), (), keys_only=False)
+        found = await gather(
+            spawn(Queue(self._backend, context, layout.name_in(row.key)).counted(row.value))
+            for row in await scan.page(LISTED_MAX)
+        )
+        with_items = [each for each in found if each.waiting or each.held or each.dead]
+        return with_items, found[-1].name if scan.has_more else None
+
+    def _authorize(self, context: Context, name: bytes) -> None:
+        if len(name) > ops.NAME_BYTES_MAX:
+            raise api.too_large("the name of a queue", "queue_name_bytes_max", ops.NAME_BYTES_MAX, len(name))
+        text = name.decode("utf-8", "surrogateescape")
+        if not text.isprintable():
+            raise InvalidArgument(f"the name of a queue must be printable text in UTF-8, got {text!a}")
+        context.caller.queue(name)
+        self._backend.guard.check_reserved(QUEUES, "queues")
+
+
+class Queue:
+    """One queue, for a request that is authorized to use it."""
+
+    def __init__(self, backend: Backend, context: Context, name: bytes) -> None:
+        self.backend = backend
+        self.context = context
+        self.name = name
+        self.keys = Layout(name)
+        self.last: Answer | None = None
+        """The answer to the latest write."""
+
+    async def put(self, value: bytes, delay_ms: int = 0) -> int:
+        """Append an item, and return its id."""
+        op: ops.Enqueue = self.put_op(value, delay_ms, b"")
+        if delay_ms:
+            self.backend.guard.check_level(LEVEL, "a put with a delay")
+        elif self.backend.router.level < LEVEL:
+            op = ops.Enqueue(self.name, value)
+        return result_of(await self.write_once(op), ops.Enqueue).item_id
+
+    def put_op(self, value: bytes, delay_ms: int, nonce: bytes) -> ops.Append:
+        self.backend.guard.check_bytes("the item", "value_bytes_max", len(value))
+        check_duration(delay_ms, "the delay", 0, ops.PUT_DELAY_MS_MAX)
+        return ops.Append(self.name, value, delay_ms, self._unix_ms(), nonce)
+
+    def _unix_ms(self) -> int:
+        return max(0, int(self.backend.runtime.wall_s() * 1000))
+
+    async def extend(self, token: Token, deadline: float) -> int:
+        """Hold the item for another TTL, and return that. Raises: ItemLost."""
+        self.last = await self.write(ops.Extend(self.name, *token), None, deadline)
+        return result_of(self.last, ops.Extend).ttl_ms
+
+    async def acknowledge(self, token: Token) -> None:
+        """Raises: ItemLost."""
+        result_of(await self.write_once(ops.Acknowledge(self.name, *token)), ops.Acknowledge)
+
+    async def give_back(self, token: Token, delay_ms: int, error: str = "") -> None:
+        """A dead letter will show the beginning of `error`. Raises: ItemLost."""
+        check_duration(delay_ms, "the delay", 0, ops.DELAY_MS_MAX)
+        op = ops.GiveBack(self.name, *token, delay_ms, False)
+        if error:
+            self.backend.guard.check_level(LEVEL, "a release with an error")
+            op = ops.Fail(self.name, *token, delay_ms, False, error[: ops.ERROR_CHARS_MAX])
+        result_of(await self.write_once(op), ops.GiveBack)
+
+    async def peek(self) -> FrontAnswer:
+        self.backend.guard.check_level(LEVEL, "peek")
+        await self.until_decided(self.context.deadline)
+        return await self._ask(Front(self.name, await self._clock_ms(), True), self.context.deadline)
+
+    async def dead_letters(self, after_id: int) -> DeadPage:
+        self.backend.guard.check_level(LEVEL, "a list of dead letters")
+        return await self._ask(DeadLetters(self.name, after_id), self.context.deadline)
+
+    async def clear_dead(self, item_id: int | None, *, puts_back: bool) -> int:
+        """Put back or delete one dead letter, or all, and return their number. Each is handled once, even if
+        it dies again meanwhile."""
+        self.backend.guard.check_level(LEVEL, "a change of dead letters")
+        first_id, last_id = (0, api.INT64_MAX) if item_id is None else (item_id, item_id)
+        return await self._in_steps(ops.ClearDead(self.name, first_id, last_id, puts_back))
+
+    async def delete(self) -> int:
+        """Delete all items, and return their number."""
+        return await self._in_steps(ops.Purge(self.name))
+
+    async def _in_steps(self, op: ops.Purge | ops.ClearDead) -> int:
+        identity, count, number = self.context.identity, 0, 0
+        while True:
+            numbered = identity and identity.numbered([number])
+            try:
+                self.last = await self.write(op, numbered, self.context.deadline)
+                result: ops.PurgeResult = result_of(self.last, type(op))
+            except KvError as error:
+                if count and isinstance(error, NotApplied):
+                    if isinstance(op, ops.ClearDead) and op.puts_back:
+                        raise OutcomeUnknown(f"only {count} items are put back: {error}") from error
+                    raise OutcomeUnknown(f"only {count} items are deleted: {error}", deleted=count) from error
+                raise
+            count, number = count + result.count, number + 1
+            if not result.has_more:
+                return count
+            if isinstance(result, ops.ClearDeadResult):
+                op = msgspec.structs.replace(op, first_id=result.last_id + 1)
+
+    async def until_decided(self, deadline: float) -> None:
+        """Wait for the prepared transactions that change this queue. Raises: TxnConflict at the deadline."""
+        if self.backend.router.may_ask(Decided):
+            await self._ask(Decided(self.name), deadline)
+
+    async def counts(self) -> Counts:
+        self.backend.activity.note(self.keys.summary, False)
+        await self.until_decided(self.context.deadline)
+        return await self.counted(await self.read(self.keys.summary, self.context.deadline))
+
+    async def counted(self, stored: bytes | None) -> Counts:
+        """Count the items of the summary `stored`. One whose hold has run out is waiting again."""
+        summary, router = layout.decoded(stored, Summary) or Summary(0, 0), self.backend.router
+        deadline, returned = self.context.deadline, 0
+        clock_ms = await self._clock_ms() if summary.hold_count else 0
+        if summary.may_have_due(clock_ms):
+            due = (self.keys.due(summary.floor_ms), self.keys.due(clock_ms + 1))
+            page = await self._ask(CountKeys(*due, {"limit": RETURNED_COUNTED_MAX}), deadline)
+            returned = min(page.count, summary.hold_count)
+        waiting, oldest_ms = summary.fresh_count + returned, None
+        if router.may_ask(Front):
+            front = await self._ask(Front(self.name, clock_ms, False), deadline) if waiting else FrontAnswer()
+            oldest_ms = front.waited_ms(clock_ms, self._unix_ms())
+        name = self.name.decode("utf-8", "replace")
+        return Counts(name, waiting, summary.hold_count - returned, summary.dead_count, oldest_ms)
+
+    async def _clock_ms(self) -> int:
+        """The clock that the holds' deadlines refer to. At a standby it is the source's, at the last cut."""
+        router, deadline = self.backend.router, self.context.deadline
+
+        def ask(key: bytes) -> Promise[ReadAnswer[StandbyAnswer]]:
+            return router.read(router.shard_of(key), FindStandby(), "linearizable", deadline, key=key)
+
+        own = await ask(self.keys.summary)
+        if standby_of(own.value.standby).phase == FOLLOWING:
+            ledger = ledger_of((await ask(HOME_KEY)).value.ledger)
+            if ledger is not None and ledger.cut is not None:
+                return clocks_by_key(ledger.cut.clocks())(self.keys.summary)
+        return max(own.clock_ms, router.clock_of(own.shard) or 0)
+
+    async def read(self, key: bytes, deadline: float) -> bytes | None:
+        item = await self._ask(GetNewest(key), deadline)
+        return None if item is None else item.value
+
+    async def _ask(self, query: Query[A], deadline: float) -> A:
+        router, key = self.backend.router, self.keys.summary
+        return (await router.read(router.shard_of(key), query, "linearizable", deadline, key=key)).value
+
+    async def write_once(self, op: ops.QueueOp[Ok], deadline: float | None = None) -> Answer:
+        self.last = await self.write(op, self.context.identity, deadline or self.context.deadline)
+        return self.last
+
+    def write(
+        self, op: ops.QueueOp[Ok], identity: commands.RequestIdentity | None, deadline: float
+    ) -> Promise[Answer]:
+        router, key = self.backend.router, self.keys.summary
+        self.backend.activity.note(key, True)
+        may_repeat = identity is not None or isinstance(op, ops.Extend)
+        return router.write(router.shard_of(key), commands.encode(identity, (op,)), may_repeat, deadline, key)
+
+
+def check_copied(backend: Backend, key: bytes, value: bytes) -> None:
+    """Refuse a queue's key from a backup or a mirror if some nodes of this cluster may misread it."""
+    if backend.router.level < LEVEL and layout.needs_level_4(key, value):
+        backend.guard.check_level(LEVEL, "a copy of a queue with delays, dead letters or failed jobs")
+
+
+def result_of(answer: Answer, op: type[BaseOp[R]]) -> R:
+    """Raises: the error that the result stands for, or IdempotencyMismatch if it is another op's."""
+    result = require_ok(answer.first)
+    kind: type[R] = op.RESULT
+    if len(result) != len(kind.__struct_fields__):
+        raise foreign_result()
+    try:
+        return msgspec.convert(result, kind, builtin_types=(bytes,))
+    except msgspec.ValidationError:
+        raise foreign_result() from None

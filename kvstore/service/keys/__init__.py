@@ -1,0 +1,1 @@
+"""Operations on keys: single ones, batches, ranges, transactions and watches."""

@@ -1,0 +1,142 @@
+"""Operations on a range of keys over all shards: scan, count and delete."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, Literal, NamedTuple
+
+from kvstore.base.runtime.promises import settled, spawn
+from kvstore.errors import ConfirmRequired, KvError, OutcomeUnknown, ShardSealed
+from kvstore.node.replication.routing.router import Router
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.keys.scans import Count, Cursor, Freshness, KeyRange, Scan
+from kvstore.store import commands
+from kvstore.store.kv.ops import DeleteRange, DeleteRangeResult
+from kvstore.types import ShardId
+
+COUNT_SLICE_S: Final = 1.0
+"""The time after which a count with `is_sliced` returns its partial result and a cursor to continue from."""
+_DELETE_PASSES_MAX: Final = 100_000
+
+
+class Counted(NamedTuple):
+    total: int
+    cursor: Cursor | None
+    position: str
+
+
+class RangeDeleted(NamedTuple):
+    deleted: int
+    replayed: bool
+
+
+class Ranges:
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def scan(self, context: Context, start: KeyRange | Cursor, freshness: Freshness, keys_only: bool) -> Scan:
+        hidden = self._authorize(context, start)
+        return Scan(self._backend, context, start, freshness, hidden, keys_only=keys_only)
+
+    async def count(
+        self, context: Context, start: KeyRange | Cursor, freshness: Freshness, *, is_sliced: bool = False
+    ) -> Counted:
+        count = Count(self._backend, context, start, freshness, self._authorize(context, start))
+        if is_sliced:
+            now = self._backend.runtime.now()
+            cursor = await count.run_until(now + min(COUNT_SLICE_S, (context.deadline - now) / 2))
+        else:
+            cursor = await count.run_until()
+        return Counted(count.total(), cursor, count.position())
+
+    async def delete(
+        self, context: Context, keys: KeyRange, confirm: int | Literal["*"] | None
+    ) -> RangeDeleted:
+        """Delete the range, except for reserved keys. `confirm` must be the number of keys, or "*" for
+        any."""
+        backend = self._backend
+        ranges = backend.guard.writable_ranges(context.caller, keys.start, keys.end)
+        if confirm != "*":
+            total = 0
+            for start, end in ranges:
+                count = Count(backend, context, KeyRange(start, end), Freshness(), ())
+                await count.run_until()
+                total += count.total()
+            if confirm != total:
+                detail = f"this would delete {total} keys: repeat it with confirm={total} or confirm=*"
+                raise ConfirmRequired(detail, count=total)
+        deletion = _Deletion(backend.router, ranges, context.identity, context.deadline)
+        parts = await deletion.run(backend.router.shards())
+        done = [part for part in parts if isinstance(part, RangeDeleted)]
+        errors = [part for part in parts if isinstance(part, BaseException)]
+        deleted = sum(part.deleted for part in done)
+        if not errors:
+            return RangeDeleted(deleted, all(part.replayed for part in done))
+        for error in errors:
+            if not isinstance(error, KvError):
+                raise error
+        if not done and not any(isinstance(error, OutcomeUnknown) for error in errors):
+            raise errors[0]
+        detail = f"{len(errors)} shards did not confirm; {deleted} keys are known to be deleted: {errors[0]}"
+        raise OutcomeUnknown(detail, deleted=deleted)
+
+    def _authorize(self, context: Context, start: KeyRange | Cursor) -> tuple[bytes, ...]:
+        keys = start.keys if isinstance(start, Cursor) else start
+        return self._backend.guard.read_range(context.caller, keys.start, keys.end)
+
+
+class _Deletion(NamedTuple):
+    """Deletes ranges of keys from shards. An op deletes a limited number of keys, so a shard gets the ops
+    again until the ranges are empty, in at most `_DELETE_PASSES_MAX` passes."""
+
+    router: Router
+    ranges: Sequence[tuple[bytes, bytes | None]]
+    identity: commands.RequestIdentity | None
+    deadline: float
+
+    async def run(
+        self, shards: Sequence[ShardId], first_pass: int = 0, is_doubtful: bool = False
+    ) -> list[RangeDeleted | Exception]:
+        """Return the outcome in each of the shards, and in the descendants of those that split meanwhile."""
+        found = await settled([spawn(self._run_in(shard, first_pass, is_doubtful)) for shard in shards])
+        return [each for parts in found for each in (parts if isinstance(parts, list) else [parts])]
+
+    async def _run_in(
+        self, shard: ShardId, first_pass: int, is_doubtful: bool
+    ) -> list[RangeDeleted | Exception]:
+        router, deleted, replayed = self.router, 0, True
+        is_child = router.shard_map.parent_of(shard) is not None
+        ops = [
+            DeleteRange(start, end, {"shard": shard}) if is_child else commands.delete_range(start, end)
+            for start, end in self.ranges
+        ]
+        for number in range(first_pass, _DELETE_PASSES_MAX):
+            identity = self.identity and self.identity.numbered([number * len(ops)])
+            command, identified = commands.encode(identity, ops), identity is not None
+            try:
+                answer = await router.write(
+                    shard, command, identified, self.deadline, is_doubtful=is_doubtful
+                )
+            except ShardSealed as sealed:
+                rest = await self.run(router.shard_map.descendants_of(shard), number, sealed.is_doubtful)
+                return rest if number == first_pass else [RangeDeleted(deleted, replayed), *rest]
+            except KvError as error:
+                if deleted and not isinstance(error, OutcomeUnknown):
+                    raise OutcomeUnknown(
+                        f"shard {shard} was done in part: {error}", deleted=deleted
+                    ) from error
+                raise
+            replayed = replayed and answer.result.replayed
+            results = [DeleteRange.result_of(result) for result in answer.result.results]
+            deleted += sum(result.deleted for result in results if self._counts_at(shard, result))
+            if not any(result.has_more for result in results):
+                return [RangeDeleted(deleted, replayed)]
+        raise OutcomeUnknown(f"shard {shard} holds more keys than one request deletes", deleted=deleted)
+
+    def _counts_at(self, shard: ShardId, result: DeleteRangeResult) -> bool:
+        """All descendants of a shard replay its result. It counts only at the one with the same first
+        token."""
+        shard_map = self.router.shard_map
+        origin = shard_map.founder_of(shard) if result.shard is None else ShardId(result.shard)
+        return shard_map.start_of(origin) == shard_map.start_of(shard)

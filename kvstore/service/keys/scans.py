@@ -1,0 +1,361 @@
+"""Reads a key range from all shards: as ordered pages, or as a count.
+
+The first read of each shard fixes its revision. A cursor carries the revisions of all shards, so that every
+page of a scan shows the same state. If a shard is split meanwhile, its children continue from the same key
+and at the same revision, because they have its history.
+"""
+
+from __future__ import annotations
+
+import heapq
+import math
+from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from kvstore.base.encoding import api
+from kvstore.base.runtime.promises import Promise, gather, spawn
+from kvstore.errors import InvalidArgument, ShardSealed
+from kvstore.node.replication.calls import ReadAnswer
+from kvstore.node.watch import positions
+from kvstore.node.watch.lineage import collapse, inherit, spread
+from kvstore.reserved import prefix_end
+from kvstore.service.backend import Backend
+from kvstore.service.context import Context
+from kvstore.service.keys.key_ops import ttl_ms
+from kvstore.service.keys.revisions import locate_in_shards
+from kvstore.store.kv import queries
+from kvstore.store.kv.queries import Row, ScanOptions
+from kvstore.store.queries import A
+from kvstore.types import ShardId
+
+_SLACK_ITEMS: Final = 4
+_SLACK_BYTES: Final = 65_536
+_COUNT_STEP: Final = 10_000
+"""Keys counted by one query, which takes about 10 ms of a node's loop."""
+
+
+class KeyRange(msgspec.Struct, frozen=True):
+    """The keys with start <= key < end in byte order. `end` is above `start`, or None for no upper bound."""
+
+    start: bytes
+    end: bytes | None
+    is_descending: bool = False
+
+    @staticmethod
+    def of(
+        prefix: bytes = b"", start: bytes = b"", end: bytes = b"", is_descending: bool = False
+    ) -> KeyRange:
+        """Return the keys that have the prefix and also lie in [start, end). An empty `end` is no bound."""
+        low, high = max(prefix, start), min(filter(None, (prefix_end(prefix), end)), default=None)
+        if high is not None and high <= low:
+            # This range holds only the empty key, which cannot exist.
+            low, high = b"", b"\x00"
+        return KeyRange(low, high, is_descending)
+
+
+class Cursor(msgspec.Struct, frozen=True):
+    """The point at which a scan continues: the first key beyond `after`. `revisions` has the revision at
+    which each range of hash tokens is read (`node/watch/lineage.py`)."""
+
+    keys: KeyRange
+    after: bytes
+    revisions: tuple[int, ...]
+
+    def sealed(self) -> str:
+        keys = self.keys
+        return api.seal(
+            "cursor", [keys.start, keys.end, keys.is_descending, self.after, list(self.revisions)]
+        )
+
+    @staticmethod
+    def unsealed(text: str) -> Cursor:
+        """Decode a cursor that `sealed` returned. Raises: InvalidArgument if `text` is no cursor."""
+        match api.unseal("cursor", text):
+            case [bytes(start), bytes() | None as end, bool(descending), bytes(after), [*revisions]]:
+                is_range = end is None or start < end
+                if is_range and all(type(each) is int and 0 <= each <= api.INT64_MAX for each in revisions):
+                    return Cursor(KeyRange(start, end, descending), after, tuple(revisions))
+        raise InvalidArgument("the cursor is not one this service gave out", parameter="cursor")
+
+
+class Freshness(NamedTuple):
+    consistency: str = "linearizable"
+    max_staleness_s: float | None = None
+
+
+@dataclass(slots=True, eq=False)
+class _ShardProgress:
+    """How far one shard has been read."""
+
+    shard: ShardId
+    revision: int | None
+    after: bytes | None
+    has_more: bool = True
+    rows: list[Row] = field(default_factory=list)
+    """Rows that `Scan` has fetched but not merged yet, reversed so that `pop` gives the next one."""
+
+    def continued_in(self, child: ShardId) -> _ShardProgress:
+        assert not self.rows, "a shard is read again only when its rows are used up"
+        part = _ShardProgress(child, self.revision, self.after)
+        part.has_more = self.has_more
+        return part
+
+
+_Work = Callable[[_ShardProgress], Awaitable[None]]
+
+
+class _RangeReader:
+    def __init__(
+        self,
+        backend: Backend,
+        context: Context,
+        start: KeyRange | Cursor,
+        freshness: Freshness,
+        hidden: tuple[bytes, ...],
+    ) -> None:
+        self._cursor = start if isinstance(start, Cursor) else None
+        self._after = start.after if isinstance(start, Cursor) else None
+        self.keys = start.keys if isinstance(start, Cursor) else start
+        self._backend = backend
+        self._context = context
+        self._deadline = context.deadline
+        self._freshness = freshness
+        self._hidden = hidden
+        """Prefixes of the keys that the caller must not see."""
+        self._parts: list[_ShardProgress] = []
+        """The shards in hash token order. A sealed one is replaced only when it must be read again."""
+
+    def revisions(self) -> tuple[int, ...]:
+        revisions, shards = [part.revision or 0 for part in self._parts], (part.shard for part in self._parts)
+        return tuple(spread(revisions, self._backend.router.shard_map, shards))
+
+    def position(self) -> str:
+        """Return the position from which a watch sees exactly the changes made after this snapshot."""
+        return positions.seal_all([positions.behind(revision) for revision in self.revisions()])
+
+    async def _choose_shards(self) -> None:
+        """Raises: Compacted, if the cursor is from a cluster with other shards."""
+        router = self._backend.router
+        revisions: Mapping[ShardId, int | None] = dict.fromkeys(router.shard_map.shards)
+        if self._cursor is not None:
+            locate = partial(collapse, self._cursor.revisions, what="cursor")
+            revisions = await locate_in_shards(router, attrgetter("shards"), locate, self._deadline)
+        self._parts = [_ShardProgress(shard, revision, self._after) for shard, revision in revisions.items()]
+
+    async def _in_each(self, parts: list[_ShardProgress], work: _Work) -> list[_ShardProgress]:
+        """Run `work` on the parts at the same time. A part that turns out to be sealed is replaced by its
+        children, and `work` runs on these. Returns the parts in which it has finished."""
+
+        async def run(part: _ShardProgress) -> list[_ShardProgress]:
+            try:
+                await work(part)
+            except ShardSealed:
+                shard_map = self._backend.router.shard_map
+                children = [part.continued_in(each) for each in shard_map.descendants_of(part.shard)]
+                index = self._parts.index(part)
+                self._parts[index : index + 1] = children
+                return await self._in_each(children, work)
+            return [part]
+
+        return list(chain.from_iterable(await gather([spawn(run(part)) for part in parts])))
+
+    def _query(
+        self, kind: type[queries.RangeQuery[A]], part: _ShardProgress, end: bytes | None, options: ScanOptions
+    ) -> Promise[ReadAnswer[A]]:
+        if part.revision is not None:
+            options["revision"] = part.revision
+        if part.after is not None:
+            options["after"] = part.after
+        consistency, max_staleness_s = self._freshness
+        query = kind(self.keys.start, end, options)
+        return self._backend.router.read(part.shard, query, consistency, self._deadline, max_staleness_s)
+
+    def _last_key_with(self, prefix: bytes) -> bytes:
+        return prefix + b"\xff" * self._backend.limits.key_bytes_max
+
+
+class Scan(_RangeReader):
+    """Merges the ordered pages of all shards. Shards hold about equal shares of the keys, so each is asked
+    for its share of a page plus some slack, and asked again only if it runs out before the others."""
+
+    def __init__(self, *arguments: Any, keys_only: bool) -> None:
+        super().__init__(*arguments)
+        self._flags: ScanOptions = {"reverse": True} if self.keys.is_descending else {}
+        if keys_only:
+            self._flags["keys_only"] = True
+        self._timeout_s = self._deadline - self._context.started_s
+        self._clocks: dict[ShardId, int] = {}
+        self.staleness_s: float | None = None
+        self.has_more = True
+
+    async def page(self, limit: int | None = None) -> list[Row]:
+        """Return the next rows in key order, within the configured size of a page."""
+        if not self._parts:
+            await self._choose_shards()
+        limits, count = self._backend.limits, len(self._parts)
+        items_max, bytes_max = (
+            min(limit or limits.scan_page_items, limits.scan_page_items),
+            limits.scan_page_bytes,
+        )
+        # Keys are spread by hash, so two standard deviations above the mean are almost always enough.
+        mean = items_max // count
+        share = min(items_max, mean + 2 * math.isqrt(mean) + _SLACK_ITEMS)
+        share_bytes = min(bytes_max, 2 * bytes_max // count + _SLACK_BYTES)
+        refill = partial(self._refill, items_max=share, bytes_max=share_bytes)
+        await self._in_each([part for part in self._parts if part.has_more and not part.rows], refill)
+        found: list[Row] = []
+        is_descending = self.keys.is_descending
+        heap = [_Head(part, is_descending) for part in self._parts if part.rows]
+        heapq.heapify(heap)
+        size = 0
+        while heap and len(found) < items_max and (size < bytes_max or not found):
+            part = heap[0].part
+            row = part.rows.pop()
+            found.append(row)
+            size += len(row.key) + len(row.value or b"")
+            if part.rows:
+                heapq.heapreplace(heap, _Head(part, is_descending))
+                continue
+            heapq.heappop(heap)
+            for refilled in await self._in_each([part], refill) if part.has_more else ():
+                if refilled.rows:
+                    heapq.heappush(heap, _Head(refilled, is_descending))
+        if found:
+            self._after = found[-1].key
+        self.has_more = any(part.rows or part.has_more for part in self._parts)
+        return found
+
+    def resume(self) -> None:
+        """Restart the timeout and authorize the caller again. Call this before each further page of a
+        stream."""
+        self._deadline = self._backend.runtime.now() + self._timeout_s
+        self._backend.guard.authenticate_again(self._context)
+        self._hidden = self._backend.guard.read_range(self._context.caller, self.keys.start, self.keys.end)
+
+    def cursor(self) -> Cursor | None:
+        """Return where the scan continues after the last page, or None if it is complete."""
+        if not self.has_more:
+            return None
+        assert self._after is not None, "a cursor needs a page before it"
+        return Cursor(self.keys, self._after, self.revisions())
+
+    def ttl_ms(self, row: Row) -> int | None:
+        shard_map = self._backend.router.shard_map
+        [clock_ms] = inherit(self._clocks, shard_map, [shard_map.shard_of(row.key)]).values()
+        return ttl_ms(row.deadline_ms, clock_ms)
+
+    def held_bytes(self, page: list[Row]) -> int:
+        """Return the size of the values in `page`, plus those that were fetched ahead."""
+        lists = (page, *(part.rows for part in self._parts))
+        return sum(len(row.value or b"") for rows in lists for row in rows)
+
+    async def _refill(self, part: _ShardProgress, items_max: int, bytes_max: int) -> None:
+        # This loops because all rows of a fetched page may be hidden.
+        while part.has_more and not part.rows:
+            await self._fetch(part, items_max, bytes_max)
+
+    async def _fetch(self, part: _ShardProgress, items_max: int, bytes_max: int) -> None:
+        options: ScanOptions = {"limit": items_max, "bytes": bytes_max, **self._flags}
+        answer = await self._query(queries.Scan, part, self.keys.end, options)
+        page = answer.value
+        self._clocks[part.shard] = answer.clock_ms
+        part.has_more, part.revision, part.after = page.has_more, page.revision, page.last_key or part.after
+        part.rows = [Row(*packed) for packed in reversed(page.rows)]
+        if self._hidden:
+            part.rows = [row for row in part.rows if not row.key.startswith(self._hidden)]
+            self._skip_hidden(part)
+        if answer.staleness_s is not None:
+            self.staleness_s = max(self.staleness_s or 0.0, answer.staleness_s)
+
+    def _skip_hidden(self, part: _ShardProgress) -> None:
+        """If a shard's page ended at a hidden key, jump over all other keys with that prefix."""
+        keys = self.keys
+        for prefix in self._hidden:
+            if part.after is None or not part.after.startswith(prefix):
+                continue
+            if keys.is_descending:
+                part.after = prefix
+                part.has_more = part.has_more and keys.start < prefix
+            else:
+                part.after = self._last_key_with(prefix)
+                part.has_more = part.has_more and (keys.end is None or part.after < keys.end)
+
+
+class _Head:
+    """A shard's next key in the merge heap. A key exists in only one shard, so there are no ties."""
+
+    __slots__ = ("is_descending", "key", "part")
+
+    def __init__(self, part: _ShardProgress, is_descending: bool) -> None:
+        self.key = part.rows[-1].key
+        self.is_descending = is_descending
+        self.part = part
+
+    def __lt__(self, other: _Head) -> bool:
+        return self.key > other.key if self.is_descending else self.key < other.key
+
+
+class Count(_RangeReader):
+    """Counts in all shards at the same time, in steps that are too short to delay other requests."""
+
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self._total = 0
+
+    async def run_until(self, stop_at: float = math.inf) -> Cursor | None:
+        """Count for at least one step, and until `stop_at`. Returns where to continue, or None at the end."""
+        await self._choose_shards()
+        await self._in_each(list(self._parts), partial(self._run, stop_at=stop_at))
+        unfinished = [part.after for part in self._parts if part.has_more]
+        if not unfinished:
+            return None
+        # A cursor has one key for all shards: the point that the slowest shard has reached. The other shards
+        # subtract what they counted beyond that key.
+        cut = min(after for after in unfinished if after is not None)
+        ahead = [part for part in self._parts if not part.has_more or part.after != cut]
+        await self._in_each(ahead, partial(self._subtract_beyond, cut=cut))
+        return Cursor(self.keys, cut, self.revisions())
+
+    def total(self) -> int:
+        return self._total
+
+    async def _run(self, part: _ShardProgress, stop_at: float) -> None:
+        while part.has_more:
+            count = await self._step(part, self.keys.end)
+            self._total += count
+            if self._backend.runtime.now() >= stop_at:
+                return
+
+    async def _subtract_beyond(self, part: _ShardProgress, cut: bytes) -> None:
+        beyond = _ShardProgress(part.shard, part.revision, cut)
+        end = part.after + b"\x00" if part.has_more and part.after is not None else self.keys.end
+        # Subtract only at the end: if the shard is split on the way, its children count again from `cut`.
+        count = 0
+        while beyond.has_more:
+            count += await self._step(beyond, end)
+        self._total -= count
+
+    async def _step(self, part: _ShardProgress, end: bytes | None) -> int:
+        """Count the next keys of a shard, and return their number."""
+        hidden, until = self._next_hidden(part, end)
+        page = (await self._query(queries.CountKeys, part, until, {"limit": _COUNT_STEP})).value
+        part.has_more, part.revision, part.after = page.has_more, page.revision, page.last_key or part.after
+        if hidden is not None and not part.has_more:
+            part.after = self._last_key_with(hidden)
+            part.has_more = end is None or part.after < end
+        return page.count
+
+    def _next_hidden(self, part: _ShardProgress, end: bytes | None) -> tuple[bytes | None, bytes | None]:
+        """Return the next hidden prefix, if there is one before `end`, and the key at which this step
+        stops."""
+        at = self.keys.start if part.after is None else part.after
+        for prefix in self._hidden:
+            if at < self._last_key_with(prefix) and (end is None or prefix < end):
+                return prefix, max(prefix, at)
+        return None, end

@@ -1,0 +1,1 @@
+"""The cluster as this node sees it: members, shards, leaders and routes."""

@@ -1,0 +1,55 @@
+"""Combines the rows of a machine's nodes, of which `kvstored --cores` runs several, into one row."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from kvstore.node.meta.cluster_map import JOINING, MEMBER
+from kvstore.service.view.cluster_state import NodeRow, ReclaimedNodeRow, Trouble
+from kvstore.types import NodeId, machine_of
+
+DOWN: Final = "down"
+"""The state that is shown for a member that does not answer."""
+DEGRADED: Final = "degraded"
+"""The state that is shown for a member of which only some cores answer."""
+
+
+def machine_row(cores: list[NodeRow], client: str) -> NodeRow:
+    """`cores` begins with the main node. `client` is the address that they share."""
+    main = cores[0]
+    if len(cores) == 1:
+        return main
+    is_up = any(each.up for each in cores)
+    down = [core_down(each.id) for each in cores if is_up and not each.up and each.state != JOINING]
+    return replace(
+        main,
+        client=client,
+        up=is_up,
+        state=DEGRADED if down and main.state in (MEMBER, DOWN) else main.state,
+        troubles=[*down, *(trouble for each in cores for trouble in each.troubles)],
+        replicas=sum(each.replicas for each in cores),
+        leaders=sum(each.leaders for each in cores),
+        cores=cores,
+    )
+
+
+def core_down(node: NodeId) -> Trouble:
+    return Trouble(node, "core_down", f"it does not answer, but other cores of {machine_of(node)} do")
+
+
+def reclaimed_row(cores: Sequence[ReclaimedNodeRow]) -> ReclaimedNodeRow:
+    """The cores share a disk, so the one that finished last saw the most free space."""
+    if len(cores) == 1:
+        return cores[0]
+    freed = [each.freed_bytes for each in cores if each.freed_bytes is not None]
+    used = [each.used_bytes for each in cores if each.used_bytes is not None]
+    return replace(
+        max(cores, key=lambda each: -1 if each.free_bytes is None else each.free_bytes),
+        node=machine_of(cores[0].node),
+        freed_bytes=sum(freed) if freed else None,
+        used_bytes=sum(used) if len(used) == len(cores) else None,
+        problem=", ".join(f"{each.problem} ({each.node})" for each in cores if each.problem) or None,
+    )

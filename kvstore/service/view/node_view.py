@@ -1,0 +1,413 @@
+"""The state of the cluster as this node sees it. Async methods also ask the other nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, Final, NamedTuple
+from zlib import crc32
+
+from msgspec import UNSET
+
+from kvstore.base.runtime.promises import Promise, in_thread, sleep
+from kvstore.core.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply
+from kvstore.node.features import LEVELS
+from kvstore.node.health import PUT_ASIDE, Check
+from kvstore.node.meta.cluster_map import (
+    JOINING,
+    MEMBER,
+    NodeRecord,
+)
+from kvstore.node.moves.progress import Move, moves_of
+from kvstore.node.node import Node
+from kvstore.node.replication.status import last_cut, newest_leaders
+from kvstore.service.view.cluster_state import (
+    ClusterRow,
+    MovingShard,
+    NodeRow,
+    ReplicaRow,
+    RouteNode,
+    RouteRow,
+    Routes,
+    ShardRow,
+    StandbyRow,
+    Trouble,
+)
+from kvstore.service.view.machines import DOWN, core_down, machine_row
+from kvstore.service.view.route_epoch import epoch_of
+from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, by_machine, machine_of, node_of
+
+BIRTH_POLL_S: Final = 0.05
+TERMS_S: Final = 5.0
+"""For how long the terms of other nodes' shards are trusted while the leader stays the same."""
+
+
+class Survey(NamedTuple):
+    """All that one round of questions to the nodes reveals. The meta shard is the last of `shards`."""
+
+    cluster: ClusterRow
+    nodes: list[NodeRow]
+    shards: list[ShardRow]
+    measures: dict[NodeId, Measures]
+
+
+class NodeView:
+    def __init__(self, node: Node) -> None:
+        self.me = node.me
+        self.activity = node.activity
+        self.activity_of_all = node.activity_survey.ask_all
+        self.audit_of_all = node.audit_survey.ask_all
+        self.metrics_of_siblings = node.siblings.metrics
+        self.followers = node.followers
+        self.usage = node.process.usage
+        self._node = node
+        self._host = node.host
+        self._config = node.config
+        self._map = node.cluster_map
+        self._first_epoch = crc32(node.me.encode()) if node.config.is_supervised else 0
+        """Cores know the leaders of different shards, so their epochs must not be equal by chance."""
+        self._terms: dict[ShardId, int] = {}
+        self._terms_stale_s = 0.0
+        self._terms_leader: NodeId | None = None
+        self._stacks: Promise[dict[str, int]] | None = None
+
+    # ---- routes ----------------------------------------------------------------------------------
+
+    def epoch(self) -> int:
+        """The version of the routing table. It grows with every split and election that this node learns of,
+        and with every change in the meta shard, such as a new node or a new desired placement."""
+        terms = sum(replica.core.term for replica in self._host.replicas.values())
+        return epoch_of(self._node.shard_map, self._first_epoch + self._map.revision + terms)
+
+    def feature_level(self) -> int:
+        return self._node.features.level
+
+    def leader_of(self, shard: ShardId) -> NodeId | None:
+        return self._node.router.leader_node(shard)
+
+    @property
+    def loses_data(self) -> bool:
+        """Whether all links of this node lose data, while those between other nodes work."""
+        return bool(self._node.health.broken_links())
+
+    async def led_shards(self) -> dict[ShardId, LedShard]:
+        """What the leaders that answer say of their shards."""
+        return newest_leaders(await self._node.status.ask_all())
+
+    def voter_count(self, shard: ShardId) -> int:
+        """The shard's voters, or 0 without a replica here. While they change, the smaller number."""
+        replica = self._host.replicas.get(shard)
+        if replica is None or replica.is_left_out:
+            return 0
+        configuration = replica.core.configuration
+        return min(len(configuration.voters), len(configuration.outgoing or configuration.voters))
+
+    async def reaches_leader(self, shard: ShardId) -> bool:
+        """Whether a node that answers this one says that it leads the shard. A leader that has lost its
+        majority still says so until it steps down."""
+        return shard in await self.led_shards()
+
+    async def ask_for_leader(self, shard: ShardId) -> NodeId | None:
+        """Like `leader_of`, but current also without a replica of the shard. So is `term_of` afterwards."""
+        replica = self._host.replicas.get(shard)
+        if replica is not None and not replica.is_left_out:
+            return self.leader_of(shard)
+        if (led := newest_leaders(await self._node.status.ask_all()).get(shard)) is None:
+            return None
+        self._terms[shard] = led.term
+        return node_of(led.leader)
+
+    def term_of(self, shard: ShardId) -> int:
+        """The shard's newest term that this node knows of, or 0. Without a replica of the shard, this asks
+        the other nodes now and then, and later calls get their answer."""
+        replica = self._host.replicas.get(shard)
+        if replica is not None and not replica.is_left_out:
+            return replica.core.term
+        runtime, leader = self._host.runtime, self.leader_of(shard)
+        if runtime.now() >= self._terms_stale_s or leader != self._terms_leader:
+            self._terms_stale_s, self._terms_leader = runtime.now() + TERMS_S, leader
+            runtime.call_soon(lambda: self._node.status.ask_all().on_done(self._note_terms))
+        return self._terms.get(shard, 0)
+
+    def _note_terms(self, statuses: Promise[dict[NodeId, StatusReply]]) -> None:
+        self._terms = {shard: led.term for shard, led in newest_leaders(statuses.result()).items()}
+
+    def cluster_id(self) -> bytes:
+        """Empty until the cluster is founded."""
+        return self._node.boot.identity.cluster_id or b""
+
+    def client_address(self, node: NodeId) -> str | None:
+        return self._node.client_address(node)
+
+    def node_records(self) -> Mapping[NodeId, NodeRecord]:
+        return self._map.nodes
+
+    async def extent_of(self, shard: ShardId) -> tuple[int, int]:
+        """The applied index and the bytes of the shard's replica here, or else of its leader's. Both are 0 if
+        neither is there."""
+        if (replica := self._host.replicas.get(shard)) is not None:
+            return replica.machine.applied, replica.machine.byte_count()
+        statuses = await self._node.status.ask_all()
+        if (led := newest_leaders(statuses).get(shard)) is None:
+            return 0, 0
+        return led.applied, dict(statuses[node_of(led.leader)].sizes).get(shard, 0)
+
+    def nodes_of(self, shard: ShardId) -> list[NodeId]:
+        """The nodes with a replica of the shard, according to the local replica. Without a usable local
+        replica, the nodes that the shard should be on."""
+        replica = self._host.replicas.get(shard)
+        if replica is not None and not replica.is_left_out:
+            # Drop duplicates: a node has two replicas during a rebuild. A new replica lists no members.
+            nodes = {node_of(member): None for member in replica.core.configuration.members()}
+            if nodes:
+                return list(nodes)
+        return list(self._node.router.desired_nodes.get(shard, ()))
+
+    def routes(self) -> Routes:
+        rows = []
+        for shard in self._node.shard_map.shards:
+            start, end = self._node.shard_map.range_of(shard)
+            replica = self._host.replicas.get(shard)
+            clock_ms = None if replica is None else replica.known_clock_ms
+            rows.append(RouteRow(shard, start, end, self._route_of(shard), self.nodes_of(shard), clock_ms))
+        nodes = [
+            RouteNode(
+                node,
+                self.client_address(node) or self._map.nodes[node].client,
+                node in self._node.tls_speakers,
+                self._map.nodes[node].resp,
+            )
+            for node in self._map.running()
+        ]
+        return Routes(self.epoch(), rows, nodes)
+
+    def _route_of(self, shard: ShardId) -> NodeId | None:
+        """The leader. Clients fetch routes right after a split, before the new shards have leaders, and keep
+        them for a minute. Without a node to ask they would send no epoch, and not learn of the next split."""
+        leader = self.leader_of(shard)
+        if leader is None and self._node.shard_map.parent_of(shard) is not None:
+            return next(filter(self.is_up, self.nodes_of(shard)), None)
+        return leader
+
+    # ---- nodes and shards ------------------------------------------------------------------------
+
+    def is_up(self, node: NodeId) -> bool:
+        """Whether `node` has been heard recently, perhaps through a relay. A frozen node stays connected."""
+        if node == self.me or node in self._host.lanes.broken:
+            return True
+        heard_at = self._node.heartbeats.heard_at.get(node)
+        silence_s = self._config.timeouts.election_ms_max / 1000
+        return (
+            self._host.transport.is_connected(node)
+            and heard_at is not None
+            and self._host.runtime.now() - heard_at < silence_s
+        )
+
+    async def _statuses(self, *, with_measures: bool = False) -> dict[NodeId, StatusReply]:
+        """Ask all nodes. If a shard has just been split, wait for the first election of its children as
+        requests do, so that a split does not look like an outage."""
+        runtime = self._host.runtime
+        deadline = runtime.now() + self._config.timeouts.election_ms_min / 1000
+        while True:
+            statuses = await self._node.status.ask_all(with_measures=with_measures)
+            led, shard_map = newest_leaders(statuses), self._node.shard_map
+            is_electing = any(
+                each not in led and shard_map.parent_of(each) in led for each in shard_map.shards
+            )
+            if not is_electing or runtime.now() >= deadline:
+                return statuses
+            await sleep(runtime, BIRTH_POLL_S)
+
+    async def survey(self) -> Survey:
+        statuses = await self._statuses(with_measures=True)
+        measures = {node: each.measures for node, each in statuses.items() if each.measures is not None}
+        return Survey(self._cluster(statuses), self._nodes(statuses), self._shard_rows(statuses), measures)
+
+    async def nodes(self) -> list[NodeRow]:
+        return self._nodes(await self._statuses())
+
+    def _nodes(self, statuses: dict[NodeId, StatusReply]) -> list[NodeRow]:
+        led = newest_leaders(statuses).values()
+        return [
+            machine_row(
+                [self._node_row(node, statuses, led) for node in nodes], self._map.nodes[nodes[0]].client
+            )
+            for nodes in by_machine(self._map.present()).values()
+        ]
+
+    def _node_row(
+        self, node: NodeId, statuses: dict[NodeId, StatusReply], led: Collection[LedShard]
+    ) -> NodeRow:
+        record, address, status = self._map.effective(node), self._node.address_of(node), statuses.get(node)
+        is_up = self.is_up(node)
+        release = record.release or None
+        if status is not None:
+            release = status.release or LEVELS[0].release
+        return NodeRow(
+            node,
+            address.client if address else record.client,
+            address.peer if address else record.peer,
+            record.host,
+            record.zone,
+            record.weight,
+            is_up,
+            release,
+            _troubles_of(node, statuses),
+            DOWN if record.state == MEMBER and not is_up else record.state,
+            replica_count(node, led),
+            sum(
+                node_of(each.leader) == node for each in led if not self._node.shard_map.is_sealed(each.shard)
+            ),
+        )
+
+    async def cluster(self) -> ClusterRow:
+        return self._cluster(await self._statuses())
+
+    def _cluster(self, statuses: dict[NodeId, StatusReply]) -> ClusterRow:
+        led = newest_leaders(statuses)
+        leaderless = [shard for shard in self._node.shard_map.shards if shard not in led]
+        names = self._map.running()
+        # A joining node holds no replicas yet, so its absence does not degrade the cluster.
+        down = [node for node in names if self._map.nodes[node].state != JOINING and not self.is_up(node)]
+        damaged = any(status.damaged for status in statuses.values())
+        troubles = [each for node in sorted(statuses) for each in _troubles_of(node, statuses)]
+        machines_up = {machine_of(node) for node in names if self.is_up(node)}
+        troubles += [core_down(node) for node in down if machine_of(node) in machines_up]
+        meta = led.get(META_SHARD)
+        is_closed = any(each.name == "restored" for each in troubles)
+        is_degraded = down or damaged or any(each.name != PUT_ASIDE for each in troubles) or meta is None
+        health = "unavailable" if leaderless or is_closed else "degraded" if is_degraded else "ok"
+        progress = self._node.resizing.progress(statuses)
+        newest_cut = max((each.standby for each in statuses.values() if each.standby), default=None)
+        return ClusterRow(
+            self._config.cluster,
+            self.cluster_id().hex() or None,
+            node_of(meta.leader) if meta else None,
+            health,
+            leaderless,
+            self._node.shard_map.count,
+            len(by_machine(names)),
+            [machine for machine in by_machine(down) if machine not in machines_up],
+            self._map.settings.replication,
+            self.me,
+            troubles,
+            self._node.features.level,
+            {node: statuses[node].supported if node in statuses else None for node in names},
+            [
+                MovingShard(shard, moves)
+                for shard in sorted(led)
+                if (moves := self._moves(led[shard], statuses))
+            ],
+            resizing=not progress.is_done,
+            shards_wanted=progress.shards_wanted,
+            shards_auto=progress.is_auto,
+            splitting=progress.splitting,
+            waiting=progress.waiting,
+            replication_pending=progress.replication_pending,
+            standby=self._standby(newest_cut) or UNSET,
+        )
+
+    def standby(self) -> StandbyRow | None:
+        """Return the cluster's standby state as this node's own replicas know it."""
+        return self._standby(last_cut(self._host.replicas.values()))
+
+    def switches_to(self) -> str:
+        """Return the target of the switchover that has closed this node's replicas, or ""."""
+        return self._node.health.switches_to()
+
+    def _standby(self, found: tuple[str, int] | None) -> StandbyRow | None:
+        if found is None:
+            return None
+        source, cut_ms = found
+        lag_s = round(max(0.0, self._host.runtime.wall_s() - cut_ms / 1000), 1)
+        return StandbyRow(source, cut_ms, lag_s) if cut_ms else StandbyRow(source, None, None)
+
+    async def shard_rows(self) -> list[ShardRow]:
+        """All shards, with the meta shard last."""
+        return self._shard_rows(await self._statuses())
+
+    def _shard_rows(self, statuses: dict[NodeId, StatusReply]) -> list[ShardRow]:
+        led = newest_leaders(statuses)
+        shards = (*self._node.shard_map.shards, META_SHARD)
+        return [self._shard_row(shard, led.get(shard), statuses) for shard in shards]
+
+    def _shard_row(
+        self, shard: ShardId, led: LedShard | None, statuses: dict[NodeId, StatusReply]
+    ) -> ShardRow:
+        start, end = ("", "") if shard == META_SHARD else self._node.shard_map.range_of(shard)
+        if led is None:
+            followers = [ReplicaRow(node, "follower") for node in self.nodes_of(shard)]
+            return ShardRow(shard, start, end, self.leader_of(shard), 0, followers)
+        matches, parent = dict(led.matches), self._node.shard_map.parent_of(shard)
+        rows = []
+        for replica in (*led.voters, *led.learners):
+            role = "follower"
+            if replica == led.leader:
+                role = "leader"
+            elif _is_quarantined(parent, replica, led, statuses.get(node_of(replica))):
+                role = "quarantined"
+            elif replica in led.learners:
+                role = "learner"
+            rows.append(ReplicaRow(node_of(replica), role, matches.get(replica)))
+        moves = self._moves(led, statuses)
+        return ShardRow(shard, start, end, node_of(led.leader), led.term, rows, led.applied, led.keys, moves)
+
+    def _moves(self, led: LedShard, statuses: dict[NodeId, StatusReply]) -> list[Move]:
+        desired = self._map.desired_nodes(led.shard, self._node.shard_map)
+        return moves_of(led, desired, lambda node: _fetched(led.shard, statuses.get(node)))
+
+    # ---- health ----------------------------------------------------------------------------------
+
+    def liveness(self) -> list[Check]:
+        return self._node.health.liveness()
+
+    def readiness(self) -> list[Check]:
+        return self._node.health.readiness()
+
+    async def machine_troubles(self) -> list[Trouble]:
+        """The troubles of all nodes of this machine that answer."""
+        statuses = await self._node.status.ask_all()
+        nodes = by_machine(statuses).get(machine_of(self.me), [])
+        return [each for node in nodes for each in _troubles_of(node, statuses)]
+
+    def stacks(self) -> Promise[dict[str, int]]:
+        """How often each stack of this process is seen in the next second. Concurrent callers share it."""
+        if self._stacks is None or self._stacks.is_done:
+            self._stacks = in_thread(self._host.runtime, self._node.process.sample_stacks, lane="stacks")
+        return self._stacks
+
+    def facts(self) -> dict[str, Any]:
+        """The fields of `monitoring.Info` that describe this node and its cluster."""
+        return {
+            "node": self.me,
+            "engine": self._config.storage.engine,
+            "shards": self._node.shard_map.count,
+            "replication": self._map.settings.replication,
+            **({"standby": standby} if (standby := self.standby()) else {}),
+        }
+
+
+def replica_count(node: NodeId, led: Collection[LedShard]) -> int:
+    return sum(node_of(each) == node for shard in led for each in (*shard.voters, *shard.learners))
+
+
+def _troubles_of(node: NodeId, statuses: dict[NodeId, StatusReply]) -> list[Trouble]:
+    status = statuses.get(node)
+    return [] if status is None else [Trouble(node, name, detail) for name, detail in status.troubles]
+
+
+def _is_quarantined(
+    parent: ShardId | None, replica: ReplicaId, led: LedShard, status: StatusReply | None
+) -> bool:
+    """Whether the replica's node reports it as damaged, or lacks it although it is a voter. A node that has
+    the shard's parent instead is still about to split it."""
+    if status is None:
+        return False
+    is_missing = status.hosted is not None and {(led.shard, replica), (parent, replica)}.isdisjoint(
+        status.hosted
+    )
+    return (led.shard, replica) in status.damaged or (is_missing and replica in led.voters)
+
+
+def _fetched(shard: ShardId, status: StatusReply | None) -> SnapshotFetch | None:
+    fetches = () if status is None else status.fetches
+    return next((each for each in fetches if each.shard == shard), None)

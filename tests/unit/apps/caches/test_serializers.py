@@ -1,0 +1,151 @@
+import json
+import sys
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from enum import StrEnum
+from typing import NamedTuple
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+import pytest
+
+from kvstore.apps.caches import serializers
+from kvstore.apps.caches.functions import key_of
+from kvstore.apps.caches.serializers import Outdated, TypedJson
+
+dumps, loads = TypedJson().dumps, TypedJson().loads
+
+
+class Size(StrEnum):
+    LARGE = "large"
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
+
+
+@dataclass(frozen=True, slots=True)
+class Box:
+    content: object
+    count: int = field(default=1, init=False)
+
+
+class Parcel(msgspec.Struct, frozen=True, kw_only=True):
+    content: object
+
+
+class Link(pydantic.BaseModel):
+    url: pydantic.HttpUrl = pydantic.Field(alias="URL")
+    seen: dict[int, date]
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        datetime(2025, 1, 2, 3, 4, 5, 6, UTC),
+        datetime(2025, 10, 26, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1),
+        [date(2025, 1, 2), time(3, 4), timedelta(-1, 2, 3), Decimal("1.10"), UUID(int=7), b"\xff"],
+        {date(2025, 1, 2): {1}, 2: frozenset("a")},
+        Box(Box((Size.LARGE, Point(1, 2), ["date", "x"], None, True, 1.5))),
+        Parcel(content=[Link(URL="https://example.com/a", seen={1: date(2025, 1, 2)}), date(2025, 1, 2)]),
+    ],
+)
+def test_a_value_comes_back_with_its_types_also_in_another_process(value):
+    stored = dumps(value)
+    serializers._written.clear()
+    assert repr(loads(stored)) == repr(value)
+
+
+def test_what_json_can_hold_is_plain_json():
+    value = {"a": (1, "é"), 2: ["date", "2025-01-02"]}
+    assert dumps(value) == json.dumps(value).encode()
+    assert loads(dumps(value)) == {"a": [1, "é"], "2": ["date", "2025-01-02"]}
+    assert key_of("f", (1, "a"), {"b": None}) == 'f[[1,"a"],{"b":null}]'
+
+
+def test_arguments_differ_by_type_and_not_by_the_order_of_a_dict():
+    day = date(2025, 1, 2)
+    assert key_of("f", (day,), {}) != key_of("f", (str(day),), {})
+    assert key_of("f", (Box({1: 1, 2: 2}),), {}) == key_of("f", (Box({2: 2, 1: 1}),), {})
+
+
+def test_another_type_is_refused_by_name():
+    with pytest.raises(TypeError, match="a complex cannot be stored: .* serializer"):
+        dumps(Box(1j))
+
+
+@pytest.mark.parametrize(
+    "described",
+    [
+        ["record", "this:s", []],
+        ["record", "subprocess:Popen", ["args"], "true"],
+        ["enum", "builtins:float", "1"],
+        ["record", f"{__name__}:Box", ["content"], 1],
+        ["unknown", 1],
+    ],
+)
+def test_only_loaded_classes_with_the_same_fields_are_built(described):
+    with pytest.raises(Outdated):
+        loads(serializers.TYPED + json.dumps(described).encode())
+    assert "this" not in sys.modules
+
+
+def test_named_tuples_and_text_enums_keep_their_types_only_inside_a_dataclass():
+    value = [Point(1, 2), Size.LARGE]
+    assert repr(loads(dumps(value))) == "[[1, 2], 'large']"
+    assert repr(loads(dumps(Box(value))).content) == repr(value)
+
+
+def test_a_dataclass_keeps_what_post_init_set():
+    @dataclass
+    class Price:
+        net: Decimal
+
+        def __post_init__(self):
+            self.gross = self.net * 2
+
+    price = Price(Decimal(2))
+    assert vars(loads(dumps(price))) == vars(price)
+    for other, message in ((1j, "a complex cannot"), (price, "contains itself")):
+        price.other = other
+        with pytest.raises(TypeError, match=message):
+            dumps(price)
+    assert key_of("f", (price,), {}) == key_of("f", (Price(Decimal(2)),), {})
+
+
+def test_the_keys_of_a_dict_in_the_arguments_differ_by_type():
+    dicts = [{1: 2}, {"1": 2}, {None: 2}, {"null": 2}, {1: 2, "1": 2}, {date(2025, 1, 2): 2}]
+    assert len({key_of("f", (), {"a": [each]}) for each in dicts}) == len(dicts)
+    assert key_of("f", ({1: 1, 2: 2},), {}) == key_of("f", ({2: 2, 1: 1},), {})
+    assert key_of("f", ({"b": (1,), "a": Point(1, 2)},), {}) == 'f[[{"a":[1,2],"b":[1]}],{}]'
+
+
+def test_a_model_that_its_json_does_not_identify_is_neither_an_argument_nor_a_result():
+    class Filter(pydantic.BaseModel):
+        pass
+
+    class ByUser(Filter):
+        user: str
+
+    class Query(pydantic.BaseModel):
+        where: Filter
+
+    with pytest.raises(TypeError, match=r"at `\$.where`"):
+        key_of("f", (Query(where=ByUser(user="ann")),), {})
+    with pytest.raises(TypeError, match="give the cache a serializer"):
+        dumps(Query(where=ByUser(user="ann")))
+
+
+def test_a_private_attribute_that_would_be_lost_is_refused():
+    class Request(pydantic.BaseModel):
+        _tenant: str = ""
+
+    request = Request()
+    assert loads(dumps(request)) == request
+    request._tenant = "ann"
+    with pytest.raises(TypeError, match=r"at `\$._tenant`"):
+        key_of("f", (request,), {})

@@ -1,0 +1,84 @@
+"""Resolving the names of nodes when look-ups are slow."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import threading
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from kvstore.client import AsyncClient, Client, Unavailable
+from kvstore.client.blocking import http as sync_http
+from kvstore.client.transport.resolver import Resolver
+from tests.support.live_cluster import LiveCluster
+
+
+class SlowNames:
+    """Replaces the system's resolver: a look-up finishes only when the test releases it.
+
+    A call that ends earlier cannot have waited for the look-up, even on a slow machine."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.may_answer = threading.Event()
+        self.asked: list[str] = []
+        self._real = socket.getaddrinfo
+        monkeypatch.setattr(socket, "getaddrinfo", self._look_up)
+
+    def _look_up(self, host: str, port: int, *more: Any, **options: Any) -> Any:
+        if options.get("flags"):
+            return self._real(host, port, *more, **options)
+        self.asked.append(host)
+        self.may_answer.wait()
+        if host != "node.test":
+            raise socket.gaierror(socket.EAI_NONAME, "no such name")
+        return self._real("127.0.0.1", port, *more, **options)
+
+
+@pytest.fixture
+def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[SlowNames]:
+    made = SlowNames(monkeypatch)
+    yield made
+    made.may_answer.set()
+
+
+def test_a_call_ends_in_time_while_a_name_is_looked_up_and_surely_did_nothing(names: SlowNames) -> None:
+    with Client("node.test:7401", timeout=0.5, direct=False) as kv:
+        for _ in range(2):
+            with pytest.raises(Unavailable, match="look-up"):
+                kv.put("k", "v")
+    assert names.asked == ["node.test"], "one look-up for all who wait for it"
+
+
+def test_an_async_program_ends_in_time_while_a_name_is_looked_up(names: SlowNames) -> None:
+    async def put() -> None:
+        async with AsyncClient("node.test:7401", timeout=0.5, direct=False) as kv:
+            await kv.put("k", "v")
+
+    with pytest.raises(Unavailable):
+        asyncio.run(put())
+
+
+def test_a_node_whose_name_is_not_answered_does_not_keep_a_call_from_the_others(
+    names: SlowNames, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sync_http, "CONNECT_S_MAX", 0.05)
+    with LiveCluster(1) as cluster:
+        address = cluster.endpoints[0]
+        with Client("node.test:7401", address, timeout=20.0, direct=False) as kv:
+            assert kv.put("k", "v").created
+        names.may_answer.set()
+        with Client(f"node.test:{address.rpartition(':')[2]}", direct=False) as kv:
+            assert kv.get("k") is not None
+
+
+def test_an_answer_is_used_again_and_a_failure_is_not(names: SlowNames) -> None:
+    names.may_answer.set()
+    found = Resolver()
+    for _ in range(2):
+        assert found.look_up("node.test", 1).result(5.0)[0][4] == ("127.0.0.1", 1)
+        with pytest.raises(socket.gaierror, match="no such name"):
+            found.look_up("other.test", 1).result(5.0)
+    assert names.asked == ["node.test", "other.test", "other.test"]
