@@ -33,7 +33,7 @@ from typing import Any, NamedTuple
 
 from chaos.targets.local import PROJECT, LocalCluster
 from kvstore.base import interpreter
-from tests.bench.load import Load
+from tests.bench.load import Load, Measured
 from tests.bench.processes import cpu_s
 from tests.bench.revisions import checked_out
 
@@ -70,6 +70,11 @@ class Running:
 
     address: str
     pids: tuple[int, ...]
+    etcd_ports: dict[str, str] = field(default_factory=dict)
+
+    def leader(self) -> str:
+        """The etcd port of the present leader, which may change during a long run."""
+        return _etcd_leader(self.etcd_ports)
 
     def cpu_s(self) -> dict[int, float]:
         """Processor time that each of its processes has used so far."""
@@ -108,7 +113,7 @@ def etcd_cluster(binary: str, directory: Path) -> Iterator[Running]:
             ]  # fmt: skip
             with (directory / f"{name}.log").open("wb") as log:
                 processes.append(subprocess.Popen(command, stdout=log, stderr=log))
-        yield Running(_etcd_leader(client), tuple(process.pid for process in processes))
+        yield Running(_etcd_leader(client), tuple(process.pid for process in processes), client)
     finally:
         for process in processes:
             process.kill()
@@ -145,7 +150,7 @@ def our_cluster(shards: int, source: Path, directory: Path, etcd: bool = False) 
         leader = cluster.leader_of(0) if shards == 1 else cluster.names[0]
         assert leader is not None, "served clusters have leaders"
         addresses = cluster.etcd if etcd else cluster.client
-        yield Running(addresses[leader], tuple(map(cluster.pid, cluster.names)))
+        yield Running(addresses[leader], tuple(map(cluster.pid, cluster.names)), addresses if etcd else {})
 
 
 def measure(
@@ -156,12 +161,16 @@ def measure(
     for case, (kind, callers) in cases.items():
         run = partial(load.measure, system.api, running.address, kind, callers)
         run(WARM_UP_S)
-        cpu_before_s = running.cpu_s()
-        operations, took_s, p50_ms, p99_ms = run(seconds)
-        cpu_us = [(s - cpu_before_s.get(pid, 0)) / operations * 1e6 for pid, s in running.cpu_s().items()]
-        sample = Sample(operations / took_s, p50_ms, p99_ms, sum(cpu_us), max(cpu_us))
-        system.samples.setdefault(case, []).append(sample)
-        print(f"  {system.name:<14} {case:<6} {sample}", flush=True)
+        sample(system, running, case, partial(run, seconds))
+
+
+def sample(system: System, running: Running, case: str, run: Callable[[], Measured]) -> None:
+    cpu_before_s = running.cpu_s()
+    operations, took_s, p50_ms, p99_ms = run()
+    cpu_us = [(s - cpu_before_s.get(pid, 0)) / operations * 1e6 for pid, s in running.cpu_s().items()]
+    taken = Sample(operations / took_s, p50_ms, p99_ms, sum(cpu_us), max(cpu_us))
+    system.samples.setdefault(case, []).append(taken)
+    print(f"  {system.name:<14} {case:<6} {taken}", flush=True)
 
 
 def report(systems: Sequence[System], cases: Sequence[str]) -> None:

@@ -148,7 +148,7 @@ func must(err error) {
 }
 
 func main() {
-	api := flag.String("api", "kvstore", "kvstore, etcd or redis")
+	api := flag.String("api", "kvstore", "kvstore, etcd, redis, or aged for load_aged.go")
 	address := flag.String("address", "", "HOST:PORT")
 	kind := flag.String("kind", "put", "put, get, batch, paced, fill to write every key once, or one of load_redis.go")
 	callers := flag.Int("callers", 64, "calls at the same time")
@@ -157,6 +157,10 @@ func main() {
 	flag.Parse()
 	if *kind == "paced" {
 		paced(strings.Split(*address, ","), *keyCount, *seconds)
+		return
+	}
+	if *api == "aged" {
+		aged{connect("etcd", *address, *callers).(etcd).client, *keyCount}.run(*kind, *callers, *seconds)
 		return
 	}
 
@@ -184,7 +188,10 @@ func main() {
 		call, operations = target.(redis).callOf(*kind, keys)
 	}
 	start := time.Now()
-	durations := measure(call, *callers, *seconds)
+	report(measure(call, *callers, *seconds), operations, start)
+}
+
+func report(durations []float64, operations int, start time.Time) {
 	count := len(durations)
 	must(json.NewEncoder(os.Stdout).Encode(map[string]any{
 		"operations": count * operations,

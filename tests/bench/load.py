@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ETCD_VERSION = "v3.7.5"
-SOURCES = ("load.go", "load_redis.go", "load_paced.go")
+SOURCES = ("load.go", "load_redis.go", "load_paced.go", "load_aged.go")
 
 
 class Measured(NamedTuple):
@@ -43,6 +43,10 @@ class Load:
 
     def fill(self, api: str, address: str) -> None:
         self._run(api, address, "-kind=fill")
+
+    def age(self, address: str, seconds: float) -> None:
+        """Fills a store through its etcd port, and then churns it for that long."""
+        self._run("aged", address, "-kind=age", f"-seconds={seconds}")
 
     def measure(self, api: str, address: str, kind: str, callers: int, seconds: float) -> Measured:
         output = self._run(api, address, f"-kind={kind}", f"-callers={callers}", f"-seconds={seconds}")
