@@ -163,6 +163,8 @@ ports.redis.service.scripts: START_S_MAX IDLE_S_MAX
 service.standby: ROWS_MAX
 store.counters.apply: LOOK_MS_MIN
 store.counters.ops: COUNTERS_MAX SUBJECT_BYTES_MAX
+store.engine.change_index: INDEX_BYTES_MAX NODE_BYTES_MAX INDEXES_MAX
+store.engine.gaps: TOMBSTONES_MIN GAPS_MAX SPLITS_MAX
 store.engine.head_cache: RECORD_BYTES_MAX
 store.engine.rocks: TABLES_MAX BUFFER_BYTES_MIN
 store.etcd.evaluation: KEPT_BYTES_MAX
@@ -173,6 +175,7 @@ store.journal: COMMITS_MAX LEASES_MAX
 store.kv.attachments: AHEAD_MS_MAX
 store.kv.changes: LIMIT_MAX BYTES_MAX
 store.kv.compaction: PINS_MAX
+store.kv.history: _INDEXING_COST_MIN _INDEXING_COST_MAX
 store.kv.history: _KNOWN_MAX _WINDOW_KEYS_MIN _WINDOW_KEYS_MAX _RECORD_COST_MAX
 store.kv.ops: LEASE_ID_BYTES_MAX
 store.kv.queries: KEYS_MAX BYTES_MAX COUNT_KEYS_MAX

@@ -36,6 +36,8 @@ from kvstore.types import ShardId
 
 _SLACK_ITEMS: Final = 4
 _SLACK_BYTES: Final = 65_536
+_SCAN_COST: Final = 10_000
+"""Bounds the work of one query at an earlier revision to about 10 ms."""
 _COUNT_STEP: Final = 10_000
 """Keys counted by one query, which takes about 10 ms of a node's loop."""
 
@@ -256,12 +258,14 @@ class Scan(_RangeReader):
         return sum(len(row.value or b"") for rows in lists for row in rows)
 
     async def _refill(self, part: _ShardProgress, items_max: int, bytes_max: int) -> None:
-        # This loops because all rows of a fetched page may be hidden.
+        # This loops because all rows of a fetched page may be hidden, or its work may have found none.
         while part.has_more and not part.rows:
             await self._fetch(part, items_max, bytes_max)
 
     async def _fetch(self, part: _ShardProgress, items_max: int, bytes_max: int) -> None:
         options: ScanOptions = {"limit": items_max, "bytes": bytes_max, **self._flags}
+        if part.revision is not None and self._backend.view.feature_level() >= queries.SCAN_COST_LEVEL:
+            options["cost"] = _SCAN_COST
         answer = await self._query(queries.Scan, part, self.keys.end, options)
         page = answer.value
         self._clocks[part.shard] = answer.clock_ms

@@ -19,6 +19,7 @@ from typing import Final, Protocol
 
 from kvstore.errors import DiskFailed
 from kvstore.files import Files, explained, join
+from kvstore.store.engine.change_index import ChangeIndexes
 
 MARKER_FILES: Final = {"rocksdb": "CURRENT", "memory": "tablet"}
 """For each value of `storage.engine`, a file that every flushed tablet of that kind contains."""
@@ -99,6 +100,7 @@ class Engines(Protocol):
 
     kind: str
     """A key of `MARKER_FILES`."""
+    change_indexes: ChangeIndexes
 
     def open(self, directory: str) -> Engine:
         """Opens a tablet, or creates one if `directory` holds no records. Opening deletes the files that the
@@ -129,7 +131,7 @@ class Engines(Protocol):
         ...
 
     def trim_cache(self, stored_bytes: int) -> None:
-        """Shrinks the read cache to what the tablets can need. `stored_bytes` is their total size."""
+        """Shrinks the read caches to what the tablets can need. `stored_bytes` is their total size."""
         ...
 
 

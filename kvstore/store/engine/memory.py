@@ -17,6 +17,7 @@ from sortedcontainers import SortedDict
 
 from kvstore.errors import Corrupt, DiskFailed, DiskFull
 from kvstore.files import Files, explained, is_full, join, read_atomic
+from kvstore.store.engine.change_index import ChangeIndexes
 from kvstore.store.engine.interface import MARKER_FILES
 
 MAGIC = b"KVTABLE1"
@@ -132,6 +133,7 @@ class MemoryEngines:
 
     def __init__(self, files: Files) -> None:
         self._files = files
+        self.change_indexes = ChangeIndexes()
 
     def open(self, directory: str) -> MemoryEngine:
         return MemoryEngine(self, self._files, directory)
@@ -153,4 +155,4 @@ class MemoryEngines:
         return False
 
     def trim_cache(self, stored_bytes: int) -> None:
-        """There is no cache."""
+        self.change_indexes.clear()

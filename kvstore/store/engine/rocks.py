@@ -31,6 +31,8 @@ from rocksdict import AccessType, BlockBasedOptions, Cache, Options, Rdict, Writ
 
 from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.files import REMEDIES, Files, explained, join, obstacle_in, parent
+from kvstore.store.engine.change_index import ChangeIndexes
+from kvstore.store.engine.gaps import Gaps
 from kvstore.store.engine.interface import TooManyDeleted
 
 log = logging.getLogger(__name__)
@@ -79,6 +81,7 @@ class RocksEngine:
         self._database.set_write_options(engines.log_off)
         self._get = self._database.get
         self._property = self._database.property_int_value
+        self._gaps = Gaps()
 
     def get(self, key: bytes) -> bytes | None:
         try:
@@ -96,6 +99,12 @@ class RocksEngine:
 
     def scan(
         self, start: bytes, end: bytes, *, reverse: bool = False, skipped_max: int | None = None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        in_order = self._gaps.descending if reverse else self._gaps.ascending
+        return in_order(self._scan, start, end, skipped_max)
+
+    def _scan(
+        self, start: bytes, end: bytes, reverse: bool, skipped_max: int | None
     ) -> Iterator[tuple[bytes, bytes]]:
         if start >= end:
             return
@@ -142,7 +151,7 @@ class RocksEngine:
                 del kept[key]
             # Loop in C: 0.2 us per record instead of 0.45.
             deque(starmap(put, kept.items()), maxlen=0)
-        self._commit(batch)
+        self._commit(batch, writes)
 
     def write_in_steps(self, writes: Mapping[bytes, bytes | None]) -> Iterator[None]:
         """RocksDB inserts sorted keys four times as fast, which shortens the one step that cannot pause."""
@@ -161,9 +170,11 @@ class RocksEngine:
                 else:
                     batch.delete(key)
             yield
-        self._commit(batch)
+        self._commit(batch, writes)
 
-    def _commit(self, batch: WriteBatch) -> None:
+    def _commit(self, batch: WriteBatch, writes: Mapping[bytes, bytes | None]) -> None:
+        if self._gaps.bounds:
+            self._gaps.on_write(writes)
         try:
             self._database.write(batch)
         except Exception as error:
@@ -279,6 +290,7 @@ class RocksEngines:
         self.tables_max = TABLES_MAX
         """The number of table files that each tablet opened from now on keeps open."""
         self._files = files
+        self.change_indexes = ChangeIndexes()
         self._cache = Cache(block_cache_bytes)
         self._cache_bytes = block_cache_bytes
         self.write_buffer_bytes = write_buffer_bytes
@@ -417,6 +429,7 @@ class RocksEngines:
         """Blocks of deleted tables stay cached until they are evicted, so shrink the cache for a moment."""
         self._cache.set_capacity(min(self._cache_bytes, stored_bytes * _UNPACKED_TIMES))
         self._cache.set_capacity(self._cache_bytes)
+        self.change_indexes.clear()
 
     def _options(self) -> Options:
         options = Options(raw_mode=True)

@@ -92,11 +92,14 @@ def records_from(
 ) -> Iterator[tuple[int, int | None, bytes]]:
     """Yields the change records from the one with this change through the revision `last`, each after its
     `keys.change_place`. `last` must not be above the tablet's revision: later parts may be written ahead."""
-    # The last record that begins at or before the change contains it.
-    earlier = engine.scan(keys.CHANGE, keys.change_part(revision, ordinal) + b"\x00", reverse=True)
-    start, _ = next(earlier, (keys.CHANGE, b""))
-    for key, record in engine.scan(start, keys.change(last + 1)):
+    for key, record in engine.scan(record_key_of(engine, revision, ordinal), keys.change(last + 1)):
         yield *keys.change_place(key), record
+
+
+def record_key_of(engine: Engine, revision: int, ordinal: int) -> bytes:
+    """Finds the record that contains a change: the last one that begins at or before it."""
+    earlier = engine.scan(keys.CHANGE, keys.change_part(revision, ordinal) + b"\x00", reverse=True)
+    return next(earlier, (keys.CHANGE,))[0]
 
 
 def _slice(

@@ -2,19 +2,26 @@
 
 A head is the record of a key's newest version. A version marker is an index record that points to one change
 of a key.
+
+Following one key takes several seeks, while reading the log forward is cheap for each change but also passes
+other keys. A reader cannot know which way is cheaper, so it does both: for the work that it spends on seeks,
+it adds a proportional stretch of the log to a `ChangeIndex`, which answers later look-ups.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator
+from functools import cached_property
 from itertools import groupby, islice
 from typing import Final
 
 from kvstore.errors import Compacted, Corrupt, RevisionInFuture
+from kvstore.store.engine.change_index import ChangeIndex
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta, Replaced, Replacements, unpack_head
+from kvstore.store.kv.changes import record_key_of
 
 _STEPS_BEFORE_SEEK: Final = 8
 """The number of version markers of one key that a scan steps over before it seeks to the next key. A step
@@ -27,6 +34,11 @@ _NO_MORE: Final = None, None
 _RECORD_BYTES_PER_COST: Final = 256
 _RECORD_COST_MAX: Final = 1500
 """A huge change record counts for less than it costs, so that a page that decodes it goes on to use it."""
+_INDEXING_TIMES: Final = 2
+"""How much work a reader puts into its index for each unit that it spends without it."""
+_INDEXING_COST_MIN: Final = 64
+_INDEXING_COST_MAX: Final = 1500
+"""The bounds of one step of indexing. A smaller step would be mostly its seek."""
 
 _Marked = tuple[bytes, list[bytes] | None]
 
@@ -50,7 +62,7 @@ def record_at(engine: Engine, key: bytes, revision: int) -> bytes | None:
     head = engine.get(b"h" + key)
     if head is not None and unpack_head(head)[1] <= revision:
         return head
-    return Reader(engine).replaced_after(key, revision, head)
+    return Reader(engine).follow_back(key, revision, head)
 
 
 def visible(
@@ -71,6 +83,25 @@ class Reader:
         decode one large record for every key."""
         self.cost = 0
         """The unit is about the time that a scan takes for one small key."""
+        self._index: ChangeIndex | None = None
+        self._seek_cost = 0
+        """The part of `cost` that an index would have saved, since the last step of indexing."""
+
+    def record_at(self, key: bytes, revision: int) -> bytes | None:
+        """Like the function `record_at`, for many look-ups at rising revisions."""
+        if self._index and (change := self._index.first_after(key, revision)):
+            return self._old(key, change[0], change[1])
+        head = self._engine.get(b"h" + key)
+        if head is not None and unpack_head(head)[1] <= revision:
+            return head
+        return self.replaced_after(key, revision, head)
+
+    def keys_gained(self, start: bytes, end: bytes | None, revision: int) -> int | None:
+        """The number of keys that a range has now, less their number at `revision`. Returns None if too many
+        changes lie between. Each call indexes more of them, so a later one may succeed."""
+        index = self._engine.engines.change_indexes.since(self._engine, revision)
+        self._extend(index, _INDEXING_COST_MAX)
+        return index.keys_gained(start, end) if index.through == self._newest else None
 
     def versions_in(
         self, meta: Meta, start: bytes, end: bytes | None, revision: int, reverse: bool
@@ -84,6 +115,37 @@ class Reader:
         self, start: bytes, end: bytes | None, revision: int, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes | None]]:
         """Like `visible`, but also yields the keys that it had to look at in vain, with None."""
+        index = self._index = self._engine.engines.change_indexes.since(self._engine, revision)
+        by_markers, newest = self._by_markers(start, end, revision, reverse), self._newest
+        while index.through < newest:
+            if (found := next(by_markers, None)) is None:
+                return
+            yield found
+            start, end = (start, found[0]) if reverse else (found[0] + b"\x00", end)
+            if self._seek_cost:
+                self._match_seeks(index)
+        yield from self._by_index(index, start, end, reverse)
+
+    def _by_index(
+        self, index: ChangeIndex, start: bytes, end: bytes | None, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes | None]]:
+        """Reads the heads and undoes the changes in `index`, which must reach the newest revision."""
+        revision, changed = index.since, index.created_or_deleted(start, end, reverse)
+        other = next(changed, None)
+        for record_key, head in _heads(self._engine, start, end, reverse):
+            key = record_key[1:]
+            while other is not None and (other >= key if reverse else other <= key):
+                if other != key:
+                    yield other, self.replaced_after(other, revision, None)
+                other = next(changed, None)
+            yield key, head if unpack_head(head)[1] <= revision else self.replaced_after(key, revision, head)
+        while other is not None:
+            yield other, self.replaced_after(other, revision, None)
+            other = next(changed, None)
+
+    def _by_markers(
+        self, start: bytes, end: bytes | None, revision: int, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes | None]]:
         # Keys that were deleted after `revision` have no head, but they have a version marker.
         marked = _marked_keys(self._engine, start, end, reverse)
         count = _WINDOW_KEYS_MIN
@@ -115,6 +177,7 @@ class Reader:
             own: list[bytes] | None = []
             if key == head[0][1:]:
                 self.cost += _SEEK_COST
+                self._seek_cost += _SEEK_COST
                 own = markers
                 key, markers = next(marked, _NO_MORE)
             found: bytes | None = head[1]
@@ -127,7 +190,22 @@ class Reader:
         self, key: bytes, revision: int, head: bytes | None, markers: list[bytes] | None = None
     ) -> bytes | None:
         """Finds the record that the first change of `key` after `revision` replaced. `markers` are all
-        version markers of the key, if the caller has read them.
+        version markers of the key, if the caller has read them."""
+        index = self._index = self._index or self._engine.engines.change_indexes.covering(
+            self._engine, revision
+        )
+        self._match_seeks(index)
+        if change := index.first_after(key, revision):
+            return self._old(key, change[0], change[1])
+        cost_before = self.cost
+        found = self.follow_back(key, revision, head, markers)
+        self._seek_cost += self.cost - cost_before
+        return found
+
+    def follow_back(
+        self, key: bytes, revision: int, head: bytes | None, markers: list[bytes] | None = None
+    ) -> bytes | None:
+        """Like `replaced_after`, without an index.
 
         Starts at the nearest later version marker, or at the head, and follows the changes backwards. Every
         deletion has a marker, so the chain never crosses a time at which the key was absent."""
@@ -141,7 +219,7 @@ class Reader:
         while at:
             replaced, old = self._replaced_at(key, at)
             if replaced <= revision:
-                return engine.get(keys.old(at, key)) if old is True else old or None
+                return self._old(key, at, old)
             at = replaced
         return None
 
@@ -150,6 +228,37 @@ class Reader:
         self.cost += _SEEK_COST
         later = self._engine.scan(keys.markers_of(key), keys.marker(key, revision), reverse=True)
         return next((keys.marker_parts(marker)[1] for marker, _ in later), 0)
+
+    def _old(self, key: bytes, revision: int, old: bytes | bool | None) -> bytes | None:
+        """Returns the record that the change at `revision` has replaced."""
+        self.cost += 2
+        return self._engine.get(keys.old(revision, key)) if old is True else old or None
+
+    @cached_property
+    def _newest(self) -> int:
+        record = self._engine.get(keys.META)
+        return Meta.unpack(record).revision if record else 0
+
+    def _match_seeks(self, index: ChangeIndex) -> None:
+        if (cost := _INDEXING_TIMES * self._seek_cost) >= _INDEXING_COST_MIN:
+            self._seek_cost = 0
+            self._extend(index, min(cost, _INDEXING_COST_MAX))
+
+    def _extend(self, index: ChangeIndex, cost: int) -> None:
+        """Adds change records to the index until about `cost` is spent."""
+        if index.is_full or index.through >= self._newest:
+            return
+        cost_max = self.cost + cost
+        start = index.next_record or record_key_of(self._engine, index.since + 1, 0)
+        # Parts of a revision above the newest may have been written ahead.
+        end = keys.change(self._newest + 1)
+        for record_key, record in self._engine.scan(start, end):
+            first_revision, _ = keys.change_place(record_key)
+            if self.cost >= cost_max or index.is_full:
+                index.through, index.next_record = max(index.since, first_revision - 1), record_key
+                return
+            self.cost += 2 + index.add(first_revision, record)
+        index.through, index.next_record = self._newest, end
 
     def _replaced_at(self, key: bytes, revision: int) -> Replaced:
         for known in self._known:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Iterator
-from functools import partial
 from typing import Any, Final, TypedDict
 
 from kvstore.store.engine.interface import Engine
@@ -24,6 +23,7 @@ KEYS_MAX: Final = 10_000
 BYTES_MAX: Final = 16 << 20
 """Bounds of one page of a scan."""
 COUNT_KEYS_MAX: Final = 100_000
+SCAN_COST_LEVEL: Final = 2
 Items = list[Item | None]
 
 
@@ -271,7 +271,7 @@ class Changes(WaitingQuery[ChangePage], frozen=True, tag="changes"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         if self.from_revision < meta.compacted:
             history.readable(meta, self.from_revision)
-        record_at = partial(history.record_at, engine)
+        record_at = history.Reader(engine).record_at
         return changes.read(engine, meta.revision, self.from_revision, self.options, record_at)
 
     def topics(self) -> tuple[bytes, ...]:

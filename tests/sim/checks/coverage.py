@@ -82,7 +82,10 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.node.disk.watchdog",
     ),
     "tests.support.sim_files (disk)": ("kvstore.files.OsFiles",),
-    "kvstore.store.engine.memory (tablets; not with --rocksdb)": ("kvstore.store.engine.rocks",),
+    "kvstore.store.engine.memory (tablets; not with --rocksdb)": (
+        "kvstore.store.engine.gaps",
+        "kvstore.store.engine.rocks",
+    ),
     "nothing (it only sends commands that read, for the console)": ("kvstore.ports.redis.service.browsing",),
     "nothing (tools that read the files of a stopped node)": (
         "kvstore.core.wal.dump",

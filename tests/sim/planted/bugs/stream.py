@@ -10,6 +10,8 @@ from msgspec.structs import replace
 
 from kvstore.core.backup import reader
 from kvstore.node.backup import running_cut
+from kvstore.store.engine.change_index import ChangeIndex
+from kvstore.store.engine.gaps import Gaps
 from kvstore.store.format import keys
 from kvstore.store.journal import Journal
 from kvstore.store.kv import history
@@ -116,4 +118,24 @@ def follower_pins_fill_the_disk() -> Iterator[None]:
 )
 def timeline_never_ends() -> Iterator[None]:
     with patch.object(timelines, "end_term", lambda batch: None):
+        yield
+
+
+@planted(
+    0,
+    "a list at an earlier revision leaves out the keys that were deleted since",
+    shown_by="tests/unit/store/test_change_index.py::test_lists_counts_and_events_agree_with_a_model",
+)
+def index_forgets_deleted_keys() -> Iterator[None]:
+    with patch.object(ChangeIndex, "created_or_deleted", lambda *_: iter(())):
+        yield
+
+
+@planted(
+    0,
+    "a scan jumps over a key that was written among tombstones",
+    shown_by="tests/unit/store/engine/test_gaps.py::test_rocksdb_agrees_with_an_engine_without_tombstones",
+)
+def gap_outlives_a_write() -> Iterator[None]:
+    with patch.object(Gaps, "on_write", lambda *_: None):
         yield
