@@ -26,6 +26,23 @@ _TLS_FILES = (
     ("key", "KVCTL_KEY", "Private key of the client certificate, if it is in a separate file."),
 )
 
+Table = dict[str, tuple[str, str]]
+"""Maps a command's name to ("module:attribute", one-line help)."""
+
+_SYNONYMS = (("del", "rm", "delete", "remove"), ("ls", "list"), ("put", "set"))
+"""Each word runs the command of its row that the group has."""
+_SUGGESTIONS = {
+    **dict.fromkeys(("del", "rm", "delete", "remove"), ("revoke", "drop")),
+    **dict.fromkeys(("put", "set", "add", "create"), ("apply", "add", "create", "set", "grant", "put")),
+    **dict.fromkeys(("status", "health", "endpoint", "info"), ("status", "cluster status")),
+    **dict.fromkeys(("keys", "scan"), ("ls",)),
+    "member": ("node",),
+    "snapshot": ("backup",),
+    "restore": ("backup restore",),
+    "expire": ("touch",),
+}
+"""Words from other tools, with the commands that come closest. These differ too much to be run unasked."""
+
 
 def global_options(*, is_hidden: bool = False) -> list[click.Parameter]:
     """Returns the options that every command accepts.
@@ -188,22 +205,24 @@ class Command(click.Command):
 
 
 class LazyGroup(click.Group):
-    """A group that imports a command only when the command is called.
-
-    `table` maps a command's name to ("module:attribute", one-line help)."""
+    """A group that imports a command only when the command is called."""
 
     command_class = Command
 
-    def __init__(
-        self, *arguments: Any, table: dict[str, tuple[str, str]] | None = None, **keywords: Any
-    ) -> None:
+    def __init__(self, *arguments: Any, table: Table | None = None, **keywords: Any) -> None:
         super().__init__(*arguments, **keywords)
         self.table = table or {}
 
     def list_commands(self, context: click.Context) -> list[str]:
         return [*self.table, *super().list_commands(context)]
 
+    def own_name(self, word: str) -> str:
+        """Translates a synonym into the name that the command has in this group."""
+        synonyms = next((row for row in _SYNONYMS if word in row), ())
+        return next((each for each in (word, *synonyms) if each in self.table or each in self.commands), word)
+
     def get_command(self, context: click.Context, name: str) -> click.Command | None:
+        name = self.own_name(name)
         if name not in self.table:
             return super().get_command(context, name)
         location, short_help = self.table[name]
@@ -220,7 +239,9 @@ class LazyGroup(click.Group):
         except click.UsageError as error:
             import difflib
 
-            near = difflib.get_close_matches(arguments[0], self.list_commands(context), 1)
+            word, names = self.own_name(arguments[0].lower()), self.list_commands(context)
+            near = [each for each in (word, *_SUGGESTIONS.get(word, ())) if each.partition(" ")[0] in names]
+            near += difflib.get_close_matches(word, names, 1)
             text = f"{error.message} Did you mean {near[0]!r}?" if near else error.message
             raise click.UsageError(text, context) from None
 
@@ -236,6 +257,18 @@ class LazyGroup(click.Group):
 
 class Root(LazyGroup):
     """The top-level group. Turns exceptions into messages and exit codes."""
+
+    def __init__(self, name: str, *, sections: dict[str, Table], **keywords: Any) -> None:
+        """`sections` has the commands under each heading of --help."""
+        table = {command: row for section in sections.values() for command, row in section.items()}
+        super().__init__(name, table=table, **keywords)
+        self.sections = sections
+
+    def format_commands(self, context: click.Context, formatter: click.HelpFormatter) -> None:
+        width = max(map(len, self.table))
+        for heading, section in self.sections.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), line) for name, (_, line) in section.items()])
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         _check_repeats(context, args)

@@ -12,16 +12,6 @@ from tests.reference.markdown import explained_in, link, number, page, paragraph
 INTRODUCTION = """Every command of `kvctl`, with its options. `kvctl COMMAND --help` adds examples, and
 [kvctl](kvctl.md) describes what all commands share: output, contexts and exit codes. A DURATION is seconds,
 or text like `750ms` or `5m`."""
-GROUPS = {
-    "Keys": "put get del ls incr touch txn watch export import",
-    "Leases, locks and elections": "lease lock elect",
-    "Work queues": "queue",
-    "Applications": "limit cache experiment gateway",
-    "Trying it out": "demo shell bench completion",
-    "Running a cluster": "init cluster node shard explain backup mirror",
-    "Finding and repairing faults": "doctor top quota audit debug wal quarantine aside",
-    "Users and certificates": "auth user role cert",
-}
 
 EXPLAINED_IN = {
     "txn": "kvctl.md#transactions-in-scripts",
@@ -53,11 +43,8 @@ EXPLAINED_IN = {
 
 
 def write():
-    grouped = {title: names.split() for title, names in GROUPS.items()}
-    missing = set(cli.table).difference(*grouped.values())
-    assert not missing, f"GROUPS has no heading for {sorted(missing)}"
     index, blocks = [], []
-    for title, names in grouped.items():
+    for title, names in cli.sections.items():
         index.append((link(title), ", ".join(f"[`{name}`](#kvctl-{name})" for name in names)))
         blocks.append(f"## {title}")
         for name in names:

@@ -12,7 +12,7 @@ from itertools import takewhile
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, LazyGroup, Root, global_options
+from kvstore.cli.command import Command, Root, global_options
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import Settings, text_of
 from kvstore.cli.shell.words import split
@@ -39,10 +39,13 @@ def shell(settings: Settings) -> None:
       kvctl shell < commands.txt
     """
     outer = click.get_current_context().find_root()
-    assert isinstance(outer.command, LazyGroup), "the root has the table of commands"
+    assert isinstance(outer.command, Root), "the root has the table of commands"
     root = Root(
         "kvctl",
-        table={name: row for name, row in outer.command.table.items() if name not in _NOT_IN_SHELL},
+        sections={
+            heading: {name: row for name, row in section.items() if name not in _NOT_IN_SHELL}
+            for heading, section in outer.command.sections.items()
+        },
         # The variables were read when the shell began. Reading them again would override its options.
         params=global_options(is_hidden=True),
         help=_HELP,

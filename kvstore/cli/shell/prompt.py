@@ -8,18 +8,18 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-import click
 from prompt_toolkit import PromptSession
 from prompt_toolkit.completion import CompleteEvent, Completer, Completion
 from prompt_toolkit.document import Document
 from prompt_toolkit.history import FileHistory, History, InMemoryHistory
 
 from kvstore.cli import output
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.shell.suggestions import last_word, suggestions
 
 
-def typed_lines(root: click.Group, settings: Settings) -> Iterator[str]:
+def typed_lines(root: LazyGroup, settings: Settings) -> Iterator[str]:
     """Yields lines until Ctrl-D. Ctrl-C discards the line that is being typed."""
     session = PromptSession[str](
         output.cell(f"{settings.context or settings.endpoint_list()[0]}> "),
@@ -40,7 +40,7 @@ def typed_lines(root: click.Group, settings: Settings) -> Iterator[str]:
 
 
 class _Completer(Completer):
-    def __init__(self, root: click.Group, settings: Settings) -> None:
+    def __init__(self, root: LazyGroup, settings: Settings) -> None:
         self._root = root
         self._settings = settings
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 import click
 from click.shell_completion import ShellComplete
 
+from kvstore.cli.command import LazyGroup
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.shell.words import split
 from kvstore.errors import KvError
@@ -27,14 +28,13 @@ def last_word(text: str) -> tuple[list[str], str, str]:
     return [word.text for word in words], last.text.removesuffix(_CURSOR), last.typed.removesuffix(_CURSOR)
 
 
-def suggestions(root: click.Group, settings: Settings, words: list[str], begun: str) -> list[tuple[str, str]]:
+def suggestions(root: LazyGroup, settings: Settings, words: list[str], begun: str) -> list[tuple[str, str]]:
     """Returns each word that fits after `words` and starts with `begun`, with a short explanation."""
     if words[:1] in (["kvctl"], ["help"]):
         words = words[1:]
     if not words:
-        table = getattr(root, "table", {})
-        return [(name, line) for name, (_, line) in table.items() if name.startswith(begun)]
-    if words[0] in _TAKE_KEYS and not begun.startswith("-") and _is_at_key(root, words):
+        return [(name, line) for name, (_, line) in root.table.items() if name.startswith(begun)]
+    if root.own_name(words[0]) in _TAKE_KEYS and not begun.startswith("-") and _is_at_key(root, words):
         return [(key, "") for key in _keys(settings, begun)]
     found = ShellComplete(root, {}, "kvctl", "").get_completions(words, begun)
     return [(each.value, each.help or "") for each in found if each.type == "plain"]

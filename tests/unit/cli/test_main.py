@@ -11,7 +11,7 @@ import pytest
 
 from kvstore import __version__
 from kvstore.cli import exit_codes
-from kvstore.cli.main import _COMMANDS, cli
+from kvstore.cli.main import cli
 from kvstore.errors import BY_CODE
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
@@ -136,7 +136,7 @@ def _command(path: tuple[str, ...]) -> click.Command:
 
 def test_the_table_of_commands_says_what_the_commands_say() -> None:
     context = click.Context(cli)
-    for name, (_, line) in _COMMANDS.items():
+    for name, (_, line) in cli.table.items():
         command = cli.get_command(context, name)
         assert command is not None
         assert command.name == name
@@ -184,15 +184,15 @@ def test_one_shot_commands_load_little_and_nothing_heavy(
     cluster: LiveCluster, command: str, found: int
 ) -> None:
     """Commands must start in under 150 ms; importing aiohttp alone takes longer. The test counts modules,
-    because a timing would depend on the machine: about 94 for Python and click, and 35 of ours."""
+    because a timing would depend on the machine: about 94 for Python and click, and 36 of ours."""
     code = (
         "import sys; already = set(sys.modules); from kvstore.cli.main import cli\n"
         f"try: cli({command.split()}, prog_name='kvctl')\n"
         f"except SystemExit as end: assert end.code == {found}, end.code\n"
         "added = set(sys.modules) - already\n"
         "ours = [name for name in added if name.startswith('kvstore')]\n"
-        "assert len(ours) <= 35, sorted(ours)\n"
-        "assert len(added) <= 129, (len(added), sorted(added))\n"
+        "assert len(ours) <= 36, sorted(ours)\n"
+        "assert len(added) <= 130, (len(added), sorted(added))\n"
         "heavy = ('aiohttp', 'asyncio', 'msgspec', 'rich', 'yaml', 'mmh3', 'rocksdict', "
         "'kvstore.base.config')\n"
         "print([name for name in heavy if name in sys.modules])"
@@ -238,3 +238,25 @@ def test_streams_that_fail_are_named_in_one_line(
     assert done.returncode == code
     assert done.stderr.endswith(message)
     assert "Traceback" not in done.stderr
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [("delete", "del"), ("rm", "del"), ("set", "put"), ("list", "ls"), ("node remove", "node rm")],
+)
+def test_a_habitual_spelling_is_the_same_command(run, typed, meant):
+    helps = [run(*words.split(), "--help") for words in (typed, meant)]
+    assert [each.exit_code for each in helps] == [0, 0]
+    assert helps[0].stdout.partition("\n")[2] == helps[1].stdout.partition("\n")[2]
+
+
+@pytest.mark.parametrize(
+    ("typed", "meant"),
+    [("lease delete", "revoke"), ("limit set", "apply"), ("status", "cluster status"), ("SET", "put")],
+)
+def test_a_word_of_another_tool_suggests_the_closest_command(run, typed, meant):
+    assert f"Did you mean {meant!r}?" in run(*typed.split()).stderr
+
+
+def test_help_lists_the_commands_under_headings(run):
+    assert "\nLeases, locks and elections:\n  lease " in run("--help").stdout
