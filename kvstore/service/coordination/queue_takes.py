@@ -191,6 +191,8 @@ class Taking:
             queue.context.caller.queue(queue.name)
         self._has_tried = True
         answer = await queue.write_once(self._op, self._deadline)
+        while answer.first == ops.TAKE_AGAIN and not self._is_over:
+            answer = await queue.write_once(self._op, self._deadline)
         self.has_met_pins = answer.first == [REFUSED, True]
         if answer.first[0] == REFUSED:
             return None

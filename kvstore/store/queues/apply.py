@@ -16,6 +16,7 @@ from kvstore.store.kv import mvcc
 from kvstore.store.ops import INT64_MAX, applies
 from kvstore.store.queues.layout import Hold
 from kvstore.store.queues.ops import (
+    TAKE_AGAIN,
     Acknowledge,
     Append,
     ClearDead,
@@ -67,6 +68,8 @@ def _take_in_turn(batch: WriteBatch, op: TakeInTurn) -> Result:
         if chosen is None or chosen.hold.takes_turns:
             queue.summary.is_fresh_turn = chosen is not None
         result = _deliver(queue, op, chosen, op.deliveries_max)
+        if result is None and any(queue.due(1)):
+            return [*TAKE_AGAIN]
     return result or [REFUSED, bool(batch.intents.written_under(queue.keys.pins))]
 
 

@@ -10,7 +10,7 @@ from msgspec import Meta
 from kvstore.reserved import QUEUES
 from kvstore.store.ops import BaseOp, Count, R, Runs, Spec
 from kvstore.store.queues.layout import Layout
-from kvstore.store.results import Ok
+from kvstore.store.results import REFUSED, Ok
 
 if TYPE_CHECKING:
     from kvstore.store.txn.intents import Intents
@@ -29,6 +29,8 @@ CLEAR_DEAD: Final = 69
 
 NAME_BYTES_MAX: Final = 200
 SECRET_BYTES: Final = 12
+TAKE_AGAIN: Final = [REFUSED, False, True]
+"""The result of a take that has only turned items into dead letters, while more items are due."""
 TTL_MS_MIN: Final = 1_000
 TTL_MS_MAX: Final = 43_200_000
 DELAY_MS_MAX: Final = 43_200_000

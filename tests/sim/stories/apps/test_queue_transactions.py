@@ -151,3 +151,14 @@ def test_a_quota_refuses_a_put_in_a_transaction(others):
     script.run(3.0)
     assert ask(script, "POST", "/v1/txn", {"then": [*[ENQUEUE] * 3, *others]})["code"] == "quota-exceeded"
     assert (ask(script, "GET", PATH)["waiting"], script.value(N1, "order0")) == (0, None)
+
+
+def test_a_take_finds_the_item_behind_many_that_have_had_their_last_delivery():
+    script = started(nodes=1)
+    for number in range(40):
+        ask(script, "POST", f"{PATH}/items", number)
+        ask(script, "POST", f"{PATH}/take?max_deliveries=1&ttl=5")
+    ask(script, "POST", f"{PATH}/items?delay=6s", 99)
+    script.run(7.0)
+    assert ask(script, "POST", f"{PATH}/take", headers={"Idempotency-Key": "once"})["value"] == "99"
+    assert ask(script, "GET", PATH)["dead"] == 40
