@@ -1,24 +1,31 @@
 """Reads of the history give the same answers in any state of the change indexes, and seek rarely."""
 
 import random
+from tempfile import TemporaryDirectory
 from unittest.mock import patch
-
-import pytest
 
 from kvstore.store import commands
 from kvstore.store.engine import change_index
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.kv import history
 from kvstore.store.kv.queries import ChangeRow
+from tests.support.tablets import Tablet, make_engines
 
 
-@pytest.mark.parametrize("index_bytes", [3000, 1 << 20])
-def test_lists_counts_and_events_agree_with_a_model(make_tablet, monkeypatch, index_bytes):
-    monkeypatch.setattr(change_index, "INDEX_BYTES_MAX", index_bytes)
-    monkeypatch.setattr(history, "_INDEXING_COST_MIN", 1)
-    monkeypatch.setattr(history, "_INDEXING_COST_MAX", 12)
-    dice, names = random.Random(index_bytes), [b"%02d" % each for each in range(20)]
-    tablet, states, counted = make_tablet(limits=StoreLimits(history_revisions=40)), [{}], 0
+def test_lists_counts_and_events_agree_with_a_model():
+    for index_bytes in (3000, 1 << 20):
+        with (
+            TemporaryDirectory() as folder,
+            patch.object(change_index, "INDEX_BYTES_MAX", index_bytes),
+            patch.multiple(history, _INDEXING_COST_MIN=1, _INDEXING_COST_MAX=12),
+        ):
+            tablet = Tablet(make_engines("memory"), folder, StoreLimits(history_revisions=40))
+            compare_with_model(tablet, seed=index_bytes)
+
+
+def compare_with_model(tablet, seed):
+    dice, names = random.Random(seed), [b"%02d" % each for each in range(20)]
+    states, counted = [{}], 0
     for _ in range(300):
         ops = []
         for _ in range(dice.randint(1, 4)):

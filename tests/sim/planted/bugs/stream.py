@@ -21,7 +21,7 @@ from kvstore.store.stream import timelines
 from tests.sim.planted.plant import planted
 
 TESTS = "tests/sim/stories/backup/test_change_stream.py::"
-OVERLAPPING = TESTS + "test_cuts_between_overlapping_transfersare_whole_and_repeat_nothing"
+OVERLAPPING = TESTS + "test_cuts_between_overlapping_transfers_are_whole_and_repeat_nothing"
 
 
 @planted(0, "a cut is the revisions that the shards happen to have", shown_by=OVERLAPPING, sign="torn")

@@ -161,7 +161,7 @@ def test_fifty_cuts_under_transfers_kills_and_a_splitare_whole(seed: int) -> Non
 
 
 @pytest.mark.slow
-def test_cuts_between_overlapping_transfersare_whole_and_repeat_nothing() -> None:
+def test_cuts_between_overlapping_transfers_are_whole_and_repeat_nothing() -> None:
     script = started(shards=4)
     with patch.object(reader, "CUT_S", 0.0):
         follower, transfers = followed(script), Transfers(script, 1, clients=16)

@@ -2,6 +2,8 @@
 
 import random
 from itertools import islice
+from tempfile import TemporaryDirectory
+from unittest.mock import patch
 
 import pytest
 from sortedcontainers import SortedDict
@@ -11,13 +13,16 @@ from kvstore.store.engine.interface import TooManyDeleted
 from tests.support.tablets import make_engines
 
 
-@pytest.mark.parametrize("seed", range(6))
-def test_rocksdb_agrees_with_an_engine_without_tombstones(tmp_path, monkeypatch, seed):
-    monkeypatch.setattr(gaps, "TOMBSTONES_MIN", 2)
-    monkeypatch.setattr(gaps, "GAPS_MAX", 2 + seed * 3)
+def test_rocksdb_agrees_with_an_engine_without_tombstones():
+    for seed in range(6):
+        with TemporaryDirectory() as folder, patch.multiple(gaps, TOMBSTONES_MIN=2, GAPS_MAX=2 + seed * 3):
+            compare_engines(folder, seed)
+
+
+def compare_engines(folder, seed):
     dice = random.Random(seed)
     names = sorted(b"%02d" % number + end for number in range(40) for end in (b"", b"\x00"))
-    rocks, model = (make_engines(kind).open(str(tmp_path / kind)) for kind in ("rocksdb", "memory"))
+    rocks, model = (make_engines(kind).open(f"{folder}/{kind}") for kind in ("rocksdb", "memory"))
     for step in range(1500):
         at = dice.randrange(len(names))
         writes = dict.fromkeys(names[at : at + dice.randrange(20)])
@@ -30,7 +35,7 @@ def test_rocksdb_agrees_with_an_engine_without_tombstones(tmp_path, monkeypatch,
         found, expected = (
             list(islice(each.scan(*bounds, reverse=reverse), limit)) for each in (rocks, model)
         )
-        assert found == expected, step
+        assert found == expected, (seed, step)
     rocks.close()
 
 
