@@ -1,6 +1,7 @@
 """Builds the manual as a site with search, in `build/site`. Fails if a link or an anchor leads nowhere.
 
 The site has the layout of the repository, so the same links work in both. Its menu follows `docs/README.md`.
+The developers' book has one entry in that menu, and is left out of the search.
 """
 
 import logging
@@ -20,6 +21,8 @@ LINK = re.compile(r"\]\(([\w./-]+)")
 """Captures the file of a link, without its anchor."""
 HIDDEN, SHOWN = ".github/", "project/"
 """MkDocs leaves out folders that begin with a dot, so the site has this one under another name."""
+DEVELOPERS_BOOK = ("docs/internals/", "docs/decisions/", "docs/style.md", "docs/pitfalls.md", SHOWN)
+NOT_SEARCHED = "---\nsearch:\n  exclude: true\n---\n"
 
 
 def main() -> int:
@@ -64,7 +67,8 @@ def copy_pages(place: Path) -> None:
         text = re.sub(rf"(\]\([./]*?){re.escape(HIDDEN)}", rf"\1{SHOWN}", page.read_text())
         # A page's title is its first line, so the notes for the tests must go.
         text = re.sub(r"(?m)^<!--.*-->\n", "", text).lstrip()
-        page.write_text(text.replace("](decisions)", f"]({decisions()[0].removeprefix('docs/')})"))
+        is_for_developers = str(page.relative_to(place)).startswith(DEVELOPERS_BOOK)
+        page.write_text(NOT_SEARCHED + text if is_for_developers else text)
 
 
 def menu() -> list[object]:
@@ -77,12 +81,7 @@ def menu() -> list[object]:
             {section.partition(":")[0]: [each for each in dict.fromkeys(links) if each not in listed]}
         )
         listed.update(links)
-    project = [SHOWN + page.name for page in sorted(ROOT.glob(HIDDEN + "*.md"))]
-    return [*entries, {"Decisions": decisions()}, {"The project": project}]
-
-
-def decisions() -> list[str]:
-    return [str(page.relative_to(ROOT)) for page in sorted(ROOT.glob("docs/decisions/*.md"))]
+    return [*entries, {"The developers' book": "docs/internals/README.md"}]
 
 
 if __name__ == "__main__":

@@ -101,7 +101,7 @@ mirror:                      # a pod that runs `kvctl mirror`, which makes this 
 gateway:
   enabled: false
   replicas: 2
-  config: {}                 # gateway.yaml: backends, routes, pages (docs/reference/gateway.md); changes need no restart
+  config: {}                 # gateway.yaml: backends, routes, pages (docs/gateway/reference.md); changes need no restart
   environment: []            # such as KVGATEWAY_PASSPORT_KEYS from a Secret
   tls: {secret: ""}          # a Secret with tls.crt and tls.key; if set, callers must use TLS
   service: {type: ClusterIP, port: 80}

@@ -34,11 +34,11 @@ INTRODUCTION = """Every setting of a node and of the gateway, with its default a
 NODE = """All nodes get the same file, which `kvctl init` writes. `limits.key_bytes_max` is the entry
 `key_bytes_max` of the section `limits`. Write sizes and times as plain numbers, in the unit that the name
 has. An environment variable overrides the file. A node also refuses values that contradict each other."""
-GATEWAY = f"""[The gateway](gateway.md#the-file) has a whole file. A duration is seconds, or text like `750ms`
-or `2m`, up to {duration(gateway.DURATION_MS_MAX)}. A size is bytes, or text like `64KiB`. An environment
-variable overrides the file, and separates the items of a list by commas. `KVGATEWAY_ROUTES` has pairs like
-`/api/*=http://users:9000`. [`KVGATEWAY_PASSPORT_KEYS`](gateway.md#what-a-service-sees) has no setting in the
-file."""
+GATEWAY = f"""[The gateway](../gateway/reference.md#the-file) has a whole file. A duration is seconds, or text
+like `750ms` or `2m`, up to {duration(gateway.DURATION_MS_MAX)}. A size is bytes, or text like `64KiB`. An
+environment variable overrides the file, and separates the items of a list by commas. `KVGATEWAY_ROUTES` has
+pairs like `/api/*=http://users:9000`.
+[`KVGATEWAY_PASSPORT_KEYS`](../gateway/reference.md#what-a-service-sees) has no setting in the file."""
 COLUMNS = ("setting", "default", "values", "meaning", "variable")
 SHAPES = {"": "a section", "[]": "a list of sections", ".NAME": "sections by name"}
 WORDS = {

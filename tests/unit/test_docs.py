@@ -2,8 +2,10 @@ import re
 from functools import cache
 from pathlib import Path
 
+import click
 import pytest
 
+from kvstore.cli.main import cli
 from tests.support.pages import PAGES, ROOT, blocks_of
 
 LINK = re.compile(r"(?<!\!)\[[^\]]+\]\(([^)\s]+)\)")
@@ -28,11 +30,35 @@ def test_every_link_inside_the_documentation_leads_somewhere() -> None:
     assert broken == []
 
 
-def test_every_page_is_in_the_reading_order() -> None:
-    index = (ROOT / "docs" / "README.md").read_text(encoding="utf-8")
-    folders = ("guides", "operations", "reference", "internals")
-    pages = {f"{name}/{page.name}" for name in folders for page in (ROOT / "docs" / name).glob("*.md")}
-    assert {page for page in pages if f"({page})" not in index} == set()
+def test_every_page_is_in_the_index_of_one_book() -> None:
+    indexes = {ROOT / "docs/README.md", ROOT / "docs/internals/README.md"}
+    users, developers = (
+        {(index.parent / link).resolve() for link in LINK.findall(index.read_text(encoding="utf-8"))}
+        for index in sorted(indexes)
+    )
+    assert {*ROOT.glob("docs/**/*.md")} - users - developers == set()
+    assert users & developers == set()
+
+
+def unknown_words(line: str) -> list[str]:
+    """The subcommands and long options after `kvctl` that it does not have."""
+    words, command, context = re.split(r" (?:--|\||&&) ", line)[0].split(), cli, click.Context(cli)
+    while isinstance(command, click.Group) and words and re.fullmatch(r"[a-z][a-z-]*", words[0]):
+        word = words.pop(0)
+        if (command := command.get_command(context, word)) is None:
+            return [word]
+    if isinstance(command, click.Group):
+        return []
+    known = {name for each in command.get_params(context) for name in each.opts + each.secondary_opts}
+    return [each for each in re.findall(r"(?<!\S)--[\w-]+", " ".join(words)) if each not in known]
+
+
+def test_every_command_inside_a_sentence_exists() -> None:
+    assert unknown_words("node erase n1") + unknown_words("del --all --prefix a") == ["erase", "--all"]
+    texts = [page.read_text(encoding="utf-8") for page in PAGES]
+    lines = {line for text in texts for line in re.findall(r"`kvctl\s([^`]+)`", text)}
+    assert len(lines) > 50
+    assert [line for line in lines if unknown_words(line)] == []
 
 
 def faults_of_blocks(name: str, text: str) -> list[str]:

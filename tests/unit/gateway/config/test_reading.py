@@ -172,7 +172,7 @@ def test_urls_that_are_no_origins_are_refused(url):
 
 
 def test_example_of_the_manual_is_good():
-    page = (Path(__file__).parents[4] / "docs/reference/gateway.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[4] / "docs/gateway/reference.md").read_text(encoding="utf-8")
     [example] = re.findall(r"^```yaml\n(.*?)^```", page, re.DOTALL | re.MULTILINE)
     settings = parse(example, "gateway.yaml", {})
     assert settings.warnings() == []
