@@ -60,74 +60,154 @@ client.transport.plan: REFRESH_S_MAX WRONG_ROUTES_MAX RESTARTS_MAX
 client.transport.probes: SILENCE_S_MAX
 client.transport.resolver: AGE_S_MAX
 client.transport.routes: ROUTES_AGE_S_MAX FETCH_GAP_S_MIN PROBE_GAP_S_MIN SUSPECT_S_MIN SUSPECT_S_MAX
-CLOCK_AGE_S_MAX client.transport.session: BACKGROUND_S_MAX client.transport.sharing: END_S_MAX
-client.transactions: RERUN_S_MIN RERUN_S_MAX client.watching: OPEN_S_MAX SILENCE_S_MAX SOUND_S_MIN
-READ_KEYS_MAX service.diagnosis.checks: CLOCK_S_MAX FREE_BYTES_MIN SYNC_S_MAX LAG_ENTRIES_MAX LOOP_LAG_S_MAX
-FILES_SHARE_MAX service.diagnosis.checks: BACKUP_AHEAD_S_MAX NAMED_MAX QUOTA_SHARE_MAX rules.documents:
-_FIELD_CHARS_MAX gateway.backends.heads: _KINDS_MAX gateway.steps.jwt: REMEMBERED_MAX gateway.steps.lookups:
-UNKNOWN_MAX gateway.store: TOKENS_MAX gateway.workers.supervisor: PAUSE_S_MIN PAUSE_S_MAX server.supervisor:
-RESTART_S_MIN RESTART_S_MAX base.http.known_heads: HEAD_BYTES_MAX COUNT_MAX base.http.parser: _BODY_BYTES_MAX
-base.http.single_request: BODY_BYTES_MAX base.http.upload: WAITING_BYTES_MAX rules.limits.algorithms:
-AFTER_MAX rules.limits.allowance: GROWTH_MAX ports.redis.lua.process: _BLOCKING_S_MAX _FRAME_BYTES_MAX
-ports.redis.lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _PROBLEM_BYTES_MAX node.backup.cut: OPEN_S_MAX
-node.disk.full_nodes: LAG_ENTRIES_MAX node.replication.disk_guard: HELD_MAX HELD_BYTES_MAX node.disk.overdue:
-LOOK_S_MIN LOOK_S_MAX node.disk.reclaim: RUNS_MAX node.disk.rewrites: DELETED_SHARE_MIN TABLET_BYTES_MIN
-REST_S_MIN node.health: DETAIL_CHARS_MAX node.leases.ends: SLICE_MIN GENERATIONS_MAX BACK_OFF_MAX_S
-node.leases.keepalive: ATTACHMENTS_MAX node.majority_loss.closed_shards: OPS_MAX NAMED_MAX node.meta.access:
-CALLERS_MAX node.meta.upgrade: NAMED_MAX node.moves.driver: ADDING_MAX node.peers.in_links:
-SOCKETS_PER_LANE_MAX node.peers.lanes: DOUBLINGS_MAX node.peers.links: STRANGERS_MAX
-ports.redis.service.key_counts: SKIPPED_MAX store.redis.queries: PAGE_KEYS_MAX PAGE_BYTES_MAX
-ports.redis.service.sweeps: SLICE_KEYS_MAX SLICE_BYTES_MAX SKIPPED_MAX HALVINGS_MAX node.repair.lineage:
-UNKNOWN_MAX node.replication.log_writer: INLINE_BYTES_MAX node.replication.replica: DEFER_ENTRIES_MAX
-DEFER_BYTES_MAX COPYING_COMMANDS_MAX node.replication.state_hashes: SENT_MAX node.replication.vitals:
-SYNCS_MIN base.runtime.gathering: WRITES_MIN node.scrub.exchange: RUNNING_MAX node.scrub.reading: REST_S_MAX
-node.scrub.repair: LAG_ENTRIES_MAX node.settings_of: LINK_CHECK_MS_MIN node.snapshots.sender: WAITING_MAX
-node.snapshots.transfer: REST_S_MAX CALLS_PER_S_MIN node.splits.copy: UNFLUSHED_RECORDS_MAX
-node.splits.driver: REST_S_MIN node.telemetry.audit: BURSTS_MAX node.telemetry.activity: KEYS_MAX
-SLOW_REQUESTS_MAX node.txn.coordinator: BACK_OFF_MAX_S FINISH_MAX node.txn.resolver: AGAIN_S_MAX AT_ONCE_MAX
-node.watch.interests: FILTERED_MAX node.watch.positions: _ORDINAL_MAX core.placement.auto: NODE_REPLICAS_MAX
-SHARD_BYTES_MAX MEMBER_S_MIN core.placement.balancer: LEADERS_FACTOR_MAX core.placement.planner:
-LOAD_FACTOR_MAX ports.etcd.transport.grpc: TEXT_CHARS_MAX ports.etcd.transport.frame_reader: BLOCK_FRAMES_MAX
-ports.etcd.transport.header_blocks: TABLE_BYTES_MAX ports.etcd.transport.http2: FLUSH_BYTES_MAX
-ports.redis.resp.connection: READ_AHEAD_BYTES_MAX COMMANDS_IN_A_TURN_MAX ports.redis.engine.commands.hashes:
-_ORDERED_SIZE_MAX ports.redis.engine.commands.keys: _FLUSHED_BYTES_MAX _DROPPED_KEYS_MAX
-ports.redis.engine.stream: _SEQUENCE_MAX ID_MAX _ID_TEXT_BYTES_MAX ports.redis.engine.consumer_groups:
-PURGED_MAX _PURGING_BYTES_MAX _OPEN_CONSUMERS_MAX ports.redis.service.leader.sequencer: _CHECKED_KEYS_MAX
-ports.redis.engine.commands.strings: _REDIS_STRING_BYTES_MAX ports.redis.engine.cursors: _SEGMENTS_MAX
-_SMALL_SIZE_MAX ports.redis.engine.database: PAGE_ROWS_MAX SLICE_WORK_MAX ports.redis.engine.long_doubles:
-_EXPONENT_MIN _WRITTEN_EXPONENT_MAX ports.redis.engine.replies: _PARTS_IN_A_PIECE_MAX
-ports.redis.engine.requests: ARGUMENTS_MAX ports.redis.engine.scores: NAMED_BYTES_MAX
-ports.redis.engine.table: _QUOTED_BYTES_MAX ports.redis.engine.tree: PAGE_BYTES_MAX FREED_WORK_MAX
-INSERTED_ITEMS_MAX _CACHED_BYTES_MAX base.runtime.open_files: CONNECTIONS_MIN base.runtime.stacks: DEPTH_MAX
-base.runtime.systemd: STATUS_CHARS_MAX service.keys.batch: HISTORY_READS_MAX ports.etcd.service.ranges:
-COUNTS_MAX REVISIONS_MIN ports.etcd.service.space: GATHERED_OPS_MAX service.coordination.locks:
-_ENTER_TRIES_MAX service.cluster.overview: INTERVAL_S_MAX INTERVAL_S_MIN service.keys.ranges:
-_DELETE_PASSES_MAX ports.redis.service.wire: COMMANDS_MAX PIPELINES_MAX
-ports.redis.service.leader.confirmations: _AHEAD_MAX ports.redis.service.origin.sender: REQUEST_BYTES_MAX
-STORED_BYTES_MAX ports.redis.service.leader.group_commit: REQUESTS_MAX ports.redis.service.execution.overlay:
-SCAN_BYTES_MAX ports.redis.service.origin.script_store: _LOOKUPS_MAX ports.redis.engine.opening_calls:
-_READ_BYTES_MAX ports.redis.service.head_start: _AHEAD_BYTES_MAX _KNOWN_SCRIPTS_MAX _KNOWN_BYTES_MAX
-ports.redis.service.scripts: START_S_MAX IDLE_S_MAX service.backup.standby: ROWS_MAX store.counters.apply:
-LOOK_MS_MIN store.counters.ops: COUNTERS_MAX SUBJECT_BYTES_MAX store.engine.change_index: INDEX_BYTES_MAX
-NODE_BYTES_MAX INDEXES_MAX store.engine.gaps: TOMBSTONES_MIN GAPS_MAX SPLITS_MAX store.engine.head_cache:
-RECORD_BYTES_MAX store.engine.rocks: TABLES_MAX BUFFER_BYTES_MIN store.etcd.evaluation: KEPT_BYTES_MAX
-store.etcd.pages: PAGE_COST_MAX FIRST_PAGE_COST_MAX store.expiry: EXPIRED_MAX store.format.records:
-INLINE_BYTES_MAX store.journal: COMMITS_MAX LEASES_MAX store.kv.attachments: AHEAD_MS_MAX store.kv.changes:
-LIMIT_MAX BYTES_MAX store.kv.compaction: PINS_MAX store.kv.history: _INDEXING_COST_MIN _INDEXING_COST_MAX
-store.kv.history: _KNOWN_MAX _WINDOW_KEYS_MIN _WINDOW_KEYS_MAX _RECORD_COST_MAX store.kv.ops:
-LEASE_ID_BYTES_MAX store.kv.queries: KEYS_MAX BYTES_MAX COUNT_KEYS_MAX store.leases.ends: KEYS_MAX
-store.leases.ops: OWNER_BYTES_MAX store.leases.queries: LIST_MAX SEEKS_MAX store.locks.ops: CLAIM_BYTES_MIN
-CLAIM_BYTES_MAX store.locks.queue: AHEAD_MS_MAX ATTEMPTS_MAX store.queues.apply: PURGED_MAX
-store.queues.order: LOOKED_AT_MAX store.majority_loss.queries: ROWS_MAX store.ops: INT64_MIN INT64_MAX
-store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX store.quotas.use: PAGE_RECORDS_MAX
-PAGE_BYTES_MAX LOOKED_UP_BYTES_MAX store.fleeting_keys: KEYS_MAX store.sessions: CACHED_MAX
-store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX store.standby.apply: RECORDS_MAX BYTES_MAX
-store.standby.queries: LEASES_MAX store.txn.apply: GROUP_MAX store.txn.intents: KEPT_BYTES_MAX store.txn.ops:
-AHEAD_MS_MAX PAUSE_MS_MAX store.write_batch: FETCHED_KEYS_MAX FETCHED_BYTES_MAX PAGE_RECORDS_MAX
-PAGE_BYTES_MAX base.tls.transport: RECORD_BYTES_MAX core.raft.progress: WINDOW_BYTES_MIN core.wal.reclaim:
-READ_BYTES_MAX core.wal.recovery: INVENTORY_BYTES_MAX core.wal.segment: IDENTITY_BYTES_MAX core.wire.peer:
-FRAME_BYTES_MAX core.wire.scrub_messages: DETAIL_CHARS_MAX core.wire.snapshot_messages: FILE_COUNT_MAX
-CHUNK_BYTES_MAX
+client.transport.routes: CLOCK_AGE_S_MAX
+client.transport.session: BACKGROUND_S_MAX
+client.transport.sharing: END_S_MAX
+client.transactions: RERUN_S_MIN RERUN_S_MAX
+client.watching: OPEN_S_MAX SILENCE_S_MAX SOUND_S_MIN READ_KEYS_MAX
+service.diagnosis.checks: CLOCK_S_MAX FREE_BYTES_MIN SYNC_S_MAX LAG_ENTRIES_MAX LOOP_LAG_S_MAX FILES_SHARE_MAX
+service.diagnosis.checks: BACKUP_AHEAD_S_MAX NAMED_MAX QUOTA_SHARE_MAX
+rules.documents: _FIELD_CHARS_MAX
+gateway.backends.heads: _KINDS_MAX
+gateway.steps.jwt: REMEMBERED_MAX
+gateway.steps.lookups: UNKNOWN_MAX
+gateway.store: TOKENS_MAX
+gateway.workers.supervisor: PAUSE_S_MIN PAUSE_S_MAX
+server.supervisor: RESTART_S_MIN RESTART_S_MAX
+base.http.known_heads: HEAD_BYTES_MAX COUNT_MAX
+base.http.parser: _BODY_BYTES_MAX
+base.http.single_request: BODY_BYTES_MAX
+base.http.upload: WAITING_BYTES_MAX
+rules.limits.algorithms: AFTER_MAX
+rules.limits.allowance: GROWTH_MAX
+ports.redis.lua.process: _BLOCKING_S_MAX _FRAME_BYTES_MAX
+ports.redis.lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _PROBLEM_BYTES_MAX
+node.backup.cut: OPEN_S_MAX
+node.disk.full_nodes: LAG_ENTRIES_MAX
+node.replication.disk_guard: HELD_MAX HELD_BYTES_MAX
+node.disk.overdue: LOOK_S_MIN LOOK_S_MAX
+node.disk.reclaim: RUNS_MAX
+node.disk.rewrites: DELETED_SHARE_MIN TABLET_BYTES_MIN REST_S_MIN
+node.health: DETAIL_CHARS_MAX
+node.leases.ends: SLICE_MIN GENERATIONS_MAX BACK_OFF_MAX_S
+node.leases.keepalive: ATTACHMENTS_MAX
+node.majority_loss.closed_shards: OPS_MAX NAMED_MAX
+node.meta.access: CALLERS_MAX
+node.meta.upgrade: NAMED_MAX
+node.moves.driver: ADDING_MAX
+node.peers.in_links: SOCKETS_PER_LANE_MAX
+node.peers.lanes: DOUBLINGS_MAX
+node.peers.links: STRANGERS_MAX
+ports.redis.service.key_counts: SKIPPED_MAX
+store.redis.queries: PAGE_KEYS_MAX PAGE_BYTES_MAX
+ports.redis.service.sweeps: SLICE_KEYS_MAX SLICE_BYTES_MAX SKIPPED_MAX HALVINGS_MAX
+node.repair.lineage: UNKNOWN_MAX
+node.replication.log_writer: INLINE_BYTES_MAX
+node.replication.replica: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
+node.replication.state_hashes: SENT_MAX
+node.replication.vitals: SYNCS_MIN
+base.runtime.gathering: WRITES_MIN
+node.scrub.exchange: RUNNING_MAX
+node.scrub.reading: REST_S_MAX
+node.scrub.repair: LAG_ENTRIES_MAX
+node.settings_of: LINK_CHECK_MS_MIN
+node.snapshots.sender: WAITING_MAX
+node.snapshots.transfer: REST_S_MAX CALLS_PER_S_MIN
+node.splits.copy: UNFLUSHED_RECORDS_MAX
+node.splits.driver: REST_S_MIN
+node.telemetry.audit: BURSTS_MAX
+node.telemetry.activity: KEYS_MAX SLOW_REQUESTS_MAX
+node.txn.coordinator: BACK_OFF_MAX_S FINISH_MAX
+node.txn.resolver: AGAIN_S_MAX AT_ONCE_MAX
+node.watch.interests: FILTERED_MAX
+node.watch.positions: _ORDINAL_MAX
+core.placement.auto: NODE_REPLICAS_MAX SHARD_BYTES_MAX MEMBER_S_MIN
+core.placement.balancer: LEADERS_FACTOR_MAX
+core.placement.planner: LOAD_FACTOR_MAX
+ports.etcd.transport.grpc: TEXT_CHARS_MAX
+ports.etcd.transport.frame_reader: BLOCK_FRAMES_MAX
+ports.etcd.transport.header_blocks: TABLE_BYTES_MAX
+ports.etcd.transport.http2: FLUSH_BYTES_MAX
+ports.redis.resp.connection: READ_AHEAD_BYTES_MAX COMMANDS_IN_A_TURN_MAX
+ports.redis.engine.commands.hashes: _ORDERED_SIZE_MAX
+ports.redis.engine.commands.keys: _FLUSHED_BYTES_MAX _DROPPED_KEYS_MAX
+ports.redis.engine.stream: _SEQUENCE_MAX ID_MAX _ID_TEXT_BYTES_MAX
+ports.redis.engine.consumer_groups: PURGED_MAX _PURGING_BYTES_MAX _OPEN_CONSUMERS_MAX
+ports.redis.service.leader.sequencer: _CHECKED_KEYS_MAX
+ports.redis.engine.commands.strings: _REDIS_STRING_BYTES_MAX
+ports.redis.engine.cursors: _SEGMENTS_MAX _SMALL_SIZE_MAX
+ports.redis.engine.database: PAGE_ROWS_MAX SLICE_WORK_MAX
+ports.redis.engine.long_doubles: _EXPONENT_MIN _WRITTEN_EXPONENT_MAX
+ports.redis.engine.replies: _PARTS_IN_A_PIECE_MAX
+ports.redis.engine.requests: ARGUMENTS_MAX
+ports.redis.engine.scores: NAMED_BYTES_MAX
+ports.redis.engine.table: _QUOTED_BYTES_MAX
+ports.redis.engine.tree: PAGE_BYTES_MAX FREED_WORK_MAX INSERTED_ITEMS_MAX _CACHED_BYTES_MAX
+base.runtime.open_files: CONNECTIONS_MIN
+base.runtime.stacks: DEPTH_MAX
+base.runtime.systemd: STATUS_CHARS_MAX
+service.keys.batch: HISTORY_READS_MAX
+ports.etcd.service.ranges: COUNTS_MAX REVISIONS_MIN
+ports.etcd.service.space: GATHERED_OPS_MAX
+service.coordination.locks: _ENTER_TRIES_MAX
+service.cluster.overview: INTERVAL_S_MAX INTERVAL_S_MIN
+service.keys.ranges: _DELETE_PASSES_MAX
+ports.redis.service.wire: COMMANDS_MAX PIPELINES_MAX
+ports.redis.service.leader.confirmations: _AHEAD_MAX
+ports.redis.service.origin.sender: REQUEST_BYTES_MAX STORED_BYTES_MAX
+ports.redis.service.leader.group_commit: REQUESTS_MAX
+ports.redis.service.execution.overlay: SCAN_BYTES_MAX
+ports.redis.service.origin.script_store: _LOOKUPS_MAX
+ports.redis.engine.opening_calls: _READ_BYTES_MAX
+ports.redis.service.head_start: _AHEAD_BYTES_MAX _KNOWN_SCRIPTS_MAX _KNOWN_BYTES_MAX
+ports.redis.service.scripts: START_S_MAX IDLE_S_MAX
+service.backup.standby: ROWS_MAX
+store.counters.apply: LOOK_MS_MIN
+store.counters.ops: COUNTERS_MAX SUBJECT_BYTES_MAX
+store.engine.change_index: INDEX_BYTES_MAX NODE_BYTES_MAX INDEXES_MAX
+store.engine.gaps: TOMBSTONES_MIN GAPS_MAX SPLITS_MAX
+store.engine.head_cache: RECORD_BYTES_MAX
+store.engine.rocks: TABLES_MAX BUFFER_BYTES_MIN
+store.etcd.evaluation: KEPT_BYTES_MAX
+store.etcd.pages: PAGE_COST_MAX FIRST_PAGE_COST_MAX
+store.expiry: EXPIRED_MAX
+store.format.records: INLINE_BYTES_MAX
+store.journal: COMMITS_MAX LEASES_MAX
+store.kv.attachments: AHEAD_MS_MAX
+store.kv.changes: LIMIT_MAX BYTES_MAX
+store.kv.compaction: PINS_MAX
+store.kv.history: _INDEXING_COST_MIN _INDEXING_COST_MAX
+store.kv.history: _KNOWN_MAX _WINDOW_KEYS_MIN _WINDOW_KEYS_MAX _RECORD_COST_MAX
+store.kv.ops: LEASE_ID_BYTES_MAX
+store.kv.queries: KEYS_MAX BYTES_MAX COUNT_KEYS_MAX
+store.leases.ends: KEYS_MAX
+store.leases.ops: OWNER_BYTES_MAX
+store.leases.queries: LIST_MAX SEEKS_MAX
+store.locks.ops: CLAIM_BYTES_MIN CLAIM_BYTES_MAX
+store.locks.queue: AHEAD_MS_MAX ATTEMPTS_MAX
+store.queues.apply: PURGED_MAX
+store.queues.order: LOOKED_AT_MAX
+store.majority_loss.queries: ROWS_MAX
+store.ops: INT64_MIN INT64_MAX
+store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX
+store.quotas.use: PAGE_RECORDS_MAX PAGE_BYTES_MAX LOOKED_UP_BYTES_MAX
+store.fleeting_keys: KEYS_MAX
+store.sessions: CACHED_MAX
+store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX
+store.standby.apply: RECORDS_MAX BYTES_MAX
+store.standby.queries: LEASES_MAX
+store.txn.apply: GROUP_MAX
+store.txn.intents: KEPT_BYTES_MAX
+store.txn.ops: AHEAD_MS_MAX PAUSE_MS_MAX
+store.write_batch: FETCHED_KEYS_MAX FETCHED_BYTES_MAX PAGE_RECORDS_MAX PAGE_BYTES_MAX
+base.tls.transport: RECORD_BYTES_MAX
+core.raft.progress: WINDOW_BYTES_MIN
+core.wal.reclaim: READ_BYTES_MAX
+core.wal.recovery: INVENTORY_BYTES_MAX
+core.wal.segment: IDENTITY_BYTES_MAX
+core.wire.peer: FRAME_BYTES_MAX
+core.wire.scrub_messages: DETAIL_CHARS_MAX
+core.wire.snapshot_messages: FILE_COUNT_MAX CHUNK_BYTES_MAX
 """
 
 
