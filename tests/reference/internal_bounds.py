@@ -143,7 +143,7 @@ ports.redis.engine.requests: ARGUMENTS_MAX
 ports.redis.engine.scores: NAMED_BYTES_MAX
 ports.redis.engine.table: _QUOTED_BYTES_MAX
 ports.redis.engine.tree: PAGE_BYTES_MAX FREED_WORK_MAX INSERTED_ITEMS_MAX _CACHED_BYTES_MAX
-base.runtime.open_files: CONNECTIONS_MIN
+base.runtime.open_files: CONNECTIONS_MIN SPARE_TABLES_MAX
 base.runtime.stacks: DEPTH_MAX
 base.runtime.systemd: STATUS_CHARS_MAX
 service.keys.batch: HISTORY_READS_MAX

@@ -16,8 +16,11 @@ PEER_FILES = 8
 TABLET_FILES = 6
 """The files of an open tablet apart from its table (SST) files: lock, logs, manifest, directories."""
 TABLES_MIN, TABLES_MAX = 10, 54
-"""Bounds on the open table files per tablet. RocksDB accepts no fewer than the minimum; at the maximum, few
-reads need to reopen a file."""
+"""Bounds on the open table files per tablet. RocksDB accepts no fewer than the minimum. The maximum holds
+about 800 MiB; in a larger tablet, reads would reopen files all the time."""
+SPARE_TABLES_MAX = 2000
+"""How many more a tablet may keep open if the limit leaves files over. The tablets share only a quarter of
+those, because an open tablet keeps its share when others are added."""
 CONNECTIONS_MIN = 32
 BACKLOG_MIN, BACKLOG_MAX = 32, 1024
 
@@ -47,6 +50,8 @@ def share(files: int, tablets: int, peers: int, connections: int) -> Shares | No
         return None
     wanted = max(left - connections - BACKLOG_MAX, left // 4) // max(1, tablets)
     tables = min(max(wanted, TABLES_MIN), TABLES_MAX)
+    spare = max(0, files - files_advised(tablets, peers, connections))
+    tables += min(SPARE_TABLES_MAX, spare // 4 // max(1, tablets))
     sockets = left - tables * tablets
     is_tight = sockets < CONNECTIONS_MIN + BACKLOG_MIN
     backlog = min(BACKLOG_MAX, max(BACKLOG_MIN, sockets // 4))

@@ -109,7 +109,8 @@ def test_every_module_of_a_node_runs_here_or_is_listed_as_replaced() -> None:
     missing = {name for name in found.stdout.decode().split() if not name.startswith(elsewhere)}
     listed = {name for names in FAKES.values() for name in names}
     assert missing <= listed
-    assert listed - missing == {"kvstore.files.OsFiles", "kvstore.store.engine.rocks"}, "loaded, but not used"
+    loaded_but_unused = {"kvstore.files.OsFiles", "kvstore.store.engine.gaps", "kvstore.store.engine.rocks"}
+    assert listed - missing == loaded_but_unused
 
 
 def _trace(seed: int, hash_seed: int) -> subprocess.Popen[bytes]:

@@ -10,6 +10,7 @@ from kvstore.base.runtime.open_files import (
     CONNECTIONS_MIN,
     OWN_FILES,
     PEER_FILES,
+    SPARE_TABLES_MAX,
     TABLES_MAX,
     TABLES_MIN,
     TABLET_FILES,
@@ -25,7 +26,11 @@ def used(tablets: int, peers: int, tables: int) -> int:
 def test_with_files_in_plenty_everybody_gets_all() -> None:
     shares = share(1 << 20, 17, 2, 16_384)
     assert shares is not None
-    assert (shares.tables, shares.connections, shares.backlog) == (TABLES_MAX, 16_384, BACKLOG_MAX)
+    assert (shares.tables, shares.connections, shares.backlog) == (
+        TABLES_MAX + SPARE_TABLES_MAX,
+        16_384,
+        BACKLOG_MAX,
+    )
     assert not shares.is_tight
 
 
