@@ -7,18 +7,36 @@ load balancer would remove all nodes at once, although they still serve other re
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import msgspec
 
+from kvstore.base.config import Config
+from kvstore.node.boot.agreement import Boot
+from kvstore.node.cores.extra_nodes import ExtraNodes
+from kvstore.node.cores.siblings import Siblings
+from kvstore.node.disk.maintenance import Maintenance
+from kvstore.node.meta.access import Access
+from kvstore.node.meta.balancer import Balancer
+from kvstore.node.meta.cluster_map import ClusterMap
+from kvstore.node.opening import Opening
+from kvstore.node.peers.settings import PeerSettings
+from kvstore.node.repair.aside import Aside
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.routing.router import Router
+from kvstore.node.replication.state_hashes import StateHashes
+from kvstore.node.replication.status import Status
 from kvstore.node.replication.stuck_leaders import LASTING_CHECKS
+from kvstore.node.scrub.repair import Repair
+from kvstore.node.scrub.scrubber import Scrubber
+from kvstore.node.splits.driver import LocalSplits
 from kvstore.rules.access.directory import ON
 from kvstore.store.results import read_only_error
-from kvstore.types import NodeId, ReplicaId, ShardId, machine_of
-
-if TYPE_CHECKING:
-    from kvstore.node.node import Node
-    from kvstore.node.replication.replica import Replica
+from kvstore.types import (
+    NodeId,
+    machine_of,
+)
 
 JOIN_S = 10.0
 """For this long after a start, the node is ready only if all its replicas know a leader, so that a rolling
@@ -40,12 +58,48 @@ class Check(msgspec.Struct, frozen=True):
 
 
 class Health:
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(
+        self,
+        host: Host,
+        config: Config,
+        router: Router,
+        cluster_map: ClusterMap,
+        opening: Opening,
+        boot: Boot,
+        status: Status,
+        siblings: Siblings,
+        access: Access,
+        peer_settings: PeerSettings,
+        maintenance: Maintenance,
+        state_hashes: StateHashes,
+        scrubber: Scrubber,
+        repair: Repair,
+        balancer: Balancer,
+        local_splits: LocalSplits,
+        aside: Aside,
+        extra_nodes: ExtraNodes,
+        certificate_warning: Callable[[], str],
+    ) -> None:
+        self._host = host
+        self._config = config
+        self._router = router
+        self._cluster_map = cluster_map
+        self._opening = opening
+        self._boot = boot
+        self._status = status
+        self._siblings = siblings
+        self._access = access
+        self._peer_settings = peer_settings
+        self._maintenance = maintenance
+        self._state_hashes = state_hashes
+        self._scrubber = scrubber
+        self._repair = repair
+        self._balancer = balancer
+        self._local_splits = local_splits
+        self._aside = aside
+        self._extra_nodes = extra_nodes
+        self._certificate_warning = certificate_warning
         self._has_known_leaders = False
-        self._host = node.host
-        self.opened: set[tuple[ShardId, ReplicaId]] = set()
-        """The replicas that the node had at its start. Only these can delay its readiness."""
         self.is_leaving = False
         """A clean stop has begun. The node still serves, but reports that it is not ready."""
 
@@ -61,10 +115,14 @@ class Health:
     def readiness(self) -> list[Check]:
         """The checks for all nodes that share this node's ports."""
         checks = self._own_readiness()
-        if self._node.config.is_supervised:
-            problems = "; ".join(self._node.siblings.problems())
+        if self._config.is_supervised:
+            problems = "; ".join(self._siblings.problems())
             checks.append(Check("other_cores", not problems, problems))
         return checks
+
+    def waiting_for(self) -> list[str]:
+        """Messages that explain why this node is not serving yet."""
+        return [] if self._opening.is_done else self._boot.waiting_for() or ["opening tablets"]
 
     def is_ready_itself(self) -> bool:
         return all(each.is_ok for each in self._own_readiness())
@@ -73,15 +131,14 @@ class Health:
         """Say why this node itself is not ready, or return "". A node without replicas reports
         nothing, so that its machine stays ready while it is being added."""
         checks = self._own_readiness()
-        if self._node.is_ready and not self._host.replicas:
+        if self._opening.is_done and not self._host.replicas:
             return ""
         failed = (f"{each.name}: {each.detail or 'failed'}" for each in checks if not each.is_ok)
         return "; ".join(failed)[:DETAIL_CHARS_MAX]
 
     def _own_readiness(self) -> list[Check]:
-        node = self._node
-        if not node.is_ready:
-            return [Check("member", False, "; ".join(node.waiting_for()))]
+        if not self._opening.is_done:
+            return [Check("member", False, "; ".join(self.waiting_for()))]
         running, log = self.liveness()
         broken = self._lastingly_broken()
         if self.is_leaving:
@@ -94,20 +151,20 @@ class Health:
             _warning("no_quarantine", self._damage()),
             _warning(
                 "state_hash",
-                "; ".join(filter(None, (node.state_hashes.findings(), *node.scrubber.differences()))),
+                "; ".join(filter(None, (self._state_hashes.findings(), *self._scrubber.differences()))),
             ),
-            *([_warning("damaged_tablets", damage)] if (damage := node.repair.describe()) else []),
+            *([_warning("damaged_tablets", damage)] if (damage := self._repair.describe()) else []),
             self._disk_space(),
             self._log_disk(),
             _warning("transactions", self._oldest_intents()),
             _warning(
                 "placement",
-                "; ".join(filter(None, (node.balancer.waits_for(), *node.local_splits.problems()))),
+                "; ".join(filter(None, (self._balancer.waits_for(), *self._local_splits.problems()))),
             ),
-            _warning("certificates", node.process.certificate_warning()),
+            _warning("certificates", self._certificate_warning()),
             _warning("strangers", self._strangers()),
-            *([_warning(PUT_ASIDE, aside)] if (aside := node.aside.describe()) else []),
-            *([_warning("cores", node.extra_nodes.problem)] if node.extra_nodes.problem else []),
+            *([_warning(PUT_ASIDE, aside)] if (aside := self._aside.describe()) else []),
+            *([_warning("cores", self._extra_nodes.problem)] if self._extra_nodes.problem else []),
             *([_warning("links", f"no working link with {', '.join(broken)}")] if broken else []),
             *([_warning("switchover", read_only_error(to).detail)] if (to := self.switches_to()) else []),
             running,
@@ -123,12 +180,12 @@ class Health:
         )
 
     def _member(self) -> Check:
-        if self._is_joining() and not self._node.access.is_known:
+        if self._is_joining() and not self._access.is_known:
             return Check("member", False, "the cluster's users have not been read yet")
-        return _warning("member", self._node.peer_settings.describe())
+        return _warning("member", self._peer_settings.describe())
 
     def _is_joining(self) -> bool:
-        return self._host.runtime.now() - self._node.hosting_since < JOIN_S
+        return self._host.runtime.now() - self._opening.done_at < JOIN_S
 
     def _leaders_known(self) -> Check:
         """Return a check that fails if the node is cut off or none of its replicas knows a leader. During the
@@ -141,17 +198,17 @@ class Health:
             return Check("leaders_known", False, isolation)
         if not leaderless:
             return Check("leaders_known", True)
-        is_ok = any(map(self._node.router.leader_node, replicas)) and not self._is_joining()
-        if self._node.config.is_supervised and (self._has_known_leaders or not self._is_joining()):
+        is_ok = any(map(self._router.leader_node, replicas)) and not self._is_joining()
+        if self._config.is_supervised and (self._has_known_leaders or not self._is_joining()):
             # A core may have a single replica, and that shard's election must not make its machine unready.
-            is_ok = is_ok or self._is_majority_of_a_shard({self._node.me, *self._node.status.reached()})
+            is_ok = is_ok or self._is_majority_of_a_shard({self._host.me, *self._status.reached()})
         return Check("leaders_known", is_ok, f"no leader known for shards {leaderless}", is_warning=is_ok)
 
     def _lacks_leader(self, replica: Replica) -> bool:
         """A split is no reason for alarm: a sealed shard loses its leader when it is retired, and its
         children have none until their first election."""
-        shard_map = self._node.shard_map
-        has_leader = replica.core.leader is not None or self._node.router.leader_node(replica.shard)
+        shard_map = self._router.shard_map
+        has_leader = replica.core.leader is not None or self._router.leader_node(replica.shard)
         if has_leader or shard_map.is_sealed(replica.shard):
             return False
         parent = shard_map.parent_of(replica.shard)
@@ -164,12 +221,17 @@ class Health:
         now, behind, is_ok = self._host.runtime.now(), [], True
         for shard, replica in self._host.replicas.items():
             lag, core = replica.lag, replica.core
-            if self._node.shard_map.is_sealed(shard):
+            if self._router.shard_map.is_sealed(shard):
                 continue
             if replica.has_applied_all:
-                self.opened.discard((shard, replica.me))  # It leads. `lag` learns that only at the next tick.
+                self._opening.first_replicas.discard(
+                    (shard, replica.me)
+                )  # It leads. `lag` learns that only at the next tick.
             has_leader = now - lag.heard_at < JOIN_S or (core.is_leader and self._is_joining())
-            if replica.machine.applied < lag.first_commit and (shard, replica.me) in self.opened:
+            if (
+                replica.machine.applied < lag.first_commit
+                and (shard, replica.me) in self._opening.first_replicas
+            ):
                 if has_leader or self._is_joining():
                     behind.append(shard)
                 is_ok &= not (has_leader and core.is_voter and replica.damage is None)
@@ -182,7 +244,7 @@ class Health:
         """Explain how this node is cut off from its peers, or return "". The check uses replies to heartbeats
         instead of Raft's state, because only voters notice that their leader is gone, and this node may have
         only learners or no replicas."""
-        replicas, reached = self._host.replicas, set(self._node.status.reached())
+        replicas, reached = self._host.replicas, set(self._status.reached())
         if replicas:
             led = [each for each in replicas.values() if each.core.leader is not None]
             # If no replica knows a leader, `_leaders_known` reports that itself.
@@ -201,7 +263,7 @@ class Health:
 
     def broken_links(self) -> str:
         """Explain that no link to another machine works although other nodes' links do, or return ""."""
-        lanes, mine = self._host.lanes, machine_of(self._node.me)
+        lanes, mine = self._host.lanes, machine_of(self._host.me)
         lasting = self._lastingly_broken()
         others = {node for node in self._host.peers if machine_of(node) != mine} if lasting else set()
         has_links = any(
@@ -216,16 +278,13 @@ class Health:
     def is_cut_off(self) -> bool:
         """Whether this node reaches less than half of the machines with replicas, or no shard's majority, or
         all its links lose data. It cannot tell a partition from the death of the others."""
-        node = self._node
-        reached = {node.me, *node.status.reached(), *self._host.frames.relays}
-        machines = {machine_of(each) for nodes in node.router.desired_nodes.values() for each in nodes}
+        reached = {self._host.me, *self._status.reached(), *self._host.frames.relays}
+        machines = {machine_of(each) for nodes in self._router.desired_nodes.values() for each in nodes}
         is_minority = 2 * len(machines.intersection(map(machine_of, reached))) < len(machines)
         return is_minority or not self._is_majority_of_a_shard(reached) or bool(self.broken_links())
 
     def _is_majority_of_a_shard(self, reached: set[NodeId]) -> bool:
-        return any(
-            2 * len(reached & {*nodes}) > len(nodes) for nodes in self._node.router.desired_nodes.values()
-        )
+        return any(2 * len(reached & {*nodes}) > len(nodes) for nodes in self._router.desired_nodes.values())
 
     def _restored(self) -> Check:
         closed = [replica.machine for replica in self._host.replicas.values() if replica.machine.is_closed]
@@ -241,9 +300,8 @@ class Health:
 
     def _strangers(self) -> str:
         """Warn if authentication is on but the peer port is open to anyone, which would bypass it."""
-        node = self._node
-        me = node.cluster_map.nodes.get(node.me)
-        if node.access.directory.mode != ON or me is None or me.guards_peers:
+        me = self._cluster_map.nodes.get(self._host.me)
+        if self._access.directory.mode != ON or me is None or me.guards_peers:
             return ""
         return "any other machine can impersonate a node here: set `tls: peer` without allow_plain"
 
@@ -253,14 +311,14 @@ class Health:
 
     def _disk_space(self) -> Check:
         """Fails while a replica is stuck, because the reads and watches that it serves would wait."""
-        free = self._node.maintenance.free_bytes or 0
+        free = self._maintenance.free_bytes or 0
         if stuck := [shard for shard, replica in self._host.replicas.items() if replica.is_stuck]:
             detail = f"the disk has run out: shards {stuck} cannot apply writes ({free >> 20} MiB free)"
             return Check("disk_space", False, detail)
-        if not self._node.router.is_read_only:
+        if not self._router.is_read_only:
             return Check("disk_space", True)
-        wanted = self._node.config.storage.free_bytes_min
-        refuses = any(map(self._node.router.refuses_growth, self._host.replicas.values()))
+        wanted = self._config.storage.free_bytes_min
+        refuses = any(map(self._router.refuses_growth, self._host.replicas.values()))
         outcome = "only deletes are accepted" if refuses else "other nodes take the writes"
         detail = f"nearly full: {outcome} ({free >> 20} MiB free, expected {wanted >> 20})"
         return _warning("disk_space", detail)
@@ -269,7 +327,7 @@ class Health:
         """Fails while a log write hangs, because reads at this node would wait for it. Exception: if the disk
         is full and every replica has applied all committed entries, the other nodes' disks are probably full
         too, so the check only warns."""
-        log, config = self._host.log, self._node.config
+        log, config = self._host.log, self._config
         busy_s = log.busy_s(self._host.runtime.now())
         detail = f"oldest unsynced write is {busy_s:.1f} s old" if busy_s else ""
         if busy_s < config.timeouts.disk_stall_ms / 1000:

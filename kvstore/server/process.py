@@ -94,7 +94,7 @@ class Server:
             self._runtime.rng.getrandbits(63),
             config_hash(config),
             self._addresses,
-            lambda node: self._node.knows(node),
+            lambda node: self._node.address_book.knows(node),
             lambda node: self._node.cluster_map.has_removed(node),
             self._features,
             speaks_tls=config.tls.client is not None,
@@ -352,7 +352,7 @@ class Server:
         self._node.health.is_leaving = True
         await self._drain()
         self._end_if_failed()
-        self._node.hand_over()
+        self._node.transfers.hand_over()
         await asyncio.sleep(HAND_OVER_S if self._node.host.peers else 0)
         for listener in self._ports.values():
             listener.end_waits()

@@ -269,7 +269,7 @@ class LiveCluster(Interceptor):
         if self._leads_in_turn:
             self._transfer(dict(zip(self.map.shards, cycle(self.names))))
         for process in sim.processes.values():
-            process.node.tls_speakers.update(self._tls)
+            process.node.address_book.tls_speakers.update(self._tls)
         self._origin_s = time.monotonic() - self._world.now
         self._run_due()
 
@@ -316,7 +316,7 @@ class LiveCluster(Interceptor):
         nodes = [process.node for process in self._sim.processes.values()]
         for shard, to in leaders.items():
             if self._leader_of(shard) != to:
-                nodes[0].ask_transfer(shard, NodeId(to))
+                nodes[0].transfers.ask(shard, NodeId(to))
         self._run_until(
             lambda: all(
                 node.router.leader_node(shard) == to for node in nodes for shard, to in leaders.items()

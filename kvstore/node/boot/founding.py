@@ -12,9 +12,10 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.base.config import AUTO, Config, NodeConfig, config_hash
-from kvstore.core.wire.boot_messages import Proposal
+from kvstore.core.placement import Member, ShardMap, plan_placement
+from kvstore.core.wire.boot_messages import Proposal, ShardPlan
 from kvstore.node.boot.identity import DirectoryIdentity, DirectoryRefused
-from kvstore.types import META_SHARD, NodeId, is_extra
+from kvstore.types import META_SHARD, Incarnation, NodeId, is_extra, replica_id
 
 
 def in_force(config: Config, identity: DirectoryIdentity) -> tuple[Config, list[str]]:
@@ -77,3 +78,18 @@ def _ignored_settings(config: Config, effective: Config) -> Iterator[str]:
 
 def _path(node: NodeId | str) -> str:
     return f"nodes.{node}"
+
+
+def founding_plan(config: Config) -> tuple[ShardPlan, ...]:
+    """Choose the first voters of each shard of a new cluster."""
+    members = [
+        Member(node=NodeId(each.id), host=each.host, zone=each.zone, weight=each.weight)
+        for each in config.nodes
+    ]
+    placement = plan_placement(
+        ShardMap(config.shards), members, replication=config.replication, virtual_nodes=config.virtual_nodes
+    )
+    return tuple(
+        ShardPlan(shard, tuple(replica_id(node, Incarnation(1)) for node in nodes))
+        for shard, nodes in sorted(placement.items())
+    )

@@ -9,11 +9,11 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from kvstore.base.config import NodeConfig
+from kvstore.base.config import Config, NodeConfig
 from kvstore.base.config.cores import own_addresses
 from kvstore.base.runtime.promises import Promise, in_thread, sleep
 from kvstore.base.runtime.turns import detach
@@ -30,12 +30,11 @@ from kvstore.node.cores.directories import (
     vacate,
 )
 from kvstore.node.features import CORES_LEVEL
-from kvstore.node.meta.cluster_map import DEAD, JOINING, MEMBER, REMOVED
+from kvstore.node.meta.cluster_map import DEAD, JOINING, MEMBER, REMOVED, ClusterMap, NodeRecord
 from kvstore.node.meta.joining import decode_welcome, save_membership
+from kvstore.node.meta.membership import Membership
+from kvstore.node.replication.host import Host
 from kvstore.types import NodeId, extra_node_id, is_extra, machine_of, number_of
-
-if TYPE_CHECKING:
-    from kvstore.node.node import Node
 
 log = logging.getLogger(__name__)
 
@@ -46,12 +45,27 @@ T = TypeVar("T")
 
 
 class ExtraNodes:
-    def __init__(self, node: Node, files: Files, row: NodeConfig) -> None:
-        self._node = node
-        self._map = node.cluster_map
-        self._files = files
-        self._data = node.directory.path
+    def __init__(
+        self,
+        host: Host,
+        config: Config,
+        row: NodeConfig,
+        cluster_map: ClusterMap,
+        membership: Membership,
+        files: Files,
+        data: str,
+        own_record: Callable[[], NodeRecord],
+        welcome: Callable[[int], bytes],
+    ) -> None:
+        self._host = host
+        self._config = config
         self._row = row
+        self._map = cluster_map
+        self._membership = membership
+        self._files = files
+        self._data = data
+        self._own_record = own_record
+        self._welcome = welcome
         assert row.cores != "auto", "kvstored has counted the cores"
         self._core_count = row.cores or 1
         self._is_checking = False
@@ -59,19 +73,19 @@ class ExtraNodes:
         """Why the last check could not do its work."""
 
     def start(self) -> None:
-        if not is_extra(self._node.me):
+        if not is_extra(self._host.me):
             self._map.on_change.append(self._start_if_needed)
             self._start_if_needed()
 
     def _start_if_needed(self) -> None:
         # Removed nodes count too, because a crash may have interrupted the deletion of their files.
-        had_extras = any(is_extra(each) and machine_of(each) == self._node.me for each in self._map.nodes)
-        if not self._is_checking and (self._node.config.is_supervised or had_extras):
+        had_extras = any(is_extra(each) and machine_of(each) == self._host.me for each in self._map.nodes)
+        if not self._is_checking and (self._config.is_supervised or had_extras):
             self._is_checking = True
             detach(self._check_periodically())
 
     async def _check_periodically(self) -> None:
-        while not self._node.host.is_stopped:
+        while not self._host.is_stopped:
             problem = ""
             try:
                 await self._check()
@@ -80,13 +94,13 @@ class ExtraNodes:
                 if problem != self.problem:
                     log.warning("%s", problem)
             self.problem = problem
-            await sleep(self._node.runtime, CHECK_S)
+            await sleep(self._host.runtime, CHECK_S)
 
     async def _check(self) -> None:
-        if self._node.features.level < CORES_LEVEL:
-            raise self._node.features.too_early("more than one core")
+        if self._host.features.level < CORES_LEVEL:
+            raise self._host.features.too_early("more than one core")
         found, damaged, empty = await self._on_disk(self._read_directories)
-        missing = {*self._map.extras_of(self._node.me)} - {each.node for each in found.values()}
+        missing = {*self._map.extras_of(self._host.me)} - {each.node for each in found.values()}
         surplus = {each.node for core, each in found.items() if core > self._core_count}
         await self._drain(surplus, f"the machine now uses {self._core_count} core(s)")
         await self._drain(
@@ -106,7 +120,7 @@ class ExtraNodes:
         await self._on_disk(partial(delete_vacated, self._files, self._data, replaced))
         for core in range(2, self._core_count + 1):
             is_vacant = found[core].is_unused if core in found else core not in damaged
-            if is_vacant and self._map.nodes[self._node.me].state == MEMBER:
+            if is_vacant and self._map.nodes[self._host.me].state == MEMBER:
                 found[core] = await self._add(core, self._id_for(core, found))
         undecided = sorted(node for node in missing if self._map.nodes[node].state != DEAD)
         if damaged and undecided:
@@ -122,7 +136,7 @@ class ExtraNodes:
         found, damaged, empty = {}, [], []
         for core in extra_cores(self._files, self._data):
             try:
-                if identity := identity_of(self._files, self._data, core, self._node.me):
+                if identity := identity_of(self._files, self._data, core, self._host.me):
                     found[core] = identity
                 elif core > self._core_count:
                     empty.append(core)
@@ -137,9 +151,9 @@ class ExtraNodes:
         return identity.stage == boot_messages.REMOVED or self._map.has_removed(identity.node)
 
     async def _drain(self, unwanted: Collection[NodeId], reason: str) -> None:
-        for node in self._map.extras_of(self._node.me):
+        for node in self._map.extras_of(self._host.me):
             if node in unwanted and not self._map.nodes[node].is_leaving:
-                await self._node.membership.drain(node, self._deadline(), is_leaving=True)
+                await self._membership.drain(node, self._deadline(), is_leaving=True)
                 log.warning("node %s will be removed once other nodes have its shards: %s", node, reason)
 
     def _id_for(self, core: int, found: Mapping[int, DirectoryIdentity]) -> NodeId:
@@ -149,12 +163,12 @@ class ExtraNodes:
             record = self._map.nodes.get(earlier.node)
             if record is None or (record.directory == earlier.directory.hex() and record.state != REMOVED):
                 return earlier.node
-        me = self._node.me
+        me = self._host.me
         used = [each for each in self._map.nodes if machine_of(each) == me]
         return extra_node_id(me, 1 + max(map(number_of, [*used, *(each.node for each in found.values())])))
 
     async def _add(self, core: int, extra: NodeId) -> DirectoryIdentity:
-        node, config = self._node, self._node.config
+        config = self._config
         free_bytes = await self._on_disk(partial(self._files.free_bytes, self._data))
         needed = config.storage.free_bytes_min + 2 * config.storage.wal_segment_bytes
         if free_bytes < needed:
@@ -163,13 +177,13 @@ class ExtraNodes:
         directory = await self._on_disk(partial(DataDirectory.open, self._files, path, config.cluster, extra))
         try:
             record = replace(
-                node.own_record(),
+                self._own_record(),
                 directory=directory.identity.directory.hex(),
                 peer=own_addresses(self._row, core)[1],
                 state=JOINING,
             )
-            await node.membership.admit(extra, record, self._deadline())
-            welcome = decode_welcome(node.welcome(node.features.supported))
+            await self._membership.admit(extra, record, self._deadline())
+            welcome = decode_welcome(self._welcome(self._host.features.supported))
             await self._on_disk(partial(save_membership, self._files, directory, welcome, config))
         finally:
             directory.release()
@@ -177,7 +191,7 @@ class ExtraNodes:
         return directory.identity
 
     def _on_disk(self, work: Callable[[], T]) -> Promise[T]:
-        return in_thread(self._node.runtime, work, lane="cores")
+        return in_thread(self._host.runtime, work, lane="cores")
 
     def _deadline(self) -> float:
-        return self._node.runtime.now() + WRITE_S
+        return self._host.runtime.now() + WRITE_S

@@ -196,7 +196,7 @@ class ClusterControl:
             if self._runtime.now() > deadline:
                 detail = f"shard {shard} was not handed to {to} before the deadline: it may be down or behind"
                 raise NoLeader(detail, retry_after=1)
-            self._node.ask_transfer(shard, to)
+            self._node.transfers.ask(shard, to)
             await sleep(self._runtime, TRANSFER_POLL_S)
 
     async def _current_leader(self, shard: ShardId) -> NodeId | None:

@@ -136,7 +136,7 @@ class NodeView:
         return self._node.boot.identity.cluster_id or b""
 
     def client_address(self, node: NodeId) -> str | None:
-        return self._node.client_address(node)
+        return self._node.address_book.client_address(node)
 
     def node_records(self) -> Mapping[NodeId, NodeRecord]:
         return self._map.nodes
@@ -173,7 +173,7 @@ class NodeView:
             RouteNode(
                 node,
                 self.client_address(node) or self._map.nodes[node].client,
-                node in self._node.tls_speakers,
+                node in self._node.address_book.tls_speakers,
                 self._map.nodes[node].resp,
             )
             for node in self._map.running()
@@ -237,7 +237,11 @@ class NodeView:
     def _node_row(
         self, node: NodeId, statuses: dict[NodeId, StatusReply], led: Collection[LedShard]
     ) -> NodeRow:
-        record, address, status = self._map.effective(node), self._node.address_of(node), statuses.get(node)
+        record, address, status = (
+            self._map.effective(node),
+            self._node.address_book.address_of(node),
+            statuses.get(node),
+        )
         is_up = self.is_up(node)
         release = record.release or None
         if status is not None:

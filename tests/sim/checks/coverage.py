@@ -154,7 +154,7 @@ class States:
 
     def watch_process(self, process: Process) -> None:
         """Hook into a process to count its rare states."""
-        if process.node.recovered.torn_bytes:
+        if process.node.opening.recovered.torn_bytes:
             self.counts["torn tail cut"] += 1
         self._watch_ends(process)
         process.node.trim.release_memory = lambda: self.counts.update(["trimmed"])

@@ -465,7 +465,7 @@ class Faults:
         shard, leader = self.some_leader()
         if leader is None:
             return "nothing"
-        leader.node.ask_transfer(shard, self.rng.choice(self.cluster.node_ids()))
+        leader.node.transfers.ask(shard, self.rng.choice(self.cluster.node_ids()))
         return "transfer"
 
     def _ambush(self) -> str:

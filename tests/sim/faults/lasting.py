@@ -255,7 +255,7 @@ class ThinLink(Lasting):
         """As after SIGTERM."""
         node = self.cluster.processes[self.sick].node
         node.health.is_leaving = True
-        node.hand_over()
+        node.transfers.hand_over()
         await self.world.sleep(HAND_OVER_S)
         self.cluster.kill(self.sick, power_loss=False)
 
@@ -273,7 +273,7 @@ class LaggingNode(ThinLink):
         await self.world.sleep(self.mark_s)
         shard, began = min(self._missed), self.world.now
         leader = self.cluster.leader_of(shard)
-        leader.node.ask_transfer(shard, self.sick)
+        leader.node.transfers.ask(shard, self.sick)
         await self._ask(leader.name, "PUT", f"/v1/kv/{self.cluster.key_in(shard, 'offered')}")
         if self.world.now - began > USUAL_PUT_S:
             self.failures.append(f"writes wait for a transfer to {self.sick}")

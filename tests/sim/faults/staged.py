@@ -94,7 +94,7 @@ class Staged:
 
     def _hand_over(self, leader: Process, shard: ShardId, heir: NodeId) -> None:
         self.faults.count("step: transfer")
-        leader.node.ask_transfer(shard, heir)
+        leader.node.transfers.ask(shard, heir)
 
     def _later(self, delay_s: float, then: Callable[[], None]) -> None:
         self.world.after(delay_s, lambda: None if self.faults.is_healing else then())

@@ -210,7 +210,7 @@ class Script:
         for shard in shards or (0,):
             self.run_until(lambda shard=shard: self.leader(shard) is not None, 15.0, "a leader")  # type: ignore[misc]
             if self.leader(shard) != name:
-                self.process(self.leader(shard) or name).node.ask_transfer(ShardId(shard), name)
+                self.process(self.leader(shard) or name).node.transfers.ask(ShardId(shard), name)
             self.run_until(lambda shard=shard: self._is_settled(name, shard), 5.0, f"{name} leads")  # type: ignore[misc]
         self.run(0.3)
 

@@ -175,7 +175,7 @@ class Process:
 
     def dial(self, other: Process) -> None:
         """Connect to another node, if this node knows its current address."""
-        link, heard = (self.name, other.name), self.node.address_of(other.name)
+        link, heard = (self.name, other.name), self.node.address_book.address_of(other.name)
         is_found = other.place in (self._seeds.get(other.name), heard and heard.peer)
         is_closed = self.cluster.world.now < self.cluster.network.closed_until.get(link, 0.0)
         member_at = self.node.cluster_map.member_at(self.name)

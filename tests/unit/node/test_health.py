@@ -23,7 +23,7 @@ def script() -> Script:
     script.start()
     script.run(1.0)
     for process in script.cluster.processes.values():
-        process.node.hosting_since -= JOIN_S
+        process.node.opening.done_at -= JOIN_S
     return script
 
 
@@ -147,7 +147,7 @@ class TestLeaders:
         replica = next(iter(node.host.replicas.values()))
         replica.core.leader = None
         assert failed(script) == {}
-        node.hosting_since = node.runtime.now() - JOIN_S + 1
+        node.opening.done_at = node.runtime.now() - JOIN_S + 1
         assert failed(script) == {"leaders_known": f"no leader known for shards [{replica.shard}]"}
 
 

@@ -33,10 +33,10 @@ class TestLife:
         script.run(3.0)
         node = script.process(N1).node
         assert not node.is_ready
-        assert node.waiting_for() == ["n3: not reached"]
+        assert node.health.waiting_for() == ["n3: not reached"]
         script.start(N3)
         assert node.is_ready
-        assert node.waiting_for() == []
+        assert node.health.waiting_for() == []
         assert node.boot.identity.stage == MEMBER
 
     def test_it_hosts_every_replica_that_the_plan_puts_here(self, script: Script) -> None:
@@ -167,7 +167,7 @@ class TestLife:
         written = script.fill(N1, 3)
         led = [each.shard for each in script.process(N1).replicas() if each.led_term is not None]
         assert led
-        script.process(N1).node.hand_over()
+        script.process(N1).node.transfers.hand_over()
         script.run(0.3)
         assert all(script.leader(shard) in (N2, N3) for shard in led)
         assert script.values(N2, written) == written
@@ -175,7 +175,7 @@ class TestLife:
     def test_a_single_node_has_nobody_to_hand_over_to(self) -> None:
         script = Script(nodes=1)
         script.start()
-        script.process(N1).node.hand_over()
+        script.process(N1).node.transfers.hand_over()
         script.run(0.5)
         assert script.put(N1, "a", "1").status == 201
 
@@ -235,13 +235,13 @@ class TestFirstBoot:
 
 class TestOrders:
     def test_a_transfer_may_be_asked_of_any_node(self, script: Script) -> None:
-        script.process(N3).node.ask_transfer(SHARD, N2)
+        script.process(N3).node.transfers.ask(SHARD, N2)
         script.run(0.3)
         assert script.leader() == N2
 
     def test_a_transfer_to_no_voter_or_at_no_leader_does_nothing(self, script: Script) -> None:
         node = script.process(N1).node
-        node.ask_transfer(SHARD, NodeId("n9"))
+        node.transfers.ask(SHARD, NodeId("n9"))
         script.process(N2).node.host.frames.handlers[peer.TransferRequest](
             N1, peer.TransferRequest(0, SHARD, N2)
         )
@@ -288,35 +288,35 @@ class TestAddresses:
         moved = peer.NodeAddress(N3, 9, "10.9.9.9:1", "10.9.9.9:2")
         changes: list[str] = []
         script.process(N1).node.process.on_addresses = lambda: changes.append("n1")
-        script.process(N1).node.learn_addresses((moved,))
+        script.process(N1).node.address_book.learn((moved,))
         script.run(0.1)
         assert changes == ["n1"]
-        assert script.process(N1).node.client_address(N3) == "10.9.9.9:2"
+        assert script.process(N1).node.address_book.client_address(N3) == "10.9.9.9:2"
         assert moved in script.process(N1).node.directory.identity.addresses
         script.process(N2).node.greet(N1)
         script.process(N1).node.greet(N2)
         script.run(0.1)
-        assert script.process(N2).node.address_of(N3) == moved
+        assert script.process(N2).node.address_book.address_of(N3) == moved
 
     def test_what_is_known_already_changes_nothing(self, script: Script) -> None:
         node = script.process(N1).node
-        known = node.address_of(N3)
+        known = node.address_book.address_of(N3)
         assert known is not None
         node.process.on_addresses = lambda: pytest.fail("nothing is new")
-        node.learn_addresses((known,))
+        node.address_book.learn((known,))
 
     def test_addresses_that_cannot_be_saved_are_still_used(self, script: Script) -> None:
         script.cluster.machines[N1].files.fail("write", path_part="identity")
         moved = peer.NodeAddress(N3, 9, "10.9.9.9:1", "10.9.9.9:2")
-        script.process(N1).node.learn_addresses((moved,))
+        script.process(N1).node.address_book.learn((moved,))
         script.run(0.2)
-        assert script.process(N1).node.address_of(N3) == moved
+        assert script.process(N1).node.address_book.address_of(N3) == moved
         assert not script.exits
 
     def test_the_seed_list_answers_for_nodes_never_heard_of(self, script: Script) -> None:
         node = script.process(N1).node
-        assert node.client_address(N2) == "10.0.0.2:7400"
-        assert node.client_address(NodeId("n9")) is None
+        assert node.address_book.client_address(N2) == "10.0.0.2:7400"
+        assert node.address_book.client_address(NodeId("n9")) is None
 
 
 @pytest.mark.slow

@@ -147,7 +147,7 @@ def test_a_replica_that_is_gone_or_leads_no_more_has_no_present_value(script: Sc
     assert leader is not None
     assert ("kv_raft_replication_lag_entries", "0") in scraped(script, leader)
     other = next(name for name in (N1, N2, N3) if name != leader)
-    script.process(leader).node.ask_transfer(script.process(leader).node.shard_map.shards[0], other)
+    script.process(leader).node.transfers.ask(script.process(leader).node.shard_map.shards[0], other)
     script.run_until(lambda: script.leader(0) == other, 5.0, "another leader")
     applied = scraped(script, leader)["kv_raft_proposals_applied_total", ""]
     assert ("kv_raft_replication_lag_entries", "0") not in scraped(script, leader)

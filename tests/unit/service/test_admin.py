@@ -67,7 +67,7 @@ class TestRoutes:
         shard = next(iter(script.process(N1).node.host.replicas))
         before = view.epoch()
         others = [name for name in view.nodes_of(shard) if name != script.leader(shard)]
-        script.process(N1).node.ask_transfer(shard, others[0])
+        script.process(N1).node.transfers.ask(shard, others[0])
         script.run(0.5)
         assert view.epoch() > before
 

@@ -490,7 +490,7 @@ def quarantine_ignored() -> Iterator[None]:
     host = Node._host_replicas
 
     def trust(self: Node) -> None:
-        for replica in self.recovered.replicas.values():
+        for replica in self.opening.recovered.replicas.values():
             replica.quarantined = None
         host(self)
 

@@ -247,7 +247,7 @@ def test_calls_by_a_replica_that_was_left_behind_reach_the_leader_of_today(metho
     leader = story.leader()
     assert leader is not None
     story.run(0.2)
-    leader.node.ask_transfer(SHARD, story.target)
+    leader.node.transfers.ask(SHARD, story.target)
     story.until(lambda: (now := story.leader()) is not None and now.name == story.target)
     old = story.process(story.victim).node.host.replicas[SHARD]
     assert old.core.leader is not None

@@ -100,9 +100,11 @@ def _make_what_is_missing(patch: pytest.MonkeyPatch) -> None:
     def make_and_host(node: Node) -> None:
         accepted = node.boot.identity.accepted
         assert accepted is not None
-        for record in node.tablets.planned(accepted.plan, node.recovered):
+        for record in node.tablets.planned(accepted.plan, node.opening.recovered):
             node.host.log.add([record], None)
-            node.recovered.replicas[record.shard, record.incarnation] = RecoveredReplica(created=record)
+            node.opening.recovered.replicas[record.shard, record.incarnation] = RecoveredReplica(
+                created=record
+            )
         host_replicas(node)
 
     patch.setattr(Tablets, "check", lambda tablets, recovered, is_member: None)

@@ -87,7 +87,7 @@ def unidentified_writes_are_passed_on() -> None:
         answers.append(_incr(script, N2, "n", {"KV-Timeout": "2s"}))
         script.run(0.05)
     # Change the leader while some writes are unanswered: resending those could apply them twice.
-    script.process(N1).node.ask_transfer(script.replica(N1).shard, N3)
+    script.process(N1).node.transfers.ask(script.replica(N1).shard, N3)
     script.run(5.0)
     script.mend()
     script.network.faults.loss = script.network.faults.repeat = 0.0
@@ -165,7 +165,7 @@ def many_sessions_write_once_each() -> None:
         for node in (N2, N3):
             answers.append(_incr(script, node, "n", _identity(session, 1) | {"KV-Timeout": "5s"}))
         if session == 75:
-            script.process(N1).node.ask_transfer(script.replica(N1).shard, N2)
+            script.process(N1).node.transfers.ask(script.replica(N1).shard, N2)
         script.run(0.002)
     script.run(2.0)
     assert all(answer.status == 200 for answer in answers)

@@ -337,7 +337,7 @@ def timeout_now_arrives_after_the_transfer_was_given_up() -> None:
         return True
 
     script.sift(holds_timeout_now)
-    script.process(N1).node.ask_transfer(SHARD, N2)
+    script.process(N1).node.transfers.ask(SHARD, N2)
     script.run(1.5)
     assert held
     assert script.leader() == N1

@@ -144,7 +144,7 @@ def test_nor_does_a_read_at_a_replica_that_has_lost_touch() -> None:
             target == N2 and isinstance(message, peer.RaftMessages) and message.shard == 0
         )
     )
-    script.process(N1).node.ask_transfer(ShardId(0), N3)
+    script.process(N1).node.transfers.ask(ShardId(0), N3)
     script.run(0.05)
     assert script.say(N2, f"DEL {script.cluster.key_in(0)}", NATIVE_DB) == b":0\r\n"
     read = script.begin(N2, f"GET {commit_only_in_shard_1(script, N1)}", database=NATIVE_DB)

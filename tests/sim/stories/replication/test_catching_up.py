@@ -85,7 +85,7 @@ def test_a_node_that_catches_up_is_not_ready_but_serves_through_the_leader() -> 
 def test_a_node_that_lags_is_given_no_leadership() -> None:
     script = returning(1, 1)
     script.run(2.0)
-    script.process(N1).node.ask_transfer(SHARD, N3)
+    script.process(N1).node.transfers.ask(SHARD, N3)
     assert script.put(N1, "a", "2", KV_Timeout="300ms").status == 200, "writes wait for a transfer"
     script.run_until(lambda: is_ready(script), 20.0, "it is ready")
     script.run(1.0)

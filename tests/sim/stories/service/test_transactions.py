@@ -180,8 +180,8 @@ def test_shards_change_hands_between_prepare_and_decision() -> None:
     script = bank.script
     answer = bank.transfer(N3, KV_Timeout="8s")
     bank.wait_until_held(0, 1)
-    script.process(N1).node.ask_transfer(script.replica(N1, 0).shard, N2)
-    script.process(N2).node.ask_transfer(script.replica(N2, 1).shard, N1)
+    script.process(N1).node.transfers.ask(script.replica(N1, 0).shard, N2)
+    script.process(N2).node.transfers.ask(script.replica(N2, 1).shard, N1)
     script.run_until(lambda: answer.is_done, 8.0, "an answer")
     assert answer.status == 200
     bank.settle()
