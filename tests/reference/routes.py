@@ -16,10 +16,10 @@ GROUPS = (
     ("Nodes and shards", "http_cluster.md", "/v1/cluster /v1/nodes /v1/shards /v1/routes /v1/keys"),
     (
         "Backups and imports",
-        "http_cluster.md#backups",
+        "../internals/client_protocols.md#backups",
         "/v1/backup /v1/restore /v1/etcd /v1/changes /v1/followers /v1/mirror",
     ),
-    ("Redis' keys", "http.md#redis-keys", "/v1/redis"),
+    ("Redis' keys", "../internals/client_protocols.md#redis-keys", "/v1/redis"),
     ("Users and roles", "http_cluster.md#users", "/v1/auth /v1/users /v1/roles"),
     ("Health, metrics and the console", "../operations/monitor.md", "/"),
 )
