@@ -36,6 +36,7 @@ for _module in (
     *("stream.ops", "stream.queries", "stream.rows", "stream.timelines"),
     *("standby.apply", "standby.queries", "switchover.ops"),
     *("quotas.ops", "quotas.queries", "redis.queries"),
+    "key_index.ops",
     "queues.apply",
     "queues.queries",
 ):

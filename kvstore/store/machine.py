@@ -43,6 +43,8 @@ from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.format.records import Meta, SealRecord
 from kvstore.store.journal import Journal
+from kvstore.store.key_index import tree as key_index
+from kvstore.store.key_index.update import settle as settle_key_index
 from kvstore.store.kv import mvcc
 from kvstore.store.kv.compaction import Compaction
 from kvstore.store.leases.apply import EndedCount
@@ -118,6 +120,7 @@ class Machine:
         self.limits = StoreLimits() if stored_limits is None else records.unpack_limits(stored_limits)
         self.seal = None if seal is None else _decode_seal(seal)
         """None until the shard is sealed. It never changes afterwards."""
+        self.has_key_index = key_index.is_whole(engine.get)
         self.durable_applied = LogIndex(self._meta.applied)
         """The log may be cut up to and including this index. Only flushes advance it."""
         self._hashes: deque[tuple[LogIndex, int]] = deque(maxlen=HASHES_KEPT)
@@ -342,6 +345,8 @@ class Machine:
         self._heads.settle(len(pending), batch.large_heads)
         if self.meters.prefixes:
             self.meters.settle(batch)
+        if not self.has_key_index and keys.KEY_INDEX in pending:
+            self.has_key_index = key_index.is_whole(pending.get)
         self._sessions.trim()
         self._intents.settle()
         if keys.RESTORE in pending or keys.STANDBY in pending or keys.BARRIER in pending:
@@ -405,6 +410,8 @@ class Machine:
                     yield from run_ops(batch, command, answer.results)
             if answers is not None:
                 answers.append(answer)
+        if batch.created or batch.deleted:
+            yield from settle_key_index(batch)
         # Packing and hashing many changes is the work of a slice too.
         if batch.spend(len(batch.changes) // records.CHANGE_FIELDS):
             yield

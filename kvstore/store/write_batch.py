@@ -79,7 +79,9 @@ class WriteBatch:
         "compacted",
         "compaction",
         "configuration",
+        "created",
         "deadlines",
+        "deleted",
         "ends",
         "engine",
         "events",
@@ -171,6 +173,9 @@ class WriteBatch:
         """The record keys of new heads that are too large to stay in the head cache."""
         self.changes: list[Any] = []
         """The changes of the current entry, in the flat form of `records.pack_change`."""
+        self.created: list[bytes] = []
+        self.deleted: list[bytes] = []
+        """The keys that the key index has yet to learn of. Every change of `key_count` must add to these."""
         self.others: list[bytes] = []
         """The record keys of the version markers and large old versions that belong to `changes`."""
         self._first_revision = meta.revision + 1
@@ -258,6 +263,14 @@ class WriteBatch:
         self.heads[record_key] = self.writes[record_key] = record
         if record is not None and len(record) > RECORD_BYTES_MAX:
             self.large_heads.append(record_key)
+
+    def count_created(self, key: bytes) -> None:
+        self.key_count += 1
+        self.created.append(key)
+
+    def count_deleted(self, key: bytes) -> None:
+        self.key_count -= 1
+        self.deleted.append(key)
 
     def set_deadline(self, due_ms: int, kind: int, subject: bytes) -> None:
         self.writes[deadline_key(due_ms, kind, subject)] = b""

@@ -8,7 +8,9 @@ import msgspec
 import pytest
 
 from kvstore.store import MemoryEngines, commands, ops
-from kvstore.store.etcd.ops import EtcdAdvance
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.ops import EtcdAdvance, EtcdCountingShrink, EtcdCountingTxn
+from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import PutOptions, RangeOptions
 from kvstore.store.leases.ops import Grant
 from kvstore.store.queues import ops as queues
@@ -82,6 +84,13 @@ SWITCHOVER_OPS: dict[str, commands.Op] = {
     "switchover-cancel": switchover.DecideSwitchover(7, False),
     "switchover-commit": switchover.DecideSwitchover(8, True),
 }
+COUNT = tree.Range(b"a", b"z", limit=1)
+INDEX_OPS: dict[str, commands.Op] = {
+    "index-absent": EtcdCountingTxn(tree.Txn([], [*(tree.Put(b"k%d" % n) for n in range(40)), COUNT], [])),
+    "index-begin": IndexKeys(2),
+    "index-end": IndexKeys(100),
+    "index-count": EtcdCountingShrink(tree.Txn([], [tree.Delete(b"k7"), COUNT], [])),
+}
 
 
 def current() -> dict[str, str]:
@@ -96,6 +105,7 @@ def current() -> dict[str, str]:
         QUEUE_OPS,
         SWITCHOVER_OPS,
         ADVANCE_OPS,
+        INDEX_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

@@ -99,6 +99,7 @@ node.peers.in_links: SOCKETS_PER_LANE_MAX
 node.peers.lanes: DOUBLINGS_MAX
 node.peers.links: STRANGERS_MAX
 ports.redis.service.key_counts: SKIPPED_MAX
+store.redis.expiring: LISTED_MAX SKIPPED_MAX
 store.redis.queries: PAGE_KEYS_MAX PAGE_BYTES_MAX
 ports.redis.service.sweeps: SLICE_KEYS_MAX SLICE_BYTES_MAX SKIPPED_MAX HALVINGS_MAX
 node.repair.lineage: UNKNOWN_MAX
@@ -157,6 +158,7 @@ ports.redis.service.leader.confirmations: _AHEAD_MAX
 ports.redis.service.origin.sender: REQUEST_BYTES_MAX STORED_BYTES_MAX
 ports.redis.service.leader.group_commit: REQUESTS_MAX
 ports.redis.service.execution.overlay: SCAN_BYTES_MAX
+ports.redis.service.execution.snapshot: CORRECTED_KEYS_MAX
 ports.redis.service.origin.script_store: _LOOKUPS_MAX
 ports.redis.engine.opening_calls: _READ_BYTES_MAX
 ports.redis.service.head_start: _AHEAD_BYTES_MAX _KNOWN_SCRIPTS_MAX _KNOWN_BYTES_MAX

@@ -348,7 +348,10 @@ class Count(_RangeReader):
     async def _step(self, part: _ShardProgress, end: bytes | None) -> int:
         """Count the next keys of a shard, and return their number."""
         hidden, until = self._next_hidden(part, end)
-        page = (await self._query(queries.CountKeys, part, until, {"limit": _COUNT_STEP})).value
+        options: queries.ScanOptions = {"limit": _COUNT_STEP}
+        if self._backend.view.feature_level() >= queries.WHOLE_COUNT_LEVEL:
+            options["whole"] = True
+        page = (await self._query(queries.CountKeys, part, until, options)).value
         part.has_more, part.revision, part.after = page.has_more, page.revision, page.last_key or part.after
         if hidden is not None and not part.has_more:
             part.after = self._last_key_with(hidden)

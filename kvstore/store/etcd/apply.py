@@ -11,6 +11,8 @@ from kvstore.store.etcd.evaluation import Evaluation
 from kvstore.store.etcd.ops import (
     EtcdAdvance,
     EtcdCompact,
+    EtcdCountingShrink,
+    EtcdCountingTxn,
     EtcdLargeShrink,
     EtcdLargeTxn,
     EtcdOpen,
@@ -27,6 +29,7 @@ from kvstore.store.format.records import (
     KeySpace,
     key_space_of,
 )
+from kvstore.store.key_index.update import settle as settle_key_index
 from kvstore.store.kv import attachments, mvcc
 from kvstore.store.ops import applies
 from kvstore.store.results import COMPACTED, IN_FUTURE, OK, Result
@@ -62,6 +65,8 @@ def _log_blank(batch: WriteBatch) -> None:
     batch.changes.extend((BLANK_KEY, 0, CHANGE_PUT | batch.take_revision(), None))
 
 
+@applies(EtcdCountingShrink)
+@applies(EtcdCountingTxn)
 @applies(EtcdLargeShrink)
 @applies(EtcdLargeTxn)
 @applies(EtcdShrink)
@@ -77,7 +82,10 @@ def _apply_txn(batch: WriteBatch, op: EtcdTxn) -> Result | Steps[Result]:
 
 def _apply_tree(batch: WriteBatch, op: EtcdTxn) -> Steps[Result]:
     is_large = isinstance(op, EtcdLargeTxn | EtcdLargeShrink)
-    evaluation = Evaluation(batch, is_large=is_large)
+    is_counting = isinstance(op, EtcdCountingTxn | EtcdCountingShrink)
+    if is_counting:
+        yield from settle_key_index(batch)
+    evaluation = Evaluation(batch, is_large=is_large, is_counting=is_counting)
     result = yield from evaluation.steps(op.root)
     if result[0] != OK:
         return result

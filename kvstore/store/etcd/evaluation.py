@@ -18,6 +18,7 @@ from kvstore.store.etcd.space import PREFIX, KeyValue, lease_id, row_of, stored_
 from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Tree, Txn
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import NO_ATTRIBUTES, NO_FLOOR, Attributes, KeySpace, key_space_of
+from kvstore.store.key_index import tree as key_index
 from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.ops import Packed
 from kvstore.store.results import (
@@ -98,8 +99,10 @@ class Evaluation:
         read_page: Callable[[Range, int], Packed] | None = None,
         *,
         is_large: bool = False,
+        is_counting: bool = False,
     ) -> None:
         self._is_large = is_large
+        self._is_counting = is_counting
         self._tablet = tablet
         self._read_page = read_page
         self.writes: dict[bytes, bytes | None] = {}
@@ -271,6 +274,8 @@ class Evaluation:
         if request.revision > 0:
             # The cost of reading history depends on its layout, which must not decide a result.
             return [self._revision, [], 0, request.key]
+        if self._is_counting and request.range_end:
+            return (yield from self._counted_range(request))
         rows = []
         for key, head in self._heads(request.key, request.range_end, is_copied=True):
             rows.append(row_of(key, head))
@@ -278,6 +283,35 @@ class Evaluation:
                 yield
         wanted = [] if request.count_only else selection.candidates(request, rows)
         return [self._revision, wanted, len(rows), None]
+
+    def _counted_range(self, request: Range) -> Steps[Packed]:
+        """Keeps only the rows that may be in the answer. With a key index, it reads one more at most."""
+        needed, needs_values = selection.rows_needed(request), selection.needs_values(request)
+        rows, count = [], 0
+        for key, head in self._heads(request.key, request.range_end, is_copied=False):
+            if count < needed:
+                name, value, *numbers = row_of(key, head)
+                rows.append([name, value if needs_values else b"", *numbers])
+                self._count(0, len(value) if needs_values else 0)
+            elif count == needed and (total := self._indexed_count(request)) is not None:
+                count = total
+                break
+            count += 1
+            if self._tablet.spend():
+                yield
+        return [self._revision, selection.candidates(request, rows), count, None]
+
+    def _indexed_count(self, request: Range) -> int | None:
+        start, end = stored_range(request.key, request.range_end)
+        count = key_index.count(self._tablet.get, start, end)
+        if count is None:
+            return None
+        self._count(len(self.writes) // SCAN_COST, 0)
+        for key, head in self.writes.items():
+            if start <= key < end:
+                # A put has created its key if the version is 1.
+                count += -1 if head is None else records.unpack_head(head)[3] == 1
+        return count
 
     # ---- the keys, with the writes so far --------------------------------------------------------
 

@@ -25,6 +25,8 @@ ETCD_REVOKE_GENERATION: Final = 38
 ETCD_LARGE_TXN: Final = 53
 ETCD_LARGE_SHRINK: Final = 54
 ETCD_ADVANCE: Final = 55
+ETCD_COUNTING_TXN: Final = 115
+ETCD_COUNTING_SHRINK: Final = 116
 
 
 class EtcdOpen(BaseOp[RevisionResult], frozen=True, tag=ETCD_OPEN):
@@ -92,6 +94,18 @@ class EtcdLargeShrink(EtcdShrink, frozen=True, tag=ETCD_LARGE_SHRINK):
     """An `EtcdShrink` with the higher limits of `EtcdLargeTxn`."""
 
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
+
+
+class EtcdCountingTxn(EtcdLargeTxn, frozen=True, tag=ETCD_COUNTING_TXN):
+    """An `EtcdLargeTxn` whose Ranges copy only the values that they may return, and use the key index."""
+
+    SPEC = Spec(level=4, copies=True)
+
+
+class EtcdCountingShrink(EtcdLargeShrink, frozen=True, tag=ETCD_COUNTING_SHRINK):
+    """An `EtcdLargeShrink` with the Ranges of `EtcdCountingTxn`."""
+
+    SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK, copies=True)
 
 
 class EtcdCompact(BaseOp[RevisionResult], frozen=True, tag=ETCD_COMPACT):

@@ -12,6 +12,7 @@ from kvstore.store.etcd.tree import Range
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
 from kvstore.store.kv import history
+from kvstore.store.kv.counts import count_at
 from kvstore.store.ops import Packed
 
 PAGE_COST_MAX: Final = 3000
@@ -19,6 +20,8 @@ PAGE_COST_MAX: Final = 3000
 FIRST_PAGE_COST_MAX: Final = 750
 """A single Range's first page is smaller, as a replica reads those of all waiting requests in one turn."""
 BYTES_PER_COST: Final = 1024
+COUNT_COST: Final = 50
+"""The cost of a count from the key index."""
 
 
 class Pages:
@@ -29,13 +32,18 @@ class Pages:
         self._engine = engine
         self._meta = meta
         self._reader = history.Reader(engine)
+        self._count_reader = history.Reader(engine)
+        """Has its own cost, so that a count that fails does not shorten the page that takes its place."""
 
     def read(self, request: Range, revision: int) -> Packed:
         """Returns a `RangeResponse`. `revision` must be readable."""
         reader, newest = self._reader, self._meta.revision
-        if reader.cost >= self._cost_max:
+        if reader.cost + self._count_reader.cost >= self._cost_max:
             return [newest, [], 0, request.key]
         start, end = stored_range(request.key, request.range_end)
+        needed = selection.rows_needed(request)
+        if not needed and request.range_end and (total := self._count(start, end, revision)) is not None:
+            return [newest, [], total, None]
         found: Iterable[tuple[bytes, bytes | None]]
         if start == end:
             found = ()
@@ -46,7 +54,7 @@ class Pages:
         else:
             found = ((start, self._engine.get(keys.HEAD + start)),)
         rows: list[Packed] = []
-        count, rest, needed = 0, None, selection.rows_needed(request)
+        count, rest = 0, None
         for key, record in found:
             reader.cost += 1
             if record is not None:
@@ -54,7 +62,16 @@ class Pages:
                 reader.cost += (len(key) + len(record)) // BYTES_PER_COST
                 if count <= needed:
                     rows.append(row_of(key, record))
+                if count == needed and (total := self._count(start, end, revision)) is not None:
+                    count = total
+                    break
             if reader.cost >= self._cost_max and request.range_end:
                 rest = key[len(PREFIX) :] + b"\x00"
                 break
         return [newest, selection.candidates(request, rows), count, rest]
+
+    def _count(self, start: bytes, end: bytes, revision: int) -> int | None:
+        total = count_at(self._engine, self._meta, self._count_reader, start, end, revision)
+        if total is not None:
+            self._reader.cost += COUNT_COST
+        return total

@@ -71,5 +71,5 @@ def _apply_restore(batch: WriteBatch, op: EtcdRestore) -> Steps[Result]:
         attributes = records.Attributes(None, packed, None)
         head = records.pack_head(row.revision, row.create_revision, row.version, row.value, attributes)
         batch.set_head(keys.HEAD + row.key, head)
-        batch.key_count += 1
+        batch.count_created(row.key)
     return [OK]

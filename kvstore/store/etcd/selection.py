@@ -31,7 +31,7 @@ def candidates(request: Range, rows: list[Packed]) -> list[Packed]:
         ]
     rows = list(rows)  # The caller counts its own list.
     trim(request, rows)
-    if request.keys_only and request.sort_target != BY_VALUE:
+    if not needs_values(request):
         _drop_values(rows)
     return rows
 
@@ -53,6 +53,16 @@ def rows_needed(request: Range) -> int:
         return 0
     is_bounded = request.limit > 0 and _takes_first_keys(request) and not has_filters(request)
     return request.limit + 1 if is_bounded else INT64_MAX
+
+
+def limit_after(request: Range, row_count: int) -> int:
+    """The limit for the page that follows `row_count` candidates."""
+    is_bounded = request.limit > 0 and _takes_first_keys(request)
+    return max(1, request.limit - row_count) if is_bounded else request.limit
+
+
+def needs_values(request: Range) -> bool:
+    return not request.keys_only or request.sort_target == BY_VALUE
 
 
 def is_complete(request: Range, rows: list[Packed]) -> bool:

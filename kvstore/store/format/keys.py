@@ -22,6 +22,7 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `c` revision, ordinal | a *part* of the changes of one large revision, from that change on |
 | `o` revision, key | a replaced version that is too large for its change record |
 | `v` escaped key, complement of revision | a version marker (`records.MARK_EVERY`); may name a part |
+| `t`, `t` number | the top and the blocks of the key index (`key_index/tree.py`) |
 | `s` session | a session (`records.SessionHeader`) |
 | `r` length of session, session, sequence | the stored results of one request |
 | `e` due clock, session | empty; when to check whether the session has expired |
@@ -78,6 +79,7 @@ CLAIM: Final = b"u"
 COUNTER: Final = b"a"
 COUNTER_ROOM: Final = b"b"
 STAGED: Final = b"g"
+KEY_INDEX: Final = b"t"
 
 TXN: Final = b"p"
 TXN_END: Final = b"q"
@@ -165,6 +167,10 @@ def staged_end(mark: bytes) -> bytes:
 
 def staged_batch(record_key: bytes) -> int:
     return int.from_bytes(record_key[9:17], "big")
+
+
+def index_block(block_id: int) -> bytes:
+    return KEY_INDEX + number(block_id)
 
 
 def session(session_id: bytes) -> bytes:

@@ -88,6 +88,7 @@ def apply_plain_puts(
             old = batch.head(record_key)
         if old is None:
             created += 1
+            batch.created.append(key)
             record = pack_plain_head(0, revision, revision, 1) + value
             writes[record_key] = heads[record_key] = record
             changed((key, 0, 0, None))
@@ -145,7 +146,7 @@ def write_head(
     if old is None:
         replaced, create_revision, version = 0, revision, 1
         kept: bytes | bool | None = None
-        batch.key_count += 1
+        batch.count_created(key)
     else:
         flags, replaced, create_revision, version = unpack_head(old)
         version += 1
@@ -239,7 +240,7 @@ def _remove(batch: WriteBatch, key: bytes, old: bytes, kind: int) -> None:
         detach(batch, key, old)
     kept = batch.keep_old(key, old, batch.revision, True)
     batch.set_head(b"h" + key, None)
-    batch.key_count -= 1
+    batch.count_deleted(key)
     batch.changes.extend((key, replaced, kind, kept))
 
 

@@ -14,6 +14,7 @@ from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import HEAD_BYTES, Meta
 from kvstore.store.kv import changes, history
+from kvstore.store.kv.counts import count_at
 from kvstore.store.kv.ops import Item
 from kvstore.store.ops import Packed
 from kvstore.store.queries import A, Query, Unsigned, WaitingQuery, since_level
@@ -24,6 +25,7 @@ BYTES_MAX: Final = 16 << 20
 """Bounds of one page of a scan."""
 COUNT_KEYS_MAX: Final = 100_000
 SCAN_COST_LEVEL: Final = 2
+WHOLE_COUNT_LEVEL: Final = 4
 Items = list[Item | None]
 
 
@@ -132,6 +134,8 @@ class ScanOptions(TypedDict, total=False):
     keys that were absent then. The page may be empty and have more. Send it from feature level 2 on."""
     metered: bool
     """Report that work in the `ScanPage`. Send it from feature level 3 on."""
+    whole: bool
+    """A count may exceed `limit` and name no last key, if the key index has it. Send it from level 4 on."""
 
 
 class RangeQuery(Query[A], frozen=True):
@@ -150,13 +154,17 @@ class RangeQuery(Query[A], frozen=True):
     def versions(
         self, reader: history.Reader, meta: Meta, revision: int
     ) -> Iterator[tuple[bytes, bytes | None]]:
+        return reader.versions_in(meta, *self.unread(), revision, bool(self.options.get("reverse")))
+
+    def unread(self) -> tuple[bytes, bytes | None]:
+        """The part of the range that follows the option `after`."""
         start, end = self.start, self.end
         after, reverse = self.options.get("after"), bool(self.options.get("reverse"))
         if after is not None and reverse:
             end = after if end is None else min(after, end)
         elif after is not None:
             start = max(start, after + b"\x00")
-        return reader.versions_in(meta, start, end, revision, reverse)
+        return start, end
 
 
 class Row(Fields):
@@ -225,6 +233,10 @@ class CountPage(Fields):
 class CountKeys(RangeQuery[CountPage], frozen=True, tag="count"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         revision = history.readable(meta, self.options.get("revision"))
+        if self.options.get("whole"):
+            total = count_at(engine, meta, history.Reader(engine), *self.unread(), revision)
+            if total is not None:
+                return CountPage(total, False, revision, None).as_list()
         limit = min(self.options.get("limit") or COUNT_KEYS_MAX, COUNT_KEYS_MAX)
         count = 0
         last: bytes | None = None

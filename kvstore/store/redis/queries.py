@@ -7,8 +7,10 @@ from typing import Final
 from kvstore.store.engine.interface import Engine, TooManyDeleted
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import Meta
+from kvstore.store.key_index import tree as key_index
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, Unsigned, since_level
+from kvstore.store.redis.expiring import deadlines_in
 from kvstore.store.redis.space import FLUSHING, KEYS
 from kvstore.store.results import Fields
 
@@ -39,10 +41,21 @@ class CountRedisKeys(Query[KeyPage | None], frozen=True, tag="redis_keys"):
     def answer(self, engine: Engine, meta: Meta) -> Packed | None:
         if engine.get(keys.HEAD + self.prefix + FLUSHING) is not None:
             return KeyPage(0, 0, 0.0, None).as_list()
+        now_ms = max(self.now_ms, meta.clock_ms)
         try:
-            return self._page(engine, max(self.now_ms, meta.clock_ms)).as_list()
+            return (self._from_index(engine, now_ms) or self._page(engine, now_ms)).as_list()
         except TooManyDeleted:
             return None
+
+    def _from_index(self, engine: Engine, now_ms: int) -> KeyPage | None:
+        """Counts a whole database without reading its keys, unless the tablet has many deadlines."""
+        start, end = self.prefix + KEYS, self.prefix + bytes([KEYS[0] + 1])
+        if self.start or self.end is not None or (count := key_index.count(engine.get, start, end)) is None:
+            return None
+        if (expiring := deadlines_in(engine, start, end) if count else {}) is None:
+            return None
+        later = [due_ms for due_ms in expiring.values() if due_ms > now_ms]
+        return KeyPage(count - len(expiring) + len(later), len(later), float(sum(later)), None)
 
     def _page(self, engine: Engine, now_ms: int) -> KeyPage:
         base = keys.HEAD + self.prefix + KEYS

@@ -75,7 +75,7 @@ RULES: Final[dict[bytes, Rule]] = {
     keys.TIMELINES: BOTH,
     **dict.fromkeys((keys.TXN, keys.FINISHED), HEIR),
     # Neither child inherits these records: it writes its own.
-    **dict.fromkeys((keys.META, keys.CONFIGURATION, keys.COUNTER_ROOM), NEITHER),
+    **dict.fromkeys((keys.META, keys.CONFIGURATION, keys.COUNTER_ROOM, keys.KEY_INDEX), NEITHER),
     **dict.fromkeys((keys.SEAL, keys.PINS, keys.NAMED_PINS, keys.PAUSE), NEITHER),
     # For these the rule applies only to deletions. `Halves` rewrites their values.
     keys.LEASE: _lease_home,

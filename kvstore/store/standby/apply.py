@@ -320,7 +320,7 @@ def _write_key(batch: WriteBatch, standby_id: bytes, row: KeyRow, is_full: bool)
     revision, create_revision, version = row.numbers
     attributes = Attributes(None, lease, None)
     if is_full and old is None and revision <= batch.revision:
-        batch.key_count += 1
+        batch.count_created(row.key)
         if lease is not None:
             attachments.attach(batch, lease, row.key)
     else:

@@ -10,6 +10,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.types import ReplicaId, ShardId
 from tests.sim.checks.membership import Membership
 from tests.sim.checks.pace import Pace
+from tests.support.key_index import index_problem
 from tests.support.raft_invariants import ClusterHistory, InvariantViolated, View, check, check_cluster
 
 if TYPE_CHECKING:
@@ -84,6 +85,7 @@ class ClusterInvariants:
             self.on_change(process, replica)
             self._views[key] = check(core, self._views.get(key))
             self._histories[replica.shard] = check_cluster([core], self._histories.get(replica.shard))
+            self._check_key_index(replica)
             self._check_hash(replica.shard, replica.machine.applied, replica.machine.state_hash)
             self.membership.look(process, replica)
             self.pace.look(replica)
@@ -98,6 +100,14 @@ class ClusterInvariants:
                 raise InvariantViolated(
                     f"shard {leader.shard}: {leader.me} leads within the lease of {other.me}"
                 )
+
+    def _check_key_index(self, replica: Replica) -> None:
+        """The check reads all keys, so it runs at one replica, and more rarely in a large shard."""
+        machine = replica.machine
+        is_due = machine.has_key_index and machine.applied % (8 + machine.key_count // 4) == 0
+        is_first = (replica.shard, machine.applied) not in self._hashes
+        if is_due and is_first and (problem := index_problem(machine.engine)):
+            raise InvariantViolated(f"shard {replica.shard} at index {machine.applied}: {problem}")
 
     def _check_hash(self, shard: ShardId, applied: int, state_hash: int) -> None:
         known = self._hashes.setdefault((shard, applied), state_hash)

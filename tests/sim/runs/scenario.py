@@ -48,6 +48,7 @@ from tests.sim.world.cluster import Machine, Process, SimCluster
 from tests.sim.world.real_tablets import put_on_rocksdb
 from tests.sim.world.slices import slices_of_seed
 from tests.sim.world.world import World
+from tests.support.key_index import blocks_of_seed
 from tests.support.sim_files import Crashed
 
 FAULT_PHASE_S = 20.0
@@ -239,6 +240,7 @@ class Scenario:
         try:
             with (
                 nullcontext() if self.changes is None else _small_splits(Random(f"{self.seed}/slices")),
+                blocks_of_seed(self.seed),
                 slices_of_seed(self.seed) if self.may_apply_slowly else nullcontext(),
             ):
                 self._run()

@@ -22,7 +22,16 @@ from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.store.etcd import tree
-from kvstore.store.etcd.ops import EtcdCompact, EtcdLargeShrink, EtcdLargeTxn, EtcdShrink, EtcdTxn, TreeResult
+from kvstore.store.etcd.ops import (
+    EtcdCompact,
+    EtcdCountingShrink,
+    EtcdCountingTxn,
+    EtcdLargeShrink,
+    EtcdLargeTxn,
+    EtcdShrink,
+    EtcdTxn,
+    TreeResult,
+)
 from kvstore.store.etcd.queries import EtcdRead
 from kvstore.store.etcd.space import PREFIX, TO_THE_END, lease_id
 from kvstore.store.etcd.tree import (
@@ -175,7 +184,10 @@ class Keys:
             self._backend.activity.note(PREFIX + request.key, type(request) is not Range)
 
     def _op_of(self, root: Tree, *, has_put: bool) -> EtcdTxn:
-        if self._backend.view.feature_level() >= EtcdLargeTxn.SPEC.level:
+        level = self._backend.view.feature_level()
+        if level >= EtcdCountingTxn.SPEC.level and _reads_a_range(root):
+            return EtcdCountingTxn(root) if has_put else EtcdCountingShrink(root)
+        if level >= EtcdLargeTxn.SPEC.level:
             return EtcdLargeTxn(root) if has_put else EtcdLargeShrink(root)
         return EtcdTxn(root) if has_put else EtcdShrink(root)
 
@@ -341,3 +353,7 @@ def _is_small_put(root: Tree) -> bool:
         and not (root.prev_kv or root.ignore_value)
         and len(root.value) <= SMALL_VALUE_BYTES
     )
+
+
+def _reads_a_range(root: Tree) -> bool:
+    return type(root) is Txn and any(type(each) is Range and each.range_end for each in tree.walk(root))

@@ -83,7 +83,8 @@ class Ranges:
                     count = known
                     break
             await reading.before_page()
-            wanted = replace(request, key=rest, count_only=is_complete)
+            limit = selection.limit_after(request, len(rows))
+            wanted = replace(request, key=rest, limit=limit, count_only=is_complete)
             page = await self.page(wanted, revision, reading.deadline)
             count, rest = count + page.count, page.rest
             rows += page.rows

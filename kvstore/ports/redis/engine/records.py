@@ -33,6 +33,10 @@ class Records(Protocol):
         Large values may cut the answer short, so only an empty list means that the range has no more rows.
         """
 
+    def count(self, start: bytes, end: bytes, /) -> tuple[int, list[bytes]] | None:
+        """The number of rows in a range, and the keys of those among them that have expired. Returns None if
+        only `scan` can tell."""
+
     def put(self, key: bytes, value: bytes, deadline_ms: int | None = None, /) -> None: ...
 
     def delete(self, key: bytes, /) -> None: ...

@@ -89,7 +89,9 @@ class KeyCounts:
         found = found or await self._read(database, _SEGMENTS, None, is_wanted)
         if found is not None:
             self.last[database] = found
-            read_count = max(found.keys, (found.page_count - 1) * PAGE_KEYS_MAX)
+            # A page that comes from the key index counts more keys than it reads.
+            read_max = found.page_count * PAGE_KEYS_MAX
+            read_count = max(min(found.keys, read_max), read_max - PAGE_KEYS_MAX)
             self._good_until_s[database] = self._runtime.now() + AGE_S_MAX + read_count / KEYS_PER_S
         return found
 

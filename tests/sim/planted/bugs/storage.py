@@ -23,6 +23,7 @@ from kvstore.store.format import keys
 from kvstore.store.kv.ops import PUT
 from kvstore.store.results import CommandResult
 from kvstore.store.sessions import Session, Sessions
+from kvstore.store.write_batch import WriteBatch
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
@@ -410,4 +411,13 @@ def promises_at_submit() -> Iterator[None]:
         submit(self, records, promises, callbacks, **more)
 
     with patch.object(LogWriter, "_submit", early):
+        yield
+
+
+@planted(1, "the key index keeps deleted keys", sign="the key index")
+def key_index_misses_deletions() -> Iterator[None]:
+    def count_deleted(batch: WriteBatch, key: bytes) -> None:
+        batch.key_count -= 1
+
+    with patch.object(WriteBatch, "count_deleted", count_deleted):
         yield

@@ -30,6 +30,7 @@ NOT_BY_CLIENTS = {
     "majority_loss.": "a recovery ends all streams, and the next copy is that of an ordinary cluster",
     "kv.SetLimits": "it holds settings, of which each cluster has its own",
     "kv.CompactHistory": "it deletes only history",
+    "key_index.": "each cluster builds its own",
     "etcd.EtcdShrink": "from feature level 3 on, EtcdLargeShrink takes its place",
     "queues.Enqueue": "from feature level 4 on, Append takes its place",
     "queues.Take": "from feature level 4 on, TakeInTurn takes its place",
@@ -311,6 +312,14 @@ def etcd_transact(user: User) -> None:
     value = TRIPLET + user.value().encode()
     puts = [{"key": b"k%d" % each, "value": value} for each in user.rng.sample(range(8), 3)]
     user.etcd("Txn", success=[{"request_put": each} for each in puts])
+
+
+@causes("etcd", "EtcdCountingTxn EtcdCountingShrink")
+def etcd_write_and_count(user: User) -> None:
+    count = {"request_range": {"key": b"k", "range_end": b"l", "count_only": True}}
+    put = {"key": user.name("k", 8).encode(), "value": user.value().encode()}
+    user.etcd("Txn", success=[{"request_put": put}, count])
+    user.etcd("Txn", success=[{"request_delete_range": {"key": user.name("k", 8).encode()}}, count])
 
 
 @causes("etcd", "EtcdRenew EtcdRenewGeneration EtcdRevoke EtcdRevokeGeneration")

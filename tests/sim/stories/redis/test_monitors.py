@@ -5,6 +5,8 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.base.runtime.promises import Promise
+from kvstore.node.leases.expiry import Expiry
+from kvstore.ports.redis.engine.cursors import Walk
 from kvstore.ports.redis.resp.port import RedisPort
 from kvstore.ports.redis.service import key_counts
 from kvstore.store.engine.interface import TooManyDeleted
@@ -13,6 +15,7 @@ from kvstore.store.redis.queries import CountRedisKeys
 from kvstore.store.redis.space import prefix_of
 from tests.sim.stages.redis_stages import RedisScript
 from tests.sim.stages.script import N1, N2, N3
+from tests.support.key_index import tiny_blocks
 from tests.support.redis_calls import PortClient
 
 
@@ -169,3 +172,21 @@ def test_the_id_of_a_client_hits_none_on_another_node_or_after_a_restart(script)
 def test_memory_usage_also_measures_the_stores_own_keys(script):
     replies = client_of(script).send("SELECT 16", ["SET", "k", "v" * 1000], "MEMORY USAGE k")
     assert 1000 < replies[-1] < 1020
+
+
+@tiny_blocks()
+def test_dbsize_counts_by_the_key_index_with_its_own_writes_and_without_overdue_keys(script):
+    client = client_of(script)
+    client("MSET", *(word for number in range(30) for word in (f"k{number}", "v")))
+    shard = script.process(N1).node.router.shard_of(prefix_of(0))
+    machines = [script.replica(name, shard).machine for name in (N1, N2, N3)]
+    script.run_until(lambda: all(each.has_key_index for each in machines), 5.0, "the index")
+    with patch.object(Walk, "of_keys", side_effect=AssertionError), patch.object(Expiry, "sweep"):
+        client("PEXPIRE", "k0", "100")
+        client("PEXPIRE", "k1", "100000")
+        script.run(1.0)
+        assert keyspace(client("INFO", "keyspace"))["db0"].startswith("keys=29,expires=1,")
+        assert client("DBSIZE") == 29
+        for command in ("MULTI", "DEL k1 k2", "SET k3 w", "SADD new a b", "DBSIZE"):
+            client(*command.split())
+        assert client("EXEC")[-1] == client("DBSIZE") == 28

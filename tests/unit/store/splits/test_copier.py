@@ -115,6 +115,7 @@ def test_the_random_load_writes_every_kind_of_record_that_an_open_shard_writes()
     # tests/sim/stories/backup/test_change_stream.py and test_standby.py split shards that have these.
     rare |= {keys.FOLLOWER_PINS, keys.TIMELINES, keys.LEDGER, keys.STAGED, keys.STANDBY}
     rare |= {keys.BARRIER, keys.SWITCHOVER}
+    rare |= {keys.KEY_INDEX}  # See tests/unit/store/test_key_index.py.
     assert set(map(keys.kind_of, written)) == {*RULES, keys.DEADLINE} - rare
     assert {deadlines.parts(key)[1] for key in written if key[:1] == keys.DEADLINE} == DEADLINE_RULES.keys()
 

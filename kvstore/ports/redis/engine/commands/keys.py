@@ -195,6 +195,12 @@ def scan(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("dbsize", 1, "readonly", NO_KEYS)
 def dbsize(database: Database, arguments: Arguments) -> Work[Reply]:
+    if (counted := database.records.count(layout.KEYS, bytes([layout.KEYS[0] + 1]))) is not None:
+        count, overdue = counted
+        for key in overdue:
+            count -= sum(not _is_alive(database, row) for row in database.scan(key, key + b"\x00", 1))
+            yield from database.pace()
+        return count
     count = 0
     for rows in Walk.of_keys(database).pages():
         count += sum(_is_alive(database, row) for row in rows)

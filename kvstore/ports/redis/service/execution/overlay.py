@@ -136,6 +136,13 @@ class Overlay:
             byte_count += len(key) + len(value)
         return rows
 
+    def count(self, start: bytes, end: bytes, /) -> tuple[int, list[bytes]] | None:
+        prefix = self._prefix
+        if (prefix + start).startswith(self._hidden):
+            return 0, []
+        found = self.snapshot.count(prefix + start, prefix + end, self.now_ms)
+        return found and (found[0], [key[len(prefix) :] for key in found[1]])
+
     def put(self, key: bytes, value: bytes, deadline_ms: int | None = None, /) -> None:
         assert type(value) is bytes, "a value that the log cannot hold"
         self._write(key, (value, None if deadline_ms is None else min(max(0, int(deadline_ms)), INT64_MAX)))

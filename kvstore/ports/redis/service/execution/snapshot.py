@@ -11,6 +11,7 @@ import heapq
 from collections.abc import Iterator
 from itertools import groupby
 from operator import itemgetter
+from typing import Final
 
 from sortedcontainers import SortedSet
 
@@ -19,8 +20,13 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import BLANK_KEY, HEAD_BYTES, unpack_head
+from kvstore.store.key_index import tree as key_index
+from kvstore.store.redis.expiring import deadlines_in
 from kvstore.store.redis.ops import Record
 from kvstore.store.redis.space import database_of
+
+CORRECTED_KEYS_MAX: Final = 1000
+"""A count from the key index is corrected for this many keys that differ from the replica's."""
 
 
 class Snapshot:
@@ -89,6 +95,23 @@ class Snapshot:
             merged = heapq.merge(own, rows, key=itemgetter(0), reverse=reverse)
             rows = (next(versions) for _, versions in groupby(merged, itemgetter(0)))
         return ((key, record) for key, record in rows if record is not None)
+
+    def count(self, start: bytes, end: bytes, now_ms: int) -> tuple[int, list[bytes]] | None:
+        """See `Records.count`."""
+        engine = self.machine.engine
+        if len(self.writes) + len(self._replaced) > CORRECTED_KEYS_MAX:
+            return None
+        count = key_index.count(engine.get, start, end)
+        if count is None or (overdue := deadlines_in(engine, start, end, now_ms)) is None:
+            return None
+        for key in self.writes | self._replaced:
+            if start <= key < end:
+                record = self.get(key)
+                count += (record is not None) - (self.machine.head(keys.HEAD + key) is not None)
+                overdue.pop(key, None)
+                if record is not None and record[1] is not None and record[1] <= now_ms:
+                    overdue[key] = record[1]
+        return count, sorted(overdue)
 
     def has_changed(self, key: bytes, since: int) -> bool:
         """Whether the key was written or deleted after the revision `since`. True if that is not known."""

@@ -50,6 +50,9 @@ class MemoryRecords:
                 self.removed_steps += 1
         return found
 
+    def count(self, start: bytes, end: bytes, /) -> None:
+        return None
+
     def put(self, key, value, deadline_ms=None):
         self.steps += 1
         self._journal.append((key, self.rows.get(key)))

@@ -1,0 +1,94 @@
+"""The records of the key index, and how a range is counted from them.
+
+The index is a B-tree of the names of a tablet's keys, in which each block knows how many names lie below each
+of its children. So a count reads two paths from the top to a leaf, and no value.
+
+It is a buffered tree: created and deleted names wait in an inner block until enough have gathered for a
+child. So keys in random order do not rewrite a leaf each. A leaf is a block without children.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable
+
+import msgspec
+
+from kvstore.errors import Corrupt
+from kvstore.store.format import keys
+
+Get = Callable[[bytes], bytes | None]
+
+
+class Block(msgspec.Struct, array_like=True, gc=False):
+    added: list[bytes] = []
+    """The sorted names that exist, and that the children do not have."""
+    removed: list[bytes] = []
+    """The sorted names that the children still have, but that were deleted."""
+    starts: list[bytes] = []
+    """The name at which each child's range begins. The first child also takes all lower names."""
+    children: list[int] = []
+    counts: list[int] = []
+    """The `count` of each child."""
+
+    @property
+    def count(self) -> int:
+        return sum(self.counts) + len(self.added) - len(self.removed)
+
+
+class Top(msgspec.Struct, array_like=True, gc=False):
+    """The record `keys.KEY_INDEX`. Most entries rewrite only this, so it has one child at most."""
+
+    block: Block
+    last_id: int
+    rest: bytes | None
+    """The keys from this one on are not indexed yet. None once the index is whole."""
+
+
+_decode_block = msgspec.msgpack.Decoder(Block).decode
+_decode_top = msgspec.msgpack.Decoder(Top).decode
+
+
+def count(get: Get, start: bytes, end: bytes | None) -> int | None:
+    """The number of keys in [start, end), or None if the tablet has no whole index."""
+    top = read_top(get)
+    if top is None or top.rest is not None:
+        return None
+    return _count(get, top.block, start or None, end) if end is None or start < end else 0
+
+
+def _count(get: Get, block: Block, start: bytes | None, end: bytes | None) -> int:
+    """A bound of None is beyond all names of the block."""
+    total = _count_names(block.added, start, end) - _count_names(block.removed, start, end)
+    if not block.children:
+        return total
+    first = -1 if start is None else bisect_right(block.starts, start, 1) - 1
+    last = len(block.children) if end is None else bisect_right(block.starts, end, 1) - 1
+    if first == last:
+        return total + _count(get, read_block(get, block.children[first]), start, end)
+    if start is not None:
+        total += _count(get, read_block(get, block.children[first]), start, None)
+    if end is not None:
+        total += _count(get, read_block(get, block.children[last]), None, end)
+    return total + sum(block.counts[first + 1 : last])
+
+
+def _count_names(names: list[bytes], start: bytes | None, end: bytes | None) -> int:
+    return (len(names) if end is None else bisect_left(names, end)) - bisect_left(names, start or b"")
+
+
+def is_whole(get: Get) -> bool:
+    top = read_top(get)
+    return top is not None and top.rest is None
+
+
+def read_top(get: Get) -> Top | None:
+    record = get(keys.KEY_INDEX)
+    return None if record is None else _decode_top(record)
+
+
+def read_block(get: Get, block_id: int) -> Block:
+    record = get(keys.index_block(block_id))
+    if record is None:
+        raise Corrupt(f"block {block_id} of the key index is missing")
+    return _decode_block(record)

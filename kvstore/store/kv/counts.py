@@ -1,0 +1,19 @@
+"""Counts a range at a revision, from the key index and the changes since."""
+
+from __future__ import annotations
+
+from kvstore.store.engine.interface import Engine
+from kvstore.store.format.records import Meta
+from kvstore.store.key_index import tree
+from kvstore.store.kv import history
+
+
+def count_at(
+    engine: Engine, meta: Meta, reader: history.Reader, start: bytes, end: bytes | None, revision: int
+) -> int | None:
+    """Returns None if the caller must read the keys instead. `revision` must be readable."""
+    count = tree.count(engine.get, start, end)
+    if count is None or revision == meta.revision or (end is not None and start >= end):
+        return count
+    gained = reader.keys_gained(start, end, revision)
+    return None if gained is None else count - gained

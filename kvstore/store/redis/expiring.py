@@ -1,0 +1,30 @@
+"""Finds the keys of a range that have a deadline, without reading the range."""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+from kvstore.store.deadlines import KEY, parts
+from kvstore.store.engine.interface import Engine, TooManyDeleted
+from kvstore.store.format import keys
+
+LISTED_MAX: Final = 2000
+SKIPPED_MAX: Final = 10_000
+"""A search gives up at more deadlines than the first, or at more deleted ones in a row than the second."""
+
+
+def deadlines_in(
+    engine: Engine, start: bytes, end: bytes, until_ms: int | None = None
+) -> dict[bytes, int] | None:
+    """The deadlines of the keys in [start, end), up to and including `until_ms`. Returns None if the tablet
+    has too many deadlines in that time, of any subject."""
+    last = keys.DEADLINE_END if until_ms is None else keys.DEADLINE + keys.number(until_ms + 1)
+    try:
+        rows = list(islice(engine.scan(keys.DEADLINE, last, skipped_max=SKIPPED_MAX), LISTED_MAX + 1))
+    except TooManyDeleted:
+        return None
+    if len(rows) > LISTED_MAX:
+        return None
+    found = (parts(key) for key, _ in rows)
+    return {subject: due_ms for due_ms, kind, subject in found if kind == KEY and start <= subject < end}
