@@ -204,6 +204,7 @@ LEVELS: Final = (
         ops=commands.parts_of_level(4),
         queries=queries.names_of_level(4),
         settings=(
+            "history.bytes",
             "storage.scrub_s",
             "placement.leader_zones",
             "redis.master_names",

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 from kvstore.errors import TooLarge
+from kvstore.store.format.records import whole_bytes
 from kvstore.store.ops import KEY_CODES, Packed
 from kvstore.store.txn.ops import transaction_of
 
@@ -34,10 +35,10 @@ def read_heads(look_up: LookUp, keys: Sequence[bytes]) -> list[bytes | None]:
     step = FEW_KEYS
     while len(found) < len(keys):
         heads = look_up([b"h" + key for key in keys[len(found) : len(found) + step]])
-        step_bytes = sum(map(len, filter(None, heads)))
+        step_bytes = sum(map(whole_bytes, heads))
         if byte_count + step_bytes > SHARD_ANSWER_BYTES_MAX and len(keys) > 1:
             for head in heads:
-                byte_count += len(head or b"")
+                byte_count += whole_bytes(head)
                 if byte_count > SHARD_ANSWER_BYTES_MAX:
                     raise too_large(fits=max(1, len(found)))
                 found.append(head)
@@ -59,7 +60,7 @@ def check_replaced(look_up: LookUp, ops: Sequence[Packed]) -> None:
     would slow down bulk loads, so a sample decides whether that is necessary. Raises like `check_prev`."""
     sample = [op[1] for op in ops[SAMPLE_EVERY - 1 :: SAMPLE_EVERY] if op[0] in KEY_CODES]
     try:
-        sample_bytes = sum(map(len, filter(None, read_heads(look_up, sample))))
+        sample_bytes = sum(map(whole_bytes, read_heads(look_up, sample)))
     except TooLarge:
         sample_bytes = SHARD_ANSWER_BYTES_MAX
     if sample_bytes * SAMPLE_EVERY > SHARD_ANSWER_BYTES_MAX:

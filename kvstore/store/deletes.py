@@ -1,4 +1,4 @@
-"""Estimates the disk space that an op takes by deleting keys, each of which is copied into the history.
+"""Estimates the disk space that an op takes by deleting keys, whose heads are copied into the history.
 
 A leader asks this before it proposes the op (see `DiskGuard`). The estimate reads the applied state, and
 counts both branches of a transaction. No result of an op depends on it.
@@ -17,7 +17,7 @@ from kvstore.store.etcd import leases as etcd_leases
 from kvstore.store.etcd import space, tree
 from kvstore.store.etcd.evaluation import LARGE_DELETED_KEYS_MAX
 from kvstore.store.etcd.ops import EtcdRevoke, EtcdTxn
-from kvstore.store.format import keys
+from kvstore.store.format import keys, records
 from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.kv.mvcc import RANGE_BYTES_MAX, RANGE_KEYS_MAX
 from kvstore.store.kv.ops import DELETE, Delete, DeleteRange, Expire
@@ -98,7 +98,8 @@ def staged_bytes(machine: Machine, op: Stage) -> tuple[int, int]:
     rows = msgspec.convert([row for _, row in op.rows], list[Row], builtin_types=(bytes,))
     changes = [(row.key, row.value) for row in rows if isinstance(row, KeyRow)]
     added = sum(len(key) + len(value) for key, value in changes if value is not None)
-    deleted = (_of_key(machine, key) for key, value in changes if value is None)
+    heads = ((key, machine.engine.get(keys.HEAD + key)) for key, value in changes if value is None)
+    deleted = (0 if head is None else len(key) + records.whole_bytes(head) for key, head in heads)
     return added, sum(_first(deleted, standby.RECORDS_MAX, standby.BYTES_MAX))
 
 

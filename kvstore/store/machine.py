@@ -45,7 +45,7 @@ from kvstore.store.format.records import Meta, SealRecord
 from kvstore.store.journal import Journal
 from kvstore.store.key_index import tree as key_index
 from kvstore.store.key_index.update import settle as settle_key_index
-from kvstore.store.kv import mvcc
+from kvstore.store.kv import large_values, mvcc
 from kvstore.store.kv.compaction import Compaction
 from kvstore.store.leases.apply import EndedCount
 from kvstore.store.ops import Packed
@@ -112,6 +112,11 @@ class Machine:
         meta, members, stored_limits, seal = engine.get_many(
             [keys.META, keys.CONFIGURATION, keys.LIMITS, keys.SEAL]
         )
+        self._history_size = records.history_size_of(engine.get(keys.HISTORY_SIZE))
+        self._may_need_separation = True
+        self._moved_bytes = 0
+        self.outdated_bytes = 0
+        """Once all large values have left their heads: the size of the old copies left in the files."""
         self.is_empty = meta is None
         self._meta = Meta() if meta is None else Meta.unpack(meta)
         self.fleeting = FleetingKeys(self._meta.revision)
@@ -167,6 +172,11 @@ class Machine:
     def compacted(self) -> Revision:
         """The oldest readable revision."""
         return Revision(self._meta.compacted)
+
+    @property
+    def history_bytes_max(self) -> int:
+        """0 means no bound."""
+        return 0 if self._history_size is None else self._history_size.bytes_max
 
     @property
     def next_deadline_ms(self) -> int | None:
@@ -285,6 +295,7 @@ class Machine:
         batch = WriteBatch(self._engine, self._meta, self.limits, *caches, self._heads, work)
         batch.configuration, batch.seal = self.configuration, self.seal
         batch.compaction, batch.fleeting = self._compaction, self.fleeting
+        batch.history_size = self._history_size
         results: list[list[CommandResult]] = []
         return _Run(entries, batch, self._apply_entries(batch, entries, results, wants_results), results)
 
@@ -339,7 +350,12 @@ class Machine:
         if batch.events:
             self._journal.add(batch.events)
         self.configuration, self.seal = batch.configuration, batch.seal
-        self.limits = batch.limits
+        self.limits, self._history_size = batch.limits, batch.history_size
+        if batch.wants_separation:
+            self._may_need_separation = True
+            self._moved_bytes += sum(len(pending[key] or b"") for key in pending if key[:1] == keys.VALUE)
+            if pending.get(keys.SEPARATION) == keys.HEAD_END:
+                self.outdated_bytes = self._moved_bytes
         self.is_empty = False
         self.written = pending if self.keeps_written else _NOTHING
         self._heads.settle(len(pending), batch.large_heads)
@@ -433,12 +449,14 @@ class Machine:
             self._applied_restoring.check_query(name)
         if name == "wait" or (name == "get" and (query[-1] is None or len(query) == 2)):
             head = self._heads.get(b"h" + query[1])
-            return None if head is None else records.item(head)
-        if name == "etcd" and (result := read_plain_keys(query[1], self._heads.get, self._meta.revision)):
+            return None if head is None else records.item(head, self._engine)
+        if name == "etcd" and (
+            result := read_plain_keys(query[1], self._heads.get, self._engine, self._meta.revision)
+        ):
             return result
         if name == "gets":
             found = answer_size.read_heads(self._heads.get_all, query[1])
-            return [None if head is None else records.item(head) for head in found]
+            return [None if head is None else records.item(head, self._engine) for head in found]
         if name == "quota_use":
             return [None if use is None else [use.bytes, use.keys] for use in map(self.use_of, query[1])]
         unpacked = queries.unpack(query)
@@ -492,6 +510,12 @@ class Machine:
         if first is not None and keys.expiry_parts(first[0])[0] < clock_ms:
             return True
         return self._compaction.is_overdue(self._engine, self._meta._replace(clock_ms=clock_ms), self.limits)
+
+    def needs_separation(self) -> bool:
+        """See `large_values.needs_separation`. Raises: Fatal or Corrupt if the tablet fails."""
+        if self._may_need_separation:
+            self._may_need_separation = large_values.needs_separation(self._engine)
+        return self._may_need_separation
 
     def has_follower_pins(self) -> bool:
         """Raises: Fatal or Corrupt if the tablet fails."""

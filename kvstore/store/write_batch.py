@@ -30,6 +30,7 @@ from kvstore.store.format.records import (
     CHANGE_FIELDS,
     INLINE_BYTES_MAX,
     SAME_REVISION,
+    HistorySize,
     Logged,
     Meta,
     SealRecord,
@@ -89,6 +90,7 @@ class WriteBatch:
         "has_refused",
         "hashes",
         "heads",
+        "history_size",
         "index",
         "intents",
         "key_count",
@@ -96,6 +98,7 @@ class WriteBatch:
         "limits",
         "meta",
         "others",
+        "others_bytes",
         "pause_at",
         "pending",
         "restoring",
@@ -106,13 +109,15 @@ class WriteBatch:
         "slice_work",
         "state_hash",
         "term",
+        "wants_separation",
         "work",
         "writes",
     )
 
     compaction: Compaction
     fleeting: FleetingKeys
-    """The machine sets these two."""
+    history_size: HistorySize | None
+    """The machine sets these three."""
 
     def __init__(
         self,
@@ -177,7 +182,11 @@ class WriteBatch:
         self.deleted: list[bytes] = []
         """The keys that the key index has yet to learn of. Every change of `key_count` must add to these."""
         self.others: list[bytes] = []
-        """The record keys of the version markers and large old versions that belong to `changes`."""
+        """The record keys of the version markers, large old versions and values that belong to `changes`."""
+        self.others_bytes = 0
+        """The size of those versions and values."""
+        self.wants_separation = False
+        """Set if a `SeparateValues` may have work to do after this batch."""
         self._first_revision = meta.revision + 1
         self._shared: bool | None = None
         """None if each change gets its own revision. While changes share a revision: whether that revision
@@ -209,7 +218,10 @@ class WriteBatch:
             return self.writes[record_key]
         if record_key in self.pending:
             return self.pending[record_key]
-        return self.engine.get(record_key)
+        found = self.engine.get(record_key)
+        if found is not None:
+            self.work += len(found) // BYTES_PER_WORK
+        return found
 
     def head(self, record_key: bytes) -> bytes | None:
         try:
@@ -242,6 +254,7 @@ class WriteBatch:
         apart = keys.old(revision, key)
         self.writes[apart] = old
         self.others.append(apart)
+        self.others_bytes += len(old)
         self._olds.append(apart)
         self.work += len(old) // BYTES_PER_WORK
         return True
@@ -322,8 +335,8 @@ class WriteBatch:
         logged = None
         if self.changes:
             key, count = keys.change(self._first_revision), len(self.changes) // CHANGE_FIELDS
-            self.writes[key] = records.pack_change(self.clock_ms, self.revision, self.others, self.changes)
-            logged = (key, self._first_revision, self.clock_ms, self.revision, count, self.others)
+            offset = self._write_changes(key, self.others)
+            logged = (key, self._first_revision, self.clock_ms, self.revision, count, self.others, offset)
             self.changes = []
             self.others = []
         self._first_revision = self.revision + 1
@@ -341,11 +354,26 @@ class WriteBatch:
         changes[2] &= ~SAME_REVISION
         others = [*markers, *(each for each in self.others if each not in markers)]
         part = keys.change_part(revision, ordinal)
-        record = self.writes[part] = records.pack_change(self.clock_ms, revision, others, changes)
+        self._write_changes(part, others)
         if ordinal:
             self._olds.append(part)
-        self.work += len(markers) + len(record) // BYTES_PER_WORK
+        self.work += len(markers) + len(self.writes[part] or b"") // BYTES_PER_WORK
         self.changes, self.others, self._first_revision = [], [], revision + 1
+
+    def _write_changes(self, record_key: bytes, others: list[bytes]) -> int:
+        """Writes a change record, and returns its `ChangeHead.offset`."""
+        size = self.history_size
+        offset = 0 if size is None else size.logged_bytes
+        record = records.pack_change(self.clock_ms, self.revision, others, self.changes, offset)
+        self.writes[record_key] = record
+        if size is not None:
+            added = len(record) + sum(map(len, others)) + self.others_bytes
+            self.set_history_size(HistorySize(size.bytes_max, offset + added))
+        self.others_bytes = 0
+        return offset
+
+    def set_history_size(self, size: HistorySize) -> None:
+        self.history_size, self.writes[keys.HISTORY_SIZE] = size, size.pack()
 
     def later_parts(self, revision: int) -> Iterator[tuple[bytes, bytes]]:
         """Scans the parts of a revision but the first."""

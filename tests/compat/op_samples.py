@@ -19,13 +19,20 @@ from kvstore.store.etcd.ops import (
     EtcdTxn,
 )
 from kvstore.store.etcd.restore import EtcdRestore, EtcdRow
-from kvstore.store.kv.ops import CompactHistory, DeleteRange, ExpiringIncr, Touch
+from kvstore.store.kv.ops import (
+    BoundHistory,
+    CompactHistory,
+    DeleteRange,
+    ExpiringIncr,
+    SeparateValues,
+    Touch,
+)
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.majority_loss import ops as recovery_commands
 from kvstore.store.queues import ops as queue_ops
 from kvstore.store.quotas.ops import Refuse
-from kvstore.store.redis.ops import Write, WriteShrink
+from kvstore.store.redis.ops import ShrinkAndTouch, Write, WriteAndTouch, WriteShrink
 from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops as backup_commands
 from kvstore.store.splits.ops import Seal
@@ -239,6 +246,15 @@ STANDBY_OPS: dict[str, commands.Op] = {
     "standby-promote": standby.Promote(),
     "standby-adopt": standby.Adopt(b"id", [(b"l", 3), (b"ended", 0)]),
     "standby-end": standby.EndStandby(b"id", 1 << 40, [(0, 7_000)]),
+}
+VALUE_OPS: dict[str, commands.Op] = {
+    "values-put": commands.put(b"k", bytes(4097)),
+    "values-separate": SeparateValues(),
+    "values-bound": BoundHistory(9_000),
+    "values-touch": Touch(b"k", 500),
+    "values-expire": WriteAndTouch(1, 2, {b"k": 2}, {b"k": (b"", 9_000)}, [], [], [b"k"]),
+    "values-persist": ShrinkAndTouch(1, 3, {b"k": 3}, {b"k": (b"", None)}, [], [], [b"k"]),
+    "values-replace": commands.put(b"k", b"v"),
 }
 
 

@@ -173,13 +173,14 @@ store.engine.rocks: TABLES_MAX BUFFER_BYTES_MIN
 store.etcd.evaluation: KEPT_BYTES_MAX
 store.etcd.pages: PAGE_COST_MAX FIRST_PAGE_COST_MAX
 store.expiry: EXPIRED_MAX
-store.format.records: INLINE_BYTES_MAX
+store.format.records: INLINE_BYTES_MAX HEAD_VALUE_BYTES_MAX
 store.journal: COMMITS_MAX LEASES_MAX
 store.kv.attachments: AHEAD_MS_MAX
 store.kv.changes: LIMIT_MAX BYTES_MAX
 store.kv.compaction: PINS_MAX
 store.kv.history: _INDEXING_COST_MIN _INDEXING_COST_MAX
 store.kv.history: _KNOWN_MAX _WINDOW_KEYS_MIN _WINDOW_KEYS_MAX _RECORD_COST_MAX
+store.kv.large_values: PAGE_KEYS_MAX PAGE_BYTES_MAX
 store.kv.ops: LEASE_ID_BYTES_MAX
 store.kv.queries: KEYS_MAX BYTES_MAX COUNT_KEYS_MAX
 store.leases.ends: KEYS_MAX

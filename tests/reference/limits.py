@@ -82,6 +82,7 @@ GROUPS = {
         ),
         ("history of a shard, in revisions", "history.revisions", "410 `compacted`"),
         ("history of a shard, in time", "history.minutes", "410 `compacted`"),
+        ("history of a shard, in bytes (0: no bound)", "history.bytes", "410 `compacted`"),
         ("the time in which a write can be retried", "sessions.lifetime_s", "its result is forgotten"),
         ("results kept for retries, per shard", "sessions.bytes_max", "new sessions get 429"),
         (

@@ -14,6 +14,7 @@ from kvstore.cli.keys import item_lines
 from kvstore.cli.stopped_node import engines_of
 from kvstore.client.item import Item
 from kvstore.core.wal import RecoveredReplica
+from kvstore.errors import Corrupt
 from kvstore.files import OsFiles
 from kvstore.node.disk.tablets import needs_tablet
 from kvstore.node.repair.salvage import Remains, with_log
@@ -52,9 +53,16 @@ def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *
             ):
                 stored_count += 1
             elif not key.startswith((LOCKS, ELECTIONS)):
-                output.line(_fields(key, ops.Item(*records.item(record)), clock_ms))
+                try:
+                    item = ops.Item(*records.item(record, engine))
+                except Corrupt:
+                    warn(f"lost: the value of {repr(key)[1:]}")
+                    continue
+                output.line(_fields(key, item, clock_ms))
                 count += 1
     for start, stop in remains.lost:
+        if start.startswith(keys.VALUE):
+            continue
         after = "from the first" if start == first else f"after {repr(start[1:-1])[1:]}"
         warn(f"lost: the keys {after} {'to the last' if stop == end else f'and before {repr(stop[1:])[1:]}'}")
     if stored_count and has_log:

@@ -39,6 +39,8 @@ _CHECKSUM = struct.Struct("<I")
 _CHECKSUM_AT: Final = HEADER_BYTES - _CHECKSUM.size
 _WRITTEN_BEFORE: Final = 1
 """Flag: every block of the file has been written before, so writing zeros ahead would gain nothing."""
+_ZEROS: Final = bytes(16 << 10)
+"""Linux caches a large write in large pages, and counts a whole page as written for each batch in it."""
 
 _NAME = re.compile(r"wal-(\d{16})\.log")
 _SPARE = re.compile(r"spare-(\d{16})\.log")
@@ -142,9 +144,9 @@ class Segment:
         assert end <= self.header.capacity, "batch does not fit into its segment"
         if end > self._zeroed_to:
             self._zeroed_to = min(end + self._zero_ahead_bytes, self.header.capacity)
-            self._file.write_at(self.offset, content + bytes(self._zeroed_to - end))
-        else:
-            self._file.write_at(self.offset, content)
+            for at in range(end, self._zeroed_to, len(_ZEROS)):
+                self._file.write_at(at, _ZEROS[: self._zeroed_to - at])
+        self._file.write_at(self.offset, content)
         self._file.datasync()
         self.offset = end
 

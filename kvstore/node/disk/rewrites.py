@@ -95,6 +95,9 @@ class Rewrites:
         machine = replica.machine
         state = _State.of(machine)
         seen, self._seen[machine] = self._seen.get(machine), state
+        if machine.outdated_bytes >= TABLET_BYTES_MIN:
+            # Scans of keys would go on reading these copies.
+            return True
         if state == self._rewritten.get(machine) or not self._is_open(replica, machine):
             return False
         if self._router.is_read_only or self.holds_deletes:
@@ -111,6 +114,7 @@ class Rewrites:
         """Flush and rewrite the replica's tablet. Return what went wrong, or ""."""
         machine, runtime = replica.machine, self._host.runtime
         state, start = _State.of(machine), b""
+        machine.outdated_bytes = 0
         try:
             if self._is_open(replica, machine):
                 await in_thread(runtime, machine.flush(), lane="store")

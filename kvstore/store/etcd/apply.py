@@ -107,7 +107,7 @@ def _apply_tree(batch: WriteBatch, op: EtcdTxn) -> Steps[Result]:
 
 
 def _put(batch: WriteBatch, key: bytes, head: bytes) -> None:
-    value, attributes = records.value_and_attributes(head)
+    value, attributes = records.value_and_attributes(head, batch)
     if attributes.lease is not None:
         attachments.register_at_home(batch, attributes.lease[8:])
     mvcc.write_head(batch, key, batch.head(keys.HEAD + key), value, attributes)

@@ -161,12 +161,13 @@ class Evaluation:
 
     def _holds(self, compare: Compare) -> Steps[bool]:
         relation, target = _RELATIONS[compare.relation], _TARGETS[compare.target]
+        values = self._tablet if compare.target == tree.VALUE else records.NO_VALUES
         is_empty = True
         for found in self._heads(compare.key, compare.range_end, is_copied=False):
             is_empty = False
             if self._tablet.spend():
                 yield
-            if not relation(target(KeyValue(*row_of(*found))), compare.operand):
+            if not relation(target(KeyValue(*row_of(*found, values))), compare.operand):
                 return False
         return not is_empty or (compare.target != tree.VALUE and relation(target(_ABSENT), compare.operand))
 
@@ -231,14 +232,13 @@ class Evaluation:
         if put.ignore_value or put.ignore_lease:
             if old is None:
                 raise Refusal(KEY_NOT_FOUND)
-            old_value, old_attributes = records.value_and_attributes(old)
-            value = old_value if put.ignore_value else value
-            attributes = old_attributes if put.ignore_lease else attributes
+            value = records.value_and_attributes(old, self._tablet)[0] if put.ignore_value else value
+            attributes = records.attributes_of(old) if put.ignore_lease else attributes
         revision = self._tablet.revision + 1
         _, _, create_revision, version = (0, 0, revision, 0) if old is None else records.unpack_head(old)
         self.writes[key] = records.pack_head(revision, create_revision, version + 1, value, attributes)
         insort(self._put_keys, key)
-        return [revision, row_of(key, old) if put.prev_kv and old is not None else None]
+        return [revision, row_of(key, old, self._tablet) if put.prev_kv and old is not None else None]
 
     def _delete(self, delete: Delete) -> Steps[Packed]:
         prevs: list[Packed] = []
@@ -254,7 +254,7 @@ class Evaluation:
             if len(head) <= KEPT_BYTES_MAX and self.deleted_count <= DELETED_KEYS_MAX:
                 self.kept[key] = head
             if delete.prev_kv:
-                prevs.append(row_of(key, head))
+                prevs.append(row_of(key, head, self._tablet))
             elif self._is_large:
                 self._count_as_deleted(len(key) - len(PREFIX))
             if self._tablet.spend():
@@ -277,8 +277,9 @@ class Evaluation:
         if self._is_counting and request.range_end:
             return (yield from self._counted_range(request))
         rows = []
+        values = self._tablet if selection.needs_values(request) else records.NO_VALUES
         for key, head in self._heads(request.key, request.range_end, is_copied=True):
-            rows.append(row_of(key, head))
+            rows.append(row_of(key, head, values))
             if self._tablet.spend():
                 yield
         wanted = [] if request.count_only else selection.candidates(request, rows)
@@ -290,7 +291,7 @@ class Evaluation:
         rows, count = [], 0
         for key, head in self._heads(request.key, request.range_end, is_copied=False):
             if count < needed:
-                name, value, *numbers = row_of(key, head)
+                name, value, *numbers = row_of(key, head, self._tablet if needs_values else records.NO_VALUES)
                 rows.append([name, value if needs_values else b"", *numbers])
                 self._count(0, len(value) if needs_values else 0)
             elif count == needed and (total := self._indexed_count(request)) is not None:
@@ -346,7 +347,7 @@ class Evaluation:
             last = key
 
     def _count_head(self, key: bytes, head: bytes, is_copied: bool) -> None:
-        key_bytes, value_bytes = len(key) - len(PREFIX), len(head) - records.HEAD_BYTES
+        key_bytes, value_bytes = len(key) - len(PREFIX), records.whole_bytes(head) - records.HEAD_BYTES
         if is_copied or not self._is_large:
             self._count(1, key_bytes + value_bytes)
             return

@@ -7,10 +7,10 @@ from typing import Final
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.etcd import selection
-from kvstore.store.etcd.space import PREFIX, row_of, stored_range
+from kvstore.store.etcd.space import PREFIX, KeyValue, row_of, stored_range
 from kvstore.store.etcd.tree import Range
 from kvstore.store.format import keys
-from kvstore.store.format.records import Meta
+from kvstore.store.format.records import HAS_REFERENCE, NO_VALUES, Meta
 from kvstore.store.kv import history
 from kvstore.store.kv.counts import count_at
 from kvstore.store.ops import Packed
@@ -55,13 +55,16 @@ class Pages:
             found = ((start, self._engine.get(keys.HEAD + start)),)
         rows: list[Packed] = []
         count, rest = 0, None
+        values = self._engine if selection.needs_values(request) else NO_VALUES
         for key, record in found:
             reader.cost += 1
             if record is not None:
                 count += 1
                 reader.cost += (len(key) + len(record)) // BYTES_PER_COST
                 if count <= needed:
-                    rows.append(row_of(key, record))
+                    rows.append(row := row_of(key, record, values))
+                    if record[0] & HAS_REFERENCE:
+                        reader.cost += len(KeyValue(*row).value) // BYTES_PER_COST
                 if count == needed and (total := self._count(start, end, revision)) is not None:
                     count = total
                     break

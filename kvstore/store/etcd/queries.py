@@ -14,7 +14,7 @@ from kvstore.store.etcd.evaluation import Evaluation, floor_of
 from kvstore.store.etcd.pages import BYTES_PER_COST, Pages
 from kvstore.store.etcd.space import PREFIX, row_of, stored_range
 from kvstore.store.format import keys
-from kvstore.store.format.records import Meta, key_space_of, unpack_changes
+from kvstore.store.format.records import Meta, key_space_of, unpack_changes, whole_bytes
 from kvstore.store.kv import history
 from kvstore.store.kv.changes import records_from
 from kvstore.store.ops import Packed
@@ -43,7 +43,9 @@ class EtcdRead(Query[Result], frozen=True, tag="etcd"):
         return Evaluation(_Applied(engine, meta), pages.read).result_of(self.root)
 
 
-def read_plain_keys(root: Packed, head_of: Callable[[bytes], bytes | None], revision: int) -> Result | None:
+def read_plain_keys(
+    root: Packed, head_of: Callable[[bytes], bytes | None], engine: Engine, revision: int
+) -> Result | None:
     """A fast path for an `EtcdRead` of one key without options, or of a small Txn that has only such Ranges
     and no compares. Returns None for any other."""
     is_txn = root[0] == tree.TXN and not root[1]
@@ -53,9 +55,10 @@ def read_plain_keys(root: Packed, head_of: Callable[[bytes], bytes | None], revi
             return None
         key = PREFIX + request[1]
         head = head_of(keys.HEAD + key)
-        rows = [] if head is None else [row_of(key, head)]
+        rows = [] if head is None else [row_of(key, head, engine)]
         responses.append([revision, rows, len(rows), None])
-        byte_count += BYTES_PER_COST + len(head or b"")
+        if is_txn:
+            byte_count += BYTES_PER_COST + whole_bytes(head)
     return [OK, revision, False, [[True, responses] if is_txn else responses[0]]]
 
 

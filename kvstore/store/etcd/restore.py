@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from kvstore.store.etcd.space import PREFIX
 from kvstore.store.format import keys, records
-from kvstore.store.kv import attachments
+from kvstore.store.kv import attachments, large_values
 from kvstore.store.leases.ops import LeaseId
 from kvstore.store.ops import INT64_MAX, BaseOp, Key, Runs, Spec, applies
 from kvstore.store.restore.ops import RestoreId
@@ -72,4 +72,5 @@ def _apply_restore(batch: WriteBatch, op: EtcdRestore) -> Steps[Result]:
         head = records.pack_head(row.revision, row.create_revision, row.version, row.value, attributes)
         batch.set_head(keys.HEAD + row.key, head)
         batch.count_created(row.key)
+        large_values.separate(batch, row.key, head)
     return [OK]

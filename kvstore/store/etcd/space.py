@@ -34,12 +34,12 @@ class KeyValue(Fields):
     """The id of the key's lease, or 0 if it has none."""
 
 
-def row_of(stored_key: bytes, record: bytes) -> list[Any]:
+def row_of(stored_key: bytes, record: bytes, values: records.Values) -> list[Any]:
     """Converts the record of a key's version to a packed `KeyValue`."""
     flags, revision, create_revision, version = records.unpack_head(record)
     value, lease = record[records.HEAD_BYTES :], 0
     if flags:
-        value, attributes = records.value_and_attributes(record)
+        value, attributes = records.value_and_attributes(record, values)
         lease = lease_number(attributes.lease and attributes.lease[8:])
     return [stored_key[len(PREFIX) :], value, create_revision, revision, version, lease]
 

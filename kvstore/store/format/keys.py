@@ -16,6 +16,9 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `ms` | the shard is sealed (`records.SealRecord`) |
 | `mt`, `mu` | the state of a standby's shard, and the ledger of its cuts (`standby/state.py`) |
 | `mw`, `mx` | the write barrier of a switchover, and its decision (`switchover/state.py`) |
+| `mv` | the key of the first head that may still contain a large value (`kv/large_values.py`) |
+| `my` | the bound of the history in bytes, and a running total (`records.HistorySize`) |
+| `V` revision, key | a large value, to which versions of the key refer |
 | `g` epoch, batch, place, key | a row that a mirror has staged (`standby/apply.py`) |
 | `h` key | the key's head: its newest version (`records.pack_head`) |
 | `c` first revision | the changes of one entry, with the replaced versions (`records.pack_change`) |
@@ -58,7 +61,11 @@ STANDBY: Final = b"mt"
 LEDGER: Final = b"mu"
 BARRIER: Final = b"mw"
 SWITCHOVER: Final = b"mx"
+SEPARATION: Final = b"mv"
+HISTORY_SIZE: Final = b"my"
 
+VALUE: Final = b"V"
+"""Sorts before all other kinds. RocksDB ends a block after a large record, so no small one shares it."""
 HEAD: Final = b"h"
 HEAD_END: Final = b"i"
 MARKER: Final = b"v"
@@ -134,6 +141,10 @@ def markers_end(key: bytes) -> bytes:
 def marker_parts(record_key: bytes) -> tuple[bytes, int]:
     """Splits a version marker into key and revision."""
     return unescaped(record_key[1:-8]), _ALL_ONES - int.from_bytes(record_key[-8:], "big")
+
+
+def value(revision: int, key: bytes) -> bytes:
+    return VALUE + number(revision) + key
 
 
 def old(revision: int, key: bytes) -> bytes:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -27,6 +27,12 @@ HEAD: Final = struct.Struct(">BQQQ")
 HEAD_BYTES: Final = HEAD.size
 HAS_ATTRIBUTES: Final = 1
 """Flag: a two-byte length and the msgpack array of `Attributes` precede the value."""
+HAS_REFERENCE: Final = 2
+"""Flag: a `Reference` stands in place of the value (`kv/large_values.py`)."""
+HEAD_VALUE_BYTES_MAX: Final = 4096
+"""A larger value gets a record of its own. This is part of the log's format."""
+BEGINNING_BYTES: Final = 16
+"""A reference repeats this much of its value, which covers the type of a Redis key and a collection's id."""
 pack_plain_head = HEAD.pack
 unpack_head = HEAD.unpack_from
 
@@ -69,34 +75,114 @@ def pack_head(
     return b"".join((head, len(packed).to_bytes(2, "big"), packed, value))
 
 
-def value_and_attributes(record: bytes) -> tuple[bytes, Attributes]:
+class Reference(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    place: bytes
+    """The key of the value's record."""
+    value_bytes: int
+    beginning: bytes
+
+
+_decode_reference = msgspec.msgpack.Decoder(Reference).decode
+
+
+class Values(Protocol):
+    """Where references lead: the engine or the write batch from which the head was read."""
+
+    def get(self, record_key: bytes, /) -> bytes | None: ...
+
+
+class _NoValues:
+    def get(self, record_key: bytes, /) -> bytes:
+        return b""
+
+
+NO_VALUES: Final[Values] = _NoValues()
+"""For a caller that ignores the value. A large one is not read, and appears empty."""
+
+
+def value_and_attributes(record: bytes, values: Values) -> tuple[bytes, Attributes]:
     flags = record[0]
     if not flags:
         return record[HEAD_BYTES:], NO_ATTRIBUTES
-    if flags != HAS_ATTRIBUTES:
-        raise Corrupt(f"head record with unknown flags {flags:#x}")
-    end = HEAD_BYTES + 2 + int.from_bytes(record[HEAD_BYTES : HEAD_BYTES + 2], "big")
-    return record[end:], Attributes(*_decode(record[HEAD_BYTES + 2 : end]))
+    if flags == HAS_ATTRIBUTES:
+        end = HEAD_BYTES + 2 + int.from_bytes(record[HEAD_BYTES : HEAD_BYTES + 2], "big")
+        return record[end:], Attributes(*_decode(record[HEAD_BYTES + 2 : end]))
+    place = reference_of(record).place
+    if (value := values.get(place)) is None:
+        raise Corrupt(f"the record {place!r} of a large value is missing")
+    return value, attributes_of(record)
 
 
-def item(record: bytes) -> list[Any]:
+def item(record: bytes, values: Values) -> list[Any]:
     """Converts a head record to a packed `Item`."""
     flags, revision, create_revision, version = HEAD.unpack_from(record)
     if not flags:
         return [record[HEAD_BYTES:], revision, create_revision, version, None, None, None]
-    value, (content_type, lease, deadline_ms) = value_and_attributes(record)
+    value, (content_type, lease, deadline_ms) = value_and_attributes(record, values)
     lease_id = None if lease is None else lease[8:]
     return [value, revision, create_revision, version, content_type, lease_id, deadline_ms]
 
 
-def pack_change(clock_ms: int, last_revision: int, others: list[bytes], changes: list[Any]) -> bytes:
+def attributes_of(record: bytes) -> Attributes:
+    end = _value_start(record)
+    return NO_ATTRIBUTES if end == HEAD_BYTES else Attributes(*_decode(record[HEAD_BYTES + 2 : end]))
+
+
+def reference_of(record: bytes) -> Reference:
+    """The record must have the flag `HAS_REFERENCE`."""
+    return _decode_reference(record[_value_start(record) :])
+
+
+def beginning_of(record: bytes) -> bytes:
+    """As much of the value as the record itself has: all of it, or its first `BEGINNING_BYTES`."""
+    return reference_of(record).beginning if record[0] & HAS_REFERENCE else record[_value_start(record) :]
+
+
+def value_bytes(record: bytes) -> int:
+    return whole_bytes(record) - _value_start(record)
+
+
+def whole_bytes(record: bytes | None) -> int:
+    """The size that a head record has with its value inside. Bounds of answers count this."""
+    if record is None:
+        return 0
+    if record[0] & HAS_REFERENCE:
+        return _value_start(record) + reference_of(record).value_bytes
+    return len(record)
+
+
+def split_head(record: bytes, place: bytes) -> tuple[bytes, bytes]:
+    """Returns a head that refers to the record `place`, and the value to store there."""
+    start = _value_start(record)
+    reference = _encode(Reference(place, len(record) - start, record[start : start + BEGINNING_BYTES]))
+    return b"%c%b%b" % (record[0] | HAS_REFERENCE, record[1:start], reference), record[start:]
+
+
+def with_value_of(old: bytes, empty: bytes) -> bytes:
+    """Gives the head `empty`, which has no value yet, the value or the reference of the head `old`."""
+    return b"%c%b%b" % (empty[0] | old[0] & HAS_REFERENCE, empty[1:], old[_value_start(old) :])
+
+
+def _value_start(record: bytes) -> int:
+    flags = record[0]
+    if flags > HAS_ATTRIBUTES | HAS_REFERENCE:
+        raise Corrupt(f"head record with unknown flags {flags:#x}")
+    if flags & HAS_ATTRIBUTES:
+        return HEAD_BYTES + 2 + (record[HEAD_BYTES] << 8 | record[HEAD_BYTES + 1])
+    return HEAD_BYTES
+
+
+def pack_change(
+    clock_ms: int, last_revision: int, others: list[bytes], changes: list[Any], offset: int = 0
+) -> bytes:
     """Packs the changes of one entry. `others` are the record keys to delete together with this record.
 
     `changes` has four elements per change: the key, the revision of the replaced version (0 if none), the
     kind with its flags, and the replaced record (True if it is stored under `keys.old`). The first change has
     the record's first revision. Each further change has the next revision, unless it is flagged
     SAME_REVISION."""
-    head = _encode([clock_ms, last_revision, len(changes) // CHANGE_FIELDS, others])
+    fields = [clock_ms, last_revision, len(changes) // CHANGE_FIELDS, others]
+    head = _encode([*fields, offset] if offset else fields)
     return b"".join((len(head).to_bytes(4, "big"), head, _encode(changes)))
 
 
@@ -108,9 +194,30 @@ class ChangeHead(msgspec.Struct, frozen=True, gc=False):
     last_revision: int
     change_count: int
     others: list[bytes]
+    offset: int = 0
+    """`HistorySize.logged_bytes` before this record."""
 
 
-Logged = tuple[bytes, int, int, int, int, list[bytes]]
+class HistorySize(msgspec.Struct, frozen=True, array_like=True):
+    """The record `keys.HISTORY_SIZE`. A shard has none until its history is first bounded in bytes."""
+
+    bytes_max: int
+    """0 means no bound."""
+    logged_bytes: int
+    """The size of all history that was written since then. Compaction does not lower it."""
+
+    def pack(self) -> bytes:
+        return _encode(self)
+
+    def is_exceeded_from(self, oldest: ChangeHead) -> bool:
+        return 0 < self.bytes_max < self.logged_bytes - oldest.offset
+
+
+def history_size_of(record: bytes | None) -> HistorySize | None:
+    return None if record is None else HistorySize(*_decode(record))
+
+
+Logged = tuple[bytes, int, int, int, int, list[bytes], int]
 """Describes a change record: its key, its first revision, and the fields of its `ChangeHead`."""
 
 

@@ -78,11 +78,11 @@ def read(
             raise TooLarge(f"the changes of revision {revision} have more than {WHOLE_BYTES_MAX} bytes")
         record = None if change.kind else reader.written(at)
         old = reader.replaced(change) if with_prev else None
-        byte_count = len(change.key) + len(record or b"") + len(old or b"")
+        byte_count = len(change.key) + records.whole_bytes(record) + records.whole_bytes(old)
         bytes_left -= byte_count
         revision_bytes += byte_count
-        item = None if record is None else records.item(record)
-        prev = None if old is None else records.item(old)
+        item = None if record is None else records.item(record, engine)
+        prev = None if old is None else records.item(old, engine)
         events.append([revision, change.kind, change.key, item, prev, *neighbours[at]])
     return [events, *end]
 

@@ -7,7 +7,8 @@ depends only on replicated state: all replicas delete the same records at the sa
 A change record is deleted when the next one is older than `history_ms` or more than `history_revisions` back.
 `compacted` becomes the first revision of the oldest remaining record. The newest record is never deleted, so
 `CompactHistory` puts a blank change behind it if it is large. In the shard of etcd's key space, a record must
-also be below the floor that etcd's clients have set, or be beyond the limits of that key space.
+also be below the floor that etcd's clients have set, or be beyond the limits of that key space. While the
+history is larger than `BoundHistory` allows, only pins keep its oldest record.
 
 The first part of a revision that is logged in parts stands for all of them. The others are deleted before it,
 a few with each entry, and the revision counts as compacted as soon as one is gone.
@@ -35,12 +36,13 @@ from kvstore.store.format.records import (
     BLANK_KEY,
     CHANGE_PUT,
     ChangeHead,
+    HistorySize,
     KeySpace,
     Logged,
     Meta,
     key_space_of,
 )
-from kvstore.store.kv.ops import CompactHistory, CompactResult
+from kvstore.store.kv.ops import BoundHistory, CompactHistory, CompactResult
 from kvstore.store.ops import applies
 from kvstore.store.results import OK, Result
 from kvstore.store.write_batch import WriteBatch
@@ -49,6 +51,7 @@ CHANGES_PER_ENTRY: Final = 64
 """An entry compacts this many changes plus twice the number that it made, so compaction keeps up with any
 load."""
 CHANGES_PER_OP: Final = 1000
+_SMALL_CHANGE_BYTES: Final = 64
 _PARTS_PER_STEP: Final = 4
 _RECORDS_AHEAD: Final = 32
 _RECORDS_KEPT: Final = 1024
@@ -82,7 +85,7 @@ class _Record(msgspec.Struct, gc=False):
         head = self.head
         if self.has_parts or head.change_count > CHANGES_PER_ENTRY:
             return True
-        return any(key.startswith(keys.OLD) for key in head.others)
+        return any(key.startswith((keys.OLD, keys.VALUE)) for key in head.others)
 
 
 class _Holds(NamedTuple):
@@ -98,17 +101,24 @@ class _Holds(NamedTuple):
         return cls(_all_pins(get, clock_ms), followers, key_space_of(get(keys.ETCD)))
 
     def is_due(
-        self, record: _Record, following: _Record, now: WriteBatch | Meta, limits: StoreLimits, through: int
+        self,
+        record: _Record,
+        following: _Record,
+        now: WriteBatch | Meta,
+        limits: StoreLimits,
+        size: HistorySize | None,
+        through: int,
     ) -> bool:
         """Whether `record` may be deleted. `following` is `record` itself if there is no later one."""
         last, since_ms, etcd = record.head.last_revision, following.head.clock_ms, self.etcd
         before = last + 1 if following is record else following.first_revision
         if last > through:
-            since = _aged_from(before, etcd)
-            if not _is_beyond(since, since_ms, now, limits):
-                return False
-            if etcd and before > etcd.floor and not _is_beyond(since, since_ms, now, etcd):
-                return False
+            if size is None or not size.is_exceeded_from(record.head):
+                since = _aged_from(before, etcd)
+                if not _is_beyond(since, since_ms, now, limits):
+                    return False
+                if etcd and before > etcd.floor and not _is_beyond(since, since_ms, now, etcd):
+                    return False
             if self.followers and _holds_back(self.followers.values(), before, now.clock_ms):
                 return False
         return not self.is_pinned(before, now.clock_ms)
@@ -135,12 +145,18 @@ class Compaction:
         """Deletes history beyond the limits. `logged` is the change record of the current entry."""
         budget = CHANGES_PER_ENTRY
         if logged is not None:
-            key, first_revision, clock_ms, last_revision, count, others = logged
+            key, first_revision, clock_ms, last_revision, count, others, offset = logged
             budget += 2 * count
             known = self._oldest
             # Cache the new record only if that leaves no gap.
             if known and known[-1].head.last_revision + 1 == first_revision and len(known) < _RECORDS_KEPT:
-                known.append(_Record(key, first_revision, ChangeHead(clock_ms, last_revision, count, others)))
+                head = ChangeHead(clock_ms, last_revision, count, others, offset)
+                known.append(_Record(key, first_revision, head))
+            if batch.history_size is not None:
+                # One large version may have to displace many small ones.
+                budget += min(
+                    (batch.history_size.logged_bytes - offset) // _SMALL_CHANGE_BYTES, CHANGES_PER_OP
+                )
         self._delete(batch, budget, 0)
 
     def catch_up(self, batch: WriteBatch, through: int) -> CompactResult:
@@ -152,7 +168,11 @@ class Compaction:
             oldest = self._oldest[0]
             is_pinned = holds.is_pinned(oldest.head.last_revision + 1, batch.clock_ms)
             is_newest = len(self._oldest) == 1 and not batch.changes
-            if is_newest and oldest.is_large and holds.is_due(oldest, oldest, batch, batch.limits, through):
+            if (
+                is_newest
+                and oldest.is_large
+                and holds.is_due(oldest, oldest, batch, batch.limits, batch.history_size, through)
+            ):
                 batch.changes.extend((BLANK_KEY, 0, CHANGE_PUT | batch.take_revision(), None))
                 has_more = True
         return CompactResult(OK, batch.revision, batch.compacted, has_more, is_pinned)
@@ -165,7 +185,8 @@ class Compaction:
             known = list(islice(_records(engine.scan, start), 2))
         if not known or (len(known) == 1 and not known[0].is_large):
             return False
-        return _Holds.read(engine.get, now.clock_ms).is_due(known[0], known[-1], now, limits, 0)
+        size = records.history_size_of(engine.get(keys.HISTORY_SIZE))
+        return _Holds.read(engine.get, now.clock_ms).is_due(known[0], known[-1], now, limits, size, 0)
 
     def _delete(self, batch: WriteBatch, budget: int, through: int) -> bool:
         """Deletes about `budget` changes at most. Returns whether the budget has run out."""
@@ -176,7 +197,7 @@ class Compaction:
             if len(self._oldest) < 2 and not self._read_ahead(batch):
                 return False
             oldest, following = self._oldest[0], self._oldest[1]
-            if not self._holds.is_due(oldest, following, batch, batch.limits, through):
+            if not self._holds.is_due(oldest, following, batch, batch.limits, batch.history_size, through):
                 return False
             # After a restore, `compacted` may already be above the remaining records.
             batch.compacted = max(batch.compacted, following.first_revision)
@@ -205,6 +226,13 @@ class Compaction:
 @applies(CompactHistory)
 def _apply_compact(batch: WriteBatch, op: CompactHistory) -> Result:
     return batch.compaction.catch_up(batch, op.through).as_list()
+
+
+@applies(BoundHistory)
+def _apply_bound(batch: WriteBatch, op: BoundHistory) -> Result:
+    size = batch.history_size
+    batch.set_history_size(HistorySize(op.bytes_max, 0 if size is None else size.logged_bytes))
+    return [OK]
 
 
 def _delete_parts(batch: WriteBatch, revision: int) -> bool:

@@ -29,7 +29,7 @@ from kvstore.store.format.records import (
     pack_plain_head,
     unpack_head,
 )
-from kvstore.store.kv import attachments
+from kvstore.store.kv import attachments, large_values
 from kvstore.store.kv.ops import (
     Delete,
     DeleteRange,
@@ -75,7 +75,8 @@ def apply_plain_puts(
     verifies."""
     writes, heads = batch.writes, batch.heads
     changed, answer, known = batch.changes.extend, results.append, heads.get
-    revision, created = batch.revision, 0
+    revision = before = batch.revision
+    created = 0
     is_used_up = False
     for op in ops[position : position + PUTS_AT_ONCE] if len(ops) > 1 else ops:
         if is_used_up or len(op) != 3 or op[0] != 1:
@@ -98,6 +99,7 @@ def apply_plain_puts(
             version += 1
             if flags:
                 detach(batch, key, old)
+                large_values.release(batch, old)
             record = pack_plain_head(0, revision, create_revision, version) + value
             writes[record_key] = heads[record_key] = record
             if version % MARK_EVERY == 0 or len(old) > INLINE_BYTES_MAX:
@@ -107,8 +109,11 @@ def apply_plain_puts(
             answer([0, revision, version, False, None])
         if len(record) > RECORD_BYTES_MAX:
             batch.large_heads.append(record_key)
-    position += revision - batch.revision
-    batch.work += revision - batch.revision
+            if len(value) > records.HEAD_VALUE_BYTES_MAX:
+                batch.revision = revision
+                large_values.separate(batch, key, record)
+    position += revision - before
+    batch.work += revision - before
     batch.revision = revision
     batch.key_count += created
     return position
@@ -129,7 +134,7 @@ def _refusal(old: bytes | None, options: Mapping[str, Any]) -> Result | None:
 
 def detach(batch: WriteBatch, key: bytes, old: bytes) -> None:
     """Removes the deadline and the lease attachment of the head `old`, which is about to be replaced."""
-    _, attributes = records.value_and_attributes(old)
+    attributes = records.attributes_of(old)
     if attributes.deadline_ms is not None:
         batch.remove_deadline(attributes.deadline_ms, deadlines.KEY, key)
     if attributes.lease is not None:
@@ -137,9 +142,9 @@ def detach(batch: WriteBatch, key: bytes, old: bytes) -> None:
 
 
 def write_head(
-    batch: WriteBatch, key: bytes, old: bytes | None, value: bytes, attributes: Attributes
+    batch: WriteBatch, key: bytes, old: bytes | None, value: bytes | None, attributes: Attributes
 ) -> tuple[int, int]:
-    """Makes `value` the key's newest version. Returns the new revision and version."""
+    """Makes `value` the key's newest version; None keeps the value. Returns the new revision and version."""
     assert key not in batch.intents.locks, "a write of a key that a transaction holds"
     flag = batch.take_revision()
     revision = batch.revision
@@ -152,11 +157,22 @@ def write_head(
         version += 1
         if flags:
             detach(batch, key, old)
+            if value is not None:
+                large_values.release(batch, old)
         kept = batch.keep_old(key, old, revision, version % MARK_EVERY == 0)
-    if attributes is NO_ATTRIBUTES:
-        batch.set_head(b"h" + key, pack_plain_head(0, revision, create_revision, version) + value)
+    if value is None:
+        assert old is not None, "an absent key has no value to keep"
+        head = records.with_value_of(
+            old, records.pack_head(revision, create_revision, version, b"", attributes)
+        )
+    elif attributes is NO_ATTRIBUTES:
+        head = pack_plain_head(0, revision, create_revision, version) + value
     else:
-        batch.set_head(b"h" + key, records.pack_head(revision, create_revision, version, value, attributes))
+        head = records.pack_head(revision, create_revision, version, value, attributes)
+    batch.set_head(b"h" + key, head)
+    if len(head) > records.HEAD_VALUE_BYTES_MAX:
+        large_values.separate(batch, key, head)
+    if attributes is not NO_ATTRIBUTES:
         if attributes.deadline_ms is not None:
             batch.set_deadline(attributes.deadline_ms, deadlines.KEY, key)
         if attributes.lease is not None:
@@ -192,7 +208,7 @@ def _apply_put(batch: WriteBatch, op: Put) -> Result:
             return refusal
     attributes = _attributes_of(batch, options, lease)
     revision, version = write_head(batch, key, old, op.value, attributes)
-    prev = records.item(old) if old is not None and options.get("prev") else None
+    prev = records.item(old, batch) if old is not None and options.get("prev") else None
     return [OK, revision, version, old is None, prev]
 
 
@@ -215,7 +231,7 @@ def _apply_delete(batch: WriteBatch, op: Delete) -> Result:
     if old is None:
         return [OK, batch.revision, 0, None]
     _remove(batch, key, old, CHANGE_DELETE | batch.take_revision())
-    return [OK, batch.revision, 1, records.item(old) if options.get("prev") else None]
+    return [OK, batch.revision, 1, records.item(old, batch) if options.get("prev") else None]
 
 
 def remove(batch: WriteBatch, key: bytes, kind: int, old: bytes | None = None) -> None:
@@ -238,6 +254,7 @@ def _remove(batch: WriteBatch, key: bytes, old: bytes, kind: int) -> None:
     flags, replaced, *_ = unpack_head(old)
     if flags:
         detach(batch, key, old)
+        large_values.release(batch, old)
     kept = batch.keep_old(key, old, batch.revision, True)
     batch.set_head(b"h" + key, None)
     batch.count_deleted(key)
@@ -249,9 +266,9 @@ def _apply_touch(batch: WriteBatch, op: Touch) -> Result:
     old = batch.head(b"h" + op.key)
     if old is None:
         return [KEY_NOT_FOUND]
-    value, attributes = records.value_and_attributes(old)
+    attributes = records.attributes_of(old)
     deadline_ms = None if op.ttl_ms is None else batch.clock_ms + op.ttl_ms
-    revision, _ = write_head(batch, op.key, old, value, attributes._replace(deadline_ms=deadline_ms))
+    revision, _ = write_head(batch, op.key, old, None, attributes._replace(deadline_ms=deadline_ms))
     return [OK, revision]
 
 
@@ -262,7 +279,7 @@ def _apply_incr(batch: WriteBatch, op: Incr) -> Result:
     if refusal is not None:
         return refusal
     old = batch.head(b"h" + op.key)
-    value, attributes = records.value_and_attributes(old) if old is not None else (b"0", NO_ATTRIBUTES)
+    value, attributes = records.value_and_attributes(old, batch) if old is not None else (b"0", NO_ATTRIBUTES)
     if old is None and isinstance(op, ExpiringIncr):
         attributes = Attributes(deadline_ms=batch.clock_ms + op.ttl_ms)
     total = int(value) + op.by
@@ -273,7 +290,7 @@ def _apply_incr(batch: WriteBatch, op: Incr) -> Result:
 def incr_refusal(batch: WriteBatch, op: Incr) -> Result | None:
     """The failed result that the incr would get now; None if it would succeed."""
     old = batch.head(b"h" + op.key)
-    current = decimal(records.value_and_attributes(old)[0]) if old is not None else 0
+    current = decimal(records.value_and_attributes(old, batch)[0]) if old is not None else 0
     if current is None:
         return [NOT_A_NUMBER]
     total = current + op.by

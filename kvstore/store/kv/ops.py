@@ -25,6 +25,8 @@ INCR: Final = 3
 DELETE_RANGE: Final = 4
 LIMITS: Final = 5
 COMPACT_HISTORY: Final = 60
+SEPARATE_VALUES: Final = 104
+BOUND_HISTORY: Final = 105
 EXPIRE: Final = 6
 TOUCH: Final = 62
 EXPIRING_INCR: Final = 63
@@ -155,7 +157,7 @@ class ExpiringIncr(Incr, frozen=True, tag=EXPIRING_INCR):
 
 class Touch(KeyOp[RevisionResult], frozen=True, tag=TOUCH):
     """Writes the key again with another deadline, or fails with KEY_NOT_FOUND. A command has at most one such
-    op, because the copy of the value stays in memory until its entry is applied."""
+    op, because it may copy the value, which stays in memory until its entry is applied."""
 
     SPEC = Spec(level=3, copies=True)
     ttl_ms: Count | None
@@ -215,3 +217,17 @@ class CompactHistory(BaseOp[CompactResult], frozen=True, tag=COMPACT_HISTORY):
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
     through: Count
     """The history up to this revision counts as ended, whatever the limits say. Pins still hold."""
+
+
+class BoundHistory(BaseOp[Ok], frozen=True, tag=BOUND_HISTORY):
+    """Sets how many bytes of history the shard keeps. 0 means no bound."""
+
+    SPEC = Spec(level=4, runs=Runs.ALWAYS | Runs.ON_STANDBY)
+    bytes_max: Count
+
+
+class SeparateValues(BaseOp[Ok], frozen=True, tag=SEPARATE_VALUES):
+    """Moves the large values of the next page of keys into records of their own (`large_values.py`), where
+    all later writes put them too. It takes no revision, and no read sees a difference."""
+
+    SPEC = Spec(level=4, runs=Runs.WHILE_CLOSED | Runs.ON_STANDBY, copies=True)

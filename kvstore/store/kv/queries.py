@@ -41,7 +41,7 @@ class Get(Query[Item | None], frozen=True, tag="get"):
 
     def answer(self, engine: Engine, meta: Meta) -> Packed | None:
         record = history.record_at(engine, self.key, history.readable(meta, self.revision))
-        return None if record is None else records.item(record)
+        return None if record is None else records.item(record, engine)
 
     def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
         return (self.key,) if self.revision is None else ()
@@ -85,7 +85,7 @@ class Gets(Query[Items], frozen=True, tag="gets"):
 
     def answer(self, engine: Engine, meta: Meta) -> list[Packed | None]:
         found = engine.get_many([keys.HEAD + key for key in self.keys])
-        return [None if record is None else records.item(record) for record in found]
+        return [None if record is None else records.item(record, engine) for record in found]
 
     def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
         return self.keys
@@ -195,14 +195,15 @@ class ScanPage(Fields):
 @since_level(0)
 class Scan(RangeQuery[ScanPage], frozen=True, tag="scan"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
-        page = self._page(history.Reader(engine), meta).as_list()
+        page = self._page(engine, meta).as_list()
         return page if self.options.get("metered") else page[:-1]
 
-    def _page(self, reader: history.Reader, meta: Meta) -> ScanPage:
+    def _page(self, engine: Engine, meta: Meta) -> ScanPage:
         revision = history.readable(meta, self.options.get("revision"))
         limit = min(self.options.get("limit") or KEYS_MAX, KEYS_MAX)
         bytes_left = min(self.options.get("bytes") or BYTES_MAX, BYTES_MAX)
         keys_only = self.options.get("keys_only", False)
+        reader, values = history.Reader(engine), records.NO_VALUES if keys_only else engine
         rows: list[Packed] = []
         last: bytes | None = None
         cost_max = self.options.get("cost") or math.inf
@@ -214,9 +215,9 @@ class Scan(RangeQuery[ScanPage], frozen=True, tag="scan"):
             if len(rows) >= limit or ((bytes_left <= 0 or reader.cost >= cost_max) and rows):
                 return ScanPage(rows, True, revision, last, reader.cost)
             last = key
-            item = records.item(record)
+            item = records.item(record, values)
             rows.append([key, None, *item[1:]] if keys_only else [key, *item])
-            bytes_left -= len(key) if keys_only else len(key) + len(record) - HEAD_BYTES
+            bytes_left -= len(key) if keys_only else len(key) + records.whole_bytes(record) - HEAD_BYTES
         return ScanPage(rows, False, revision, last, reader.cost)
 
 

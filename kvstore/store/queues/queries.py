@@ -104,7 +104,7 @@ class DeadLetters(Query[DeadPage], frozen=True, tag="queue_dead"):
         start, end = (keys.HEAD + layout.death(item_id) for item_id in (self.after_id + 1, (1 << 64) - 1))
         found = list(islice(engine.scan(start, end), DEAD_LISTED_MAX + 1))
         for key, head in found[:DEAD_LISTED_MAX]:
-            death = decoded(records.value_and_attributes(head)[0], Death) or Death(0, "")
+            death = decoded(records.value_and_attributes(head, engine)[0], Death) or Death(0, "")
             value = _read(engine, layout.item(id_in(key)))[0] or b""
             rows.append(DeadRow(id_in(key), death.deliveries, death.error, value).as_list())
             if (byte_count := byte_count + len(value)) >= DEAD_LISTED_BYTES_MAX:
@@ -114,4 +114,4 @@ class DeadLetters(Query[DeadPage], frozen=True, tag="queue_dead"):
 
 def _read(engine: Engine, key: bytes) -> tuple[bytes | None, Attributes]:
     head = engine.get(keys.HEAD + key)
-    return (None, NO_ATTRIBUTES) if head is None else records.value_and_attributes(head)
+    return (None, NO_ATTRIBUTES) if head is None else records.value_and_attributes(head, engine)

@@ -33,7 +33,7 @@ from kvstore.store.write_batch import WriteBatch
 
 def _read(batch: WriteBatch, key: bytes) -> bytes | None:
     head = batch.head(keys.HEAD + key)
-    return None if head is None else records.value_and_attributes(head)[0]
+    return None if head is None else records.value_and_attributes(head, batch)[0]
 
 
 def _write(

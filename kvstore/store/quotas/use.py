@@ -9,8 +9,7 @@ import msgspec
 
 from kvstore.reserved import REDIS, prefix_end
 from kvstore.store.engine.interface import Engine
-from kvstore.store.format import keys
-from kvstore.store.format.records import HEAD_BYTES
+from kvstore.store.format import keys, records
 from kvstore.store.redis import space
 
 PAGE_RECORDS_MAX: Final = 1000
@@ -53,10 +52,7 @@ def use_of(key: bytes, value_bytes: int | None) -> Use:
 
 
 def use_of_head(key: bytes, head: bytes | None) -> Use:
-    if head is None:
-        return NOTHING
-    attribute_bytes = 2 + int.from_bytes(head[HEAD_BYTES : HEAD_BYTES + 2]) if head[0] else 0
-    return use_of(key, len(head) - HEAD_BYTES - attribute_bytes)
+    return NOTHING if head is None else use_of(key, records.value_bytes(head))
 
 
 def growth_of(

@@ -8,7 +8,7 @@ from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes, unpack_head
 from kvstore.store.kv import mvcc
 from kvstore.store.ops import applies
-from kvstore.store.redis.ops import Write, WriteShrink
+from kvstore.store.redis.ops import ShrinkAndTouch, Write, WriteAndTouch, WriteShrink
 from kvstore.store.redis.space import (
     EVENT_SETTINGS,
     NAME_AT,
@@ -25,6 +25,8 @@ from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 
+@applies(ShrinkAndTouch)
+@applies(WriteAndTouch)
 @applies(WriteShrink)
 @applies(Write)
 def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
@@ -35,6 +37,7 @@ def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
         return [OK, batch.revision, True]
     batch.share_revision(True)
     keeps, fleeting = set(op.keeps), []
+    touched = set(op.touched) if isinstance(op, WriteAndTouch) else ()
     record_keys = [keys.HEAD + key for key in op.writes]
     yield from batch.fetch_heads(record_keys)
     for (key, record), record_key in zip(op.writes.items(), record_keys, strict=True):
@@ -43,8 +46,8 @@ def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
             value, deadline_ms = record
             attributes = NO_ATTRIBUTES if deadline_ms is None else Attributes(None, None, deadline_ms)
             if old is not None and key in keeps:
-                attributes = records.value_and_attributes(old)[1]._replace(deadline_ms=deadline_ms)
-            mvcc.write_head(batch, key, old, value, attributes)
+                attributes = records.attributes_of(old)._replace(deadline_ms=deadline_ms)
+            mvcc.write_head(batch, key, old, None if key in touched else value, attributes)
         elif old is not None:
             mvcc.remove(batch, key, CHANGE_DELETE, old)
         elif is_named_key(key):
@@ -65,7 +68,7 @@ def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
 def _is_void(batch: WriteBatch, op: Write) -> Steps[bool]:
     if op.term != batch.term or (batch.intents.locks and batch.intents.is_blocked(op.guards, op.writes)):
         return True
-    if op.revision != batch.revision:
+    if op.revision != batch.revision or isinstance(op, WriteAndTouch):
         for key, revision in op.guards.items():
             head = batch.head(keys.HEAD + key)
             if revision != (0 if head is None else unpack_head(head)[1]):
@@ -77,7 +80,7 @@ def _is_void(batch: WriteBatch, op: Write) -> Steps[bool]:
 
 def note_dropped(batch: WriteBatch, key: bytes, head: bytes) -> None:
     """Call this when `key` expires. If it held a collection, its members are queued for deletion."""
-    dropped = dropped_key(key, records.value_and_attributes(head)[0])
+    dropped = dropped_key(key, records.beginning_of(head))
     if dropped is not None and dropped not in batch.intents.locks:
         mvcc.write_head(batch, dropped, batch.head(keys.HEAD + dropped), b"", NO_ATTRIBUTES)
 
@@ -91,7 +94,7 @@ def publish_expired(batch: WriteBatch, expired: list[bytes]) -> None:
             names.setdefault(database, []).append(key[len(PREFIXES[database]) + NAME_AT :])
     for database, some in names.items():
         head, key = batch.head(keys.HEAD + EVENT_SETTINGS[database]), PREFIXES[database] + PUBLISHED
-        flags = b"" if head is None else unpack_events(records.value_and_attributes(head)[0])[1]
+        flags = b"" if head is None else unpack_events(records.value_and_attributes(head, batch)[0])[1]
         route = 2 * (b"K" in flags) + 4 * (b"E" in flags)
         if route and (b"x" in flags or b"A" in flags) and key not in batch.intents.locks:
             value = msgspec.msgpack.encode([(name, b"expired", route) for name in some])

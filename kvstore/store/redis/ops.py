@@ -12,6 +12,8 @@ from kvstore.store.results import Ok, RevisionResult
 WRITE: Final = 50
 WRITE_SHRINK: Final = 51
 EXPIRE_AND_NOTIFY: Final = 103
+WRITE_AND_TOUCH: Final = 106
+SHRINK_AND_TOUCH: Final = 107
 
 Record = tuple[bytes, Count | None]
 """A value, and when it expires in milliseconds of the shard's clock (None if never)."""
@@ -54,6 +56,25 @@ class WriteShrink(Write, frozen=True, tag=WRITE_SHRINK):
     """A `Write` that deletes more data than it adds. It is accepted even when the disk is full."""
 
     SPEC = Spec(level=2, runs=Runs.ON_FULL_DISK)
+
+
+class WriteAndTouch(Write, frozen=True, tag=WRITE_AND_TOUCH):
+    """A `Write` that leaves out the large values that it does not change."""
+
+    SPEC = Spec(level=4, copies=True)
+    touched: list[Key] = []
+    """These keys keep their value, and take only the deadline from `writes`. `guards` must name them."""
+
+    def problem(self) -> str | None:
+        if not all(self.guards.get(key) and self.writes.get(key) for key in self.touched):
+            return "it touches a key that it does not both guard and write"
+        return super().problem()
+
+
+class ShrinkAndTouch(WriteAndTouch, frozen=True, tag=SHRINK_AND_TOUCH):
+    """The same for a `WriteShrink`."""
+
+    SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK, copies=True)
 
 
 class ExpireAndNotify(Expire, frozen=True, tag=EXPIRE_AND_NOTIFY):

@@ -66,7 +66,7 @@ class CountRedisKeys(Query[KeyPage | None], frozen=True, tag="redis_keys"):
             if seen_count == PAGE_KEYS_MAX or byte_count >= PAGE_BYTES_MAX:
                 return KeyPage(count, expiring_count, float(sum_ms), key[len(base) :])
             byte_count += len(head)
-            deadline_ms = records.value_and_attributes(head)[1].deadline_ms if head[0] else None
+            deadline_ms = records.attributes_of(head).deadline_ms if head[0] else None
             if deadline_ms is None:
                 count += 1
             elif deadline_ms > now_ms:

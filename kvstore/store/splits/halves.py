@@ -57,6 +57,9 @@ RULES: Final[dict[bytes, Rule]] = {
     keys.HEAD: _key,
     keys.MARKER: lambda rest: keys.unescaped(rest[:-8]),
     keys.OLD: lambda rest: rest[8:],
+    keys.VALUE: lambda rest: rest[8:],
+    keys.SEPARATION: BOTH,
+    keys.HISTORY_SIZE: BOTH,
     keys.LEASED_KEY: lambda rest: rest[1 + rest[0] + 8 :],
     keys.QUEUE: _lock_name,
     keys.CLAIM: _lock_name,
@@ -163,7 +166,7 @@ class Halves:
         others: tuple[list[bytes], list[bytes]] = ([], [])
         for other in head.others:
             others[self._halves_of(other)[0]].append(other)
-        pack = partial(records.pack_change, head.clock_ms, head.last_revision)
+        pack = partial(records.pack_change, head.clock_ms, head.last_revision, offset=head.offset)
         return pack(others[LOW], flats[LOW]), pack(others[HIGH], flats[HIGH])
 
     def _lease_records(self, key: bytes, record: bytes) -> tuple[bytes, Writes]:

@@ -23,7 +23,7 @@ from kvstore.core.backup.changes import clocks_by_key
 from kvstore.store import deadlines
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes
-from kvstore.store.kv import attachments, mvcc
+from kvstore.store.kv import attachments, large_values, mvcc
 from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
 from kvstore.store.leases import apply as leases
 from kvstore.store.leases.ops import ATTACH, STAND_IN_TTL_MS
@@ -323,12 +323,12 @@ def _write_key(batch: WriteBatch, standby_id: bytes, row: KeyRow, is_full: bool)
         batch.count_created(row.key)
         if lease is not None:
             attachments.attach(batch, lease, row.key)
+        head = records.pack_head(revision, create_revision, version, row.value, attributes)
+        batch.set_head(record_key, head)
+        large_values.separate(batch, row.key, head)
     else:
-        revision, own_version = mvcc.write_head(batch, row.key, old, row.value, attributes)
-        if old is not None and version != own_version:
-            # Versions leap, so the rule of every 16th version would not bound a read of the history.
-            batch.keep_old(row.key, b"", revision, True)
-    batch.set_head(record_key, records.pack_head(revision, create_revision, version, row.value, attributes))
+        mvcc.write_head(batch, row.key, old, row.value, attributes)
+        mvcc.set_origin(batch, row.key, create_revision, version)
 
 
 def _write_lease(batch: WriteBatch, standby_id: bytes, row: LeaseRow) -> None:
@@ -385,7 +385,9 @@ def _start_holds(batch: WriteBatch, start: bytes, clocks: list[tuple[int, int]])
     found, following = yield from _page(batch, start, keys.HEAD + HOLDS + b"\xff")
     clock_of = clocks_by_key(clocks)
     for record_key, head in found:
-        adopt_hold(batch, record_key[1:], records.value_and_attributes(head)[0], clock_of(record_key[1:]))
+        adopt_hold(
+            batch, record_key[1:], records.value_and_attributes(head, batch)[0], clock_of(record_key[1:])
+        )
         if batch.spend():
             yield
     return following

@@ -91,8 +91,8 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
             ):
                 continue
             record = head if kind or written == revision else reader.replaced_after(key, revision, head)
-            rows.append(_row(key, revision, record, self.FORMAT).packed())
-            byte_count += len(key) + len(record or b"")
+            rows.append(_row(engine, key, revision, record, self.FORMAT).packed())
+            byte_count += len(key) + records.whole_bytes(record)
         return RowSlice(rows, byte_count, following).as_list()
 
     def _changes(self, engine: Engine, last: int) -> tuple[list[_Change], Place | None]:
@@ -154,8 +154,8 @@ def _with_heads(engine: Engine, changes: list[_Change]) -> Iterator[tuple[_Chang
             yield change, None if change[3] else next(heads)
 
 
-def _row(key: bytes, revision: int, record: bytes | None, row_format: int) -> KeyRow:
+def _row(engine: Engine, key: bytes, revision: int, record: bytes | None, row_format: int) -> KeyRow:
     if record is None:
         return KeyRow(key, None, revision=revision if keeps_every_change(key, row_format) else 0)
-    value, *numbers, content_type, lease, due_ms = records.item(record)
+    value, *numbers, content_type, lease, due_ms = records.item(record, engine)
     return KeyRow(key, value, content_type, lease, due_ms, *(numbers if has_numbers(key, row_format) else ()))

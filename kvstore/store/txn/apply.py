@@ -127,7 +127,7 @@ def _failure_of(batch: WriteBatch, ops: Sequence[Packed]) -> list[Any] | None:
     read_bytes, refusal = 0, None
     for index, op in enumerate(map(branch_op, ops)):
         if isinstance(op, Get):
-            read_bytes += len(batch.head(b"h" + op.key) or b"")
+            read_bytes += records.whole_bytes(batch.head(b"h" + op.key))
             if read_bytes > READ_BYTES_MAX:
                 refusal = [READS_TOO_LARGE, READ_BYTES_MAX]
         elif isinstance(op, Incr):
@@ -163,7 +163,7 @@ def _run_branch(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Steps
     for packed in ops:
         if packed[0] == GET:
             head = batch.head(b"h" + Get(*packed[1:]).key)
-            results.append([OK, None if head is None else records.item(head)])
+            results.append([OK, None if head is None else records.item(head, batch)])
         elif packed[0] in QUEUE_OPS:
             results.append(queues.run(QUEUE_OPS[packed[0]](*packed[1:])))
             if batch.spend():

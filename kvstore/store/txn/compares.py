@@ -33,7 +33,8 @@ def hold(batch: WriteBatch, compares: Iterable[Compare]) -> Steps[bool]:
 
 def _holds(batch: WriteBatch, key: bytes, field: int, comparison: int, operand: Any) -> bool:
     head = batch.head(b"h" + key)
-    found = getattr(_ABSENT if head is None else Item(*records.item(head)), _FIELD_NAMES[field])
+    values = batch if _FIELD_NAMES[field] == "value" else records.NO_VALUES
+    found = getattr(_ABSENT if head is None else Item(*records.item(head, values)), _FIELD_NAMES[field])
     function = _FUNCTIONS[comparison]
     if function not in (operator.eq, operator.ne) and (found is None or operand is None):
         return False

@@ -19,6 +19,7 @@ from tests.support.tablets import Tablet, packed
 
 VALUE = bytes(400_000)
 NEVER_HELD = """
+BoundHistory
 Adopt Ask BeginRecovery BeginTimeline Claim Commit CompactHistory Decide EndRecovery EndRestore EndStandby
 EtcdCompact EtcdOpen EtcdRenew EtcdRenewGeneration Extend Finish GiveBack Leave Own Pause PinFollower
 PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartStandIns Take

@@ -45,10 +45,12 @@ class Walk(Struct, frozen=True):
     database: Database
     prefix: bytes
     segments: int
+    is_brief: bool = False
+    """The rows may have only the beginnings of their values, as in `Database.find`."""
 
     @classmethod
     def of_keys(cls, database: Database) -> "Walk":
-        return cls(database, layout.KEYS, KEY_SEGMENTS)
+        return cls(database, layout.KEYS, KEY_SEGMENTS, is_brief=True)
 
     @classmethod
     def of_members(cls, database: Database, header: Collection) -> "Walk":
@@ -61,7 +63,7 @@ class Walk(Struct, frozen=True):
         width = -(-HASHES // self.segments)
         for low in range(start, end, width):
             key, end_key = self._key_at(low), self._key_at(min(low + width, end))
-            while rows := self.database.scan(key, end_key, rows_max):
+            while rows := self.database.scan(key, end_key, rows_max, is_brief=self.is_brief):
                 key = rows[-1][0] + b"\0"
                 yield rows
             if self.segments > 1:

@@ -126,10 +126,12 @@ class Database:
 
     # Keys
 
-    def find(self, name: bytes) -> Record | None:
-        """Returns a key's record, whose value starts with its `Kind`. Deletes the key if it has expired."""
+    def find(self, name: bytes, is_brief: bool = False) -> Record | None:
+        """Returns a key's record, whose value starts with its `Kind`. Deletes the key if it has expired.
+
+        With `is_brief` the value may be cut short, and is good only for its `Kind`, `drop` and `replace`."""
         key = layout.key_of(name)
-        record = self.records.get(key)
+        record = self.records.get(key, is_brief)
         if record is None:
             self.work += 1
             return None
@@ -149,7 +151,7 @@ class Database:
 
     def remove(self, name: bytes) -> bool:
         """Deletes a key of any type, and returns whether it existed."""
-        record = self.find(name)
+        record = self.find(name, is_brief=True)
         if record is not None:
             self.drop(layout.key_of(name), record[0])
         return record is not None
@@ -235,9 +237,11 @@ class Database:
         self.count_write(len(key), key)
         self.records.delete(key)
 
-    def scan(self, start: bytes, end: bytes, limit: int, reverse: bool = False) -> list[Row]:
+    def scan(
+        self, start: bytes, end: bytes, limit: int, reverse: bool = False, is_brief: bool = False
+    ) -> list[Row]:
         """Reads up to `limit` rows. It may return fewer, so only an empty list means the range is done."""
-        rows = self.records.scan(start, end, limit, reverse)
+        rows = self.records.scan(start, end, limit, reverse, is_brief)
         self.work += 2 + len(rows) + sum(len(key) + len(value) for key, value, _ in rows) // UNIT_BYTES
         return rows
 

@@ -56,8 +56,8 @@ class NativeDatabase(Database):
         self._check_put = check_put
         self._read_only = read_only
 
-    def find(self, name: bytes) -> Record | None:
-        record = self.records.get(name)
+    def find(self, name: bytes, is_brief: bool = False) -> Record | None:
+        record = self.records.get(name, is_brief)
         self.work += 1
         if record is None:
             return None

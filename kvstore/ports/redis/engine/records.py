@@ -25,9 +25,12 @@ class Records(Protocol):
     def wall_ms(self) -> int:
         """The Unix time that corresponds to `now_ms`."""
 
-    def get(self, key: bytes, /) -> Record | None: ...
+    def get(self, key: bytes, is_brief: bool = False, /) -> Record | None:
+        """With `is_brief`, here and in `scan`, a value may be cut after its `Kind` and a collection's id."""
 
-    def scan(self, start: bytes, end: bytes, limit: int, reverse: bool = False, /) -> list[Row]:
+    def scan(
+        self, start: bytes, end: bytes, limit: int, reverse: bool = False, is_brief: bool = False, /
+    ) -> list[Row]:
         """The first `limit` rows with `start <= key < end`, or with `reverse` the last ones, last first.
 
         Large values may cut the answer short, so only an empty list means that the range has no more rows.

@@ -147,7 +147,7 @@ class _Sweep:
 
     def _flushed(self, machine: Machine) -> Iterator[_Change | None]:
         for found in self._rest_of(machine, self.prefix + KEYS):
-            if found and (dropped := dropped_key(found[0], records.value_and_attributes(found[1])[0])):
+            if found and (dropped := dropped_key(found[0], records.beginning_of(found[1]))):
                 yield dropped, (b"", None), 0
             yield found and _deletion(*found)
         self._bounds.clear()

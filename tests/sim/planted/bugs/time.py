@@ -155,7 +155,7 @@ def touch_drops_the_lease() -> Iterator[None]:
     def as_put(batch: Any, op: Touch) -> Any:
         old = batch.head(b"h" + op.key)
         attributes = records.Attributes(deadline_ms=batch.clock_ms + op.ttl_ms)
-        return [0, mvcc.write_head(batch, op.key, old, records.item(old)[0], attributes)[0]]
+        return [0, mvcc.write_head(batch, op.key, old, None, attributes)[0]]
 
     with patch.dict(OPS, {TOUCH: OPS[TOUCH]._replace(apply=as_put)}):
         yield

@@ -31,6 +31,9 @@ NOT_BY_CLIENTS = {
     "kv.SetLimits": "it holds settings, of which each cluster has its own",
     "kv.CompactHistory": "it deletes only history",
     "key_index.": "each cluster builds its own",
+    "kv.BoundHistory": "it holds a setting, of which each cluster has its own",
+    "kv.SeparateValues": "leaders propose it after the first large value",
+    "redis.ShrinkAndTouch": "it takes the place of WriteAndTouch only on a full disk",
     "etcd.EtcdShrink": "from feature level 3 on, EtcdLargeShrink takes its place",
     "queues.Enqueue": "from feature level 4 on, Append takes its place",
     "queues.Take": "from feature level 4 on, TakeInTurn takes its place",
@@ -367,6 +370,12 @@ def redis_write(user: User) -> None:
         script=user.rng.choice(SCRIPTS),
     )
     user.redis(user.rng.choice(DATABASES), *pipeline.split("; "))
+
+
+@causes("redis", "WriteAndTouch")
+def redis_touch(user: User) -> None:
+    user.redis(0, f"SETRANGE page 5000 {user.value()}")
+    user.redis(0, f"EXPIRE page {user.ttl_s()}")
 
 
 @causes("redis", "ExpireAndNotify")

@@ -13,6 +13,7 @@ from tests.sim.runs.bad_day import full_disks
 from tests.sim.runs.bad_day.full_disks import FREE_BYTES_MIN, VALUE, leave_free
 from tests.sim.stages.recovering import DEAD, ask, lose, recover
 from tests.sim.stages.script import N1, N2, N3, Script
+from tests.sim.world.large_values import values_in_heads
 
 
 def _started(nodes: int = 3, history_s: float = 600.0, level: int = SUPPORTED) -> Script:
@@ -70,6 +71,7 @@ def test_a_full_node_leads_if_no_other_can() -> None:
     assert script.value(N3, "k0") == "v0"
 
 
+@values_in_heads
 def test_deletes_wait_for_a_rewrite_once_they_have_used_an_eighth_of_a_full_disk() -> None:
     script = _started(nodes=1)
     script.fill(N1, 2, value="v" * 120_000)

@@ -17,6 +17,7 @@ from tests.sim.runs.bad_day.full_disks import FREE_BYTES_MIN, has_run_out, leave
 from tests.sim.stages.redis_stages import OK
 from tests.sim.stages.script import N1, N2, N3
 from tests.sim.stages.standby import Standby, cut, keys
+from tests.sim.world.large_values import values_in_heads
 
 LARGE = "v" * 50_000
 
@@ -42,6 +43,7 @@ class SmallDisks(Standby):
 
 
 @pytest.mark.parametrize("free_bytes", [FREE_BYTES_MIN - 1, FREE_BYTES_MIN * 3 // 2])
+@values_in_heads
 def test_flushdb_deletes_more_than_the_disk_has_free(free_bytes: int) -> None:
     script = SmallDisks(nodes=1)
     for number in range(30):
@@ -54,6 +56,7 @@ def test_flushdb_deletes_more_than_the_disk_has_free(free_bytes: int) -> None:
     assert not has_run_out(script.cluster)
 
 
+@values_in_heads
 def test_an_atomic_delete_that_cannot_fit_is_refused() -> None:
     script = SmallDisks(nodes=1)
     script.fill(N1, 10, value=LARGE)
@@ -66,6 +69,7 @@ def test_an_atomic_delete_that_cannot_fit_is_refused() -> None:
     assert script.ask(N1, "DELETE", "/v1/kv/k0").status == 200
 
 
+@values_in_heads
 def test_while_large_deletes_wait_small_ones_keepalives_and_compaction_go_on() -> None:
     script = SmallDisks(nodes=1)
     script.fill(N1, 1, value=LARGE)
@@ -82,6 +86,7 @@ def test_while_large_deletes_wait_small_ones_keepalives_and_compaction_go_on() -
     assert (large.status, script.get(N1, "k0").status) == (429, 200)
 
 
+@values_in_heads
 def test_a_held_delete_follows_the_leadership() -> None:
     script = SmallDisks()
     script.fill(N1, 1, value=LARGE)
@@ -96,6 +101,7 @@ def test_a_held_delete_follows_the_leadership() -> None:
     assert delete.status == 200
 
 
+@values_in_heads
 def test_a_majority_with_room_does_not_wait_long_for_one_node() -> None:
     script = SmallDisks()
     script.fill(N1, 1, value=LARGE)
@@ -104,6 +110,15 @@ def test_a_majority_with_room_does_not_wait_long_for_one_node() -> None:
     assert script.ask(N1, "DELETE", "/v1/kv/k0").status == 429
     script.run(6.0)
     assert script.ask(N1, "DELETE", "/v1/kv/k0").status == 200
+
+
+def test_a_delete_of_large_values_needs_no_room_for_them() -> None:
+    script = SmallDisks(nodes=1)
+    script.fill(N1, 10, value=LARGE)
+    script.leave_free(FREE_BYTES_MIN // 2)
+    assert script.ask(N1, "DELETE", "/v1/kv?prefix=k&confirm=*").status == 200
+    script.run(2.0)
+    assert not has_run_out(script.cluster)
 
 
 def test_a_full_standby_takes_deletes_and_the_smaller_puts_beside_them() -> None:

@@ -107,7 +107,7 @@ def test_zeros_go_ahead_of_the_batches_in_few_large_steps() -> None:
     disk, segment, written = _segment(4096)
     for _ in range(10):
         segment.append(b"b" * 512)
-    assert written == [512 + 4096, *[512] * 8, 512 + 4096]
+    assert written == [4096, *[512] * 9, 4096, 512]
     content = disk.read("/d/s")
     assert content[HEADER_BYTES : segment.offset] == b"b" * 5120
     assert content[segment.offset : segment.offset + 4096] == bytes(4096)

@@ -14,14 +14,14 @@ def test_a_head_keeps_value_and_attributes(value: bytes, attributes: Attributes)
     record = records.pack_head(7, 3, 2, value, attributes)
     lease_id = attributes.lease and attributes.lease[8:]
     expected = [value, 7, 3, 2, attributes.content_type, lease_id, attributes.deadline_ms]
-    assert records.item(record) == expected
-    assert records.value_and_attributes(record) == (value, attributes)
+    assert records.item(record, {}) == expected
+    assert records.value_and_attributes(record, {}) == (value, attributes)
 
 
 def test_a_head_with_unknown_flags_is_not_guessed_at() -> None:
     record = b"\x80" + records.pack_head(1, 1, 1, b"v")[1:]
     with pytest.raises(Corrupt):
-        records.item(record)
+        records.item(record, {})
 
 
 def test_changes_count_revisions_and_share_them_where_flagged() -> None:

@@ -39,14 +39,14 @@ def delete(database: Database, arguments: Arguments) -> Work[Reply]:
 def exists(database: Database, arguments: Arguments) -> Work[Reply]:
     count = 0
     for name in arguments:
-        count += database.find(name) is not None
+        count += database.find(name, is_brief=True) is not None
         yield from database.pace()
     return count
 
 
 @command("type", 2, "readonly")
 def type_(database: Database, arguments: Arguments) -> Reply:
-    record = database.find(arguments[0])
+    record = database.find(arguments[0], is_brief=True)
     return Status(b"none" if record is None else _KIND_NAMES[record[0][0]])
 
 
@@ -98,7 +98,7 @@ def copy(database: Database, arguments: Arguments) -> Work[Reply]:
 
 
 def _overwrite(database: Database, name: bytes, record: Record, *, may_replace: bool) -> bool:
-    if old := database.find(name):
+    if old := database.find(name, is_brief=True):
         if not may_replace:
             return False
         database.replace(name, old[0])
@@ -125,7 +125,7 @@ def _register_deadline_commands(setter: str, getter: str, form: TimeForm) -> Non
 
     @command(getter, 2, "readonly")
     def time_to_live(database: Database, arguments: Arguments) -> Reply:
-        record = database.find(arguments[0])
+        record = database.find(arguments[0], is_brief=True)
         if record is None:
             return -2
         return -1 if record[1] is None else form.number(database.records, record[1])

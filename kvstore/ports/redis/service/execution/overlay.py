@@ -17,9 +17,10 @@ from kvstore.ports.redis.engine.records import Row
 from kvstore.ports.redis.engine.replies import CommandError
 from kvstore.ports.redis.service import messages
 from kvstore.ports.redis.service.census import Census
-from kvstore.ports.redis.service.execution.snapshot import Snapshot, has_attributes, record_of, revision_of
+from kvstore.ports.redis.service.execution.snapshot import Snapshot, has_attributes, revision_of
 from kvstore.ports.redis.service.wire import NATIVE_DB, NotRun, Pipeline
 from kvstore.service.backend import Backend
+from kvstore.store.format import records
 from kvstore.store.ops import INT64_MAX
 from kvstore.store.quotas.use import Use, use_of
 from kvstore.store.redis.ops import Record
@@ -66,6 +67,8 @@ class Overlay:
         """`merge` shrinks the undo log by dropping a command's repeated writes to one key. It has got as far
         as the index `_merged_to`, and has met `_merged_keys` on the way."""
         self._published: dict[bytes, list[messages.Message]] = {}
+        self._unchanged: dict[bytes, bytes] = {}
+        """The large values that commands have written although their keys had them already."""
         self._prefix = b""
         self._hidden: tuple[bytes, ...] = ()
         self.ordinary_keys: dict[bytes, None] = {}
@@ -105,7 +108,7 @@ class Overlay:
 
     # ---- for commands ----------------------------------------------------------------------------
 
-    def get(self, key: bytes, /) -> Record | None:
+    def get(self, key: bytes, is_brief: bool = False, /) -> Record | None:
         stored = self._prefix + key
         if stored in self._writes:
             return self._writes[stored]
@@ -114,7 +117,7 @@ class Overlay:
         if not self._prefix:
             self._check_ordinary(key, is_write=False)
         head = self.snapshot.head(stored)
-        record = record_of(head)
+        record = self.snapshot.record_of(head, is_brief)
         if not self._is_writable:
             if record is not None and record[1] is not None and record[1] <= self.now_ms + self._doubt_ms:
                 raise Stopped(NotRun.WRITES)
@@ -123,13 +126,15 @@ class Overlay:
             self.byte_count += len(stored) + ENTRY_BYTES
         return record
 
-    def scan(self, start: bytes, end: bytes, limit: int, reverse: bool = False, /) -> list[Row]:
+    def scan(
+        self, start: bytes, end: bytes, limit: int, reverse: bool = False, is_brief: bool = False, /
+    ) -> list[Row]:
         prefix = self._prefix
         if (prefix + start).startswith(self._hidden):
             return []
         rows: list[Row] = []
         byte_count = 0
-        for key, (value, deadline_ms) in self.snapshot.scan(prefix + start, prefix + end, reverse):
+        for key, (value, deadline_ms) in self.snapshot.scan(prefix + start, prefix + end, reverse, is_brief):
             if len(rows) >= limit or byte_count >= SCAN_BYTES_MAX:
                 break
             rows.append((key[len(prefix) :], value, deadline_ms))
@@ -146,6 +151,10 @@ class Overlay:
     def put(self, key: bytes, value: bytes, deadline_ms: int | None = None, /) -> None:
         assert type(value) is bytes, "a value that the log cannot hold"
         self._write(key, (value, None if deadline_ms is None else min(max(0, int(deadline_ms)), INT64_MAX)))
+        if len(value) > records.HEAD_VALUE_BYTES_MAX:
+            stored = self._prefix + key
+            if stored in self.guards and self.snapshot.has_value(stored, value):
+                self._unchanged[stored] = value
 
     def delete(self, key: bytes, /) -> None:
         self._write(key, None)
@@ -275,18 +284,37 @@ class Overlay:
                 if all(map(messages.is_event, self._published[key][-count:])):
                     continue
                 return True
-            old, new = record_of(self.snapshot.head(key)) if before is False else before, self._writes[key]
-            grown += (len(key) + len(new[0]) if new else 0) - (len(key) + len(old[0]) if old else 0)
-            has_changed |= (old and old[0]) != (new and new[0])
+            old_bytes, new = self._bytes_before(key, before), self._writes[key]
+            grown += (len(key) + len(new[0]) if new else 0) - (
+                0 if old_bytes is None else len(key) + old_bytes
+            )
+            if new is None or old_bytes is None:
+                has_changed |= new is not None or old_bytes is not None
+            else:
+                has_changed |= before[0] != new[0] if before else not self.snapshot.has_value(key, new[0])
         return has_changed and grown >= 0
 
     def changes_of_use(self, mark: int, prefixes: tuple[bytes, ...]) -> Iterator[tuple[bytes, Use]]:
         """Yields each key under `prefixes` written since savepoint `mark`, and its change in quota usage."""
         for key, before in self._first_effects(mark):
             if before is not True and key.startswith(prefixes):
-                old = record_of(self.snapshot.head(key)) if before is False else before
                 new = self._writes[key]
-                yield key, use_of(key, new and len(new[0])) - use_of(key, old and len(old[0]))
+                yield key, use_of(key, new and len(new[0])) - use_of(key, self._bytes_before(key, before))
+
+    def _bytes_before(self, key: bytes, before: Record | bool | None) -> int | None:
+        """Returns the size of the value that an entry of the undo log restores, or None for an absent key."""
+        if not isinstance(before, bool):
+            return before and len(before[0])
+        head = self.snapshot.head(key)
+        return None if head is None else records.value_bytes(head)
+
+    def touches(self) -> dict[bytes, Record | None]:
+        """Returns the writes that leave a large value as it is, each with an empty value in its place."""
+        return {
+            key: (b"", record[1])
+            for key, value in self._unchanged.items()
+            if (record := self._writes.get(key)) and record[0] == value
+        }
 
     def all_writes(self) -> dict[bytes, Record | None]:
         """Returns the writes to commit. Published messages come last, so subscribers get them afterwards."""

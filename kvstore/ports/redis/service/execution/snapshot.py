@@ -15,7 +15,7 @@ from typing import Final
 
 from sortedcontainers import SortedSet
 
-from kvstore.errors import Unavailable
+from kvstore.errors import Corrupt, Unavailable
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
 from kvstore.store.format import keys, records
@@ -75,23 +75,49 @@ class Snapshot:
             raise Unavailable(f"shard {self.replica.shard} forgot a value while the command ran")
         return head
 
-    def get(self, key: bytes) -> Record | None:
-        return self.writes[key] if key in self.writes else record_of(self.head(key))
+    def get(self, key: bytes, is_brief: bool = False) -> Record | None:
+        return self.writes[key] if key in self.writes else self.record_of(self.head(key), is_brief)
+
+    def record_of(self, head: bytes | None, is_brief: bool = False) -> Record | None:
+        """With `is_brief`, a large value may be cut to its beginning."""
+        if head is None:
+            return None
+        if not head[0]:
+            return head[HEAD_BYTES:], None
+        if is_brief:
+            return records.beginning_of(head), records.attributes_of(head).deadline_ms
+        try:
+            value, attributes = records.value_and_attributes(head, self.machine.engine)
+        except Corrupt:
+            if self.machine.compacted <= self.revision:
+                raise
+            raise Unavailable(f"shard {self.replica.shard} forgot a value while the command ran") from None
+        return value, attributes.deadline_ms
+
+    def has_value(self, key: bytes, value: bytes) -> bool:
+        """Whether the key has this value at `revision`, ignoring the uncommitted writes."""
+        head = self.head(key)
+        if head is None or records.value_bytes(head) != len(value):
+            return False
+        record = self.record_of(head) if value.startswith(records.beginning_of(head)) else None
+        return record is not None and record[0] == value
 
     def write(self, key: bytes, record: Record | None) -> None:
         self.writes[key] = record
         if self._differing is not None:
             self._differing.add(key)
 
-    def scan(self, start: bytes, end: bytes, reverse: bool) -> Iterator[tuple[bytes, Record]]:
+    def scan(self, start: bytes, end: bytes, reverse: bool, is_brief: bool) -> Iterator[tuple[bytes, Record]]:
         """Yields a range of records. The iterator is invalid after a write or a turn of the event loop."""
         if self._differing is None:
             self._differing = SortedSet([*self.writes, *self._replaced])
         stored = self.machine.engine.scan(keys.HEAD + start, keys.HEAD + end, reverse=reverse)
-        rows: Iterator[tuple[bytes, Record | None]] = ((key[1:], record_of(head)) for key, head in stored)
+        rows: Iterator[tuple[bytes, Record | None]] = (
+            (key[1:], self.record_of(head, is_brief)) for key, head in stored
+        )
         if self._differing:
             differing = self._differing.irange(start, end, (True, False), reverse)
-            own = ((key, self.get(key)) for key in differing)
+            own = ((key, self.get(key, is_brief)) for key in differing)
             merged = heapq.merge(own, rows, key=itemgetter(0), reverse=reverse)
             rows = (next(versions) for _, versions in groupby(merged, itemgetter(0)))
         return ((key, record) for key, record in rows if record is not None)
@@ -129,17 +155,8 @@ class Snapshot:
         return any(self.machine.engine.scan(keys.markers_of(key), keys.marker(key, since)))
 
 
-def record_of(head: bytes | None) -> Record | None:
-    if head is None:
-        return None
-    if not head[0]:
-        return head[HEAD_BYTES:], None
-    value, attributes = records.value_and_attributes(head)
-    return value, attributes.deadline_ms
-
-
 def has_attributes(head: bytes | None) -> bool:
-    return head is not None and head[0] != 0
+    return head is not None and bool(head[0] & records.HAS_ATTRIBUTES)
 
 
 def revision_of(head: bytes | None) -> int:

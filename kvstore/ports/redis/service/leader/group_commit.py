@@ -20,7 +20,7 @@ from kvstore.ports.redis.service.leader.forecast import likely_served
 from kvstore.ports.redis.service.leader.pending import WAITERS_BYTES_MAX, PendingRequest, Wait, Waiters
 from kvstore.ports.redis.service.wire import NotRun, Ran, Replies, Waiting, pack
 from kvstore.service.backend import Backend
-from kvstore.store.redis.ops import KeptReplies, Write, WriteShrink
+from kvstore.store.redis.ops import KeptReplies, ShrinkAndTouch, Write, WriteAndTouch, WriteShrink
 from kvstore.store.results import OK
 from kvstore.types import Term
 
@@ -47,6 +47,7 @@ class GroupCommit:
     ) -> None:
         self._now = backend.runtime.now
         self._request_s = backend.config.timeouts.request_s
+        self._may_touch = backend.view.feature_level() >= WriteAndTouch.SPEC.level
         self._confirmations = confirmations
         self.executor = executor
         self._overlay = executor.overlay
@@ -98,8 +99,12 @@ class GroupCommit:
         ]
         if not writes and not replies:
             return None
-        op_type, overlay = WriteShrink if self.executor.is_disk_full else Write, self._overlay
-        return op_type(term, overlay.snapshot.revision, overlay.guards, writes, replies, overlay.keeps())
+        overlay, shrinks = self._overlay, self.executor.is_disk_full
+        conditions = term, overlay.snapshot.revision, overlay.guards
+        if self._may_touch and (touches := overlay.touches()):
+            op_type = ShrinkAndTouch if shrinks else WriteAndTouch
+            return op_type(*conditions, writes | touches, replies, overlay.keeps(), list(touches))
+        return (WriteShrink if shrinks else Write)(*conditions, writes, replies, overlay.keeps())
 
     def _take(self, pending: PendingRequest) -> None:
         pending.is_in_commit = True

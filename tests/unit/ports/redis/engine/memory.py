@@ -8,6 +8,7 @@ from kvstore.ports.redis.engine.database import Database, Limits
 from kvstore.ports.redis.engine.execution import run_command  # noqa: F401 - fills the table
 from kvstore.ports.redis.engine.key_events import NotifyingDatabase
 from kvstore.ports.redis.engine.outcomes import finish
+from kvstore.store.format.records import BEGINNING_BYTES
 
 
 class MemoryRecords:
@@ -31,11 +32,15 @@ class MemoryRecords:
     def wall_ms(self):
         return self.now_ms + self.wall_offset_ms
 
-    def get(self, key):
+    def get(self, key, is_brief=False):
         self.steps += 1
-        return self.rows.get(key)
+        return self._record(key, is_brief)
 
-    def scan(self, start, end, limit, reverse=False):
+    def _record(self, key, is_brief):
+        record = self.rows.get(key)
+        return (record[0][:BEGINNING_BYTES], record[1]) if record and is_brief else record
+
+    def scan(self, start, end, limit, reverse=False, is_brief=False):
         keys = self._keys()
         places = range(bisect_left(keys, start), bisect_left(keys, end))
         found = []
@@ -43,7 +48,7 @@ class MemoryRecords:
         for place in reversed(places) if reverse else places:
             if len(found) == limit:
                 break
-            if record := self.rows.get(keys[place]):
+            if record := self._record(keys[place], is_brief):
                 found.append((keys[place], *record))
                 self.steps += 1
             else:

@@ -1,0 +1,60 @@
+"""Commands that do not change a large value do not write it, and those that do not need it do not read it."""
+
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.store import commands
+from kvstore.store.format import keys
+from tests.sim.stages.redis_stages import OK, RedisScript, bulk, multi
+from tests.sim.stages.script import N1, N2
+
+LARGE = "v" * 20_000
+
+
+def with_page(database=0, **options):
+    script = RedisScript(**options)
+    script.say(N1, f"SET page {LARGE}", database)
+    script.run_until(lambda: not script.machine().needs_separation(), 5.0, "the value has its own record")
+    return script
+
+
+@pytest.mark.parametrize("database", [0, 16])
+def test_a_new_deadline_costs_little_in_the_log_and_in_the_tablet(database):
+    script, written = with_page(database), []
+    script.machine().on_write = lambda writes: written.extend(filter(None, writes.values()))
+    with patch.object(commands, "payload", wraps=commands.payload) as payload:
+        for step in ("EXPIRE page 50", "PERSIST page", "EXPIRE page 900"):
+            assert script.say(N2, step, database) == b":1\r\n"
+    logged = [command for call in payload.call_args_list for command in call.args[1]]
+    assert logged
+    assert sum(map(len, logged + written)) < 4000
+    script.lead(N2)
+    assert script.say(N2, "GET page", database) == bulk(LARGE)
+    assert 800 < int(script.say(N2, "TTL page", database)[1:]) <= 900
+    script.check()
+
+
+def test_a_value_that_changes_after_its_deadline_is_written():
+    script = with_page(nodes=1)
+    script.say(N1, multi("EXPIRE page 50", f"SETRANGE page {len(LARGE) - 1} w"))
+    assert script.say(N1, "GET page") == bulk(LARGE[:-1] + "w")
+
+
+def test_a_touched_value_outlives_the_history():
+    script = with_page(nodes=1, history={"bytes": 1})
+    script.say(N1, "EXPIRE page 50")
+    script.say(N1, "SET other 1")
+    assert script.machine().compacted == script.machine().revision
+    assert script.say(N1, "GET page") == bulk(LARGE), "the value is lost"
+
+
+def test_commands_on_names_read_no_large_value():
+    script = with_page(nodes=1)
+    engine = script.machine().engine
+    with patch.object(engine, "get", wraps=engine.get) as get:
+        steps = ("SCAN 0 TYPE string", "KEYS *", "EXISTS page", "TTL page", "TYPE page", "FLUSHDB")
+        replies = [script.say(N1, step) for step in steps]
+    names = b"*1\r\n" + bulk("page")
+    assert replies == [b"*2\r\n" + bulk("0") + names, names, b":1\r\n", b":-1\r\n", b"+string\r\n", OK]
+    assert not [call for call in get.call_args_list if call.args[0].startswith(keys.VALUE)]

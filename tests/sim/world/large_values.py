@@ -1,0 +1,31 @@
+"""Makes the small values of simulated clients count as large, so that they get records of their own."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from random import Random
+from unittest.mock import patch
+
+from kvstore.store.format import records
+from kvstore.store.kv import large_values, mvcc
+
+
+@contextmanager
+def large_above(value_bytes: int) -> Iterator[None]:
+    """The conversion of a tablet also takes many entries, so that faults fall between them."""
+    with (
+        patch.object(records, "HEAD_VALUE_BYTES_MAX", value_bytes),
+        patch.object(mvcc, "RECORD_BYTES_MAX", records.HEAD_BYTES + value_bytes),
+        patch.object(large_values, "PAGE_KEYS_MAX", 4),
+    ):
+        yield
+
+
+values_in_heads = patch.object(records, "HEAD_VALUE_BYTES_MAX", 1 << 30)
+"""Decorates a test in which one large value stands for many small ones, which a delete has to copy."""
+
+
+def large_values_of_seed(seed: int) -> AbstractContextManager[None]:
+    """Two seeds in five have a tiny threshold."""
+    return large_above(Random(f"{seed}/large values").choice((0, 4))) if seed % 5 > 2 else nullcontext()
