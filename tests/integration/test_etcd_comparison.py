@@ -5,6 +5,7 @@ left out, and what depends on time or on the order of a hash map. KV_ETCD_SEEDS=
 test.
 """
 
+import math
 import os
 import shutil
 import time
@@ -16,12 +17,15 @@ from kvstore.errors import InvalidArgument
 from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.handlers import kv
 from kvstore.ports.etcd.service import checks
-from kvstore.store import StoreLimits
+from kvstore.store import StoreLimits, commands
 from kvstore.store.etcd import evaluation, pages, selection
+from kvstore.store.etcd.space import PREFIX
+from kvstore.store.key_index.ops import IndexKeys
 from tests.integration.etcd_answers import answer_of, comparable
 from tests.support.etcd_calls import EtcdNode
 from tests.support.etcd_requests import KEYS, Requests
 from tests.support.etcd_watches import WatchComparison
+from tests.support.key_index import tiny_blocks
 from tests.support.local_cluster import served_cluster
 from tests.support.real_etcd import GrpcPeer, real_etcd
 
@@ -98,13 +102,17 @@ def passes_etcds_check(request):
 
 
 def compare(seed, step_count, directory, monkeypatch):
-    """Odd seeds read every range in tiny pages. The shards split twice on the way."""
+    """Odd seeds read every range in tiny pages. The shards split twice, and slowly build a key index."""
     if seed % 2:
         monkeypatch.setattr(pages, "PAGE_COST_MAX", 2)
     node = EtcdNode(shard_count=1, store=StoreLimits(history_revisions=0))
-    with real_etcd(directory) as etcd:
+    with real_etcd(directory) as etcd, tiny_blocks():
         comparison = StreamComparison(seed, node, etcd)
         for step in range(step_count):
+            if step % 10 == 9:
+                node.router.write(
+                    node.router.shard_of(PREFIX), commands.encode(None, [IndexKeys(5)]), False, math.inf
+                )
             comparison.step()
             if step in (step_count // 3, step_count // 2):
                 node.router.split(2 * len(node.router.shards()), is_known=False)

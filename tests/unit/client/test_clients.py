@@ -155,6 +155,7 @@ def short_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """A node stops counting after 100 keys of each shard."""
     monkeypatch.setattr("kvstore.service.keys.ranges.COUNT_SLICE_S", 0.0)
     monkeypatch.setattr("kvstore.service.keys.scans._COUNT_STEP", 100)
+    monkeypatch.setattr("kvstore.store.kv.queries.count_at", lambda *_: None)
 
 
 def cursors_of(cluster: LiveCluster) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from typing import Any
 from urllib.parse import quote
 
@@ -15,6 +16,8 @@ from kvstore.errors import NoLeader, OutcomeUnknown
 from kvstore.reserved import prefix_end
 from kvstore.service.keys import ranges, scans
 from kvstore.service.keys.scans import Cursor, KeyRange
+from kvstore.store import commands
+from kvstore.store.key_index.ops import IndexKeys
 from tests.support.api_node import ApiNode
 from tests.support.shares import few, few_rows
 from tests.unit.ports.http.watch_calls import keys_of
@@ -140,6 +143,21 @@ def test_count_only_counts() -> None:
     content = node.ask("GET", "/v1/kv?count_only=1&prefix=k01").content
     assert (content["count"], content["items"], content["next"]) == (10, [], None)
     assert node.ask("GET", "/v1/kv?count_only=1").content["count"] == 100
+
+
+def test_count_adds_up_shards_with_and_without_a_key_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ranges, "COUNT_SLICE_S", 0.0)
+    monkeypatch.setattr(scans, "_COUNT_STEP", 3)
+    node = filled()
+    slice_counts = []
+    for shard in node.router.shards():
+        node.router.write(shard, commands.encode(None, [IndexKeys(1000)]), False, math.inf)
+        answers = [node.ask("GET", "/v1/kv?count_only=1&prefix=k0&cursor=").content]
+        while cursor := answers[-1]["next"]:
+            answers.append(node.ask("GET", f"/v1/kv?count_only=1&cursor={cursor}").content)
+        assert sum(each["count"] for each in answers) == 100
+        slice_counts.append(len(answers))
+    assert slice_counts[0] > slice_counts[-1] == 1
 
 
 def test_count_that_may_be_continued_answers_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
