@@ -81,9 +81,9 @@ def _parser() -> argparse.ArgumentParser:
     checks = commands.add_parser("check", help="check a history that an earlier run wrote")
     checks.add_argument("history", type=Path)
     checks.add_argument("--workload", choices=sorted(WORKLOADS), default="mixed", help="that made it")
-    follows = commands.add_parser("moments", help="check the copies that followers make of a bank")
+    follows = commands.add_parser("moments", help="check the copies that change readers make of a bank")
     follows.add_argument("--minutes", type=float, default=2.0, help="of faults")
-    follows.add_argument("--follower", action="append", help="may be repeated; all by default")
+    follows.add_argument("--reader", action="append", help="may be repeated; all by default")
     follows.add_argument("--moments", type=int, default=50)
     follows.add_argument("--restores", type=int, default=3, help="moments that go into a real cluster")
     follows.add_argument("--seed", type=int, default=None, help="random by default")
@@ -150,16 +150,14 @@ def _moments(options: argparse.Namespace) -> int:
     # Only this run needs kvstore's own code.
     from chaos import moments
 
-    followers = tuple(options.follower or moments.FOLLOWERS)
-    if not set(followers) <= moments.FOLLOWERS.keys():
-        print(f"unknown follower; known: {', '.join(moments.FOLLOWERS)}", file=sys.stderr)
+    readers = tuple(options.reader or moments.READERS)
+    if not set(readers) <= moments.READERS.keys():
+        print(f"unknown change reader; known: {', '.join(moments.READERS)}", file=sys.stderr)
         return USAGE
     seed = random.randrange(1 << 32) if options.seed is None else options.seed
     directory = (options.directory or Path(tempfile.mkdtemp(prefix="chaos-"))).resolve()
     print(f"seed {seed}, everything in {directory}", flush=True)
-    asked = moments.Options(
-        directory, seed, options.minutes * 60, followers, options.moments, options.restores
-    )
+    asked = moments.Options(directory, seed, options.minutes * 60, readers, options.moments, options.restores)
     try:
         wrong = moments.run(asked)
     except (TargetError, OSError) as error:

@@ -73,7 +73,7 @@ def _increment(key: str, by: int) -> Generator[tuple[str, Json], Json, Json]:
             return {"value": value, "revision": result["revision"]}
 
 
-class Follower:
+class WatchTracker:
     """Follows a prefix through any number of streams, and resumes as etcd's Go client does."""
 
     def __init__(self, prefix: str) -> None:

@@ -1,7 +1,7 @@
-"""`python -m chaos moments`: a bank is followed while nodes and followers are killed and its shards split.
-Every copy that a follower then yields must be a state that the bank had (`checkers/moments.py`).
+"""`python -m chaos moments`: a bank is followed while nodes and readers are killed and its shards split.
+Every copy that a change reader then yields must be a state that the bank had (`checkers/moments.py`).
 
-To add a kind of follower, subclass `Follower` and list it in `FOLLOWERS`.
+To add a kind of change reader, subclass `ChangeReader` and list it in `READERS`.
 """
 
 import json
@@ -35,7 +35,7 @@ class Options(NamedTuple):
     seed: int
     seconds: float = 60.0
     """Of faults. The run goes on until each kind has happened."""
-    followers: tuple[str, ...] = ("archive",)
+    readers: tuple[str, ...] = ("archive",)
     moments: int = 50
     restores: int = 3
     """So many of the moments are also restored into a real cluster."""
@@ -43,7 +43,7 @@ class Options(NamedTuple):
     think_s: float = 0.02
 
 
-class Follower:
+class ChangeReader:
     """A kvctl command that consumes the bank's changes, and is killed and started again."""
 
     def __init__(self, bank: LocalCluster, options: Options, rng: random.Random) -> None:
@@ -71,7 +71,7 @@ class Follower:
         """Starts it again if it found the cluster unavailable, as a supervisor would. Raises TargetError."""
         if self._process is not None and (code := self._process.poll()) is not None:
             if code != 6:
-                raise TargetError(f"the follower ended with {code}:\n{self.log.read_text()[-2000:]}")
+                raise TargetError(f"the change reader ended with {code}:\n{self.log.read_text()[-2000:]}")
             self.start()
 
     def kill(self) -> None:
@@ -84,7 +84,7 @@ class Follower:
         self.kill()
 
 
-class Archive(Follower):
+class Archive(ChangeReader):
     """`kvctl backup follow`, with full backups so frequent that the faults also meet them."""
 
     @property
@@ -132,7 +132,7 @@ class Archive(Follower):
             return keys
 
 
-class Standby(Follower):
+class Standby(ChangeReader):
     """`kvctl mirror`. The standby's only node is sometimes killed with it. It is promoted at the end."""
 
     def __init__(self, bank: LocalCluster, options: Options, rng: random.Random) -> None:
@@ -197,7 +197,7 @@ class Switchover(Standby):
         yield Copy("the new site", keys_of(self._standby), now_ms, now_ms)
 
 
-FOLLOWERS: dict[str, type[Follower]] = {"archive": Archive, "standby": Standby, "switchover": Switchover}
+READERS: dict[str, type[ChangeReader]] = {"archive": Archive, "standby": Standby, "switchover": Switchover}
 
 
 def kvctl_command(cluster: LocalCluster, *arguments: str) -> list[str]:
@@ -218,16 +218,16 @@ def run(options: Options) -> list[str]:
         bank.wait_until_served(WAIT_S)
         with Client(*bank.client.values(), timeout=WAIT_S) as client:
             client.commit([], then=[op.put(account, str(OPENING)) for account in ACCOUNTS])
-        followers = [
-            stack.enter_context(closing(FOLLOWERS[name](bank, options, rng))) for name in options.followers
+        readers = [
+            stack.enter_context(closing(READERS[name](bank, options, rng))) for name in options.readers
         ]
         with _clients(bank, options) as writes:
-            for follower in followers:
-                follower.start()
-            _catch_up(bank, followers)
-            _inject_faults(bank, followers, options.seconds, rng)
-            _catch_up(bank, followers)
-            copies = [copy for follower in followers for copy in follower.copies()]
+            for reader in readers:
+                reader.start()
+            _catch_up(bank, readers)
+            _inject_faults(bank, readers, options.seconds, rng)
+            _catch_up(bank, readers)
+            copies = [copy for reader in readers for copy in reader.copies()]
     transfers = sum(bool(write.deltas and write.acknowledged_ms) for write in writes)
     cuts = len({copy.begun_ms for copy in copies})
     print(f"{len(copies)} copies of {cuts} cuts; {len(writes)} writes, {transfers} acknowledged transfers")
@@ -236,38 +236,40 @@ def run(options: Options) -> list[str]:
     return [text for copy in copies for text in check_copy(copy, writes)]
 
 
-def _catch_up(bank: LocalCluster, followers: list[Follower]) -> None:
+def _catch_up(bank: LocalCluster, readers: list[ChangeReader]) -> None:
     now_ms = time.time() * 1000
 
     def have_reached() -> bool:
-        for follower in followers:
-            follower.keep_running()
-        return all(follower.has_reached(now_ms) for follower in followers)
+        for reader in readers:
+            reader.keep_running()
+        return all(reader.has_reached(now_ms) for reader in readers)
 
-    bank.wait_until(have_reached, WAIT_S, "the followers have not caught up", pause_s=0.5)
+    bank.wait_until(have_reached, WAIT_S, "the change readers have not caught up", pause_s=0.5)
 
 
-def _inject_faults(bank: LocalCluster, followers: list[Follower], seconds: float, rng: random.Random) -> None:
+def _inject_faults(
+    bank: LocalCluster, readers: list[ChangeReader], seconds: float, rng: random.Random
+) -> None:
     split, began_at = Split(bank, rng), time.monotonic()
     has_split = False
-    for number, follower in enumerate(cycle(followers), 1):
+    for number, reader in enumerate(cycle(readers), 1):
         node = rng.choice(bank.names)
         if not has_split and time.monotonic() - began_at >= seconds / 3:
             has_split = split.begin(0.0) is not None
         time.sleep(rng.uniform(0, 1))
         bank.kill(node)
         time.sleep(rng.uniform(0, 2))
-        follower.keep_running()
-        follower.kill()
+        reader.keep_running()
+        reader.kill()
         bank.start(node)
         time.sleep(rng.uniform(0, 1))
-        follower.start()
-        print(f"  killed {node} and the {follower.log.stem}; split begun: {has_split}", flush=True)
+        reader.start()
+        print(f"  killed {node} and the {reader.log.stem}; split begun: {has_split}", flush=True)
         bank.wait_until_served(WAIT_S)
         if rng.random() < 0.7:
-            _catch_up(bank, followers)
+            _catch_up(bank, readers)
         time.sleep(rng.uniform(0, 3))
-        if has_split and number >= len(followers) and time.monotonic() - began_at >= seconds:
+        if has_split and number >= len(readers) and time.monotonic() - began_at >= seconds:
             break
         if time.monotonic() - began_at >= seconds + WAIT_S:
             raise TargetError("the split was never accepted")

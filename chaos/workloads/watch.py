@@ -9,7 +9,7 @@ from urllib.parse import quote
 from chaos.callers import Caller
 from chaos.checkers.watches import GAP, check_watches
 from chaos.etcd_caller import EtcdCaller
-from chaos.etcd_requests import Follower
+from chaos.etcd_requests import WatchTracker
 from chaos.exchange import Lost, NotSent
 from chaos.history import Operation
 from chaos.workloads.base import FinalRead, IsOver, Workload
@@ -148,22 +148,22 @@ class _Watcher:
 class _EtcdWatcher(_Watcher):
     def __init__(self, prefix: str) -> None:
         super().__init__(prefix)
-        self._follower = Follower(prefix)
+        self._tracker = WatchTracker(prefix)
 
     def _request(self) -> tuple[str, str]:
-        return "/v3/watch", json.dumps(self._follower.request())
+        return "/v3/watch", json.dumps(self._tracker.request())
 
     def _take(self, line: dict[str, Any], result: dict[str, Any]) -> bool:
         if "result" not in line:
             return False
-        follower = self._follower
-        events = follower.take(line["result"])
+        tracker = self._tracker
+        events = tracker.take(line["result"])
         result["events"] += events
         self._last |= {event[1]: event[3] for event in events if event[0] != GAP}
-        if follower.wrong:
-            result.setdefault("wrong", []).append(follower.wrong.pop())
-        if follower.next_revision:
+        if tracker.wrong:
+            result.setdefault("wrong", []).append(tracker.wrong.pop())
+        if tracker.next_revision:
             if self.position is None:
                 result["begun"] = asyncio.get_running_loop().time()
-            self.position = str(follower.next_revision)
+            self.position = str(tracker.next_revision)
         return not line["result"].get("canceled")

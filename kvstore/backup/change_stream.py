@@ -54,11 +54,11 @@ class ChangeStream:
                 list(self._run(self._reader.report(), self._on_trouble))
         except NotFound as error:
             raise Unsupported("the change stream needs nodes of release 0.4.0 or later") from error
-        threading.Thread(target=self._keep_reporting, name="kvctl-follower", daemon=True).start()
+        threading.Thread(target=self._keep_reporting, name="kvctl-reports", daemon=True).start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        """The pins stay until they expire, so that a follower can be restarted."""
+        """The pins stay until they expire, so that a change reader can be restarted."""
         self.stop()
         self._threads.shutdown(wait=False)
         self._is_closed = True

@@ -1,4 +1,4 @@
-"""What a backup, a restore, a follower or a mirror reports while it runs."""
+"""What a backup, a restore, an archiver or a mirror reports while it runs."""
 
 from __future__ import annotations
 

@@ -47,7 +47,7 @@ class Mirror:
         self._target = target
         self._may_recopy = may_recopy
         self._report = report
-        self._follower = ""
+        self._reader_name = ""
         """This mirror's name at the source."""
         self._refused_cuts = 0
 
@@ -103,7 +103,7 @@ class Mirror:
             if cluster.get("feature_level", 0) < LEVEL:
                 step = "upgrade its nodes, and run `kvctl cluster upgrade`"
                 raise CheckFailed(f"the {side} is below feature level {LEVEL}", step)
-        self._follower = f"mirror-{target['id'][:8]}"
+        self._reader_name = f"mirror-{target['id'][:8]}"
         process = f"pid {os.getpid()} on {socket.gethostname()[:100]!a} ({secrets.token_hex(4)})"
         return {"step": "claim", "source_id": source["id"], "source": source["name"], "mirror": process}
 
@@ -162,7 +162,7 @@ class Mirror:
                 self._refused_cuts = 0
 
     def _stream(self, position: Position) -> ChangeStream:
-        return ChangeStream(self._source, self._follower, position, self._report)
+        return ChangeStream(self._source, self._reader_name, position, self._report)
 
     def _feed(self, feeder: Feeder, items: Iterable[Item]) -> None:
         for item in items:

@@ -47,7 +47,7 @@ class WatchCallbacks(NamedTuple):
     """Called when a watch has started. No later change is missed, but earlier changes may have been."""
 
 
-followers: WeakSet[_BaseWatch] = WeakSet()
+open_watches: WeakSet[_BaseWatch] = WeakSet()
 """The background watches of this process, for the tests that wait until a change is in force."""
 
 
@@ -62,7 +62,7 @@ class _BaseWatch(forks.PerProcess):
         self._restart_count = 0
         self._current_count = 0
         """The `_restart_count` at which the watch began that has brought the copy up to date."""
-        followers.add(self)
+        open_watches.add(self)
 
     @property
     def is_behind(self) -> bool:

@@ -129,10 +129,10 @@ def optional_seconds(given: Duration | None, what: str = "timeout") -> float | N
 def follow(core: ClientCore, what: Watched, options: WatchOptions, start: Event) -> WatchPlan:
     """Emit the changes of `what`, starting with a Progress or a Resynced, after which no change is missed.
     Raises a KvError if the watch cannot continue."""
-    return (yield from _Follower(core, what, options, start).run())
+    return (yield from _WatchLoop(core, what, options, start).run())
 
 
-class _Follower:
+class _WatchLoop:
     def __init__(self, core: ClientCore, what: Watched, options: WatchOptions, start: Event) -> None:
         self.core = core
         self.routes = core.routes

@@ -38,8 +38,8 @@ SPLITS_KEY: Final = b"shards"
 """The meta shard key that says how many shards are wanted, and how far their splits are."""
 ACCESS_KEY: Final = b"access"
 """The meta shard key of users, roles, tokens and whether authentication is on (`meta/access.py`)."""
-FOLLOWERS_KEY: Final = b"followers"
-"""The meta shard key that names the followers of the change stream (`backup/followers.py`)."""
+CHANGE_READERS_KEY: Final = b"followers"
+"""The meta shard key that names the change readers (`backup/change_readers.py`)."""
 QUOTAS_KEY: Final = b"quotas"
 """The meta shard key of all quotas (`quotas/record.py`)."""
 
@@ -171,7 +171,7 @@ LEVELS: Final = (
             peer.ReclaimReply,
             peer.ActivityRequest,
             peer.ActivityReply,
-            peer.FollowerSeen,
+            peer.ChangeReaderSeen,
             peer.SubscribersChanged,
             peer.SubscribersRequest,
             peer.SubscribersReply,
@@ -181,7 +181,7 @@ LEVELS: Final = (
         ),
         ops=commands.parts_of_level(3),
         queries=queries.names_of_level(3),
-        meta_keys=(FOLLOWERS_KEY, QUOTAS_KEY),
+        meta_keys=(CHANGE_READERS_KEY, QUOTAS_KEY),
         reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 3),
         settings=("browser_hosts",),
     ),

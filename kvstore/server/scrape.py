@@ -61,9 +61,10 @@ def scraper(
         metrics.raft_proposals_applied.of().value = host.tally.entries_applied
         _fill_shards(metrics, node)
         _fill_watches(metrics, node)
-        metrics.follower_lag_seconds.cells.clear()
-        for name, lag_s in node.followers.lags_s().items():
-            metrics.follower_lag_seconds.of(name).value = lag_s
+        for family in (metrics.change_reader_lag_seconds, metrics.follower_lag_seconds):
+            family.cells.clear()
+            for name, lag_s in node.change_readers.lags_s().items():
+                family.of(name).value = lag_s
         fill_quotas(metrics, node)
         findings = node.scrubber.findings
         metrics.damage_found.of().value = host.tally.damage_found

@@ -517,9 +517,9 @@ class Machine:
             self._may_need_separation = large_values.needs_separation(self._engine)
         return self._may_need_separation
 
-    def has_follower_pins(self) -> bool:
+    def has_change_reader_pins(self) -> bool:
         """Raises: Fatal or Corrupt if the tablet fails."""
-        return self.seal is None and self._engine.get(keys.FOLLOWER_PINS) is not None
+        return self.seal is None and self._engine.get(keys.CHANGE_READER_PINS) is not None
 
     def limits_to_propose(self) -> bytes | None:
         """Returns a command that sets the shard's limits to this node's configuration, or None if they are

@@ -81,14 +81,14 @@ class Cluster:
         """Wait until all earlier changes of policies, caches, flags and experiments are in force: on the
         running nodes, and in the limiters, experiments and near caches of this process. In an async test,
         write `await asyncio.to_thread(cluster.settle)`."""
-        from kvstore.client.following import followers
+        from kvstore.client.following import open_watches
 
         if len(self._pids) > 1:  # the node that takes a change applies it before it answers
             for node in self._pids:
                 _drain_feeds(self._addresses[node])
         ours = [
             each
-            for each in list(followers)
+            for each in list(open_watches)
             if not set(self.endpoints).isdisjoint(each._kv._root._driver.core.routes.addresses)
         ]
         for each in ours:

@@ -3,7 +3,7 @@
     python -m tests.bench.follow_cost [--rounds 3] [--seconds 6]
 
 First 1,000 puts a second run while the lag is sampled. Then single puts run at full speed, in turns with and
-without a follower. The follower shares the machine, so its own processor time counts as a cost too. Exits
+without an archiver. The archiver shares the machine, so its own processor time counts as a cost too. Exits
 with 1 if the lag reaches 2 s, or more than 15 % of the puts are lost.
 """
 
@@ -48,23 +48,23 @@ def main() -> int:
     ):
         cluster.start()
         cluster.wait_until_served(120)
-        with following(cluster, Path(scratch, "steady")) as follower:
+        with following(cluster, Path(scratch, "steady")) as archiver:
             rate, lags_s = put_steadily(cluster, options.per_s, 2 * options.seconds)
             print(
                 f"at {rate:,.0f} puts/s the lag is {median(lags_s):.2f} s, at most {max(lags_s):.2f} s; "
-                f"the follower has {peak_mib(follower)} MiB"
+                f"the archiver has {peak_mib(archiver)} MiB"
             )
         alone, followed = [], []
         for number in range(options.rounds):
             alone.append(put(cluster, options)[0])
-            with following(cluster, Path(scratch, f"round-{number}")) as follower:
-                before_s = cpu_s(follower)
+            with following(cluster, Path(scratch, f"round-{number}")) as archiver:
+                before_s = cpu_s(archiver)
                 rate, busy_lags_s = put(cluster, options)
                 followed.append(rate)
                 print(
                     f"{alone[-1]:,.0f} puts/s alone, {rate:,.0f} followed; the lag is at most "
-                    f"{max(busy_lags_s):.2f} s; the follower took {cpu_s(follower) - before_s:.2f} s of "
-                    f"processor time, and has {peak_mib(follower)} MiB"
+                    f"{max(busy_lags_s):.2f} s; the archiver took {cpu_s(archiver) - before_s:.2f} s of "
+                    f"processor time, and has {peak_mib(archiver)} MiB"
                 )
     lost = 1 - median(followed) / median(alone)
     print(f"following costs {lost:.0%} of the puts")
@@ -73,19 +73,19 @@ def main() -> int:
 
 @contextmanager
 def following(cluster: LocalCluster, directory: Path) -> Iterator[int]:
-    """Yields the follower's pid once it has stored a cut. Afterwards it is retired, to release its pins."""
+    """Yields the archiver's pid once it has stored a cut. Afterwards it is retired, to release its pins."""
     command = [*KVCTL, "backup", "follow", str(directory)]
     with subprocess.Popen(command, env=environment(cluster), stdout=subprocess.DEVNULL) as process:
         try:
             # Only the report of a stored cut lowers the lag.
             earlier, until = 0.0, time.monotonic() + 120
             while (lag := max(lags(cluster).values(), default=0.0)) >= earlier:
-                assert process.poll() is None, "the follower has ended"
-                assert time.monotonic() < until, "the follower stores no cut"
+                assert process.poll() is None, "the archiver has ended"
+                assert time.monotonic() < until, "the archiver stores no cut"
                 earlier = lag
                 time.sleep(SAMPLE_S)
             yield process.pid
-            assert process.poll() is None, "the follower has ended"
+            assert process.poll() is None, "the archiver has ended"
         finally:
             process.terminate()
     for name in lags(cluster):

@@ -37,7 +37,7 @@ from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops as backup_commands
 from kvstore.store.splits.ops import Seal
 from kvstore.store.standby import ops as standby
-from kvstore.store.stream.ops import PinFollower
+from kvstore.store.stream.ops import PinChanges
 from kvstore.store.txn import ops as txn_commands
 from tests.support.tablets import VOTERS
 
@@ -211,8 +211,8 @@ OPS = {
     "semaphore-other-permits": lock_commands.Enter(b"_locks/s", OTHER, 2, 1_000, 0, 20_000, b""),
     "semaphore-second": lock_commands.EnterSemaphore(b"_locks/s", OTHER, 3, 1_000, 0, 20_001, b"y", 2),
     "semaphore-release": lock_commands.release(b"_locks/s", CLAIM),
-    "pin-follower": PinFollower(b"offsite", 3000, 300_000),
-    "pin-followers-released": PinFollower(b"", 0, 0),
+    "pin-follower": PinChanges(b"offsite", 3000, 300_000),
+    "pin-followers-released": PinChanges(b"", 0, 0),
     "refuse": Refuse("logs", "bytes", 1_000, 990, 50),
     **{f"queue-put-{number}": queue_ops.Enqueue(b"{q}", b"%d" % number) for number in (1, 2)},
     "queue-take": queue_ops.Take(b"{q}", SECRET, 1_000),

@@ -146,7 +146,7 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.ActivityReply(
         7, (peer.HotKey(b"k", 1.5, 0.25),), ((2.0, peer.SlowRequest("http", "put", "200", 130, "ann", b"k")),)
     ),
-    peer.FollowerSeen("offsite", 1200),
+    peer.ChangeReaderSeen("offsite", 1200),
     peer.SubscribersChanged(),
     peer.SubscribersRequest(7, 99, 2, 5),
     peer.SubscribersReply(7, 99, 2, 5, 8, True, ((0, b"news", 2), (1, b"n*", 0))),

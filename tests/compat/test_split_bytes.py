@@ -56,7 +56,7 @@ def test_the_sample_holds_every_kind_of_record_that_is_copied() -> None:
     kinds = {keys.kind_of(bytes.fromhex(name.partition(":")[2])) for name in golden() if name != "seal"}
     assert {kind for kind, rule in RULES.items() if rule != NEITHER} - kinds == {
         keys.RESTORE,
-        keys.FOLLOWER_PINS,
+        keys.CHANGE_READER_PINS,
         keys.TIMELINES,
         keys.BARRIER,
         keys.SWITCHOVER,

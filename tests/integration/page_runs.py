@@ -69,7 +69,7 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     assert curl, "the pages use curl"
     # A stream that curl ends after the time given with -m counts as a success.
     programs = {
-        # A follower or mirror that a page leaves running ends with the page's shell.
+        # An archiver or mirror that a page leaves running ends with the page's shell.
         "kvctl": f'case $1 in backup|mirror) tied="setpriv --pdeathsig KILL";; *) tied=;; esac\n'
         f'exec $tied "{sys.executable}" -m kvstore.cli "$@"',
         "kvstored": f'exec setpriv --pdeathsig KILL "{sys.executable}" -m kvstore.node "$@"',

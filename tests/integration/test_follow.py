@@ -43,7 +43,7 @@ def test_a_moment_has_everything_that_was_written_since_the_full_backup(tmp_path
         kv.put("deleted", "v")
         kv.put("timed/before", "v", ttl=3000)
         command = moments.kvctl_command(old, "backup", "follow", str(directory))
-        with subprocess.Popen(command, cwd=PROJECT) as follower:
+        with subprocess.Popen(command, cwd=PROJECT) as archiver:
             try:
                 recorded(old, directory)
                 kv.revoke("ended")
@@ -84,8 +84,8 @@ def test_a_moment_has_everything_that_was_written_since_the_full_backup(tmp_path
                     ).stdout
                 )
             finally:
-                follower.terminate()
-        assert (follower.returncode, list(directory.glob("*/open/*"))) == (143, [])
+                archiver.terminate()
+        assert (archiver.returncode, list(directory.glob("*/open/*"))) == (143, [])
     with (
         served_cluster(tmp_path / "new", shards=2, **ports) as new,
         Client(new.client["n1"], timeout=60) as kv,

@@ -72,8 +72,8 @@ def test_a_mirror_resumes_copies_again_when_told_to_and_ends_at_the_promotion(tm
 
         running.kill()
         kv.delete("doomed")
-        [follower] = kv.fetch("GET", "/v1/followers")["followers"]
-        kv.fetch("DELETE", f"/v1/followers/{follower['name']}")
+        [reader] = kv.fetch("GET", "/v1/followers")["followers"]
+        kv.fetch("DELETE", f"/v1/followers/{reader['name']}")
         kv.put("large", bytes(1 << 20))
         kv.put("doomed", "")
         kv.delete("doomed")
@@ -184,6 +184,6 @@ def test_the_data_of_all_ports_and_the_users_arrive(tmp_path: Path) -> None:
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("follower", ["standby", "switchover"])
-def test_a_promoted_standby_is_exact_after_kills_and_a_split(tmp_path: Path, follower: str) -> None:
-    options = moments.Options(tmp_path, seed=1, seconds=10, followers=(follower,), clients=2, think_s=0.1)
+def test_a_promoted_standby_is_exact_after_kills_and_a_split(tmp_path: Path, reader: str) -> None:
+    options = moments.Options(tmp_path, seed=1, seconds=10, readers=(reader,), clients=2, think_s=0.1)
     assert moments.run(options) == []

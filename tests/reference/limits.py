@@ -183,7 +183,11 @@ GROUPS = {
             "store.stream.timelines:TIMELINES_MAX",
             "a backup or mirror on an older one needs a new full copy",
         ),
-        ("continuous backups and mirrors", "node.backup.followers:FOLLOWERS_MAX", "400 `invalid-argument`"),
+        (
+            "continuous backups and mirrors",
+            "node.backup.change_readers:CHANGE_READERS_MAX",
+            "400 `invalid-argument`",
+        ),
         ("cores of a machine", "base.config.settings:CORES_MAX", "the setting is refused"),
         ("those that `cores: auto` uses", "base.config.settings:AUTO_CORES_MAX", "the others stay idle"),
         (

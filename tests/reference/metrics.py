@@ -15,7 +15,7 @@ A histogram has the series `_bucket`, `_sum` and `_count`.
 GROUPS = {
     "Requests": "kv_http_ kv_requests_ kv_lock_ kv_waiting_",
     "Watches": "kv_watch_",
-    "Continuous backups and mirrors": "kv_follower_ kv_standby kv_write_barrier",
+    "Continuous backups and mirrors": "kv_change_reader_ kv_follower_ kv_standby kv_write_barrier",
     "Transactions": "kv_txn_",
     "Shards and replicas": "kv_shards kv_replication kv_keys kv_quarantined_ kv_state_hash_",
     "Raft and peers": "kv_raft_ kv_commit_ kv_apply_ kv_peer_",

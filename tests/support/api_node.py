@@ -26,7 +26,7 @@ from kvstore.core.placement import ShardMap
 from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.core.wire.peer import Measures
 from kvstore.errors import KvError
-from kvstore.node.backup.followers import Followers
+from kvstore.node.backup.change_readers import ChangeReaders
 from kvstore.node.features import SUPPORTED, Features
 from kvstore.node.health import Check
 from kvstore.node.meta.access import Access
@@ -405,7 +405,7 @@ class StubCluster:
         self.recoveries: list[Recover] = []
         self.records: dict[NodeId, NodeRecord] = {}
         self.activity = Activity(lambda: 0.0)
-        self.followers = Mock(Followers, **{"lags_s.return_value": {}})
+        self.change_readers = Mock(ChangeReaders, **{"lags_s.return_value": {}})
 
     def usage(self) -> None:
         return None

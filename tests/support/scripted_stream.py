@@ -1,4 +1,4 @@
-"""Runs the follower of `kvctl backup follow` on a scripted cluster, whose state at every cut is known.
+"""Runs the archiver of `kvctl backup follow` on a scripted cluster, whose state at every cut is known.
 
 Cut number N is at second N. Its change sets `n` and `kN`, and deletes the key of three cuts before.
 """
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from kvstore.backup.archive import folding, following, retention
 from kvstore.backup.archive.catalog import Catalog
-from kvstore.backup.archive.following import Follower, Options
+from kvstore.backup.archive.following import Archiver, Options
 from kvstore.backup.full.sources import no_progress
 from kvstore.cli.progress import show
 from kvstore.core.backup.changes import Cut, Keys, Position, Records, ShardPosition, StreamLost
@@ -59,18 +59,18 @@ class Script:
         self.restorable = []
         """The cuts that were reported as restorable."""
         self.created = "2023-11-14T22:13:20+00:00"
-        script, start_full, on_cut = self, Follower._start_full, Follower._on_cut
+        script, start_full, on_cut = self, Archiver._start_full, Archiver._on_cut
 
-        def start_and_wait(follower, first):
-            start_full(follower, first)
-            follower._full._thread.join()
+        def start_and_wait(archiver, first):
+            start_full(archiver, first)
+            archiver._full._thread.join()
 
-        def end_every_third_file(follower, cut, writer):
-            follower._file_began_at -= 1e6 * (script.now % 3 == 0)
-            on_cut(follower, cut, writer)
+        def end_every_third_file(archiver, cut, writer):
+            archiver._file_began_at -= 1e6 * (script.now % 3 == 0)
+            on_cut(archiver, cut, writer)
 
-        def is_full_due(follower):
-            return script.now in script.fulls_at or follower._last_full is None
+        def is_full_due(archiver):
+            return script.now in script.fulls_at or archiver._last_full is None
 
         monkeypatch.setattr(following, "ChangeStream", lambda _, name, position, say: _Stream(self, position))
         monkeypatch.setattr(following, "Copier", lambda *_, **__: _Copier(self))
@@ -81,9 +81,9 @@ class Script:
             retention.Retention, "_verify", lambda own, full, waits: verify(own, full, waits=True)
         )
         monkeypatch.setattr(following, "AGAIN_S", 0)
-        monkeypatch.setattr(Follower, "_start_full", start_and_wait)
-        monkeypatch.setattr(Follower, "_on_cut", end_every_third_file)
-        monkeypatch.setattr(Follower, "_is_full_due", is_full_due)
+        monkeypatch.setattr(Archiver, "_start_full", start_and_wait)
+        monkeypatch.setattr(Archiver, "_on_cut", end_every_third_file)
+        monkeypatch.setattr(Archiver, "_is_full_due", is_full_due)
         for sync in ("os.fsync", "os.fdatasync"):
             monkeypatch.setattr(sync, lambda descriptor: None)
 
@@ -96,7 +96,7 @@ class Script:
 
         driver = SimpleNamespace(call=cluster, close=lambda: None)
         with suppress(_End):
-            Follower(directory, Options(None, keep, 3600, 3600, None), lambda: driver, show).run()
+            Archiver(directory, Options(None, keep, 3600, 3600, None), lambda: driver, show).run()
 
 
 class _Stream:

@@ -106,7 +106,8 @@ def test_the_stores_dashboard_shows_only_series_and_labels_that_a_node_reports()
         for name, matchers in selectors:
             used = legend.union(re.findall(r'(\w+)(?:=|!=|=~|!~)"', matchers), *groups)
             assert {"job", "namespace"} <= used, expression
-            assert used <= {"job", "namespace", "instance", "node", *series[name]}, expression
+            added = re.findall(rf'label_replace\({name}{{[^}}]*}}, "(\w+)"', expression)
+            assert used <= {"job", "namespace", "instance", "node", *series[name], *added}, expression
             is_cumulative = name.endswith(("_total", "_bucket", "_count"))
             assert is_cumulative == (f"rate({name}{{" in expression), expression
 
@@ -181,7 +182,7 @@ def test_the_gateway_of_the_compose_file_fits_its_services() -> None:
     assert {name for name, each in services.items() if "profiles" not in each} == {"n1", "n2", "n3"}
 
 
-def test_the_unit_and_the_compose_file_give_the_follower_valid_arguments() -> None:
+def test_the_unit_and_the_compose_file_give_the_archiver_valid_arguments() -> None:
     unit = (DEPLOY / "kvstore-archive.service").read_text()
     variables = dict(re.findall(r"(\w+)=(\w+)", re.search(r"^Environment=(.*)", unit, re.MULTILINE)[1]))
     of_unit = Template(re.search(r"ExecStart=(.*)", unit)[1]).substitute(variables).split()

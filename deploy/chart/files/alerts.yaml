@@ -154,13 +154,17 @@ groups:
         annotations:
           summary: "no shard was split for an hour: `kvctl cluster status` says what the splits wait for"
 
-      # The least lag, because a node that is cut off hears no reports.
+      # The least lag, because a node that is cut off hears no reports. Release 0.4 called change readers
+      # "followers": its nodes have only the second metric, and the alert keeps its name and label.
       - alert: KvstoreFollowerLags
-        expr: min by (job, namespace, follower) (kv_follower_lag_seconds) > 60
+        expr: >-
+          min by (job, namespace, follower) (
+            label_replace(kv_change_reader_lag_seconds, "follower", "$1", "reader", "(.*)") or kv_follower_lag_seconds
+          ) > 60
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "the backup or mirror {{ $labels.follower }} can restore no recent moment: see its log, or `kvctl cluster followers --retire` it"
+          summary: "the backup or mirror {{ $labels.follower }} can restore no recent moment: see its log, or `kvctl cluster change-readers --retire` it"
 
       # Seen at the standby's site, so it also fires if the source's site is lost with its Prometheus.
       - alert: KvstoreStandbyLags

@@ -13,7 +13,7 @@ metadata:
   name: {{ $name }}
   labels: {{- include "kvstore.labels" $ | nindent 4 }}
 spec:
-  # Only one follower at a time can write the directory.
+  # Only one archiver at a time can write the directory.
   replicas: 1
   strategy: {type: Recreate}
   selector:

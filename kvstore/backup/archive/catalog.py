@@ -1,4 +1,4 @@
-"""Finds the moments that an archive restores, and its damage. The follower may be running."""
+"""Finds the moments that an archive restores, and its damage. The archiver may be running."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ class Catalog:
         return [Span(run[0].span.first_ms, run[-1].span.last_ms) for run in self.runs]
 
     def newest_skew_ms(self) -> int:
-        """How far the follower's clock was ahead at the newest moment. Reads that moment's file."""
+        """How far the archiver's clock was ahead at the newest moment. Reads that moment's file."""
         skew_ms = 0
         # An open file has no end.
         with suppress(Corrupt), self.runs[-1][-1].file.reader() as reader:

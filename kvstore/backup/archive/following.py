@@ -66,7 +66,7 @@ class _Base(NamedTuple):
     manifest: Manifest
 
 
-class Follower:
+class Archiver:
     """The caller holds the directory's lock. `connect` makes a driver."""
 
     def __init__(
@@ -105,7 +105,7 @@ class Follower:
                 self._stop_full()
 
     def _identify(self, driver: Driver) -> None:
-        """Refuses a directory that is not this cluster's archive, and chooses the follower's name."""
+        """Refuses a directory that is not this cluster's archive, and chooses the archiver's name."""
         directory = self._directory
         all_series = layout.series_in(directory)
         if not all_series and {each.name for each in directory.iterdir()} - {LOCK, FOUND_BY_FSCK}:
@@ -114,14 +114,14 @@ class Follower:
         place = f"{socket.gethostname()}:{directory.resolve()}".encode(errors="replace")
         name = f"archive-{sha256(place).hexdigest()[:8]}"
         for series in all_series:
-            for owner, owner_id, follower in checked(partial(_writer_of, series)):
+            for owner, owner_id, archiver in checked(partial(_writer_of, series)):
                 if owner_id != cluster["id"]:
                     raise Misuse(
                         f"{directory} is the archive of another cluster: {owner} with the id {owner_id}, "
                         f"not {cluster['name']} with the id {cluster['id']}",
                         "check --endpoints. A restored cluster is a new one, and needs a new directory",
                     )
-                name = follower or name
+                name = archiver or name
         if (level := cluster.get("feature_level", 0)) < FEATURE_LEVEL:
             problem = (
                 f"a continuous backup needs feature level {FEATURE_LEVEL}, and the cluster is at {level}"
@@ -397,10 +397,10 @@ class _FullBackup:
 
 
 def _writer_of(series: Path) -> list[tuple[str, str, str]]:
-    """The cluster, its id and the follower's name, from the newest intact file that has them."""
+    """The cluster, its id and the archiver's name, from the newest intact file that has them."""
     for file in reversed(layout.changes_in(series)):
         with suppress(Corrupt), file.reader() as reader:
-            return [(reader.header.cluster, reader.header.after.cluster_id, reader.header.follower)]
+            return [(reader.header.cluster, reader.header.after.cluster_id, reader.header.archiver)]
     for full in layout.fulls_in(series):
         with suppress(Corrupt):
             return [(full.manifest().cluster, full.manifest().cluster_id, "")]

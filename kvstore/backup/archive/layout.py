@@ -6,7 +6,7 @@
                             file M on
         open/               the file and the backup that are being written, as `changes-N` and `full-N`
 
-No file lists the others, so any subset of the files restores what it can. The follower may be running.
+No file lists the others, so any subset of the files restores what it can. The archiver may be running.
 `docs/internals/archive.md` explains the rules.
 """
 
@@ -52,7 +52,7 @@ class ChangeFile(NamedTuple):
     @contextmanager
     def reader(self, after: Position | None = None) -> Iterator[Reader]:
         """Raises Corrupt, also if the file does not begin at `after`."""
-        # The follower may finish the file between two attempts.
+        # The archiver may finish the file between two attempts.
         for path in (self.path, self.open_path, self.path):
             try:
                 file = path.open("rb")

@@ -36,7 +36,7 @@ def verified(directory: Path, on_block: OnBlock) -> Catalog:
 
 
 def _needs_comparison(catalog: Catalog, old: Restorable, new: Restorable) -> bool:
-    """Whether two backups lead to `new`, and some follower had no timelines to check the history with."""
+    """Whether two backups lead to `new`, and some archiver had no timelines to check the history with."""
     if (old.full, new.full) not in catalog.overlaps:
         return False
     for number in range(old.full.replays_from, new.file.number + 1):

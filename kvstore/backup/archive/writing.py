@@ -27,9 +27,9 @@ OF_A_BACKUP: Final = re.compile(r"(manifest|unfinished)\.json(\.tmp)?|leases|rec
 class ChangeWriter:
     """Appends the stream to the files of one series. After an error, call `close` and then `recover`."""
 
-    def __init__(self, first: ChangeFile, after: Position, cluster: str, follower: str) -> None:
+    def __init__(self, first: ChangeFile, after: Position, cluster: str, archiver: str) -> None:
         self._cluster = cluster
-        self._follower = follower
+        self._archiver = archiver
         self._after = after
         self._open(first)
 
@@ -41,7 +41,7 @@ class ChangeWriter:
         self._content = OsFiles().create(str(file.open_path))
         OsFiles().sync_dir(str(file.open_path.parent))
         series, number = file.series.name, file.number
-        self._append(Header(change_files.FORMAT, self._cluster, self._follower, series, number, self._after))
+        self._append(Header(change_files.FORMAT, self._cluster, self._archiver, series, number, self._after))
         self._cut_end = self.bytes
 
     def _append(self, content: Header | Item) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from kvstore.backup.archive.catalog import Catalog
-from kvstore.backup.archive.following import Follower, Options
+from kvstore.backup.archive.following import Archiver, Options
 from kvstore.backup.archive.moments import text_of
 from kvstore.backup.archive.verifying import verified
 from kvstore.backup.errors import checked
@@ -25,11 +25,11 @@ from kvstore.cli.failures import writing_to
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.processes.child import graceful_termination
 from kvstore.cli.progress import Progress, show
-from kvstore.core.backup.messages import FOLLOWER_NAME
+from kvstore.core.backup.messages import CHANGE_READER_NAME
 
 
 def _checked_name(context: click.Context, option: click.Parameter, name: str | None) -> str | None:
-    if name is not None and not re.fullmatch(FOLLOWER_NAME, name):
+    if name is not None and not re.fullmatch(CHANGE_READER_NAME, name):
         raise click.BadParameter("expected a letter or digit, and up to 63 more of A-Z a-z 0-9 . _ -")
     return name
 
@@ -63,7 +63,7 @@ def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
     with writing_to(directory), graceful_termination(), folder.locked(directory):
         connect = partial(settings.driver, REQUEST_S, is_long=True)
         systemd.report(f"following into {directory}")
-        Follower(directory, Options(**options), connect, partial(show, is_quiet=settings.is_quiet)).run()
+        Archiver(directory, Options(**options), connect, partial(show, is_quiet=settings.is_quiet)).run()
 
 
 def inspect(settings: Settings, directory: Path) -> None:

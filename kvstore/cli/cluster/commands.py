@@ -11,7 +11,8 @@ from kvstore.cli.command import Command, LazyGroup
 from kvstore.cli.global_settings import Settings
 from kvstore.types import shard_name
 
-_FOLLOWERS = ("kvstore.cli.cluster.followers:followers", "List or retire continuous backups and mirrors.")
+_READERS = ("kvstore.cli.cluster.change_readers:readers", "List or retire continuous backups and mirrors.")
+_FOLLOWERS = ("kvstore.cli.cluster.change_readers:followers", "The earlier name of change-readers.")
 _RECOVER = ("kvstore.cli.cluster.recover:recover", "Recover shards that have lost their majority for good.")
 _RECLAIM = ("kvstore.cli.cluster.reclaim:reclaim", "Free the disk space of deleted keys now.")
 _PROMOTE = ("kvstore.cli.cluster.promote:promote", "Make a standby writable.")
@@ -23,6 +24,7 @@ _SET = ("kvstore.cli.cluster.resize:set_", "Change the number of shards, or the 
 @click.group(
     cls=LazyGroup,
     table={
+        "change-readers": _READERS,
         "promote": _PROMOTE,
         "followers": _FOLLOWERS,
         "reclaim": _RECLAIM,

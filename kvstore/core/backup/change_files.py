@@ -38,7 +38,7 @@ class Span(NamedTuple):
 class Header(msgspec.Struct, frozen=True, array_like=True):
     format: int
     cluster: str
-    follower: str
+    archiver: str
     """The name by which the cluster knows the writer."""
     series: str
     number: int

@@ -6,7 +6,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-FOLLOWER_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
+CHANGE_READER_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 2)]
 Revisions = Annotated[list[Number], msgspec.Meta(max_length=1024)]
@@ -97,11 +97,12 @@ class HistoryAnswer(msgspec.Struct, frozen=True):
 
 class Report(CutRequest, frozen=True, forbid_unknown_fields=True):
     lag_ms: Number | None = None
-    """The age of the newest cut that the follower can restore, if it has one."""
+    """The age of the newest cut that the change reader can restore, if it has one."""
     pins: Annotated[list[tuple[Number, Number]], msgspec.Meta(max_length=4096)] = []
     """Pairs of shard and revision. The changes after these revisions are kept for five minutes."""
 
 
+# These two describe change readers. They keep the names under which OpenAPI has published them.
 class Follower(msgspec.Struct, frozen=True):
     name: str
     lag_ms: int

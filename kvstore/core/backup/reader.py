@@ -274,7 +274,7 @@ class Reader:
 
 
 def is_passing(error: KvError) -> bool:
-    """Whether a follower or a mirror waits and tries again. All their requests are safe to repeat."""
+    """Whether a change reader waits and tries again. All their requests are safe to repeat."""
     return error.retryable or isinstance(error, OutcomeUnknown | DiskFull)
 
 

@@ -505,8 +505,8 @@ class ActivityReply(msgspec.Struct, frozen=True, array_like=True, tag=71):
     """Each with the seconds since its end."""
 
 
-class FollowerSeen(msgspec.Struct, frozen=True, array_like=True, tag=80):
-    """A follower of the change stream has told the sender how old its newest stored cut is."""
+class ChangeReaderSeen(msgspec.Struct, frozen=True, array_like=True, tag=80):
+    """A change reader has told the sender how old its newest stored cut is."""
 
     name: Text
     lag_ms: Annotated[int, Meta(ge=0)]
@@ -639,7 +639,7 @@ PeerMessage = (
     | ActivityReply
     | AuditRequest
     | AuditReply
-    | FollowerSeen
+    | ChangeReaderSeen
     | SubscribersChanged
     | SubscribersRequest
     | SubscribersReply

@@ -1,7 +1,7 @@
 """Has the shards that this node leads delete the history and the sessions that have ended.
 
 Every entry does some of that work, so this matters when the writes stop, as they do on a full disk.
-While a disk is full, the followers of the change stream lose their pins.
+While a disk is full, the change readers lose their pins.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
 from kvstore.store.kv.ops import CompactHistory
-from kvstore.store.stream.ops import PinFollower
+from kvstore.store.stream.ops import PinChanges
 from kvstore.types import META_SHARD
 
 LOOK_S_MIN: Final = 1.0
@@ -69,8 +69,8 @@ class Overdue:
         if host.is_stopped or host.replicas.get(replica.shard) is not replica:
             return None
         try:
-            if host.full_nodes and replica.machine.has_follower_pins():
-                return PinFollower(b"", 0, 0)
+            if host.full_nodes and replica.machine.has_change_reader_pins():
+                return PinChanges(b"", 0, 0)
             return CompactHistory(0) if replica.machine.has_overdue(clock_ms) else None
         except Fatal as error:
             replica.read_failed(error)

@@ -3,9 +3,9 @@
 The node that got the request has every shard delete its history, and then asks every node to rewrite its
 tablets and to shorten its log. A node finishes that work even if the operator has left.
 
-A follower of the change stream needs a new full copy if history is deleted that it has not read. So a shard
-keeps its history while a follower is behind, unless a disk is full or the operator insists. The followers'
-pins cannot decide that, because those of an idle shard expire.
+A change reader needs a new full copy if history is deleted that it has not read. So a shard
+keeps its history while a change reader is behind, unless a disk is full or the operator insists.
+The readers' pins cannot decide that, because those of an idle shard expire.
 """
 
 from __future__ import annotations
@@ -29,12 +29,12 @@ from kvstore.types import NodeId, ShardId
 
 WATCHES_S: Final = 1.0
 """Watches get this long to read the changes that are about to be deleted."""
-FOLLOWERS_S: Final = 10.0
-"""The longest wait for the followers of the change stream to store these changes."""
+CHANGE_READERS_S: Final = 10.0
+"""The longest wait for the change readers to store these changes."""
 REPORT_S: Final = 1.0
-"""The time allowed for a follower's report to arrive, by which its cut seems newer than it is."""
+"""The time allowed for a change reader's report to arrive, by which its cut seems newer than it is."""
 WAIT_S: Final = 5.0
-"""The longest wait for one slice of a shard's history, for a node's size, and for a follower to catch up."""
+"""The longest wait for one slice of a shard's history, for a node's size, and for a reader to catch up."""
 ANSWER_S: Final = 0.5
 """The time before the caller's deadline at which it gets what is known by then."""
 POLL_S: Final = 0.05
@@ -52,7 +52,7 @@ class Reclaimed(NamedTuple):
     """The shards that have kept history, and why."""
     spared: list[str]
     cut_off: list[str]
-    """The followers that were behind: history was kept for them, or deleted nevertheless."""
+    """The change readers that were behind: history was kept for them, or deleted nevertheless."""
 
 
 class Reclaim:
@@ -65,9 +65,9 @@ class Reclaim:
         wal: Wal,
         files: Files,
         data: str,
-        followers_behind: Callable[[float], list[str]],
+        change_readers_behind: Callable[[float], list[str]],
     ) -> None:
-        self._followers_behind = followers_behind
+        self._change_readers_behind = change_readers_behind
         self._host = host
         self._runtime = host.runtime
         self._router = router
@@ -84,7 +84,7 @@ class Reclaim:
     # ---- the whole cluster -----------------------------------------------------------------------
 
     async def run(self, deadline: float, *, keeps_history: bool, is_forced: bool) -> Reclaimed:
-        """With `keeps_history`, only the history that has ended is deleted. `is_forced` spares no follower.
+        """With `keeps_history`, only the history that has ended is deleted. `is_forced` spares no reader.
 
         Raises: Unsupported below feature level 3."""
         if not self._host.features.may_reclaim:
@@ -121,12 +121,12 @@ class Reclaim:
         return Reclaimed(before, after, kept, names if spares else [], [] if spares else names)
 
     async def _wait_for_readers(self, deadline: float) -> list[str]:
-        """Let watches and followers read what has been written so far. Return the followers that have not."""
+        """Let watches and change readers read what has been written so far. Return the late readers."""
         now = self._runtime.now()
         # A quarter of the caller's time is left for the work itself.
-        until = now + min(FOLLOWERS_S, 0.75 * (deadline - now))
+        until = now + min(CHANGE_READERS_S, 0.75 * (deadline - now))
         await sleep(self._runtime, WATCHES_S)
-        while (late := self._followers_behind(now + REPORT_S)) and self._runtime.now() < until:
+        while (late := self._change_readers_behind(now + REPORT_S)) and self._runtime.now() < until:
             await sleep(self._runtime, POLL_S)
         return late
 

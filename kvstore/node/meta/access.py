@@ -1,6 +1,6 @@
 """Authenticates requests against this node's copy of the cluster's users and roles.
 
-The copy follows a record of the meta shard (`follower.py`) and is stored on every node's disk. A token that
+The copy follows a record of the meta shard (`map_updater.py`) and is kept on every node's disk. A token that
 the copy lacks may have been created a moment ago, so the node refreshes the copy before it refuses the token:
 at most ten times a second, for all waiting requests together. Users that are in the copy need no refresh, so
 they are authenticated even while this node is cut off.

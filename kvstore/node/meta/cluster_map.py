@@ -8,7 +8,7 @@
 | `settings` | `ClusterSettings` as JSON |
 | `shards` | `Splits` as JSON; missing until the number of shards is set, or is `auto` |
 | `access` | users, roles and tokens: an `access.Directory` as JSON |
-| `followers` | the names of the change stream's followers, separated by spaces |
+| `followers` | the names of the change readers, separated by spaces |
 | `quotas` | a `Quota` for each name, as JSON |
 
 A node without a record may still be a member: founders write theirs after the first boot. The record of a
@@ -34,8 +34,8 @@ from kvstore.core.placement.splits import Splits
 from kvstore.node.boot.identity import DirectoryIdentity
 from kvstore.node.features import (
     ACCESS_KEY,
+    CHANGE_READERS_KEY,
     FINAL_REMOVALS_LEVEL,
-    FOLLOWERS_KEY,
     LEVEL_KEY,
     NODE_PREFIX,
     PLACEMENT_PREFIX,
@@ -178,7 +178,7 @@ class ClusterMap:
         """The cluster's current feature level."""
         self.access = b""
         """The undecoded `access` record, or empty if there is none."""
-        self.followers = b""
+        self.change_readers = b""
         """The undecoded `followers` record."""
         self.quotas = b""
         """The undecoded `quotas` record."""
@@ -279,7 +279,7 @@ class ClusterMap:
             self.splits,
             self.level,
             self.access,
-            self.followers,
+            self.change_readers,
             self.quotas,
         )
 
@@ -302,8 +302,8 @@ class ClusterMap:
             self.level = int(value)
         elif key == ACCESS_KEY:
             self.access = value
-        elif key == FOLLOWERS_KEY:
-            self.followers = value
+        elif key == CHANGE_READERS_KEY:
+            self.change_readers = value
         elif key == QUOTAS_KEY:
             self.quotas = value
 
@@ -315,7 +315,7 @@ class ClusterMap:
             *access,
             *([(QUOTAS_KEY, self.quotas)] if self.quotas else []),
             *splits,
-            *([(FOLLOWERS_KEY, self.followers)] if self.followers else []),
+            *([(CHANGE_READERS_KEY, self.change_readers)] if self.change_readers else []),
             *((node_key(node), encode(record)) for node, record in sorted(self.nodes.items())),
             *(
                 (placement_key(shard), encode(placement))

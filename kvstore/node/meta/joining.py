@@ -30,7 +30,7 @@ from kvstore.node.boot.identity import (
     refuse_removed,
 )
 from kvstore.node.features import LEVELS, SPLITS_LEVEL
-from kvstore.node.meta import follower
+from kvstore.node.meta import map_updater
 from kvstore.node.meta.cluster_map import DEAD, ClusterMap
 from kvstore.node.peers.handshake import Addresses
 from kvstore.node.settings_of import wal_settings
@@ -49,7 +49,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True):
     founded: dict[str, str]
     addresses: tuple[NodeAddress, ...]
     members: bytes
-    """The content of the file `members` (`follower.py`)."""
+    """The content of the file `members` (`map_updater.py`)."""
     settings: dict[str, Any]
     """The content of a cluster.yaml that does not list the new node yet."""
 
@@ -69,7 +69,9 @@ def welcome(
     others = [node for node in cluster_map.running() if cluster_map.nodes[node].state != DEAD]
     settings["nodes"] = [_seed(node, cluster_map, addresses) for node in others if not is_extra(node)]
     return _encode(
-        Welcome(identity.accepted, identity.founded, addresses.all(), follower.packed(cluster_map), settings)
+        Welcome(
+            identity.accepted, identity.founded, addresses.all(), map_updater.packed(cluster_map), settings
+        )
     )
 
 
@@ -168,7 +170,7 @@ def decode_welcome(answer: bytes) -> Welcome:
 
 
 def save_membership(files: Files, directory: DataDirectory, known: Welcome, config: Config) -> None:
-    files.write_atomic(join(directory.path, follower.FILE), known.members)
+    files.write_atomic(join(directory.path, map_updater.FILE), known.members)
     # Create the log before the file `identity` says "member". After a crash in between, a member without a
     # log would refuse to start, assuming that its log was lost.
     wal, _ = Wal.open(files, join(directory.path, "wal"), wal_settings(config), directory.identity.directory)

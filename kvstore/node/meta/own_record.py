@@ -13,7 +13,7 @@ from kvstore.node.boot.agreement import Boot
 from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity, Removed
 from kvstore.node.features import ETCD_LEVEL, NODE_PREFIX, REDIS_LEVEL, SETTINGS_KEY, SPLITS_KEY, Features
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings, NodeRecord, encode, founders
-from kvstore.node.meta.follower import read_saved
+from kvstore.node.meta.map_updater import read_saved
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.node.settings_of import (

@@ -1,6 +1,6 @@
 """Tracks the cluster's feature level, and raises it on request once every node supports the new level.
 
-The level is stored in the meta shard (`follower.py`) and also spreads through heartbeats. Each node saves it,
+The level is stored in the meta shard (`map_updater.py`) and spreads through heartbeats. Each node saves it,
 so that the node knows the level even if it starts while cut off from the cluster.
 
 Raising has two phases. First every node durably raises its data directory's minimum feature level, which

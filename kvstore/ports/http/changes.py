@@ -64,10 +64,11 @@ async def changes_history(exchange: Exchange) -> None:
     exchange.reply(await exchange.service.changes.history(exchange, request))
 
 
+# Release 0.4 called change readers "followers". Paths and handlers' names are public, so they keep that word.
 @routes.add("GET", "/v1/followers", answers={200: ("", FollowerList)}, errors=(501,))
 def followers(exchange: Exchange) -> None:
     """List the continuous backups and mirrors that follow the cluster, with their lag."""
-    exchange.reply(exchange.service.changes.followers(exchange))
+    exchange.reply(exchange.service.changes.readers(exchange))
 
 
 @routes.add(
@@ -78,7 +79,7 @@ def followers(exchange: Exchange) -> None:
     errors=(404, 410, 413, 501, 503, 504),
 )
 async def report_follower(exchange: Exchange, encoded_name: str) -> None:
-    """Report a follower's lag, and keep the history that it still needs. A new name is enrolled."""
+    """Report a change reader's lag, and keep the history that it still needs. A new name is enrolled."""
     name, report = api.path_text(encoded_name, "the name"), exchange.body(Report, "a Report")
     await exchange.service.changes.report(exchange, name, report)
     exchange.reply({})
@@ -86,6 +87,6 @@ async def report_follower(exchange: Exchange, encoded_name: str) -> None:
 
 @routes.add("DELETE", "/v1/followers/{name}", errors=(404, 501, 503, 504, 507), audit="follower remove")
 async def retire_follower(exchange: Exchange, encoded_name: str) -> None:
-    """Retire a follower that has stopped for good. Its lag and its pins are dropped."""
+    """Retire a change reader that has stopped for good. Its lag and its pins are dropped."""
     await exchange.service.changes.retire(exchange, api.path_text(encoded_name, "the name"))
     exchange.reply({})

@@ -1,4 +1,4 @@
-"""The change stream: cuts, the changes of each shard between two cuts, and the followers that read them.
+"""The change stream: cuts, the changes of each shard between two cuts, and the change readers that read them.
 
 The nodes keep no state for a reader but its pins, so each request may go to any node.
 """
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from kvstore.base.runtime.promises import gather, sleep, spawn
 from kvstore.core.backup.messages import (
-    FOLLOWER_NAME,
+    CHANGE_READER_NAME,
     CutAnswer,
     CutRequest,
     Follower,
@@ -46,14 +46,14 @@ from kvstore.service.backup import timelines
 from kvstore.service.context import Context
 from kvstore.store.kv.queries import Revision
 from kvstore.store.queries import A, Query
-from kvstore.store.stream.ops import PinFollower
+from kvstore.store.stream.ops import PinChanges
 from kvstore.store.stream.queries import ChangedLeases, LeasesAt
 from kvstore.store.stream.rows import SLICE_BYTES, ChangedRows, VersionedRows, slot_of
 from kvstore.types import META_SHARD, ShardId
 
 PAGE_SLICES: Final = 8
 PIN_MS: Final = 300_000
-"""How long a follower's history is kept without a new report."""
+"""How long a change reader's history is kept without a new report."""
 
 
 class Changes:
@@ -119,44 +119,44 @@ class Changes:
         return LeasesPage(found.rows, found.applied, found.ended, following)
 
     async def report(self, context: Context, name: str, report: Report) -> None:
-        """Enrol the follower if it is new, note its lag, and move its pins."""
+        """Enrol the change reader if it is new, note its lag, and move its pins."""
         self._check(context, report)
         _check_name(name)
-        followers = self._backend.view.followers
+        change_readers = self._backend.view.change_readers
         pins = {ShardId(shard): revision for shard, revision in report.pins}
         if pins and not await has_existed(self._router, max(pins), context.deadline):
             raise Compacted(
                 f"there is no shard {max(pins)}: the cluster was restored or recovered", diverged=True
             )
-        # A full disk must not keep a backup from being taken. A later report enrols the follower.
+        # A full disk must not keep a backup from being taken. A later report enrols the change reader.
         with suppress(DiskFull):
-            await followers.enrol(name, context.deadline)
+            await change_readers.enrol(name, context.deadline)
         if report.lag_ms is not None:
-            followers.report(name, report.lag_ms)
-        if followers.may_pin:
+            change_readers.report(name, report.lag_ms)
+        if change_readers.may_pin:
             await gather(
-                spawn(self._write(context, [shard], PinFollower(name.encode(), revision, PIN_MS)))
+                spawn(self._write(context, [shard], PinChanges(name.encode(), revision, PIN_MS)))
                 for shard, revision in pins.items()
             )
 
-    def followers(self, context: Context) -> FollowerList:
+    def readers(self, context: Context) -> FollowerList:
         self._check(context)
-        lags_s = self._backend.view.followers.lags_s()
+        lags_s = self._backend.view.change_readers.lags_s()
         return FollowerList([Follower(name, round(lag_s * 1000)) for name, lag_s in lags_s.items()])
 
     async def retire(self, context: Context, name: str) -> None:
-        """Forget the follower and release its pins. If it still runs, its next report enrols it again."""
+        """Forget the reader and release its pins. If it still runs, its next report enrols it again."""
         self._check(context)
         _check_name(name)
-        await self._write(context, list(self._router.shards()), PinFollower(name.encode(), 0, 0))
-        await self._backend.view.followers.retire(name, context.deadline)
+        await self._write(context, list(self._router.shards()), PinChanges(name.encode(), 0, 0))
+        await self._backend.view.change_readers.retire(name, context.deadline)
 
     def _check(self, context: Context, request: CutRequest | None = None) -> None:
         context.caller.use(ADMIN)
         view = self._backend.view
-        if view.feature_level() < PinFollower.SPEC.level:
+        if view.feature_level() < PinChanges.SPEC.level:
             raise Unsupported(
-                f"the change stream needs feature level {PinFollower.SPEC.level}: once all nodes are "
+                f"the change stream needs feature level {PinChanges.SPEC.level}: once all nodes are "
                 "upgraded, run `kvctl cluster upgrade`"
             )
         if request is not None and request.cluster_id != view.cluster_id().hex():
@@ -174,12 +174,12 @@ class Changes:
             raise Unavailable(f"this node is not at feature level {query.LEVEL} yet", retry_after=1)
         return (await self._router.read(shard, query, "linearizable", context.deadline)).value
 
-    async def _write(self, context: Context, shards: list[ShardId], op: PinFollower) -> None:
+    async def _write(self, context: Context, shards: list[ShardId], op: PinChanges) -> None:
         await ask_shards(self._router, shards, lambda at, _: self._router.run(at, op, context.deadline))
 
 
 def _check_name(name: str) -> None:
-    if not re.fullmatch(FOLLOWER_NAME, name):
+    if not re.fullmatch(CHANGE_READER_NAME, name):
         raise InvalidArgument(
             f"a follower's name has 1 to 64 letters, digits, dots, dashes and underscores, and begins with a "
             f"letter or digit; got {name[:80]!r}"

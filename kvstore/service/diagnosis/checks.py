@@ -27,7 +27,7 @@ LOOP_LAG_S_MAX = 0.1
 FILES_SHARE_MAX = 0.8
 QUOTA_SHARE_MAX = 0.9
 BACKUP_AHEAD_S_MAX = 3600.0
-FOLLOWER_LAG_S = 60.0
+CHANGE_READER_LAG_S = 60.0
 STANDBY_LAG_S = 30.0
 SCRUB_GRACE_S = 3600.0
 NAMED_MAX = 5
@@ -86,7 +86,7 @@ def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
             found = f"not checked on {_first_few(lacking)}"
             finding = Finding(finding.check, WARNING, found, "run doctor again when all nodes answer")
         findings.append(finding)
-    return findings + _quotas(now) + _followers(now)
+    return findings + _quotas(now) + _change_readers(now)
 
 
 def _quotas(now: ClusterSample) -> list[Finding]:
@@ -107,15 +107,16 @@ def _quotas(now: ClusterSample) -> list[Finding]:
     return [Finding("quotas", OK, f"all are less than {QUOTA_SHARE_MAX:.0%} full")] if limits else []
 
 
-def _followers(now: ClusterSample) -> list[Finding]:
+def _change_readers(now: ClusterSample) -> list[Finding]:
     """A cluster without continuous backups and mirrors has no such finding."""
     lags_s: dict[str, float] = {}
     for _, metrics in now.metrics():
+        # Nodes of release 0.4 export the lag only under this earlier name.
         for of, lag_s in metrics.of("kv_follower_lag_seconds"):
             # The least lag counts, because a node that is cut off hears no reports.
             lags_s[of["follower"]] = min(lag_s, lags_s.get(of["follower"], lag_s))
     named = {f"{name} ({lag_s:,.0f} s)": lag_s for name, lag_s in sorted(lags_s.items())}
-    if late := [text for text, lag_s in named.items() if lag_s > FOLLOWER_LAG_S]:
+    if late := [text for text, lag_s in named.items() if lag_s > CHANGE_READER_LAG_S]:
         step = "see its log; if it has stopped for good: kvctl cluster followers --retire NAME"
         return [
             Finding("followers", WARNING, f"no recent moment can be restored from {_first_few(late)}", step)

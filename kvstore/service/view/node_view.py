@@ -57,7 +57,7 @@ class NodeView:
         self.activity_of_all = node.activity_survey.ask_all
         self.audit_of_all = node.audit_survey.ask_all
         self.metrics_of_siblings = node.siblings.metrics
-        self.followers = node.followers
+        self.change_readers = node.change_readers
         self.usage = node.process.usage
         self._node = node
         self._host = node.host

@@ -10,7 +10,7 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `mr` | the state of a restore or recovery (`restore/apply.py`) |
 | `mh` | the revisions that backups have pinned (`kv/compaction.py`) |
 | `mb` | the same, for backups that have an id |
-| `mf` | the same, for followers of the change stream |
+| `mf` | the same, for change readers |
 | `mi` | the ids of the shard's history (`stream/timelines.py`) |
 | `me` | how much history etcd's key space keeps (`records.KeySpace`) |
 | `ms` | the shard is sealed (`records.SealRecord`) |
@@ -52,7 +52,7 @@ ETCD: Final = b"me"
 LIMITS: Final = b"ml"
 PINS: Final = b"mh"
 NAMED_PINS: Final = b"mb"
-FOLLOWER_PINS: Final = b"mf"
+CHANGE_READER_PINS: Final = b"mf"
 TIMELINES: Final = b"mi"
 PAUSE: Final = b"mp"
 RESTORE: Final = b"mr"

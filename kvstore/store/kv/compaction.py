@@ -16,7 +16,7 @@ a few with each entry, and the revision counts as compacted as soon as one is go
 A backup may take longer than the history lasts, so it pins its revision. A pin expires unless it is renewed,
 so an abandoned backup does not block compaction for long. A pin with a name can also be released.
 
-The pin of a follower of the change stream is weaker. It does not keep the shard from splitting, since both
+The pin of a change reader is weaker. It does not keep the shard from splitting, since both
 children inherit it, and it yields to a `CompactHistory` that names a revision.
 """
 
@@ -58,7 +58,7 @@ _RECORDS_KEPT: Final = 1024
 """The most change records that are cached as they are written, so that compaction need not read them again.
 With 100 changes per record, that covers the default `history_revisions`."""
 PINS_MAX: Final = 16
-_HOLDING: Final = (keys.PINS, keys.NAMED_PINS, keys.FOLLOWER_PINS, keys.ETCD)
+_HOLDING: Final = (keys.PINS, keys.NAMED_PINS, keys.CHANGE_READER_PINS, keys.ETCD)
 
 Pins = dict[int, int]
 """Maps each pinned revision to the time, in the shard's replicated clock, at which the pin expires."""
@@ -92,13 +92,13 @@ class _Holds(NamedTuple):
     """What keeps history beyond the shard's own limits."""
 
     pins: Pins
-    followers: NamedPins
+    change_readers: NamedPins
     etcd: KeySpace | None
 
     @classmethod
     def read(cls, get: Get, clock_ms: int) -> _Holds:
-        followers = _named_pins(get, clock_ms, keys.FOLLOWER_PINS)
-        return cls(_all_pins(get, clock_ms), followers, key_space_of(get(keys.ETCD)))
+        change_readers = _named_pins(get, clock_ms, keys.CHANGE_READER_PINS)
+        return cls(_all_pins(get, clock_ms), change_readers, key_space_of(get(keys.ETCD)))
 
     def is_due(
         self,
@@ -119,7 +119,7 @@ class _Holds(NamedTuple):
                     return False
                 if etcd and before > etcd.floor and not _is_beyond(since, since_ms, now, etcd):
                     return False
-            if self.followers and _holds_back(self.followers.values(), before, now.clock_ms):
+            if self.change_readers and _holds_back(self.change_readers.values(), before, now.clock_ms):
                 return False
         return not self.is_pinned(before, now.clock_ms)
 
@@ -315,10 +315,12 @@ def pin_named(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> 
     batch.writes[keys.NAMED_PINS] = msgspec.msgpack.encode(dict(sorted(pins.items()))) if pins else None
 
 
-def pin_follower(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> None:
-    """See `PinFollower`."""
-    pins = _named_pins(batch.get, batch.clock_ms, keys.FOLLOWER_PINS) if name else {}
+def pin_changes(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> None:
+    """See `PinChanges`."""
+    pins = _named_pins(batch.get, batch.clock_ms, keys.CHANGE_READER_PINS) if name else {}
     pins.pop(name, None)
     if name and length_ms and len(pins) < PINS_MAX:
         pins[name] = revision, batch.clock_ms + length_ms
-    batch.writes[keys.FOLLOWER_PINS] = msgspec.msgpack.encode(dict(sorted(pins.items()))) if pins else None
+    batch.writes[keys.CHANGE_READER_PINS] = (
+        msgspec.msgpack.encode(dict(sorted(pins.items()))) if pins else None
+    )

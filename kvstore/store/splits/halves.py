@@ -74,7 +74,7 @@ RULES: Final[dict[bytes, Rule]] = {
     # Either child may get the retry of a request, or a late put with an ended lease.
     **dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY, keys.LEASE_TOMBSTONE), BOTH),
     **dict.fromkeys((keys.LEASE_GENERATION, keys.LIMITS, keys.RESTORE), BOTH),
-    keys.FOLLOWER_PINS: BOTH,
+    keys.CHANGE_READER_PINS: BOTH,
     keys.TIMELINES: BOTH,
     **dict.fromkeys((keys.TXN, keys.FINISHED), HEIR),
     # Neither child inherits these records: it writes its own.

@@ -1,4 +1,4 @@
-"""The op by which a follower of the change stream keeps history."""
+"""The op by which a change reader keeps history."""
 
 from __future__ import annotations
 
@@ -11,21 +11,21 @@ from kvstore.store.ops import BaseOp, Count, Runs, Spec, applies
 from kvstore.store.results import OK, Ok, Result
 from kvstore.store.write_batch import WriteBatch
 
-PIN_FOLLOWER: Final = 80
+PIN_CHANGES: Final = 80
 
 
-class PinFollower(BaseOp[Ok], frozen=True, tag=PIN_FOLLOWER):
-    """Keeps the changes after a revision for `length_ms`, in place of the follower's earlier pin."""
+class PinChanges(BaseOp[Ok], frozen=True, tag=PIN_CHANGES):
+    """Keeps the changes after a revision for `length_ms`, in place of the change reader's earlier pin."""
 
     SPEC = Spec(level=3, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     name: Annotated[bytes, Meta(max_length=64)]
-    """Empty to release the pins of all followers."""
+    """Empty to release the pins of all change readers."""
     revision: Count
     length_ms: Annotated[int, Meta(ge=0, le=3_600_000)]
     """0 releases the pin."""
 
 
-@applies(PinFollower)
-def _apply_pin(batch: WriteBatch, op: PinFollower) -> Result:
-    compaction.pin_follower(batch, op.name, op.revision, op.length_ms)
+@applies(PinChanges)
+def _apply_pin(batch: WriteBatch, op: PinChanges) -> Result:
+    compaction.pin_changes(batch, op.name, op.revision, op.length_ms)
     return [OK]

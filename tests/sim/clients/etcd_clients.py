@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from chaos.checkers.watches import check_watches
-from chaos.etcd_requests import STORED_PREFIX, Calls, Follower, Json, calls_of, outcome_of
+from chaos.etcd_requests import STORED_PREFIX, Calls, Json, WatchTracker, calls_of, outcome_of
 from chaos.history import History, Operation, Outcome
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.api.status import Status
@@ -194,14 +194,14 @@ class EtcdWatcher(Caller):
         super().__init__(cluster, number, rng)
         self.is_reader = True
         self._history = history
-        self._follower = Follower(PREFIX)
+        self._tracker = WatchTracker(PREFIX)
         self._result: dict[str, Any] = {"events": [], "begun": None}
         self._link: Link | None = None
 
     def ask_next(self) -> None:
         if self._link is not None:
             return
-        link = self._link = Link(self, "Watch", self._follower.request(), self._take, self._ended)
+        link = self._link = Link(self, "Watch", self._tracker.request(), self._take, self._ended)
         lasts_s = self.rng.uniform(0.0, 6.0)
         self.world.after(lasts_s, self._leave, link)
         self.world.after(self.rng.uniform(0, lasts_s), link.at_node, self._ask_for_progress, link)
@@ -227,15 +227,15 @@ class EtcdWatcher(Caller):
 
     def _take(self, response: Json) -> None:
         self.world.stir(b"%a" % response)
-        self._result["events"] += self._follower.take(response)
-        if self._follower.next_revision and not self._result["begun"]:
+        self._result["events"] += self._tracker.take(response)
+        if self._tracker.next_revision and not self._result["begun"]:
             self._result["begun"] = self.world.now
         if response.get("canceled"):
             self._leave(self._link)
 
     def _ended(self, error: str) -> None:
         if outcome_of(error) is None:
-            self._follower.wrong.append(f"the stream ended with {error!r}")
+            self._tracker.wrong.append(f"the stream ended with {error!r}")
         self._leave(self._link)
 
     def _leave(self, link: Link | None) -> None:
@@ -246,18 +246,18 @@ class EtcdWatcher(Caller):
 
     def catch_up(self, held: dict[str, int]) -> list[str]:
         """Read on to the end of the history, where the keys have the revisions `held`, and judge it all."""
-        follower = self._follower
+        tracker = self._tracker
         shard = self.cluster.shard_of(STORED_PREFIX)
         replicas = [each for process in self.cluster.processes.values() for each in process.replicas()]
         revision = max(each.machine.revision for each in replicas if each.shard == shard)
         self.is_stopped = False
         if self._link is None:
             self.finished()
-        if not self.world.run_while(lambda: follower.next_revision <= revision, CATCH_UP_S, 0.1):
-            follower.wrong.append(f"it stays at {follower.next_revision}, below {revision}")
+        if not self.world.run_while(lambda: tracker.next_revision <= revision, CATCH_UP_S, 0.1):
+            tracker.wrong.append(f"it stays at {tracker.next_revision}, below {revision}")
         self.is_stopped = True
         self.cluster.count("etcd_events", len(self._result["events"]))
         result = self._result | {"held": held}
         stream = Operation(self.number, "watch", PREFIX, {"is_final": True}, outcome="ok", result=result)
-        wrong = [*follower.wrong, *check_watches([*self._history.operations, stream])]
+        wrong = [*tracker.wrong, *check_watches([*self._history.operations, stream])]
         return [f"watch {self.number} of etcd's keys: {each}" for each in wrong]

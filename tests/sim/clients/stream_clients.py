@@ -1,4 +1,4 @@
-"""A follower of the change stream in the simulator, and the copy that its items make."""
+"""A change reader in the simulator, and the copy that its items make."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def full_backup(script: Script, at: NodeId = N1) -> tuple[Position, Copy]:
     return Position(script.process(at).node.boot.identity.cluster_id.hex(), positions), copy
 
 
-class Follower:
+class ChangeReader:
     """Drives a `Reader`, with each request at a random node but the last that failed, in simulated time.
 
     `on_item` gets every item. `cuts` has the copy at each cut, and `restart` resumes from the last one."""
@@ -89,7 +89,7 @@ class Follower:
         position: Position,
         copy: Copy,
         *,
-        name: str = "follower",
+        name: str = "reader",
         on_item: Callable[[Item], None] = lambda item: None,
     ) -> None:
         self.script = script
@@ -103,7 +103,7 @@ class Follower:
         self._failed_at: NodeId | None = None
         self._reader: Reader | None = None
 
-    def restart(self, *, reads: bool = True) -> Follower:
+    def restart(self, *, reads: bool = True) -> ChangeReader:
         """Without `reads` it only keeps its pins, as while the full backup is copied."""
         position, stored = self._stored
         self._copy = stored.copy()
@@ -127,7 +127,7 @@ class Follower:
         def is_there() -> bool:
             return bool(self.lost or (self.cuts and self.cuts[-1][0].begun_ms >= now_ms))
 
-        self.script.run_until(is_there, limit_s, "the follower has a new cut")
+        self.script.run_until(is_there, limit_s, "the change reader has a new cut")
         if self.lost is not None:
             raise self.lost
         return self.cuts[-1][1]

@@ -6,13 +6,13 @@ from typing import Any
 
 import msgspec
 
-from tests.sim.clients.stream_clients import Copy, Follower, full_backup
+from tests.sim.clients.stream_clients import ChangeReader, Copy, full_backup
 from tests.sim.stages.bank import JSON
 from tests.sim.stages.script import N1, Script
 
 
-def followed(script: Script, *, reads: bool = True) -> Follower:
-    return Follower(script, *full_backup(script)).restart(reads=reads)
+def followed(script: Script, *, reads: bool = True) -> ChangeReader:
+    return ChangeReader(script, *full_backup(script)).restart(reads=reads)
 
 
 def started(**options: Any) -> Script:
@@ -21,8 +21,8 @@ def started(**options: Any) -> Script:
     return script
 
 
-def assert_like_a_backup(follower: Follower) -> Copy:
-    copy, (_, backup) = follower.caught_up(), full_backup(follower.script)
+def assert_like_a_backup(reader: ChangeReader) -> Copy:
+    copy, (_, backup) = reader.caught_up(), full_backup(reader.script)
     assert (copy.rows, copy.leases, copy.records) == (backup.rows, backup.leases, backup.records)
     return copy
 

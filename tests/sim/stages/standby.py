@@ -13,7 +13,7 @@ from kvstore.base.http.messages import Response
 from kvstore.core.backup.changes import Cut, Item, Keys, Leases, Position, Records, ShardPosition
 from kvstore.core.backup.mirror import Feeder, Step, position_of
 from kvstore.types import NodeId
-from tests.sim.clients.stream_clients import Copy, Follower, full_backup
+from tests.sim.clients.stream_clients import ChangeReader, Copy, full_backup
 from tests.sim.stages.redis_stages import RedisScript
 from tests.sim.stages.script import N1, Pending, Script
 
@@ -100,7 +100,7 @@ class Mirror:
 
     def __init__(self, source: Script, standby: Standby, rng: Random) -> None:
         self._source, self._standby, self._rng = source, standby, rng
-        self._follower: Follower | None = None
+        self._reader: ChangeReader | None = None
         self._queue: deque[Step] = deque()
         self._pending: Pending | None = None
         self._sent: list[Step] = []
@@ -119,8 +119,8 @@ class Mirror:
         self._queue.append(self._claim)
 
     def kill(self) -> None:
-        if self._follower is not None:
-            self._follower.kill()
+        if self._reader is not None:
+            self._reader.kill()
         self._queue.clear()
         self._pending = None
 
@@ -163,6 +163,6 @@ class Mirror:
             position, copy = full_backup(self._source)
             take((Leases([*copy.leases.values()]), Records(copy.records), Keys(0, 0, [*copy.rows.values()])))
             take((Cut(begun_ms, int(self._source.world.now * 1000) + 1, position),))
-        self._follower = Follower(
+        self._reader = ChangeReader(
             self._source, position, Copy(), on_item=lambda item: take((item,))
         ).restart()

@@ -92,7 +92,7 @@ def test_a_node_that_waits_to_join_has_started(tmp_path, started, absent):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("unit", "status"), [("archive", "following"), ("mirror", "mirroring")])
-def test_a_follower_starts_while_its_cluster_is_down(tmp_path, started, absent, unit, status):
+def test_a_change_reader_starts_while_its_cluster_is_down(tmp_path, started, absent, unit, status):
     [line] = re.findall(r"ExecStart=\S+(.*)", (PROJECT / f"deploy/kvstore-{unit}.service").read_text())
     line = Template(line.replace("/var/lib/", "")).substitute(
         KEEP=7, FULL_EVERY="24h", TO=absent, MIRROR_OPTIONS=""

@@ -193,7 +193,7 @@ CASES: dict[str, Case] = {
     "changes.keys": Case("admin", lambda s, c: s.changes.keys(c, SHARD, messages.KeysRequest("", 1, 1))),
     "changes.leases": Case("admin", lambda s, c: s.changes.leases(c, SHARD, messages.LeasesRequest(""))),
     "changes.report": Case("admin", lambda s, c: s.changes.report(c, "a", messages.Report(""))),
-    "changes.followers": Case("admin", lambda s, c: s.changes.followers(c)),
+    "changes.readers": Case("admin", lambda s, c: s.changes.readers(c)),
     "changes.retire": Case("admin", lambda s, c: s.changes.retire(c, "a")),
     "standbys.claim": Case("admin", lambda s, c: s.standbys.claim(c, MirrorClaim("5f", "paris", "pid 1"))),
     "standbys.feed": Case("admin", lambda s, c: s.standbys.feed(c, MirrorFeed(b"id", 1, 1))),

@@ -21,7 +21,7 @@ VALUE = bytes(400_000)
 NEVER_HELD = """
 BoundHistory
 Adopt Ask BeginRecovery BeginTimeline Claim Commit CompactHistory Decide EndRecovery EndRestore EndStandby
-EtcdCompact EtcdOpen EtcdRenew EtcdRenewGeneration Extend Finish GiveBack Leave Own Pause PinFollower
+EtcdCompact EtcdOpen EtcdRenew EtcdRenewGeneration Extend Finish GiveBack Leave Own Pause PinChanges
 PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartStandIns Take
 Fail TakeInTurn SetBarrier LiftBarrier DecideSwitchover
 """

@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from kvstore.node.backup.followers import Followers
+from kvstore.node.backup.change_readers import ChangeReaders
 from kvstore.node.disk import maintenance, rewrites
 from kvstore.node.disk.full_nodes import FullNodes
 from kvstore.node.disk.overdue import Overdue
@@ -142,9 +142,9 @@ def stream_keeps_deleted_puts() -> Iterator[None]:
 @planted(
     0,
     "a reclaim cuts off a mirror without need",
-    shown_by=f"{STAGED}test_a_reclaim_spares_a_follower_that_is_behind",
+    shown_by=f"{STAGED}test_a_reclaim_spares_a_change_reader_that_is_behind",
     sign="was cut off",
 )
-def reclaim_ignores_followers() -> Iterator[None]:
-    with patch.object(Followers, "behind", lambda *_: []):
+def reclaim_ignores_change_readers() -> Iterator[None]:
+    with patch.object(ChangeReaders, "behind", lambda *_: []):
         yield

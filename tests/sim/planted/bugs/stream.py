@@ -91,22 +91,22 @@ def journal_hides_its_gap() -> Iterator[None]:
 
 @planted(
     0,
-    "the children of a shard do not inherit its followers' pins",
+    "the children of a shard do not inherit its change readers' pins",
     shown_by=TESTS + "test_pins_keep_the_history_through_a_split_and_then_expire",
 )
-def split_drops_follower_pins() -> Iterator[None]:
-    with patch.dict(halves.RULES, {keys.FOLLOWER_PINS: halves.NEITHER}):
+def split_drops_reader_pins() -> Iterator[None]:
+    with patch.dict(halves.RULES, {keys.CHANGE_READER_PINS: halves.NEITHER}):
         yield
 
 
 @planted(
     0,
-    "a follower's pins stay while a disk is full",
+    "a change reader's pins stay while a disk is full",
     shown_by=TESTS + "test_a_full_disk_and_a_retirement_release_the_pins",
     sign="the history is freed",
 )
-def follower_pins_fill_the_disk() -> Iterator[None]:
-    with patch.object(Machine, "has_follower_pins", lambda self: False):
+def reader_pins_fill_the_disk() -> Iterator[None]:
+    with patch.object(Machine, "has_change_reader_pins", lambda self: False):
         yield
 
 

@@ -59,7 +59,7 @@ SCALED = {
 PATIENCE_S = 8.0
 """For a healthy cluster to answer."""
 RUN_S_MAX = 6.0
-"""Followers and mirrors are killed within this time, and started again."""
+"""Archivers and mirrors are killed within this time, and started again."""
 FINISH_S = 60.0
 """After the healing, every copy must have been compared within this time."""
 SLACK_S = 2.5

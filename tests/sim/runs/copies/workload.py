@@ -22,7 +22,7 @@ NOT_BY_CLIENTS = {
     "etcd.EtcdRestore": "restores propose it",
     "redis.RedisRestore": "restores propose it",
     "txn.Pause": "backups propose it",
-    "stream.": "followers propose them",
+    "stream.": "change readers propose them",
     "standby.": "mirrors and promotions propose them",
     "switchover.": "they change nothing that is copied",
     "splits.": "the scenario's splits propose them",

@@ -11,7 +11,7 @@ import pytest
 
 from kvstore.base.config.settings import History
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.backup import reader
+from kvstore.core.backup import reader as reading
 from kvstore.core.backup.changes import Keys, Leases, StreamLost
 from kvstore.core.wire import peer
 from kvstore.store import commands, journal
@@ -20,7 +20,7 @@ from kvstore.store.kv.queries import Revision
 from kvstore.store.stream import queries, rows
 from kvstore.store.txn.ops import DECIDE
 from kvstore.types import NodeId
-from tests.sim.clients.stream_clients import PACKED, Follower, full_backup
+from tests.sim.clients.stream_clients import PACKED, ChangeReader, full_backup
 from tests.sim.stages.bank import JSON, OPENING, Bank, incr, put
 from tests.sim.stages.change_stream import assert_like_a_backup, followed, grant, started
 from tests.sim.stages.recovering import lose, recover
@@ -73,8 +73,8 @@ class Transfers:
         self.script.cluster.request(self.rng.choice(NODES), "POST", "/v1/txn", JSON, body, done)
         world.after(3.0, done, None)
 
-    def check(self, follower: Follower) -> None:
-        for cut, copy in follower.cuts:
+    def check(self, reader: ChangeReader) -> None:
+        for cut, copy in reader.cuts:
             balances = dict.fromkeys(self.accounts, 0)
             receipts = {int(key[8:]): row[1] for key, row in copy.rows.items() if key.startswith(b"receipt-")}
             for receipt in receipts.values():
@@ -110,70 +110,70 @@ def delay_reads(script: Script, rng: Random) -> None:
         router.read = late
 
 
-def cuts_under_faults(seed: int, cut_count: int = 50) -> Follower:
+def cuts_under_faults(seed: int, cut_count: int = 50) -> ChangeReader:
     script, rng = started(seed=seed, shards=2), Random(seed)
-    with patch.object(reader, "CUT_S", 0.0):
-        follower = followed(script)
+    with patch.object(reading, "CUT_S", 0.0):
+        reader = followed(script)
         transfers = Transfers(script, seed, clients=8)
         # Transfers cost processor time, so they are rare while no cut is being taken.
-        follower.on_item = lambda item: transfers.hurry(0.2)
+        reader.on_item = lambda item: transfers.hurry(0.2)
 
         def cuts(share: float) -> None:
             delay_reads(script, rng)
-            wanted = len(follower.cuts) + share * cut_count
-            script.run_until(lambda: len(follower.cuts) >= wanted, 30.0, "the follower takes cuts")
+            wanted = len(reader.cuts) + share * cut_count
+            script.run_until(lambda: len(reader.cuts) >= wanted, 30.0, "the change reader takes cuts")
             script.run(rng.uniform(0, 0.1))
 
         cuts(0.3)
         script.kill(victim := rng.choice(NODES))
         cuts(0.15)
         script.restart(victim)
-        follower.kill()
+        reader.kill()
         script.run(0.2)
-        follower.restart()
+        reader.restart()
         cuts(0.15)
-        follower.kill()
+        reader.kill()
         script.set_cluster(rng.choice([each for each in NODES if each != victim]), shards=4)
         script.run_until(
             lambda: script.process(victim).node.cluster_map.splits.copy_below > 0, 30.0, "a copy"
         )
-        follower.restart()
+        reader.restart()
         script.wait_for_seal()
         cuts(0.2)
-        follower.restart()
+        reader.restart()
         cuts(0.2)
         transfers.is_running = False
-        follower.caught_up()
-        transfers.check(follower)
-    assert len(follower.cuts[-1][0].position.shards) > 2
+        reader.caught_up()
+        transfers.check(reader)
+    assert len(reader.cuts[-1][0].position.shards) > 2
     script.check()
-    return follower
+    return reader
 
 
 @pytest.mark.parametrize(
     "seed", [pytest.param(seed, marks=pytest.mark.soak if seed else pytest.mark.slow) for seed in range(20)]
 )
 def test_fifty_cuts_under_transfers_kills_and_a_splitare_whole(seed: int) -> None:
-    follower = cuts_under_faults(seed)
-    assert any(shard.ahead for cut, _ in follower.cuts for shard in cut.position.shards), "no cut was hard"
-    receipts = [row[0] for item in follower.items if isinstance(item, Keys) for row in item.rows]
+    reader = cuts_under_faults(seed)
+    assert any(shard.ahead for cut, _ in reader.cuts for shard in cut.position.shards), "no cut was hard"
+    receipts = [row[0] for item in reader.items if isinstance(item, Keys) for row in item.rows]
     assert len(receipts) > 200, "transfers went on"
 
 
 @pytest.mark.slow
 def test_cuts_between_overlapping_transfers_are_whole_and_repeat_nothing() -> None:
     script = started(shards=4)
-    with patch.object(reader, "CUT_S", 0.0):
-        follower, transfers = followed(script), Transfers(script, 1, clients=16)
+    with patch.object(reading, "CUT_S", 0.0):
+        reader, transfers = followed(script), Transfers(script, 1, clients=16)
         delay_reads(script, Random(1))
         transfers.hurry(0.6)
         script.run(0.6)
         transfers.is_running = False
-        follower.caught_up()
-    transfers.check(follower)
-    assert any(shard.ahead for cut, _ in follower.cuts for shard in cut.position.shards), "no cut was hard"
+        reader.caught_up()
+    transfers.check(reader)
+    assert any(shard.ahead for cut, _ in reader.cuts for shard in cut.position.shards), "no cut was hard"
     receipts = [
-        row[0] for item in follower.items if isinstance(item, Keys) for row in item.rows if b"rec" in row[0]
+        row[0] for item in reader.items if isinstance(item, Keys) for row in item.rows if b"rec" in row[0]
     ]
     assert len(receipts) == len(set(receipts)), "a change is repeated"
 
@@ -191,12 +191,12 @@ def test_a_cut_waits_for_the_rest_of_a_transaction_and_holds_up_no_other() -> No
     bank.transfer(N3)
     bank.wait_until_held(0, 1)
     script.run_until(lambda: not bank.is_held(0), 1.0, "the first shard has committed")
-    follower = Follower(script, position, copy).restart()
+    reader = ChangeReader(script, position, copy).restart()
     script.run(0.05)
     assert bank.ask(N1, [put(bank.key_in(shard, "other-"), "") for shard in (0, 2)]).status == 200
     assert bank.is_held(1)
-    script.run_until(lambda: bool(follower.cuts), 5.0, "a cut")
-    found = follower.cuts[0][1].rows
+    script.run_until(lambda: bool(reader.cuts), 5.0, "a cut")
+    found = reader.cuts[0][1].rows
     balances = [int(found[account.encode()][1]) for account in bank.accounts]
     assert balances == [OPENING - 1, OPENING + 1, OPENING], "a cut is torn"
 
@@ -233,7 +233,7 @@ def test_the_stream_carries_all_that_a_backup_has() -> None:
     script = started(nodes=4, shards=2)
     grant(script, "old")
     script.fill(N1, 30, "folder/")
-    follower = followed(script)
+    reader = followed(script)
     grant(script, "short", "2s")
     script.ask(N1, "PUT", "/v1/kv/leased?lease=short", b"v", {"Content-Type": "a/b"})
     script.ask(N1, "PUT", "/v1/kv/brief?ttl=2s", b"v")
@@ -242,7 +242,7 @@ def test_the_stream_carries_all_that_a_backup_has() -> None:
     assert script.ask(N1, "PUT", "/v1/roles/reader", b'{"grants": ["read a/"]}', JSON).status in (200, 201)
     script.ask(N1, "PUT", "/v1/kv/longer?ttl=1m", b"v")
     assert script.ask(N1, "POST", "/v1/queues/print/items", b"job").status in (200, 201)
-    copy = assert_like_a_backup(follower)
+    copy = assert_like_a_backup(reader)
     assert ({b"leased", b"brief"} <= copy.rows.keys(), len(copy.leases), len(copy.records)) == (True, 2, 1)
 
     assert script.ask(N1, "DELETE", "/v1/kv?prefix=folder/&confirm=*").status == 200
@@ -250,10 +250,10 @@ def test_the_stream_carries_all_that_a_backup_has() -> None:
     assert any(key.startswith(b"_kvstore/queues/") for key in copy.rows)
     assert script.ask(N1, "DELETE", "/v1/queues/print").status == 200
     script.run(10.0)
-    copy = assert_like_a_backup(follower)
+    copy = assert_like_a_backup(reader)
     assert (list(copy.rows), copy.leases) == ([b"longer"], {})
-    assert sum(isinstance(item, Leases) and item.is_reset for item in follower.items) == 1
-    clock_ms = follower.cuts[-1][0].position.clocks()(b"longer")
+    assert sum(isinstance(item, Leases) and item.is_reset for item in reader.items) == 1
+    clock_ms = reader.cuts[-1][0].position.clocks()(b"longer")
     assert 46_000 < copy.rows[b"longer"][4] - clock_ms < 50_000, "an idle shard's clock stands still"
 
 
@@ -266,30 +266,30 @@ def test_the_stream_is_refused_by_name_below_its_feature_level() -> None:
     assert (refused.status, b"feature level 3" in refused.body) == (501, True)
 
 
-def test_a_standby_refuses_to_be_followed_and_can_retire_a_follower() -> None:
+def test_a_standby_refuses_to_be_followed_and_can_retire_a_change_reader() -> None:
     standby = Standby()
-    follower = followed(standby)
-    follower.caught_up()
-    follower.kill()
+    reader = followed(standby)
+    reader.caught_up()
+    reader.kill()
     standby.claim()
     standby.feed(Leases([], is_reset=True), cut_of_source(1))
-    body = msgspec.json.encode({"cluster_id": follower.cuts[0][0].position.cluster_id})
+    body = msgspec.json.encode({"cluster_id": reader.cuts[0][0].position.cluster_id})
     refused = standby.ask(N1, "POST", "/v1/changes", body, JSON)
     assert (refused.status, b"a standby has no change stream" in refused.body) == (501, True)
-    assert standby.ask(N1, "DELETE", "/v1/followers/follower").status == 200
+    assert standby.ask(N1, "DELETE", "/v1/followers/reader").status == 200
 
 
 @pytest.mark.slow
 def test_small_pages_end_inside_a_transaction_and_go_on_in_the_children() -> None:
     script = started(shards=1)
-    follower = followed(script)
-    follower.caught_up()
-    follower.kill()
+    reader = followed(script)
+    reader.caught_up()
+    reader.kill()
     body = msgspec.json.encode({"then": [put(f"key-{number}", "v") for number in range(60)]})
     assert script.ask(N1, "POST", "/v1/txn", body, JSON).status == 200
-    send, held = follower._send, []
+    send, held = reader._send, []
 
-    def hold_the_second_page(request: reader.Request, done: Any) -> None:
+    def hold_the_second_page(request: reading.Request, done: Any) -> None:
         if b'"ordinal":16' in request.body and not held:
             held.append((request, done))
         else:
@@ -297,54 +297,54 @@ def test_small_pages_end_inside_a_transaction_and_go_on_in_the_children() -> Non
 
     with (
         patch.object(rows, "SLICE_WORK", 2 * rows.PUT_WORK),
-        patch.object(follower, "_send", hold_the_second_page),
+        patch.object(reader, "_send", hold_the_second_page),
     ):
-        follower.restart()
+        reader.restart()
         script.run_until(lambda: bool(held), 2.0, "the first page is read")
         script.put(N1, "key-59", "later")
         script.split(2)
         send(*held[0])
-        cut_count = len(follower.cuts)
-        script.run_until(lambda: len(follower.cuts) > cut_count, 5.0, "a cut")
-    assert [row[1] for row in follower.cuts[cut_count][1].rows.values()] == [b"v"] * 60
-    assert sum(len(item.rows) for item in follower.items if isinstance(item, Keys)) == 60
-    assert_like_a_backup(follower)
+        cut_count = len(reader.cuts)
+        script.run_until(lambda: len(reader.cuts) > cut_count, 5.0, "a cut")
+    assert [row[1] for row in reader.cuts[cut_count][1].rows.values()] == [b"v"] * 60
+    assert sum(len(item.rows) for item in reader.items if isinstance(item, Keys)) == 60
+    assert_like_a_backup(reader)
 
 
 @pytest.mark.slow
 def test_leases_are_listed_again_when_their_changes_are_forgotten() -> None:
     script = started(shards=1)
     grant(script, "revoked")
-    follower = followed(script)
-    follower.caught_up()
-    follower.kill()
+    reader = followed(script)
+    reader.caught_up()
+    reader.kill()
     with patch.object(journal, "LEASES_MAX", 2), patch.object(queries, "PAGE_LEASES", 2):
         script.ask(N1, "DELETE", "/v1/leases/revoked")
         for number in range(5):
             grant(script, f"lease-{number}")
             script.run(0.3)
-        assert len(assert_like_a_backup(follower.restart()).leases) == 5
+        assert len(assert_like_a_backup(reader.restart()).leases) == 5
 
 
 @pytest.mark.slow
 def test_pins_keep_the_history_through_a_split_and_then_expire() -> None:
     script = with_short_history(shards=1)
-    follower = followed(script, reads=False)
+    reader = followed(script, reads=False)
     script.run(0.1)
     script.fill(N1, 20, "before")
     script.split(2)
     script.fill(N1, 20, "after")
     assert [script.replica(N1, child).machine.compacted for child in (1, 2)] == [0, 0], "history is gone"
-    follower.read()
-    assert len(assert_like_a_backup(follower).rows) == 40
+    reader.read()
+    assert len(assert_like_a_backup(reader).rows) == 40
 
     with patch("kvstore.service.backup.changes.PIN_MS", 1000):
-        follower.restart().caught_up()
-    follower.kill()
+        reader.restart().caught_up()
+    reader.kill()
     script.run(1.5)
     script.fill(N1, 40, "missed")
     with pytest.raises(StreamLost, match="away too long"):
-        follower.restart().caught_up()
+        reader.restart().caught_up()
 
 
 @pytest.mark.slow
@@ -352,32 +352,32 @@ def test_a_full_disk_and_a_retirement_release_the_pins() -> None:
     script = with_short_history(shards=1)
 
     def is_pinned() -> bool:
-        return script.replica(N1).machine.engine.get(keys.FOLLOWER_PINS) is not None
+        return script.replica(N1).machine.engine.get(keys.CHANGE_READER_PINS) is not None
 
-    follower = followed(script, reads=False)
+    reader = followed(script, reads=False)
     script.run_until(is_pinned, 1.0, "the history is pinned")
-    follower.kill()
-    assert script.ask(N2, "DELETE", "/v1/followers/follower").status == 200
+    reader.kill()
+    assert script.ask(N2, "DELETE", "/v1/followers/reader").status == 200
     script.run_until(lambda: not is_pinned(), 1.0, "the pin is released")
 
-    follower.restart(reads=False)
+    reader.restart(reads=False)
     script.run_until(is_pinned, 1.0, "the history is pinned")
     script.fill(N1, 20)
     script.cluster.machines[N3].files.capacity_bytes = 0
     script.run_until(lambda: script.replica(N1).machine.compacted > 10, 10.0, "the history is freed")
-    follower.restart(reads=False)
+    reader.restart(reads=False)
     script.run(0.5)
     assert not is_pinned()
 
 
-def test_a_follower_gets_through_a_reclaim_but_not_through_a_restore() -> None:
+def test_a_change_reader_gets_through_a_reclaim_but_not_through_a_restore() -> None:
     script = started(shards=1)
-    follower = followed(script)
-    follower.caught_up()
+    reader = followed(script)
+    reader.caught_up()
     script.fill(N1, 3)
     script.ask(N1, "DELETE", "/v1/kv?prefix=k&confirm=*")
     assert script.ask(N1, "POST", "/v1/cluster/reclaim").status == 200
-    assert_like_a_backup(follower)
+    assert_like_a_backup(reader)
 
     def step(**fields: Any) -> Any:
         headers = PACKED | {"Content-Type": "application/msgpack"}
@@ -386,48 +386,48 @@ def test_a_follower_gets_through_a_reclaim_but_not_through_a_restore() -> None:
 
     step(step="end", id=step(step="begin", id=b"backup", revision=1 << 50)["id"])
     with pytest.raises(StreamLost, match="restored"):
-        follower.caught_up()
+        reader.caught_up()
 
 
 @pytest.mark.slow
-def test_a_follower_that_has_writes_which_a_recovery_lost_is_told() -> None:
+def test_a_change_reader_that_has_writes_which_a_recovery_lost_is_told() -> None:
     script = started(shards=1)
     script.lead(N2)
-    follower = followed(script)
+    reader = followed(script)
     script.part(N1)
     script.put(N2, "lost", "v")
-    assert b"lost" in follower.caught_up().rows
+    assert b"lost" in reader.caught_up().rows
     lose(script, N2, N3)
     script.mend()
     script.run(2.0)
     recover(script)
     script.fill(N1, 3)
     with pytest.raises(StreamLost, match="recovered"):
-        follower.caught_up()
+        reader.caught_up()
 
 
 @pytest.mark.slow
-def test_an_idle_cluster_writes_nothing_for_a_follower_and_all_nodes_see_it_die() -> None:
+def test_an_idle_cluster_writes_nothing_for_a_change_reader_and_all_nodes_see_it_die() -> None:
     script = started(shards=1)
 
     def written() -> list[int]:
         return [process.node.wal.bytes_written for process in script.cluster.processes.values()]
 
     def lags_s(*names: NodeId) -> list[float]:
-        return [script.process(name).node.followers.lags_s()["follower"] for name in names]
+        return [script.process(name).node.change_readers.lags_s()["reader"] for name in names]
 
-    with patch.object(reader, "RENEW_S", 1.0):
-        follower = followed(script)
+    with patch.object(reading, "RENEW_S", 1.0):
+        reader = followed(script)
         script.run(3.0)
-        before, cut_count = written(), len(follower.cuts)
+        before, cut_count = written(), len(reader.cuts)
         script.run(5.0)
-    assert (written(), len(follower.cuts) - cut_count) == (before, 5), "an idle cluster has written"
+    assert (written(), len(reader.cuts) - cut_count) == (before, 5), "an idle cluster has written"
     assert max(lags_s(*NODES)) < 2
-    follower.kill()
+    reader.kill()
     script.kill(N3)
     script.restart(N3)
     script.run(4.0)
     assert min(lags_s(*NODES)) >= 4
-    assert script.ask(N2, "DELETE", "/v1/followers/follower").status == 200
+    assert script.ask(N2, "DELETE", "/v1/followers/reader").status == 200
     script.run(0.5)
-    assert [script.process(name).node.followers.lags_s() for name in NODES] == [{}] * 3
+    assert [script.process(name).node.change_readers.lags_s() for name in NODES] == [{}] * 3

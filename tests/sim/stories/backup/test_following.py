@@ -16,7 +16,7 @@ from kvstore.types import NodeId
 from tests.sim.stages.script import SHARD, Script
 
 
-class Follower:
+class Subscriber:
     """Follows keys of the only shard, as a node's copy of documents does."""
 
     wants_prev = False
@@ -35,8 +35,8 @@ class Follower:
         raise AssertionError(f"the history before {oldest} is gone")
 
 
-def followed(edit=lambda config: config) -> tuple[Script, NodeId, Follower]:
-    """A cluster, a node without a replica, and its follower of `wanted/`, whose poll skips other keys."""
+def followed(edit=lambda config: config) -> tuple[Script, NodeId, Subscriber]:
+    """A cluster, a node without a replica, and its subscriber of `wanted/`, whose poll skips other keys."""
     script = Script(nodes=5, edit=edit)
     script.start()
     script.run(2.0)
@@ -44,11 +44,11 @@ def followed(edit=lambda config: config) -> tuple[Script, NodeId, Follower]:
     away = next(
         name for name, each in script.cluster.processes.items() if SHARD not in each.node.host.replicas
     )
-    follower = Follower(script, away, Interest(None, b"wanted/"))
+    subscriber = Subscriber(script, away, Interest(None, b"wanted/"))
     script.run(1.5)
     script.put(script.leader(), "other", "1")
     script.run(0.1)
-    return script, away, follower
+    return script, away, subscriber
 
 
 def count_messages(script: Script) -> Counter:
@@ -63,21 +63,21 @@ def count_messages(script: Script) -> Counter:
 
 
 def test_only_a_wanted_key_wakes_a_node_without_a_replica() -> None:
-    script, away, follower = followed()
+    script, away, subscriber = followed()
     leader, counts = script.leader(), count_messages(script)
     script.fill(leader, 100)
     assert counts[leader, away, peer.ForwardReply] <= 2
     script.put(leader, "wanted/a", "1")
     script.ask(leader, "DELETE", "/v1/kv/wanted/a")
     script.run(0.1)
-    assert follower.keys == [b"wanted/a", b"wanted/a"]
+    assert subscriber.keys == [b"wanted/a", b"wanted/a"]
 
 
 @pytest.mark.slow
-def test_a_follower_that_joins_a_skipping_poll_gets_its_keys_at_once() -> None:
+def test_a_subscriber_that_joins_a_skipping_poll_gets_its_keys_at_once() -> None:
     script, away, first = followed()
     script.fill(script.leader(), 5)
-    second = Follower(script, away, Interest(b"exact"))
+    second = Subscriber(script, away, Interest(b"exact"))
     for _ in range(3):
         script.put(script.leader(), "exact", "1")
         script.run(0.7)
@@ -85,8 +85,8 @@ def test_a_follower_that_joins_a_skipping_poll_gets_its_keys_at_once() -> None:
 
 
 @pytest.mark.slow
-def test_a_skipping_follower_keeps_ahead_of_compaction_across_a_change_of_leader() -> None:
-    script, _, follower = followed(
+def test_a_skipping_subscriber_keeps_ahead_of_compaction_across_a_change_of_leader() -> None:
+    script, _, subscriber = followed(
         lambda config: replace(config, history=replace(config.history, revisions=40))
     )
     leader = script.leader()
@@ -96,7 +96,7 @@ def test_a_skipping_follower_keeps_ahead_of_compaction_across_a_change_of_leader
     script.run_until(lambda: script.leader() is not None, 10.0, "a new leader")
     script.put(script.leader(), "wanted/a", "1")
     script.run(6.0)
-    assert follower.keys == [b"wanted/a"]
+    assert subscriber.keys == [b"wanted/a"]
 
 
 @pytest.mark.slow
@@ -124,7 +124,7 @@ def test_a_feed_stays_fresh_when_its_node_loses_the_replica() -> None:
     script.run(2.0)
     nodes = {name: each.node for name, each in script.cluster.processes.items()}
     for name in nodes:
-        Follower(script, name, Interest(None, b"wanted/"))
+        Subscriber(script, name, Interest(None, b"wanted/"))
     script.run(FRESH_S + 1)
     script.set_cluster(replication=1, force=True)
 

@@ -9,7 +9,7 @@ import pytest
 
 from kvstore.core.backup.changes import Diverged
 from kvstore.core.backup.reader import Request
-from tests.sim.clients.stream_clients import Follower
+from tests.sim.clients.stream_clients import ChangeReader
 from tests.sim.stages.change_stream import assert_like_a_backup, followed, grant, started
 from tests.sim.stages.disk_snapshots import snapshot
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -26,29 +26,29 @@ def alone(level: int | None = None) -> Script:
     return script
 
 
-def assert_refused(follower: Follower) -> None:
-    cut_count, follower.lost = len(follower.cuts), None
-    follower.script.run(3.0)
-    assert (type(follower.lost), len(follower.cuts)) == (Diverged, cut_count), "two histories are spliced"
+def assert_refused(reader: ChangeReader) -> None:
+    cut_count, reader.lost = len(reader.cuts), None
+    reader.script.run(3.0)
+    assert (type(reader.lost), len(reader.cuts)) == (Diverged, cut_count), "two histories are spliced"
 
 
 @pytest.mark.parametrize("is_same_term", [False, True])
 @pytest.mark.parametrize("count", [1, 3, 9], ids=["fewer", "as many", "more"])
 def test_other_writes_at_the_same_revisions_are_refused_for_good(is_same_term: bool, count: int) -> None:
     script = alone()
-    follower = followed(script)
+    reader = followed(script)
     set_back = snapshot(script)
     if is_same_term:
         script.kill(N1)
         script.start()
     script.fill(N1, 3, "undone")
-    follower.caught_up()
-    follower.kill()
+    reader.caught_up()
+    reader.kill()
     term = script.replica(N1).machine.applied_term
     set_back()
     for _ in range(2):
         script.fill(N1, count, "other")
-        assert_refused(follower.restart())
+        assert_refused(reader.restart())
     assert (script.replica(N1).machine.applied_term == term) == is_same_term
 
 
@@ -57,61 +57,61 @@ def test_a_backup_is_not_continued_in_the_children_of_another_history() -> None:
     followed(script).kill()
     set_back = snapshot(script)
     script.fill(N1, 3, "undone")
-    follower = followed(script, reads=False)
+    reader = followed(script, reads=False)
     set_back()
     script.fill(N1, 9, "other")
     script.split(2)
-    assert_refused(follower.restart())
+    assert_refused(reader.restart())
 
 
 def test_a_page_of_another_history_completes_no_cut() -> None:
     script = alone()
-    follower = followed(script)
-    follower.caught_up()
-    set_back, send, held = snapshot(script), follower._send, []
+    reader = followed(script)
+    reader.caught_up()
+    set_back, send, held = snapshot(script), reader._send, []
 
     def hold_pages(request: Request, done: Any) -> None:
         held.append((request, done)) if request.target.endswith("/keys") else send(request, done)
 
-    with patch.object(follower, "_send", hold_pages):
+    with patch.object(reader, "_send", hold_pages):
         script.fill(N1, 3, "undone")
         script.run_until(lambda: bool(held), 3.0, "a page is asked for")
     set_back()
     script.fill(N1, 9, "other")
     send(*held[0])
-    assert_refused(follower)
+    assert_refused(reader)
 
 
 def test_a_snapshot_with_all_copied_keys_is_followed_without_the_lost_leases() -> None:
     script = alone()
-    follower = followed(script)
+    reader = followed(script)
     script.fill(N1, 3)
     set_back = snapshot(script)
     for number in range(5):
         grant(script, f"undone-{number}")
-    follower.caught_up()
-    follower.kill()
+    reader.caught_up()
+    reader.kill()
     script.fill(N1, 3, "unseen")
     set_back()
     grant(script, "other")
-    assert list(assert_like_a_backup(follower.restart()).leases) == [b"other"]
+    assert list(assert_like_a_backup(reader.restart()).leases) == [b"other"]
 
 
 def test_an_upgrade_is_followed_and_its_undoing_is_refused() -> None:
     script = alone(level=3)
-    follower = followed(script)
-    follower.caught_up()
+    reader = followed(script)
+    reader.caught_up()
     set_back = snapshot(script)
     script.kill(N1)
     script.cluster.machines[N1].supported = 4
     script.start()
     assert script.ask(N1, "POST", "/v1/cluster/upgrade").status == 200
     script.fill(N1, 3, "undone")
-    assert_like_a_backup(follower)
-    follower.kill()
+    assert_like_a_backup(reader)
+    reader.kill()
     set_back()
     script.fill(N1, 9, "other")
-    assert_refused(follower.restart())
+    assert_refused(reader.restart())
 
 
 @pytest.mark.slow

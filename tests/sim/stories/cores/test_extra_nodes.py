@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from kvstore.node.features import SUPPORTED
-from kvstore.node.meta import follower
+from kvstore.node.meta import map_updater
 from kvstore.types import NodeId
 from tests.sim.runs.scenario import SHORT_LOGS
 from tests.sim.stages import recovering
@@ -105,7 +105,7 @@ def test_a_removed_node_leaves_no_files_after_a_crash_at_each_step(power_loss: b
 def test_an_admission_before_a_power_cut_is_continued_under_the_same_id() -> None:
     story = Machines(1, 1, 1)
     story.of[N1].restart(2)
-    story.crash_at_step(N1, 0, f"{CORES}/2/{follower.FILE}")
+    story.crash_at_step(N1, 0, f"{CORES}/2/{map_updater.FILE}")
     story.run_through_crashes(8.0)
     assert EXTRA in story.members(N2)
     story.of[N1].start()
@@ -117,7 +117,7 @@ def test_an_admission_before_a_power_cut_is_continued_under_the_same_id() -> Non
 def test_a_damaged_directory_does_not_keep_a_node_that_never_ran() -> None:
     story = Machines(1, 1, 1)
     story.of[N1].restart(2)
-    story.crash_at_step(N1, 0, f"{CORES}/2/{follower.FILE}")
+    story.crash_at_step(N1, 0, f"{CORES}/2/{map_updater.FILE}")
     story.run_through_crashes(8.0)
     assert EXTRA in story.members(N2)
     story.of[N1].files.flip(f"{CORES}/2/identity", 20)

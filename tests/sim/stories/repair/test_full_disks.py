@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from kvstore.node.features import SUPPORTED
-from tests.sim.clients.stream_clients import Follower, full_backup
+from tests.sim.clients.stream_clients import ChangeReader, full_backup
 from tests.sim.runs.bad_day import full_disks
 from tests.sim.runs.bad_day.full_disks import FREE_BYTES_MIN, VALUE, leave_free
 from tests.sim.stages.recovering import DEAD, ask, lose, recover
@@ -104,28 +104,28 @@ def test_a_reclaim_says_what_it_has_freed_and_spares_what_it_is_told_to() -> Non
     assert script.ask(N1, "GET", "/v1/kv/k0?revision=20").status == 410
 
 
-def _with_a_follower_behind() -> tuple[Script, Follower]:
+def _with_a_reader_behind() -> tuple[Script, ChangeReader]:
     script = _started(nodes=1)
-    follower = Follower(script, *full_backup(script)).restart()
-    follower.caught_up()
-    follower.kill()
+    reader = ChangeReader(script, *full_backup(script)).restart()
+    reader.caught_up()
+    reader.kill()
     script.fill(N1, 5)
-    return script, follower
+    return script, reader
 
 
-def test_a_reclaim_spares_a_follower_that_is_behind() -> None:
-    script, follower = _with_a_follower_behind()
+def test_a_reclaim_spares_a_change_reader_that_is_behind() -> None:
+    script, reader = _with_a_reader_behind()
     reclaimed = _reclaim(script)
-    assert not script.replica(N1).machine.compacted, "the follower was cut off"
+    assert not script.replica(N1).machine.compacted, "the change reader was cut off"
     assert (len(reclaimed["spared"]), reclaimed["cut_off"], reclaimed["kept"]) == (1, [], [])
-    follower.restart().caught_up()
+    reader.restart().caught_up()
     assert _reclaim(script)["spared"] == []
     assert script.replica(N1).machine.compacted
 
 
 @pytest.mark.parametrize("query", ["?force=1", ""], ids=["forced", "full"])
-def test_a_reclaim_names_the_follower_that_it_cuts_off(query: str) -> None:
-    script, _ = _with_a_follower_behind()
+def test_a_reclaim_names_the_change_reader_that_it_cuts_off(query: str) -> None:
+    script, _ = _with_a_reader_behind()
     if not query:
         leave_free(script.cluster, N1, FREE_BYTES_MIN // 2)
     reclaimed = _reclaim(script, query)

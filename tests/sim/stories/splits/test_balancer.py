@@ -12,7 +12,7 @@ from kvstore.core.placement.splits import Splits
 from kvstore.node.features import SPLITS_KEY
 from kvstore.node.meta import balancer
 from kvstore.node.meta.cluster_map import decode_splits, encode
-from kvstore.node.meta.follower import FILE
+from kvstore.node.meta.map_updater import FILE
 from kvstore.node.txn.resolver import TxnResolver
 from kvstore.store import commands
 from kvstore.store.restore.ops import PinHistory
@@ -275,7 +275,7 @@ def test_a_balancer_with_an_outdated_map_drops_no_replica() -> None:
     script = begin()
     script.lead(N1, META_SHARD)
     node = script.process(N1).node
-    node.map_follower._is_asking = True
+    node.map_updater._is_asking = True
     node.cluster_map.take([(b"settings", b'{"replication":1,"virtual_nodes":64}')], 1)
     script.run(balancer.IDLE_CHECK_S + 2.0)
     assert voters(script, SHARD) == {N1, N2, N3}

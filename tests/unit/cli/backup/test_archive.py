@@ -184,7 +184,7 @@ def test_a_file_of_a_diverged_copy_is_refused(script, followed, tmp_path):
     assert "changes-0000000007: it does not begin where the file before it ends" in warnings[0]
 
 
-def test_a_follower_that_finds_a_file_missing_takes_a_new_full_backup(script, followed):
+def test_an_archiver_that_finds_a_file_missing_takes_a_new_full_backup(script, followed):
     (followed / "changes-0000000004").unlink()
     script.follow(followed.parent, until=18)
     assert restored(followed.parent) == 18
@@ -286,7 +286,7 @@ def test_no_cut_counts_for_the_lag_without_a_full_backup(script, tmp_path, monke
     assert script.restorable == all_restored(tmp_path) != []
 
 
-def test_a_running_follower_notices_that_a_file_was_deleted(script, followed):
+def test_a_running_archiver_notices_that_a_file_was_deleted(script, followed):
     def delete_a_file(number):
         (followed / "changes-0000000004").unlink(missing_ok=True)
         return at(number)
@@ -300,7 +300,7 @@ def test_a_series_whose_history_was_lost_is_not_resumed_after_a_restart(script, 
     before = contents(followed)
     with monkeypatch.context() as patch:
         patch.setattr(script, "time_ms", Mock(side_effect=Diverged))
-        patch.setattr(following.Follower, "_new_series", Mock(side_effect=BackupError("killed")))
+        patch.setattr(following.Archiver, "_new_series", Mock(side_effect=BackupError("killed")))
         with pytest.raises(BackupError, match="killed"):
             script.follow(followed.parent, until=20)
     script.follow(followed.parent, until=20)
@@ -314,7 +314,7 @@ def test_a_later_backup_of_a_lost_history_is_never_published(script, followed, m
     assert pruned(followed.parent, 9) == [0, 5, 15]
 
 
-def test_verify_finds_a_splice_that_a_follower_without_timelines_made(script, followed, monkeypatch):
+def test_verify_finds_a_splice_that_an_archiver_without_timelines_made(script, followed, monkeypatch):
     state_at = scripted_stream.state_at
     monkeypatch.setattr(scripted_stream, "state_at", lambda number: state_at(number) | {b"unseen": b"v"})
     script.fulls_at = {14}
@@ -327,7 +327,7 @@ def test_verify_finds_a_splice_that_a_follower_without_timelines_made(script, fo
 
 
 @pytest.mark.parametrize("is_spliced", [False, True])
-def test_a_follower_that_drops_the_timelines_continues_an_archive(script, tmp_path, monkeypatch, is_spliced):
+def test_an_archiver_that_drops_the_timelines_continues_an_archive(script, tmp_path, monkeypatch, is_spliced):
     end_of, state_at = following.writing.end_of, scripted_stream.state_at
 
     def as_release_0_4(series):
@@ -346,7 +346,7 @@ def test_a_follower_that_drops_the_timelines_continues_an_archive(script, tmp_pa
     assert run_kvctl("backup", "verify", str(tmp_path)).exit_code == (7 if is_spliced else 0)
 
 
-def test_a_clock_that_is_ahead_hides_no_dead_follower_from_the_doctor(script, tmp_path, monkeypatch):
+def test_a_clock_that_is_ahead_hides_no_dead_archiver_from_the_doctor(script, tmp_path, monkeypatch):
     monkeypatch.setattr(scripted_stream, "Cut", partial(Cut, skew_ms=60_000))
     script.follow(tmp_path, until=3)
     now = datetime.fromtimestamp(at(3) / 1000, UTC)

@@ -49,9 +49,12 @@ def test_the_stream_continues_a_backup_and_shows_its_lag(run: Run, cluster: Live
         assert copy.leases == {b"w7": [b"w7", 90_000]}
     listed = json.loads(run("cluster", "followers", "-o", "json").stdout)["followers"]
     assert [each["name"] for each in listed] == ["offsite"]
-    assert "offsite" in run("cluster", "followers", "-o", "table").stdout
+    for command, heading in (("change-readers", "CHANGE READER"), ("followers", "FOLLOWER")):
+        table = run("cluster", command, "-o", "table").stdout
+        assert table.startswith(heading)
+        assert "offsite" in table
     assert "there is no follower 'other'" in run("cluster", "followers", "--retire", "other").stderr
-    assert run("cluster", "followers", "--retire", "offsite").exit_code == 0
+    assert run("cluster", "change-readers", "--retire", "offsite").exit_code == 0
     assert "offsite" not in run("cluster", "followers").stdout
 
 

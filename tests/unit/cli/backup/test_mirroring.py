@@ -81,7 +81,7 @@ def test_the_doctor_of_the_source_warns_if_no_node_knows_of_a_recent_moment(lags
         f"n{each}": NodeScrape(Metrics([("kv_follower_lag_seconds", {"follower": "a"}, each)]))
         for each in lags_s
     }
-    assert [each.state for each in checks._followers(ClusterSample(0.0, {}, [], [], scrapes))] == states
+    assert [each.state for each in checks._change_readers(ClusterSample(0.0, {}, [], [], scrapes))] == states
 
 
 def test_each_side_gets_only_its_own_certificates_and_token(monkeypatch, tmp_path) -> None:

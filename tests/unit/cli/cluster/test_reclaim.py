@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.node.backup.followers import Followers
+from kvstore.node.backup.change_readers import ChangeReaders
 from kvstore.node.disk import reclaim
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.conftest import Run
@@ -32,8 +32,11 @@ def test_only_a_running_backup_keeps_history_from_a_reclaim(
 
 
 @pytest.mark.slow
-def test_a_reclaim_says_what_became_of_a_follower_that_is_behind(run: Run) -> None:
-    with patch.object(Followers, "behind", lambda *_: ["mirror-1"]), patch.object(reclaim, "FOLLOWERS_S", 0):
+def test_a_reclaim_says_what_became_of_a_change_reader_that_is_behind(run: Run) -> None:
+    with (
+        patch.object(ChangeReaders, "behind", lambda *_: ["mirror-1"]),
+        patch.object(reclaim, "CHANGE_READERS_S", 0),
+    ):
         spared, forced = run("cluster", "reclaim"), run("cluster", "reclaim", "--force")
     assert (spared.exit_code, "history is kept, because mirror-1" in spared.stderr) == (0, True), (
         spared.stderr

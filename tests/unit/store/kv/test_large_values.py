@@ -12,7 +12,7 @@ from kvstore.store.etcd.space import PREFIX
 from kvstore.store.format import keys, records
 from kvstore.store.kv.ops import BoundHistory, CompactHistory, SeparateValues, Touch
 from kvstore.store.quotas.use import page_of
-from kvstore.store.stream.ops import PinFollower
+from kvstore.store.stream.ops import PinChanges
 from tests.sim.world.large_values import large_above
 from tests.support.tablets import Tablet, make_engines, packed
 
@@ -141,7 +141,7 @@ def test_the_history_stays_near_its_bound_unless_it_is_pinned(tablet, size):
     tablet.run(SeparateValues(), BoundHistory(10 * size))
     tablet.reopen()
     assert 9 < versions_after_puts() < 12
-    tablet.run(PinFollower(b"mirror", tablet.machine.revision, 1000))
+    tablet.run(PinChanges(b"mirror", tablet.machine.revision, 1000))
     assert versions_after_puts() > 40
     assert not tablet.machine.has_overdue(tablet.clock_ms)
     tablet.clock_ms += 1000

@@ -1,7 +1,7 @@
-"""The followers of the change stream, and how far each lags.
+"""The change readers, and how far each lags.
 
-The meta shard has their names, so a follower that has died is still known. Their lags are only in memory, so
-that an idle cluster writes nothing: the node that gets a follower's report passes it to all others.
+The meta shard has their names, so a reader that has died is still known. Their lags are only in memory, so
+that an idle cluster writes nothing: the node that gets a change reader's report passes it to all others.
 """
 
 from __future__ import annotations
@@ -9,33 +9,33 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.core.wire.peer import FollowerSeen
+from kvstore.core.wire.peer import ChangeReaderSeen
 from kvstore.errors import InvalidArgument, NotFound
-from kvstore.node.features import FOLLOWERS_KEY
+from kvstore.node.features import CHANGE_READERS_KEY
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.host import Host
 from kvstore.types import NodeId
 
-FOLLOWERS_MAX: Final = 16
+CHANGE_READERS_MAX: Final = 16
 
 
-class Followers:
+class ChangeReaders:
     def __init__(self, host: Host, records: MetaRecords, cluster_map: ClusterMap) -> None:
         self._host = host
         self._records = records
         self._map = cluster_map
         self._cut_at: dict[str, float] = {}
-        """When each follower's newest restorable cut began, by this node's clock."""
+        """When each change reader's newest restorable cut began, by this node's clock."""
         self._known_at: dict[str, float] = {}
-        """When this node learned of each follower. Without a report, its lag counts from then."""
-        host.register({FollowerSeen: self._on_seen})
+        """When this node learned of each change reader. Without a report, its lag counts from then."""
+        host.register({ChangeReaderSeen: self._on_seen})
         cluster_map.on_change.append(self._update)
         self._update()
 
     @property
     def may_pin(self) -> bool:
-        """No history is kept for followers while a disk is full."""
+        """No history is kept for change readers while a disk is full."""
         return not self._host.full_nodes
 
     def lags_s(self) -> dict[str, float]:
@@ -43,7 +43,7 @@ class Followers:
         return {name: now - self._cut_at.get(name, since) for name, since in self._known_at.items()}
 
     def behind(self, moment: float) -> list[str]:
-        """The followers that have reported no stored cut that began after `moment`."""
+        """The change readers that have reported no stored cut that began after `moment`."""
         return [name for name in self._known_at if self._cut_at.get(name, moment) <= moment]
 
     async def enrol(self, name: str, deadline: float) -> None:
@@ -53,40 +53,40 @@ class Followers:
             names = _names(stored)
             if name in names:
                 return None
-            if len(names) >= FOLLOWERS_MAX:
+            if len(names) >= CHANGE_READERS_MAX:
                 raise InvalidArgument(
-                    f"the cluster has {FOLLOWERS_MAX} followers, which is the most: retire one with "
+                    f"the cluster has {CHANGE_READERS_MAX} followers, which is the most: retire one with "
                     "`kvctl cluster followers --retire NAME`"
                 )
             return " ".join(sorted([*names, name])).encode()
 
         if name not in self._known_at:
-            await self._records.replace(FOLLOWERS_KEY, with_it, deadline)
+            await self._records.replace(CHANGE_READERS_KEY, with_it, deadline)
 
     async def retire(self, name: str, deadline: float) -> None:
         """Raises: NotFound; the errors of a write."""
 
         def without_it(stored: bytes | None) -> bytes:
             names = _names(stored)
-            # After a recovery of the meta shard, the nodes may know of a follower that it has lost.
+            # After a recovery of the meta shard, the nodes may know of a change reader that it has lost.
             if name not in names and name not in self._known_at:
                 raise NotFound(f"there is no follower {name!r}; the cluster has {', '.join(names) or 'none'}")
             return " ".join(each for each in names if each != name).encode()
 
-        await self._records.replace(FOLLOWERS_KEY, without_it, deadline)
+        await self._records.replace(CHANGE_READERS_KEY, without_it, deadline)
 
     def report(self, name: str, lag_ms: int) -> None:
-        seen = FollowerSeen(name, lag_ms)
+        seen = ChangeReaderSeen(name, lag_ms)
         self._on_seen(self._host.me, seen)
         for node in self._host.peers:
             self._host.post(node, Lane.CONTROL, seen)
 
-    def _on_seen(self, _node: NodeId, seen: FollowerSeen) -> None:
+    def _on_seen(self, _node: NodeId, seen: ChangeReaderSeen) -> None:
         if seen.name in self._known_at:
             self._cut_at[seen.name] = self._host.runtime.now() - seen.lag_ms / 1000
 
     def _update(self) -> None:
-        now, names = self._host.runtime.now(), _names(self._map.followers)
+        now, names = self._host.runtime.now(), _names(self._map.change_readers)
         self._known_at = {name: self._known_at.get(name, now) for name in names}
         self._cut_at = {name: at for name, at in self._cut_at.items() if name in names}
 

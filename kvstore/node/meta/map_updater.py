@@ -69,7 +69,7 @@ def read_saved(files: Files, data: str, cluster_map: ClusterMap) -> None:
     cluster_map.take(saved.rows, saved.revision)
 
 
-class MapFollower:
+class MapUpdater:
     def __init__(self, cluster_map: ClusterMap, host: Host, router: Router, files: Files, data: str) -> None:
         self._map = cluster_map
         self._host = host

@@ -1,4 +1,4 @@
-"""`kvctl cluster followers`."""
+"""`kvctl cluster change-readers`."""
 
 from __future__ import annotations
 
@@ -15,21 +15,38 @@ from kvstore.client.transport import codec
 
 TIMEOUT_S = 10.0
 ROUTE = "/v1/followers"
+_retire = click.option("--retire", metavar="NAME", help="Forget this reader, which has stopped for good.")
 
 
-@click.command(cls=Command)
-@click.option("--retire", metavar="NAME", help="Forget this follower, which has stopped for good.")
-def followers(settings: Settings, retire: str | None) -> None:
+@click.command("change-readers", cls=Command)
+@_retire
+def readers(settings: Settings, retire: str | None) -> None:
     """List the continuous backups and mirrors that follow the cluster, and how far each lags.
 
-    A follower stays listed after it has stopped, and its growing lag raises an alert, until you retire it.
+    A reader stays listed after it has stopped, and its growing lag raises an alert, until you retire it.
     One that still runs is listed again at once.
 
     \b
     Examples:
-      kvctl cluster followers
-      kvctl cluster followers --retire offsite
+      kvctl cluster change-readers
+      kvctl cluster change-readers --retire offsite
     """
+    _list_or_retire(settings, retire, "change reader")
+
+
+@click.command(cls=Command)
+@_retire
+def followers(settings: Settings, retire: str | None) -> None:
+    """The earlier name of `kvctl cluster change-readers`. It is not about Raft's followers.
+
+    \b
+    Examples:
+      kvctl cluster followers
+    """
+    _list_or_retire(settings, retire, "follower")
+
+
+def _list_or_retire(settings: Settings, retire: str | None, noun: str) -> None:
     with closing(settings.driver(TIMEOUT_S, is_long=False)) as driver:
         if retire is not None:
             target = f"{ROUTE}/{codec.path_segment(codec.key_bytes(retire))}"
@@ -41,6 +58,6 @@ def followers(settings: Settings, retire: str | None) -> None:
         settings.show(found)
     elif found["followers"]:
         rows = ([each["name"], f"{each['lag_ms'] / 1000:,.1f}s"] for each in found["followers"])
-        output.table(["FOLLOWER", "LAG"], rows)
+        output.table([noun.upper(), "LAG"], rows)
     else:
-        settings.hint("the cluster has no followers")
+        settings.hint(f"the cluster has no {noun}s")

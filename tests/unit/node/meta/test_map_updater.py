@@ -7,7 +7,7 @@ import pytest
 from kvstore.base.runtime.promises import spawn
 from kvstore.errors import Compacted
 from kvstore.node.meta.cluster_map import ClusterMap, DesiredPlacement, encode, placement_key
-from kvstore.node.meta.follower import FILE
+from kvstore.node.meta.map_updater import FILE
 from kvstore.store.kv import queries
 from kvstore.types import META_SHARD, NodeId, ShardId
 from tests.sim.stages.script import N1, Script
@@ -105,6 +105,6 @@ def test_a_desired_placement_that_is_not_in_a_new_scan_is_forgotten(script: Scri
     """The node has missed the deletion, and the history that contains it has been compacted."""
     node = script.process(without_meta(script)).node
     node.cluster_map.desired_placements[SHARD] = DesiredPlacement((N1,))
-    node.map_follower._failed(Compacted("the history is gone"))
+    node.map_updater._failed(Compacted("the history is gone"))
     script.run(8.0)
     assert node.cluster_map.desired_placements == {}
