@@ -20,11 +20,12 @@ FLOAT_BYTES_MAX: Final = 5 * 1024 - 1
 FLOAT: Final = re.compile(
     rb"(?P<sign>[+-]?)(?:"
     rb"(?P<infinity>inf(?:inity)?)"
-    rb"|0x(?P<hex>[0-9a-f]+(?:\.[0-9a-f]*)?|\.[0-9a-f]+)(?:p(?P<twos>[+-]?[0-9]+))?"
-    rb"|(?P<decimal>[0-9]+(?:\.[0-9]*)?|\.[0-9]+)(?:e(?P<tens>[+-]?[0-9]+))?)",
+    rb"|0x(?P<hex>[0-9a-f]++(?:\.[0-9a-f]*+)?|\.[0-9a-f]++)(?:p(?P<twos>[+-]?[0-9]++))?"
+    rb"|(?P<decimal>[0-9]++(?:\.[0-9]*+)?|\.[0-9]++)(?:e(?P<tens>[+-]?[0-9]++))?)",
     re.IGNORECASE,
 )
-"""Matches the numbers that C's `strtod` accepts, except NaN."""
+"""Matches the numbers that C's `strtod` accepts, except NaN. It never backtracks over digits, which would
+stall the event loop on a long text."""
 _INTEGER: Final = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 
 

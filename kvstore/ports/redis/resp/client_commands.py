@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from kvstore.ports.redis.resp.connection import Connection
 
 LABEL_BYTES_MAX: Final = 1024
-_LABEL: Final = re.compile(rb"[!-~]*")
+_LABEL: Final = re.compile(rb"[!-~]*+")
 
 
 @handles("hello")
