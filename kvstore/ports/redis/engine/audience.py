@@ -52,16 +52,20 @@ class Counts:
     def __init__(self) -> None:
         self.of: dict[Kind, dict[bytes, int]] = {kind: {} for kind in Kind}
         self._matchers: dict[bytes, Callable[[bytes], object]] = {}
+        self.patterns = globs.PatternIndex()
 
     def set(self, kind: Kind, name: bytes, count: int) -> None:
         if count:
+            if kind is Kind.PATTERN and name not in self.of[kind]:
+                self.patterns.add(name)
             self.of[kind][name] = count
         elif self.of[kind].pop(name, 0) and kind is Kind.PATTERN:
             self._matchers.pop(name, None)
+            self.patterns.remove(name)
 
     def by_pattern(self, channel: bytes, pace: Pace) -> Work[int]:
         total, patterns = 0, self.of[Kind.PATTERN]
-        for pattern in list(patterns):
+        for pattern in self.patterns.candidates(channel):
             work = 1 + len(pattern) * len(channel) // _STEPS_PER_UNIT
             if count := patterns.get(pattern):
                 if (matches := self._matchers.get(pattern)) is None:

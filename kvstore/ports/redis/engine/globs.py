@@ -1,6 +1,7 @@
 """The patterns of KEYS, SCAN and PSUBSCRIBE: `*`, `?`, `[a-c]`, `[^a]`, and a backslash to escape."""
 
 import re
+from collections import Counter
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Final
@@ -8,6 +9,47 @@ from typing import Final
 from kvstore.ports.redis.engine.replies import TooLarge
 
 PATTERN_BYTES_MAX: Final = 1024
+_PREFIX: Final = re.compile(rb"[^*?\[\\]{0,128}")
+"""Matches a pattern's literal start. Its bounded length bounds the lookups for one name."""
+
+
+class PatternIndex:
+    """A set of patterns, grouped by their literal start, so that a name is compared with few of them."""
+
+    def __init__(self) -> None:
+        self._by_prefix: dict[bytes, dict[bytes, int]] = {}
+        self._added_count = 0
+        self._lengths: Counter[int] = Counter()
+        """The number of patterns for each length of prefix."""
+
+    def add(self, pattern: bytes) -> None:
+        """The pattern must not be in the set yet."""
+        prefix = _prefix_of(pattern)
+        self._by_prefix.setdefault(prefix, {})[pattern] = self._added_count
+        self._added_count += 1
+        self._lengths[len(prefix)] += 1
+
+    def remove(self, pattern: bytes) -> None:
+        prefix = _prefix_of(pattern)
+        del self._by_prefix[prefix][pattern]
+        if not self._by_prefix[prefix]:
+            del self._by_prefix[prefix]
+        self._lengths[len(prefix)] -= 1
+        if not self._lengths[len(prefix)]:
+            del self._lengths[len(prefix)]
+
+    def candidates(self, name: bytes) -> list[bytes]:
+        """Returns the patterns that may match the name, in the order in which they were added."""
+        found: dict[bytes, int] = {}
+        for length in self._lengths:
+            found.update(self._by_prefix.get(name[:length], ()))
+        return sorted(found, key=found.__getitem__)
+
+
+def _prefix_of(pattern: bytes) -> bytes:
+    match = _PREFIX.match(pattern)
+    assert match is not None, "the prefix may be empty"
+    return match[0]
 
 
 @lru_cache(maxsize=256)

@@ -39,7 +39,7 @@ from kvstore.store.kv.queries import Get
 from kvstore.store.redis.space import PREFIXES
 
 PATTERNS_MAX: Final = 10_000
-"""A node accepts this many distinct patterns, because each message is compared with all of them."""
+"""A node accepts this many distinct patterns, because a message may have to be compared with all."""
 HELD_BYTES_MAX: Final = 64 << 20
 """A node's subscriptions may use this much memory. Each counts as its name plus `_SUBSCRIPTION_BYTES`."""
 _SUBSCRIPTION_BYTES: Final = 400
@@ -232,9 +232,9 @@ class Subscriptions:
 
     async def _patterns_of(self, channel: bytes, slices: Slices) -> list[bytes]:
         found = []
-        for pattern, matches in list(self._matchers.items()):
+        for pattern in self._census.own.patterns.candidates(channel):
             await slices.pause()
-            if matches(channel):
+            if (matches := self._matchers.get(pattern)) and matches(channel):
                 found.append(pattern)
         return found
 
