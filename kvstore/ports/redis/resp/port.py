@@ -91,7 +91,7 @@ class RedisPort:
         for connection in [each for each in self.connections.values() if each.opened_s >= since_s]:
             subscriber = connection.subscriber
             asks_sentinel = subscriber.count or connection.last_command.startswith("sentinel|")
-            if connection.pipeline.used_databases or not (asks_sentinel and subscriber.has_only_local):
+            if connection.pipeline.used_databases or not (asks_sentinel and subscriber.has_only_sentinels):
                 connection.dismiss()
 
     @property

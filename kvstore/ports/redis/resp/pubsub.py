@@ -7,15 +7,16 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.runtime.promises import Promise
-from kvstore.base.runtime.turns import Slices
+from kvstore.base.runtime.promises import Promise, sleep
+from kvstore.base.runtime.turns import Slices, detach
 from kvstore.ports.redis.engine.audience import REPORTS, Kind
 from kvstore.ports.redis.engine.outcomes import PAUSE
-from kvstore.ports.redis.engine.replies import Error, Push, Reply, encode
+from kvstore.ports.redis.engine.replies import CommandError, Error, Push, Reply, encode
 from kvstore.ports.redis.engine.table import Arguments
 from kvstore.ports.redis.resp import sentinel
 from kvstore.ports.redis.resp.handlers import ANSWERED, Answered, handles
-from kvstore.ports.redis.service.checks import may_use
+from kvstore.ports.redis.service.checks import may_publish, may_use
+from kvstore.ports.redis.service.master import SWITCH
 from kvstore.ports.redis.service.publications import Starts
 from kvstore.ports.redis.service.subscriptions import Revisions
 
@@ -31,6 +32,8 @@ subcommands itself, from its own node's subscribers."""
 _NAMES_AT_ONCE: Final = 500
 """SUBSCRIBE, UNSUBSCRIBE and their variants handle this many channels or patterns at a time. Before the next
 ones, they wait until the other nodes know the new subscriber counts."""
+_JOIN_S: Final = 0.5
+"""A subscription to Sentinel's channels is confirmed after this long, even if no majority answers."""
 _UNSUBSCRIBE: Final = {
     Kind.CHANNEL: b"unsubscribe",
     Kind.PATTERN: b"punsubscribe",
@@ -47,6 +50,9 @@ class Subscriber:
         self._is_flush_due = False
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in Kind}
         self.count = 0
+        self._local: dict[bytes, float] = {}
+        """Sentinel's channels on which only this node's announcements arrive so far, and since when."""
+        self._is_joining = False
         self._starts: Starts | None = None
         self._left_s: OrderedDict[tuple[Kind, bytes], float] = OrderedDict()
         """When subscriptions ended, oldest first, while commands that arrived before then may be queued."""
@@ -60,33 +66,44 @@ class Subscriber:
 
     @property
     def has_only_local(self) -> bool:
+        """Whether none of its subscriptions gets published messages."""
+        return self.count == len(self._local)
+
+    @property
+    def has_only_sentinels(self) -> bool:
         """Whether all its subscriptions, if it has any, are to Sentinel's channels."""
         channels = self.names[Kind.CHANNEL]
-        return self.count == len(channels) and _are_local(Kind.CHANNEL, channels)
+        return self.count == len(channels) and _are_sentinels(Kind.CHANNEL, channels)
 
     def needs_no_grant(self, command: str, words: Arguments) -> bool:
         """Whether this is a SUBSCRIBE or UNSUBSCRIBE of Sentinel's channels alone."""
         if command not in ("subscribe", "unsubscribe"):
             return False
         names = words[1:] or self.names[Kind.CHANNEL]
-        return bool(names) and _are_local(Kind.CHANNEL, names)
+        return bool(names) and _are_sentinels(Kind.CHANNEL, names)
 
-    async def start_of(self, kind: Kind, names: Arguments) -> Revisions:
+    def _began_s(self, kind: Kind, names: Arguments) -> float:
         """A subscription begins when its command arrived. But it follows the connection's earlier commands at
         a database, and the end of an earlier subscription to the same name, so that no message repeats."""
         connection = self._connection
         left_s = max(self._left_s.get((kind, name), 0.0) for name in names) if self._left_s else 0.0
-        began_s = max(connection.arrived_s, connection.pipeline.answered_s, left_s)
+        return max(connection.arrived_s, connection.pipeline.answered_s, left_s)
+
+    async def start_of(self, kind: Kind, names: Arguments) -> Revisions:
+        connection, began_s = self._connection, self._began_s(kind, names)
         starts = self._starts
         if starts is None or not starts.covers(began_s):
             starts = await self._subscriptions.start_of(connection.new_context(), began_s)
         self._starts = starts if connection.has_queued_input else None
         return starts.at(began_s)
 
-    def add(self, kind: Kind, name: bytes, after: Revisions) -> None:
+    def add(self, kind: Kind, name: bytes, after: Revisions | None) -> None:
+        """Without `after`, the subscription is local until `_join` has found its start."""
         if name not in self.names[kind]:
-            if _are_local(kind, [name]):
+            if kind is Kind.CHANNEL and name == SWITCH:
                 self._connection.port.master.want()
+            if after is None:
+                self._local[name] = self._began_s(kind, [name])
             else:
                 self._subscriptions.add(self, kind, name, after)
             self.names[kind][name] = None
@@ -94,7 +111,7 @@ class Subscriber:
 
     def remove(self, kind: Kind, name: bytes) -> None:
         if name in self.names[kind]:
-            if not _are_local(kind, [name]):
+            if kind is not Kind.CHANNEL or self._local.pop(name, None) is None:
                 self._subscriptions.remove(self, kind, name)
                 self._note_left(kind, name)
             del self.names[kind][name]
@@ -125,12 +142,7 @@ class Subscriber:
     ) -> None:
         """Calls `change` to (un)subscribe each name, and sends its reply once the other nodes know of it."""
         connection = self._connection
-        if _are_local(kind, names):
-            for name in names:
-                if connection.is_open:
-                    connection.write(encode(change(name), connection.protocol))
-                    await connection.pause()
-            return
+        is_local = _are_sentinels(kind, names) and (adds or self.has_only_local)
         for start in range(0, len(names), _NAMES_AT_ONCE):
             if start:
                 await connection.held.until_sent()
@@ -142,8 +154,44 @@ class Subscriber:
                     connection.write(encode(change(name), connection.protocol))
                     await connection.pause()
             finally:
-                spread = connection.port.census.spread(connection.new_context().deadline if adds else None)
-                spread.on_done(partial(self._on_spread, released))
+                if is_local:
+                    connection.port.backend.runtime.call_later(_JOIN_S, released.resolve, None)
+                    detach(self._join(released))
+                else:
+                    spread = connection.port.census.spread(
+                        connection.new_context().deadline if adds else None
+                    )
+                    spread.on_done(partial(self._on_spread, released))
+            if is_local:
+                await connection.held.until_sent()
+
+    async def _join(self, joined: Promise[None]) -> None:
+        """Makes the local subscriptions get published messages too, if the user has the grant for that. It
+        keeps trying in an outage, because Sentinel's clients must stay subscribed just then."""
+        if self._is_joining:
+            return
+        connection, port = self._connection, self._connection.port
+        self._is_joining = True
+        while self._may_join() and (waiting := dict(self._local)):
+            context = connection.new_context()
+            try:
+                starts = await self._subscriptions.start_of(context, min(waiting.values()))
+                for name, began_s in waiting.items():
+                    if self._local.get(name) == began_s and self._may_join():
+                        self._subscriptions.check(Kind.CHANNEL, [name])
+                        self._subscriptions.add(self, Kind.CHANNEL, name, starts.at(began_s))
+                        del self._local[name]
+                await port.census.spread(context.deadline)
+            except CommandError:
+                self._local = dict.fromkeys(self._local, port.now())
+                await sleep(port.backend.runtime, _JOIN_S)
+        self._is_joining = False
+        joined.resolve(None)
+
+    def _may_join(self) -> bool:
+        connection = self._connection
+        level = connection.port.backend.view.feature_level()
+        return connection.is_open and bool(may_publish(connection.caller, level))
 
     def _on_spread(self, released: Promise[None], spread: Promise[bool]) -> None:
         if not spread.result():
@@ -189,7 +237,7 @@ async def subscribe(kind: Kind, connection: Connection, names: Arguments) -> Ans
     subscriptions, subscriber = connection.port.subscriptions, connection.subscriber
     subscriptions.check(kind, names)
     connection.flush()
-    after = () if _are_local(kind, names) else await subscriber.start_of(kind, names)
+    after = None if _are_sentinels(kind, names) else await subscriber.start_of(kind, names)
 
     def add(name: bytes) -> Push:
         # Check again after each await: grants may have changed, or the limit on subscriptions be reached.
@@ -227,7 +275,7 @@ async def report_locally(name: str, connection: Connection, arguments: Arguments
         await connection.pause()
 
 
-def _are_local(kind: Kind, names: Iterable[bytes]) -> bool:
+def _are_sentinels(kind: Kind, names: Iterable[bytes]) -> bool:
     return kind is Kind.CHANNEL and all(name in sentinel.CHANNELS for name in names)
 
 

@@ -10,31 +10,31 @@ from kvstore.ports.redis.engine.audience import Kind
 from kvstore.ports.redis.engine.replies import NULL_ARRAY, CommandError, Map, Push, Reply, encode
 from kvstore.ports.redis.engine.table import Arguments
 from kvstore.ports.redis.resp.handlers import handles
+from kvstore.ports.redis.service.master import SWITCH, master_names
 from kvstore.types import NodeId, machine_of
 
 if TYPE_CHECKING:
     from kvstore.ports.redis.resp.connection import Connection
     from kvstore.ports.redis.resp.port import RedisPort
 
-SWITCH: Final = b"+switch-master"
 CHANNELS: Final = frozenset(
     b"+switch-master +sdown -sdown +odown -odown +sentinel +slave +reboot +slave-reconf-done "
     b"+replica-reconf-done".split()
 )
-"""The channels to which Sentinel's clients subscribe. They are local, and carry no users' messages."""
+"""The channels to which Sentinel's clients subscribe. That needs neither a grant nor a majority."""
 
 
 @handles("sentinel|get-master-addr-by-name")
 async def master_address(connection: Connection, arguments: Arguments) -> Reply:
     port, name = connection.port, arguments[0]
-    if name not in _names(port) or (machine := await port.master.find()) is None:
+    if name not in master_names(port.backend.config) or (machine := await port.master.find()) is None:
         return NULL_ARRAY
     return [*_address(port, name, machine)]
 
 
 @handles("sentinel|masters")
 async def masters(connection: Connection, arguments: Arguments) -> Reply:
-    return [await _master(connection.port, name) for name in _names(connection.port)]
+    return [await _master(connection.port, name) for name in master_names(connection.port.backend.config)]
 
 
 @handles("sentinel|master")
@@ -66,7 +66,8 @@ async def own_id(connection: Connection, arguments: Arguments) -> Reply:
 
 def announce(port: RedisPort, old: NodeId, new: NodeId) -> None:
     texts = [
-        b" ".join((name, *_address(port, name, old), *_address(port, name, new))) for name in _names(port)
+        b" ".join((name, *_address(port, name, old), *_address(port, name, new)))
+        for name in master_names(port.backend.config)
     ]
     for connection in list(port.connections.values()):
         subscriber = connection.subscriber
@@ -100,25 +101,16 @@ def _id(port: RedisPort, machine: NodeId) -> bytes:
     return blake2b(port.backend.view.cluster_id() + machine.encode(), digest_size=20).hexdigest().encode()
 
 
-def _names(port: RedisPort) -> dict[bytes, dict[str, str]]:
-    """The master's names, each with the addresses that replace the nodes' own."""
-    config = port.backend.config
-    names: dict[bytes, dict[str, str]] = {
-        name.encode(): {} for name in (config.cluster, *config.redis.master_names)
-    }
-    if outside := config.redis.outside_addresses:
-        names[f"{config.cluster}-outside".encode()] = dict(each.split("=") for each in outside)
-    return names
-
-
 def _known(port: RedisPort, name: bytes) -> bytes:
-    if name not in (names := _names(port)):
+    if name not in (names := master_names(port.backend.config)):
         raise CommandError(b"ERR No such master with that name: expected " + b" or ".join(names))
     return name
 
 
 def _address(port: RedisPort, name: bytes, machine: NodeId) -> tuple[bytes, bytes]:
-    host, number = split_address(_names(port)[name].get(machine) or port.master.addresses[machine])
+    host, number = split_address(
+        master_names(port.backend.config)[name].get(machine) or port.master.addresses[machine]
+    )
     if host in ("0.0.0.0", "::") and (record := port.backend.view.node_records().get(machine)):
         host, _ = split_address(record.peer)
     return host.encode(), b"%d" % number

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from enum import IntEnum
 from typing import Final
 
+from kvstore.base.config import Config
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import MasterChoice
@@ -23,6 +24,7 @@ from kvstore.types import NodeId, machine_of
 
 log = logging.getLogger("kvstore.ports.redis.master")
 
+SWITCH: Final = b"+switch-master"
 CHECK_S: Final = 0.2
 REPEAT_CHECKS: Final = 5
 """A node reports when something changes, and at this interval."""
@@ -192,3 +194,18 @@ class Master:
         if old and new and old != new:
             log.info("Sentinel's clients are sent to another node: old=%s new=%s", old, new)
             self.on_switch(old, new)
+
+
+def master_names(config: Config) -> dict[bytes, dict[str, str]]:
+    """The master's names, each with the addresses that replace the nodes' own."""
+    names: dict[bytes, dict[str, str]] = {
+        name.encode(): {} for name in (config.cluster, *config.redis.master_names)
+    }
+    if outside := config.redis.outside_addresses:
+        names[f"{config.cluster}-outside".encode()] = dict(each.split("=") for each in outside)
+    return names
+
+
+def is_forged_switch(config: Config, channel: bytes, payload: bytes) -> bool:
+    """Whether a published message would send Sentinel's clients, with their tokens, to another address."""
+    return channel == SWITCH and payload.partition(b" ")[0] in master_names(config)

@@ -31,6 +31,7 @@ from kvstore.ports.redis.engine.replies import CommandError, Push, encode
 from kvstore.ports.redis.service import messages
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.checks import Checks
+from kvstore.ports.redis.service.master import is_forged_switch
 from kvstore.ports.redis.service.publications import Starts
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
@@ -294,7 +295,8 @@ class Subscriptions:
     async def _publish(
         self, event: Event, channel: bytes, payload: bytes, slices: Slices, names_key: bool = False
     ) -> None:
-        self._send(event, Kind.CHANNEL, channel, [b"message", channel, payload], names_key)
+        if not is_forged_switch(self._backend.config, channel, payload):
+            self._send(event, Kind.CHANNEL, channel, [b"message", channel, payload], names_key)
         for pattern in await self._patterns_of(channel, slices):
             self._send(event, Kind.PATTERN, pattern, [b"pmessage", pattern, channel, payload], names_key)
             await slices.pause()

@@ -68,6 +68,9 @@ def test_a_node_that_is_cut_off_names_another_and_sends_its_clients_away():
     assert listener.messages(2.5) == ["+switch-master sim n1 6379 n2 6379"], "wrong: it names itself"
     assert fields(Client(script, N1)("SENTINEL master sim"))["flags"] == "s_down,master"
     script.run_until(lambda: not (reader.link.is_open or worker.link.is_open), 10.0, "its clients leave")
+    script.mend()
+    listener.messages(4.0)
+    assert (Client(script, N2)("PUBLISH +switch-master x"), listener.messages()) == (1, ["+switch-master x"])
     assert listener("UNSUBSCRIBE") == ["unsubscribe", "+switch-master", 0]
 
 
@@ -175,8 +178,19 @@ def test_the_master_has_further_names_and_addresses_for_clients_outside():
     assert addresses("SENTINEL sentinels sim-outside") == [("::1", "7001"), ("localhost", "7003")]
     assert (client("SENTINEL replicas old"), client("SENTINEL get-master-addr-by-name x")) == ([], None)
     assert client("SENTINEL master x").endswith("with that name: expected sim or old or sim-outside")
-    listener = subscriber(script, N3, "SUBSCRIBE +switch-master")
-    assert (client("PUBLISH +switch-master forged"), listener.messages()) == (0, [])
+
+
+def test_sentinels_channels_carry_published_messages_but_no_forged_switch():
+    script = RedisScript(has_ports=True)
+    client, listener = Client(script, N2), subscriber(script, N3, "SUBSCRIBE +sdown")
+    assert (client("PUBLISH +sdown x"), listener.messages()) == (1, ["+sdown x"])
+    assert script.process(N3).redis.master.epoch == 0
+    listener("SUBSCRIBE +switch-master")
+    for name in ("sim", "other"):
+        client("PUBLISH", "+switch-master", f"{name} a 1 b 2")
+    assert listener.messages() == ["+switch-master other a 1 b 2"]
+    listener("UNSUBSCRIBE +sdown")
+    assert client("PUBLISH +sdown x") == 0
 
 
 def test_wait_counts_only_the_replicas_that_have_the_write():
