@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -14,6 +15,7 @@ from kvstore.node.telemetry.audit import OK
 from kvstore.ports.redis.engine.replies import CommandError, encode
 from kvstore.ports.redis.engine.table import COMMANDS, lookup
 from kvstore.ports.redis.resp.audit import begin_act
+from kvstore.ports.redis.resp.lanes import CONNECTIONS_MIN, SMALL_BYTES, Single
 from kvstore.ports.redis.service.wire import (
     COMMANDS_MAX,
     FLUSHED,
@@ -37,6 +39,7 @@ SCRIPT_WORDS_MAX: Final = 32
 counts its subscribers for each of them, up to this many."""
 _RUNNING_SCRIPTS: Final = frozenset({"eval", "evalsha", "exec"})
 _EXEC: Final = [b"exec"]
+_Done = Callable[[BaseException | None], None]
 
 
 class CommandQueue:
@@ -115,16 +118,60 @@ class CommandQueue:
         self._record(context, database, commands, replies)
         return replies
 
-    def start_single(self, done: Callable[[BaseException | None], None]) -> bool:
+    def start_single(self, done: _Done) -> bool:
         """Do the work of `finish` without a coroutine, and call `done` with its exception or None. Return
         False and do nothing, unless the queue holds just one small command that can be sent at once."""
         connection, commands = self._connection, self._commands
         if len(self._replies) != 1 or self._byte_count >= FULL_BYTES:
             return False
-        if not self._port.subscriptions.is_empty and _may_publish(commands[0]):
+        port, command = self._port, commands[0]
+        lane = port.lanes.get(connection.last_command)
+        if lane is None and not port.subscriptions.is_empty and _may_publish(command):
             return False
         connection.flush()
-        context, database = connection.new_context(), connection.database
+        context = connection.new_context()
+        if (
+            lane is None
+            or self._byte_count > SMALL_BYTES
+            or connection.database == NATIVE_DB
+            or len(port.connections) < CONNECTIONS_MIN
+        ):
+            self._send_single(context, commands, done)
+        else:
+            self.used_databases.add(connection.database)
+            lane.admit(
+                Single(connection, context, command, partial(self._on_shared, context, commands, done))
+            )
+        return True
+
+    def _on_shared(
+        self,
+        context: CommandContext,
+        commands: list[CommandOrMulti],
+        done: _Done,
+        reply: bytes | None,
+        error: BaseException | None,
+    ) -> None:
+        connection = self._connection
+        try:
+            if reply is not None:
+                self._replies.clear()
+                self._commands, self._byte_count, self.answered_s = [], 0, self._port.now()
+                if self.answered_s - context.started_s >= SLOW_S:
+                    self._note_slow(context, connection.database, commands, [reply])
+                if connection.is_open:
+                    connection.write(reply)
+            elif error is None:
+                self._send_single(context, commands, done)
+                if not connection.is_open:
+                    self.cancel()
+                return
+        except Exception as raised:  # noqa: BLE001 - passed on, so that only this connection fails
+            error = raised
+        done(error)
+
+    def _send_single(self, context: CommandContext, commands: list[CommandOrMulti], done: _Done) -> None:
+        connection, database = self._connection, self._connection.database
 
         def on_replies(replies: list[bytes]) -> None:
             self._replies.clear()
@@ -139,7 +186,6 @@ class CommandQueue:
                 done(None)
 
         self._send(context, Pipeline(database, connection.protocol, commands), on_replies)
-        return True
 
     def end_wait(self) -> None:
         """Make a running blocking command reply now, as if it had timed out. Any other running command gets a
@@ -172,10 +218,23 @@ class CommandQueue:
     def _record(
         self, context: CommandContext, database: int, commands: list[CommandOrMulti], replies: list[bytes]
     ) -> None:
-        """Enter the answered commands into the metrics, the sample of keys, and the slow and audit logs."""
+        self.answered_s = self._port.now()
+        self.measure(context, database, commands, replies)
+        if self.answered_s - context.started_s >= SLOW_S and replies and self.blocked_in is None:
+            self._note_slow(context, database, commands[: len(replies)], replies)
+
+    def measure(
+        self,
+        context: CommandContext,
+        database: int,
+        commands: list[CommandOrMulti],
+        replies: list[bytes],
+        *,
+        is_shared: bool = False,
+    ) -> None:
+        """Enter the answered commands into the metrics, the sample of keys and the audit log."""
         port, count = self._port, len(replies)
-        self.answered_s = port.now()
-        activity, seconds = port.backend.activity, self.answered_s - context.started_s
+        activity, seconds = port.backend.activity, port.now() - context.started_s
         activity.note_all(
             range(count), lambda at: () if replies[at][:1] == b"-" else _sampled_keys(database, commands[at])
         )
@@ -186,17 +245,21 @@ class CommandQueue:
         for command in commands[:count]:
             words = command if isinstance(command, list) else _EXEC
             name = (COMMANDS.get(words[0].lower()) or lookup(words)).name
-            port.command_seconds[name] += seconds / count
+            port.command_seconds[name] += seconds if is_shared else seconds / count
             has_scripts |= name in _RUNNING_SCRIPTS
         if has_scripts:
             self._audit_scripts(context, replies)
-        if seconds >= SLOW_S and replies:
-            # Log only OK, OOM or ERR, because a script could put user data into an error code.
-            error = next((reply for reply in replies if reply[:1] == b"-"), None)
-            status = "OK" if error is None else "OOM" if error.startswith(b"-OOM ") else "ERR"
-            name, key = _name_and_key(database, commands[:count])
-            activity.note_slow("redis", name, status, seconds, context.caller.name, key)
-            port.slow_log.note(self._connection, context.caller.name, commands[:count], seconds)
+
+    def _note_slow(
+        self, context: CommandContext, database: int, commands: list[CommandOrMulti], replies: list[bytes]
+    ) -> None:
+        port, seconds = self._port, self.answered_s - context.started_s
+        # Log only OK, OOM or ERR, because a script could put user data into an error code.
+        error = next((reply for reply in replies if reply[:1] == b"-"), None)
+        status = "OK" if error is None else "OOM" if error.startswith(b"-OOM ") else "ERR"
+        name, key = _name_and_key(database, commands)
+        port.backend.activity.note_slow("redis", name, status, seconds, context.caller.name, key)
+        port.slow_log.note(self._connection, context.caller.name, commands, seconds)
 
     def _audit_scripts(self, context: CommandContext, replies: list[bytes]) -> None:
         for at, reply in enumerate(replies):

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from kvstore.errors import KvError
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.ports.redis.engine.replies import CommandError, encode
+from kvstore.ports.redis.engine.table import has_subcommands
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.checks import Checks, may_publish
 from kvstore.ports.redis.service.error_replies import reply_for
@@ -66,7 +67,13 @@ class Redis:
 
     def _permitted(self, context: Context, pipeline: Pipeline) -> Pipeline:
         """Cuts the pipeline before the first forbidden command. Raises `CommandError` if none is left."""
+        checked: set[bytes] = set()
         for count, command in enumerate(pipeline.commands):
+            if isinstance(command, list):
+                if command[0] in checked:
+                    continue
+                if not has_subcommands(command[0]):
+                    checked.add(command[0])
             try:
                 self._checks.check_command(context.caller, pipeline.database, command)
             except CommandError:

@@ -82,6 +82,10 @@ class Pipeline(msgspec.Struct, frozen=True, array_like=True):
     """Database 16 (the HTTP API's keys) spans all shards. There, the pipeline goes to this key's shard."""
 
 
+class SharedPipeline(Pipeline, frozen=True):
+    """Commands of different connections. If it would have to wait, it gets no replies, and has not run."""
+
+
 PIPELINES_MAX: Final = 256
 
 

@@ -170,6 +170,9 @@ class Sender:
         if isinstance(result, list):
             pending.answer(result)
             return
+        if result in PAUSE_S and isinstance(pending.pipeline, wire.SharedPipeline):
+            pending.answer([])
+            return
         if result is NotRun.FLUSHING:
             # A FLUSHDB always finishes, so commands wait for it without a time limit.
             if pending.on_replies is None:
