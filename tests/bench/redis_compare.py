@@ -3,6 +3,7 @@
     python -m tests.bench.redis_compare
     python -m tests.bench.redis_compare --rounds 1 --seconds 1 --cases put get
     python -m tests.bench.redis_compare --revision HEAD~10 --cases SET GET script
+    python -m tests.bench.redis_compare --brief --cases SET GET --authentication
 
 Needs Go, redis-server and redis-benchmark. Redis is one process without a replica: once with `appendfsync
 always`, so that a write is on one disk before its answer, and once without any file. The store is three nodes
@@ -35,6 +36,7 @@ from tests.bench.processes import cpu_s
 from tests.bench.revisions import checked_out
 from tests.programs.redis.servers import RedisNodes, real_redis
 from tests.programs.running import eventually
+from tests.support.local_cluster import kvctl
 from tests.support.real_redis import RespPeer
 
 OF_HTTP = {"put": ("put", 64), "get": ("get", 64), "put-1": ("put", 1), "get-1": ("get", 1)}
@@ -59,12 +61,15 @@ class RedisBenchmark:
     """Like `Load`, with redis-benchmark. That takes a number of requests instead of a time, so the rate of
     each run sets the length of the next. It fails at the first error reply."""
 
-    def __init__(self) -> None:
+    def __init__(self, password: str = "") -> None:
+        self._password = password
         self._rates: dict[str, float] = {}
 
     def fill(self, api: str, address: str) -> None:
         sets = [[b"SET", b"key:%012d" % number, VALUE] for number in range(KEYS)]
         with closing(RespPeer(split_address(address))) as peer:
+            if self._password:
+                sets.insert(0, [b"AUTH", self._password.encode()])
             replies = peer.exchange([*sets, [b"SCRIPT", b"LOAD", SCRIPT]])
         if errors := [text for kind, text in replies if kind == "-"]:
             raise SystemExit(f"{address} could not be filled: {errors[0]!r}")
@@ -73,6 +78,7 @@ class RedisBenchmark:
         count = max(callers, round(self._rates.get(kind, 4000) * seconds))
         host, port = split_address(address)
         options = f"-h {host} -p {port} -c {callers} -n {count} -r {KEYS} --csv".split()
+        options += ["-a", self._password] if self._password else []
         command = ["redis-benchmark", *options, kind, *OF_REDIS_BENCHMARK[kind]]
         (row,) = csv.DictReader(subprocess.check_output(command, text=True).splitlines())
         rate = self._rates[kind] = float(row["rps"])
@@ -80,6 +86,8 @@ class RedisBenchmark:
 
 
 class RunningWithLua(Running):
+    password = ""
+
     def cpu_s(self) -> dict[int, float]:
         """Includes the nodes' children. A Lua process starts during the warm-up, and outlasts the round."""
         command = ["pgrep", "-P", ",".join(map(str, self.pids))]
@@ -94,7 +102,9 @@ def redis_server(options: tuple[str, ...], directory: Path) -> Iterator[Running]
 
 
 @contextmanager
-def redis_port(at_leader: bool, source: Path, directory: Path) -> Iterator[Running]:
+def redis_port(
+    at_leader: bool, source: Path, directory: Path, *, has_users: bool = False
+) -> Iterator[Running]:
     with LocalCluster(directory, shards=1, redis=True) as cluster:
         cluster.python_path = [source]
         cluster.start()
@@ -102,7 +112,12 @@ def redis_port(at_leader: bool, source: Path, directory: Path) -> Iterator[Runni
         leader = cluster.leader_of(0)
         address = next(address for name, address in cluster.redis.items() if (name == leader) == at_leader)
         eventually(lambda: RedisNodes.answers(address))
-        yield RunningWithLua(address, tuple(map(cluster.pid, cluster.names)))
+        running = RunningWithLua(address, tuple(map(cluster.pid, cluster.names)))
+        if has_users:
+            kvctl(cluster, "role", "set", "bench", "redis 0").check_returncode()
+            running.password = kvctl(cluster, "user", "add", "bench", "--role", "bench").stdout.strip()
+            kvctl(cluster, "auth", "enable").check_returncode()
+        yield running
 
 
 def main() -> None:
@@ -116,7 +131,11 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=2)
     parser.add_argument("--cases", nargs="+", choices=list(CASES), default=list(CASES))
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
+    parser.add_argument("--brief", action="store_true", help="only the synced Redis and the port's leader")
+    parser.add_argument("--authentication", action="store_true", help="also the leader, asked by a user")
     options = parser.parse_args()
+    if options.authentication and not set(options.cases) <= set(OF_REDIS_BENCHMARK):
+        parser.error(f"--authentication needs --cases among {', '.join(OF_REDIS_BENCHMARK)}")
     if filesystem_of(options.directory) in ("tmpfs", "ramfs"):
         raise SystemExit(f"{options.directory} is in memory; name a directory on a disk")
     print(machine(options.directory))
@@ -138,7 +157,11 @@ def compare(options: argparse.Namespace, scratch: Path) -> None:
     peers = synced, in_memory, http, *older
     port = System("port, leader", "redis", partial(redis_port, True, PROJECT), peers)
     follower = System("port, follower", "redis", partial(redis_port, False, PROJECT), (port,))
-    systems = [in_memory, synced, http, *older, port, follower]
+    systems = [synced, *older, port] if options.brief else [in_memory, synced, http, *older, port, follower]
+    if options.authentication:
+        systems.append(
+            System("port, user", "redis", partial(redis_port, True, PROJECT, has_users=True), (synced,))
+        )
     for number in range(options.rounds):
         print(f"round {number + 1} of {options.rounds}", flush=True)
         for system in systems if number % 2 == 0 else reversed(systems):
@@ -147,7 +170,10 @@ def compare(options: argparse.Namespace, scratch: Path) -> None:
                 continue
             by_tool = {case: cases.pop(case) for case in OF_REDIS_BENCHMARK if case in cases}
             with tempfile.TemporaryDirectory(dir=scratch) as place, system.start(Path(place)) as running:
-                for driver, driven in ((load, cases), (RedisBenchmark(), by_tool)):
+                for driver, driven in (
+                    (load, cases),
+                    (RedisBenchmark(getattr(running, "password", "")), by_tool),
+                ):
                     if driven:
                         measure(driver, system, running, driven, options.seconds)
     report(systems, options.cases)
