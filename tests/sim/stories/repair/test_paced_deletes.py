@@ -12,7 +12,7 @@ from kvstore.ports.redis.engine.commands import keys as redis_keys
 from kvstore.ports.redis.service import sweeps
 from kvstore.store.stream import rows
 from kvstore.types import NodeId
-from tests.sim.clients.stream_clients import Follower, full_backup
+from tests.sim.clients.stream_clients import ChangeReader, full_backup
 from tests.sim.runs.bad_day.full_disks import FREE_BYTES_MIN, has_run_out, leave_free, prepare
 from tests.sim.stages.redis_stages import OK
 from tests.sim.stages.script import N1, N2, N3
@@ -147,9 +147,9 @@ def test_a_full_standby_that_is_far_behind_takes_the_deletes_of_all_keys() -> No
     source.put(N1, "after", "v")
     # The puts are on earlier pages than their deletions.
     with patch.object(rows, "SLICE_WORK", rows.PUT_WORK):
-        follower = Follower(source, position, copy).restart()
-        follower.caught_up()
-    standby.feed(*follower.items)
+        reader = ChangeReader(source, position, copy).restart()
+        reader.caught_up()
+    standby.feed(*reader.items)
     assert standby.listed() == {"after": "v"}
 
 
