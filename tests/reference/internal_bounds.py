@@ -85,6 +85,7 @@ ports.redis.lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _PROBLEM_BYTES_M
 node.backup.cut: OPEN_S_MAX
 node.disk.full_nodes: LAG_ENTRIES_MAX
 node.replication.disk_guard: HELD_MAX HELD_BYTES_MAX
+node.disk.layouts: INDEXED_KEYS_MIN
 node.disk.overdue: LOOK_S_MIN LOOK_S_MAX
 node.disk.reclaim: RUNS_MAX
 node.disk.rewrites: DELETED_SHARE_MIN TABLET_BYTES_MIN REST_S_MIN

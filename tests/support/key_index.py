@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from unittest.mock import patch
 
-from kvstore.node.disk import indexing
+from kvstore.node.disk import layouts
 from kvstore.store import Engine
 from kvstore.store.format import keys
 from kvstore.store.key_index import tree, update
@@ -14,7 +14,7 @@ from kvstore.store.key_index import tree, update
 def tiny_blocks() -> Iterator[None]:
     with (
         patch.multiple(update, TOP_BYTES=40, BLOCK_BYTES=100, CHILDREN=3, NAMES_AT_ONCE=20),
-        patch.multiple(indexing, KEYS_MIN=3, STEP_KEYS=7),
+        patch.multiple(layouts, INDEXED_KEYS_MIN=3, INDEX_STEP_KEYS=7),
     ):
         yield
 

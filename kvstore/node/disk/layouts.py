@@ -1,6 +1,7 @@
-"""Has the shards that this node leads separate their large values, and adopt the setting `history.bytes`.
+"""Has the shards that this node leads adopt `history.bytes`, separate large values, and index their keys.
 
-Both need feature level 4, which a cluster may reach at any time of a leader's term.
+All three need feature level 4, which a cluster may reach at any time of a leader's term. That covers tablets
+of earlier releases, and the children of a split, which inherit no key index.
 """
 
 from __future__ import annotations
@@ -14,16 +15,20 @@ from kvstore.node.replication.calls import Answer, pinned_call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
+from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import BoundHistory, SeparateValues
 from kvstore.types import META_SHARD
 
+INDEXED_KEYS_MIN: Final = 512
+"""Fewer keys are counted quickly enough by reading them."""
+INDEX_STEP_KEYS: Final = 8192
 REST_S: Final = 0.02
 """The pause after each op, in which other writes have the node to themselves."""
 RETRY_S: Final = 1.0
 WRITE_S: Final = 5.0
 
 
-class ValueLayout:
+class Layouts:
     def __init__(self, host: Host, history_bytes: int) -> None:
         self._host = host
         self._history_bytes = history_bytes
@@ -53,12 +58,18 @@ class ValueLayout:
             return None
         if machine.history_bytes_max != self._history_bytes:
             return BoundHistory(self._history_bytes)
+        if host.full_nodes:
+            return None
         try:
-            return SeparateValues() if not host.full_nodes and machine.needs_separation() else None
+            if machine.needs_separation():
+                return SeparateValues()
         except Fatal as error:
             replica.read_failed(error)
             host.mark_dirty(replica)
             return None
+        if machine.has_key_index or machine.key_count < INDEXED_KEYS_MIN or machine.is_closed:
+            return None
+        return IndexKeys(INDEX_STEP_KEYS)
 
     async def _propose(self, replica: Replica, op: commands.Op) -> bool:
         promise: Promise[Answer] = Promise()
