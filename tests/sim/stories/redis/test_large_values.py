@@ -4,6 +4,7 @@ from unittest.mock import patch
 
 import pytest
 
+from kvstore.core.wire import peer
 from kvstore.store import commands
 from kvstore.store.format import keys
 from tests.sim.stages.redis_stages import OK, RedisScript, bulk, multi
@@ -24,6 +25,7 @@ def test_a_new_deadline_costs_little_in_the_log_and_in_the_tablet(database):
     script, written = with_page(database), []
     script.machine().on_write = lambda writes: written.extend(filter(None, writes.values()))
     with patch.object(commands, "payload", wraps=commands.payload) as payload:
+        assert script.say(N2, "GETEX page EX 40", database) == bulk(LARGE)
         for step in ("EXPIRE page 50", "PERSIST page", "EXPIRE page 900"):
             assert script.say(N2, step, database) == b":1\r\n"
     logged = [command for call in payload.call_args_list for command in call.args[1]]
@@ -33,6 +35,20 @@ def test_a_new_deadline_costs_little_in_the_log_and_in_the_tablet(database):
     assert script.say(N2, "GET page", database) == bulk(LARGE)
     assert 800 < int(script.say(N2, "TTL page", database)[1:]) <= 900
     script.check()
+
+
+@pytest.mark.parametrize("history_bytes", [0, 1])
+def test_a_resent_getex_gets_the_value_that_it_read_or_an_error(history_bytes):
+    script = with_page(history={"bytes": history_bytes})
+    held = script.hold_all(peer.ForwardReply)
+    sent = script.begin(N2, "GETEX page EX 40")
+    script.run_until(lambda: bool(held), 1.0, "the answer is lost")
+    script.say(N1, "SET page new")
+    script.mend()
+    script.lead(N2)
+    [reply] = script.replies(sent)
+    assert reply.startswith(b"-") if history_bytes else reply == bulk(LARGE)
+    assert script.say(N2, "TTL page") == b":-1\r\n"
 
 
 def test_a_value_that_changes_after_its_deadline_is_written():

@@ -308,6 +308,12 @@ class Overlay:
         head = self.snapshot.head(key)
         return None if head is None else records.value_bytes(head)
 
+    def unchanged_values(self, mark: int) -> list[tuple[bytes, bytes]]:
+        """Returns the keys written since the savepoint `mark` that were touched, with their stored values."""
+        if not self._unchanged:
+            return []
+        return [(key, self._unchanged[key]) for key in self.keys_written(mark) if key in self._unchanged]
+
     def touches(self) -> dict[bytes, Record | None]:
         """Returns the writes that leave a large value as it is, each with an empty value in its place."""
         return {

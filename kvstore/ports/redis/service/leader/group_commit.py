@@ -18,6 +18,7 @@ from kvstore.ports.redis.service.execution.executor import FULL_S, Executor
 from kvstore.ports.redis.service.leader.confirmations import CONFIRM_S_MAX, Confirmations
 from kvstore.ports.redis.service.leader.forecast import likely_served
 from kvstore.ports.redis.service.leader.pending import WAITERS_BYTES_MAX, PendingRequest, Wait, Waiters
+from kvstore.ports.redis.service.leader.stored_answers import abridge, restore
 from kvstore.ports.redis.service.wire import NotRun, Ran, Replies, Waiting, pack
 from kvstore.service.backend import Backend
 from kvstore.store.redis.ops import KeptReplies, ShrinkAndTouch, Write, WriteAndTouch, WriteShrink
@@ -118,13 +119,16 @@ class GroupCommit:
             return False
         self.answers[pending] = None
         if result[0] == OK:
-            self.answers[pending] = self.stored[pending] = KeptReplies(*result).packed
+            stored = self.stored[pending] = KeptReplies(*result).packed
+            self.answers[pending] = restore(stored, self._overlay.snapshot.machine)
             self._replayed.add(pending)
         return True
 
     def _finish(self, pending: PendingRequest, replies: list[Replies], mark: int) -> None:
         packed = self.answers[pending] = pack(Ran(replies))
         if pending.must_be_stored or self._overlay.mark() > mark:
+            if self._may_touch and (values := self._overlay.unchanged_values(mark)):
+                packed = abridge(packed, self._overlay.snapshot.revision, values)
             self.stored[pending] = packed
 
     def _overrun(self, pending: PendingRequest | None, ran_s: float) -> str | None:

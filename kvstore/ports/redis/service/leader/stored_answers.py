@@ -1,0 +1,61 @@
+"""Keeps large values out of the answers that a shard stores for resent requests.
+
+GETEX writes only a deadline, but its answer has the whole value. The stored answer names the key instead, and
+a resent request gets the value from the shard's history.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final
+
+import msgspec
+
+from kvstore.ports.redis.service.wire import Ran, pack
+from kvstore.store.format import records
+from kvstore.store.kv import history
+from kvstore.store.machine import Machine
+
+_SHOWN: Final = slice(1, None)
+"""The part of a stored value that a reply has in every database. The first byte may be the key's type."""
+
+
+class Abridged(msgspec.Struct, frozen=True, array_like=True, tag=3):
+    """A packed `Ran` without some values. It needs feature level 4."""
+
+    revision: int
+    parts: list[tuple[bytes, bytes]]
+    """Each is a piece of the answer, and the key whose value at `revision` follows that piece."""
+    end: bytes
+
+
+_unpack: Final = msgspec.msgpack.Decoder(Ran | Abridged).decode
+
+
+def abridge(answer: bytes, revision: int, values: Iterable[tuple[bytes, bytes]]) -> bytes:
+    """`values` are keys with their values at `revision`, in the order in which the answer may have them.
+    The search ends at the first that it lacks, so it passes over the answer only once."""
+    parts, start = [], 0
+    for key, value in values:
+        shown = value[_SHOWN]
+        if (at := answer.find(shown, start)) < 0:
+            break
+        parts.append((answer[start:at], key))
+        start = at + len(shown)
+    return pack(Abridged(revision, parts, answer[start:])) if parts else answer
+
+
+def restore(stored: bytes, machine: Machine) -> bytes | None:
+    """Returns the whole answer, or None if the shard no longer has one of its values. Raises: Fatal."""
+    found = _unpack(stored)
+    if isinstance(found, Ran):
+        return stored
+    if found.revision < machine.compacted:
+        return None
+    pieces = []
+    for piece, key in found.parts:
+        if (head := history.record_at(machine.engine, key, found.revision)) is None:
+            # A split gave the key to the other child.
+            return None
+        pieces += [piece, records.value_and_attributes(head, machine.engine)[0][_SHOWN]]
+    return b"".join([*pieces, found.end])
