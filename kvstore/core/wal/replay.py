@@ -104,6 +104,8 @@ class ReplayedReplica:
             return False
         index.number = number
         if first < self.floor and (last := first + entry_count(payload) - 1) < self.floor:
+            # A truncation may have left earlier entries, which must not stay in front of the gap.
+            self.entries.clear()
             index.last = last
             return True
         entries = decode_entries(payload)

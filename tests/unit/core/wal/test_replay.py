@@ -245,6 +245,16 @@ def test_entries_below_the_floor_are_checked_but_not_kept() -> None:
     assert "entries from 11 on follow index 8" in (log.shard(1).quarantined or "")
 
 
+def test_a_truncation_below_the_floor_is_no_damage() -> None:
+    log = _Log()
+    log.replay = Replay({key(1): LogIndex(3)})
+    log.add((1, created(1)), (2, entries(1, 1, 3)))
+    log.add((3, Truncate(*key(1), LogIndex(1))), (4, entries(1, 2, 1, 2)), (5, entries(1, 3, 2, 2)))
+    log.add((0, _inventory((1, 5, 3, 4))))
+    assert log.shard(1).quarantined is None
+    assert _indexes(log.shard(1)) == [(3, 2), (4, 2)]
+
+
 @pytest.mark.parametrize("count", [1, 15, 16, 300, 70_000])
 def test_entries_are_counted_without_being_decoded(count: int) -> None:
     assert entry_count(encode(entries(1, 1, count, payload=b""))[5]) == count
