@@ -45,7 +45,7 @@ from tests.sim.runs.cluster_changes import ClusterChanges, debris, draw_goals, s
 from tests.sim.runs.newcomer import Newcomer, was_removed
 from tests.sim.runs.rolling_upgrade import ReleaseWatch, RollingUpgrade
 from tests.sim.world.cluster import Machine, Process, SimCluster
-from tests.sim.world.large_values import large_values_of_seed
+from tests.sim.world.large_values import large_values_of_seed, values_in_heads
 from tests.sim.world.real_tablets import put_on_rocksdb
 from tests.sim.world.slices import slices_of_seed
 from tests.sim.world.world import World
@@ -106,6 +106,7 @@ class Scenario:
     `failures` is for the verdicts of checks. All else that fails a seed, such as an exception, goes to
     `errors`, and does not count as finding a planted bug."""
 
+    keeps_values_in_heads = False
     may_apply_slowly = True
 
     def __init__(
@@ -243,7 +244,7 @@ class Scenario:
                 nullcontext() if self.changes is None else _small_splits(Random(f"{self.seed}/slices")),
                 blocks_of_seed(self.seed),
                 slices_of_seed(self.seed) if self.may_apply_slowly else nullcontext(),
-                large_values_of_seed(self.seed),
+                values_in_heads if self.keeps_values_in_heads else large_values_of_seed(self.seed),
             ):
                 self._run()
         except Exception as error:

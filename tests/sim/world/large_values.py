@@ -23,7 +23,7 @@ def large_above(value_bytes: int) -> Iterator[None]:
 
 
 values_in_heads = patch.object(records, "HEAD_VALUE_BYTES_MAX", 1 << 30)
-"""Decorates a test in which one large value stands for many small ones, which a delete has to copy."""
+"""For a test in which one large value stands for many small ones, which a delete has to copy."""
 
 
 def large_values_of_seed(seed: int) -> AbstractContextManager[None]:

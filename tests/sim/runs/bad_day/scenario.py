@@ -50,6 +50,8 @@ class BadDay(Scenario):
         # Raft's invariants do not hold across a recovery. The other scenarios check them.
         super().__init__(seed, **how | {"check_invariants": False})
         self.faults.fired.clear()
+        # Only a delete that copies its value has to be paced on a full disk.
+        self.keeps_values_in_heads = seed % 2 == 1
         self.level = self.rng.choice((2, SUPPORTED) if self.aim.faults else range(1, SUPPORTED + 1))
         for machine in self.cluster.machines.values():
             machine.supported = self.level
