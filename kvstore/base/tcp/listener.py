@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from kvstore.base.tcp.acceptor import Acceptor
 from kvstore.base.tcp.connection import Connection
 from kvstore.base.tls.certificates import common_name_of
 from kvstore.base.tls.transport import ServerTransport
@@ -79,6 +80,7 @@ class Listener:
         """The listeners that share the caps on connections. The first one's limits count."""
         self._lingering: dict[Connection, None] = {}
         self._servers: list[asyncio.Server] = []
+        self._acceptors: list[Acceptor] = []
         self._sweeper: asyncio.TimerHandle | None = None
         self._is_stopping = False
         self._all_served = asyncio.Event()
@@ -99,8 +101,12 @@ class Listener:
         """Listen. With `is_shared`, other processes of the same user may listen on the port too
         (SO_REUSEPORT). Raises OSError if the address is in use."""
         self.loop = asyncio.get_running_loop()
+
+        def new_protocol() -> asyncio.BaseProtocol:
+            return self._new_connection() if tls is None else self._tls_connection(tls)
+
         server = await self.loop.create_server(
-            lambda: self._new_connection() if tls is None else self._tls_connection(tls),
+            new_protocol,
             host,
             port,
             backlog=self.limits.backlog,
@@ -108,6 +114,8 @@ class Listener:
             reuse_port=is_shared or None,
         )
         self._servers.append(server)
+        if not isinstance(self.loop, asyncio.BaseEventLoop):  # asyncio's own loop empties the backlog itself.
+            self._acceptors += (Acceptor(each.fileno(), new_protocol) for each in server.sockets)
         if self._sweeper is None:
             self._sweep()
 
@@ -137,6 +145,8 @@ class Listener:
 
     async def stop(self, grace_s: float = 5.0) -> None:
         """Stop accepting, finish the requests in progress, and close. Abort the rest after `grace_s`."""
+        while self._acceptors:
+            await self._acceptors.pop().close()
         self._is_stopping = True
         for server in self._servers:
             server.close()

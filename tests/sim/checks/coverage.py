@@ -40,6 +40,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.base.http.stream",
         "kvstore.base.http.upgrade",
         "kvstore.base.tcp",
+        "kvstore.base.tcp.acceptor",
         "kvstore.base.tcp.connection",
         "kvstore.base.tcp.listener",
     ),

@@ -1,0 +1,51 @@
+"""Accepts many connections in one turn of the event loop.
+
+uvloop accepts one connection per turn, and a busy node's turn takes milliseconds. Clients that reconnect
+together, as after a failover, would wait for hundreds of turns. So a second descriptor of the listening
+socket takes the connections that the loop's own server leaves in the backlog.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Callable
+from typing import Final
+
+ACCEPTS_PER_TURN: Final = 128
+
+
+class Acceptor:
+    def __init__(self, listening_fd: int, new_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._new_protocol = new_protocol
+        self._opening: set[asyncio.Task[None]] = set()
+        self._socket = socket.socket(fileno=os.dup(listening_fd))
+        self._socket.setblocking(False)
+        self._loop.add_reader(self._socket.fileno(), self._accept)
+
+    async def close(self) -> None:
+        """Stop accepting, and wait until each accepted socket has its protocol."""
+        self._loop.remove_reader(self._socket.fileno())
+        self._socket.close()
+        if self._opening:
+            await asyncio.wait(self._opening)
+
+    def _accept(self) -> None:
+        for _ in range(ACCEPTS_PER_TURN):
+            try:
+                accepted, _address = self._socket.accept()
+            except OSError:
+                # The backlog is empty, or descriptors have run out, which the loop's own server handles.
+                return
+            task = self._loop.create_task(self._open(accepted))
+            self._opening.add(task)
+            task.add_done_callback(self._opening.discard)
+
+    async def _open(self, accepted: socket.socket) -> None:
+        try:
+            accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await self._loop.connect_accepted_socket(self._new_protocol, accepted)
+        except OSError:
+            accepted.close()
