@@ -4,6 +4,9 @@ A write whose result was LOCKED had no effect. It waits at the leader, and is pr
 arrival when locks are released. Meanwhile its keys are *claimed*: a later prepare that needs them must wait
 or fail. Otherwise a steady stream of transactions could starve the write.
 
+A prepare that is still behind other writes after half its time leaves the line. Otherwise, in a line longer
+than the timeout, each would reach the front with no time left for its other shards, and none would commit.
+
 A read waits only for the transactions that had locked its keys when it arrived. Later transactions were
 undecided at that time, so the read may be ordered before them. At the deadline, reads and writes fail with
 `conflict`, which is always safe to retry (pitfall 35 in docs/pitfalls.md).
@@ -62,6 +65,8 @@ class TxnWaiters:
         self._writes: list[_HeldWrite] = []
         self._reads: list[_HeldRead] = []
         self._claims = _Claims()
+        self._leaves_at: dict[Call, float] = {}
+        """For each waiting prepare, the time by which it must have reached the front of the line."""
         self._byte_count = 0
         self._releases_seen = -1
         self.met_seen = 0
@@ -123,7 +128,7 @@ class TxnWaiters:
         self._releases_seen = intents.releases
         writes, kept, claims = [], [], _Claims()
         for held in self._writes:
-            if intents.holds_up(held.ops) or claims.forbid(held.shared, held.exclusive):
+            if claims.forbid(held.shared, held.exclusive) or intents.holds_up(held.ops):
                 kept.append(held)
             else:
                 writes.append(held.call)
@@ -146,11 +151,26 @@ class TxnWaiters:
 
     def expire(self, now: float) -> None:
         """Fail the calls that have reached their deadline, and drop all answered calls."""
+        self._shed_prepares(now)
         for call in self:
             if call.done is not None and now >= call.deadline - (EARLY_S if call.is_forwarded else 0.0):
                 call.fail(TxnConflict("a transaction held a key of this request until its deadline"))
         self._reads = [held for held in self._reads if held.call.done is not None]
         self._keep_writes([held for held in self._writes if held.call.done is not None])
+
+    def _shed_prepares(self, now: float) -> None:
+        known, self._leaves_at = self._leaves_at, {}
+        ahead = _Claims()
+        for held in self._writes:
+            call = held.call
+            if call.done is None:
+                continue
+            if held.ops and held.ops[0][0] == txn_commands.PREPARE:
+                leaves_at = self._leaves_at[call] = known.get(call, (now + call.deadline) / 2)
+                if now >= leaves_at and ahead.forbid(held.shared, held.exclusive):
+                    call.fail(TxnConflict("too many transactions wait for a key of this one"))
+                    continue
+            ahead.add(held)
 
     def _keep_writes(self, kept: list[_HeldWrite]) -> None:
         if len(kept) == len(self._writes):

@@ -185,3 +185,16 @@ def test_claims_go_with_the_writes_that_made_them(intents: Intents) -> None:
     assert len(waiting.take_free(intents)[0]) == 1, "of b"
     assert waiting.must_yield(prepare(b"a", Caller(), waits=False))
     assert not waiting.must_yield(prepare(b"b", Caller(), waits=False))
+
+
+def test_only_a_prepare_behind_others_leaves_after_half_its_time() -> None:
+    waiting, late = TxnWaiters(), Caller()
+    first, plain = prepare(b"a", Caller(), waits=True), put(b"a", Caller())
+    for call in (first, prepare(b"a", late, waits=True), plain):
+        waiting.hold_write(call)
+    waiting.expire(0.0)
+    waiting.expire(0.49 * first.deadline)
+    assert len(waiting) == 3
+    waiting.expire(0.5 * first.deadline)
+    assert list(waiting) == [first, plain]
+    assert late.error.code == "conflict"
