@@ -184,6 +184,10 @@ class Machine:
         return self._deadlines.next_ms if self.seal is None else None
 
     @property
+    def deadlines_set_count(self) -> int:
+        return self._deadlines.set_count
+
+    @property
     def is_closed(self) -> bool:
         """Whether the shard is being restored from a backup, or recovered from a lost majority."""
         return self._applied_restoring.is_closed

@@ -288,6 +288,7 @@ class WriteBatch:
     def set_deadline(self, due_ms: int, kind: int, subject: bytes) -> None:
         self.writes[deadline_key(due_ms, kind, subject)] = b""
         self.deadlines.note(due_ms)
+        self.deadlines.set_count += 1
 
     def remove_deadline(self, due_ms: int, kind: int, subject: bytes) -> None:
         self.writes[deadline_key(due_ms, kind, subject)] = None

@@ -63,7 +63,7 @@ def test_no_look_again_when_everything_left_is_due_later() -> None:
 def test_one_look_at_a_time_and_a_budget_for_all_shards() -> None:
     group = _led(shards=4)
     node = group[N1]
-    node.expiry = Expiry(node.host, ExpirySettings(shard_min=2, node_base=4))
+    node.expiry = Expiry(node.host, ExpirySettings(shard_min=2, node_base=4, node_max=4))
     for shard in range(4):
         _fill(group, 8, 500, shard)
     group.run_until(lambda: any(_count(node, shard) < 8 for shard in range(4)))
@@ -158,3 +158,15 @@ def test_an_expire_behind_the_seal_expires_nothing_and_is_not_passed_on() -> Non
     group.run(1.0)
     assert node.replica().machine.seal is not None
     assert _count(node) == 1
+
+
+def test_expiry_keeps_up_with_writes_far_beyond_its_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.node.leases.expiry.EXPIRED_MAX", 8)
+    group = _led()
+    node = group[N1]
+    node.expiry = Expiry(node.host, ExpirySettings(shard_min=1, node_base=2, node_max=2))
+    for turn in range(40):
+        puts = [commands.put(b"%d/%d" % (turn, n), b"1", ttl_ms=100) for n in range(30)]
+        node.router.write_then(ShardId(0), commands.encode(None, puts), False, node.now + 5, Mock())
+        group.run(0.05)
+    assert 0 < _count(node) <= 6 * 30
