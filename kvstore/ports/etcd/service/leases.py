@@ -70,7 +70,7 @@ class EtcdLeases:
         if generation is None:
             return Lease((await self._space.state(context.deadline)).revision, number, 0)
         op = EtcdRenew(number) if generation == ANY_GENERATION else EtcdRenewGeneration(number, generation)
-        renewed = op.result_of(await self._space.write(op, context.deadline))
+        renewed = op.result_of(await self._space.renew(op, context.deadline))
         return Lease(renewed.revision, number, renewed.ttl_ms // 1000)
 
     async def revoke(self, context: Context, number: int) -> int:

@@ -7,6 +7,7 @@ from typing import Final
 from kvstore.base.runtime.gathering import Gatherer
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.replication.calls import Answer, ReadAnswer, ReadDone
+from kvstore.ports.etcd.service.renewals import Renewals
 from kvstore.reserved import ETCD
 from kvstore.service.backend import Backend
 from kvstore.service.context import Done
@@ -35,6 +36,7 @@ class Space:
         principal = f"etcd port of {backend.view.me}".encode()
         self._identities = Identities(backend, principal, backend.config.sessions.window)
         self._resend_s_max = backend.config.sessions.lifetime_s / 2
+        self._renewals: Renewals[_Write] = Renewals(backend.runtime, self._send_gathered)
         self._gatherer = Gatherer(backend.runtime, self._send_gathered)
         self.is_open = False
 
@@ -83,6 +85,13 @@ class Space:
         command, because an identity costs each replica more than a put does. They also share the latest of
         their deadlines, and wait together if a transaction has locked a key of one of them."""
         self._gatherer.add((op, done, deadline))
+
+    def renew(self, op: commands.Op, deadline: float) -> Promise[Result]:
+        """Like `write`, for the renewal of a lease. It shares a command only with other renewals, so a
+        locked key or a full disk does not hold it up."""
+        promise: Promise[Result] = Promise()
+        self._renewals.add((op, promise.settle, deadline))
+        return promise
 
     def _send_gathered(self, gathered: list[_Write]) -> None:
         deadline = max(deadline for _, _, deadline in gathered)

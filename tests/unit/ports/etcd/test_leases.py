@@ -5,6 +5,7 @@ import pytest
 from kvstore.ports.etcd.api.status import Status
 from kvstore.ports.etcd.handlers import leases as port_leases
 from kvstore.ports.etcd.service import leases as service_leases
+from kvstore.ports.etcd.service import renewals
 from kvstore.store import commands
 from kvstore.store.etcd import leases as store_leases
 from kvstore.store.etcd.space import PREFIX
@@ -78,10 +79,12 @@ def test_every_keepalive_gives_the_whole_ttl():
     expire_after(node, 1)
     assert keys_of(node) == []
     stream.write(ID=7)
+    node.runtime.run(renewals.WAIT_S)
     assert [(each.ID, each.TTL) for each in stream.read()] == [(7, 10), (7, 0)]
 
 
-def test_keepalives_run_together_up_to_a_limit_and_are_answered_in_order():
+def test_keepalives_run_together_up_to_a_limit_and_are_answered_in_order(monkeypatch):
+    monkeypatch.setattr(renewals, "FULL_COUNT", 1)
     node = leased()
     stream, numbers = node.open("LeaseKeepAlive"), range(1, port_leases.RENEWALS_MAX + 5)
     held = node.router.held = []
@@ -93,6 +96,19 @@ def test_keepalives_run_together_up_to_a_limit_and_are_answered_in_order():
         held.pop()()
     assert [each.ID for each in stream.read()] == list(numbers)
     assert (stream.is_ended, stream.failure) == (True, None)
+
+
+def test_keepalives_that_share_a_command_get_their_own_answers():
+    node = leased()
+    stream = node.open("LeaseKeepAlive")
+    held = node.router.held = []
+    for number in (7, 8, 7, 9):
+        stream.write(ID=number)
+    node.runtime.run(renewals.WAIT_S)
+    assert len(held) == 2
+    while held:
+        held.pop()()
+    assert [(each.ID, each.TTL) for each in stream.read()] == [(7, 10), (8, 0), (7, 10), (9, 0)]
 
 
 def test_a_revoke_whose_answer_is_lost_in_a_split_succeeds():

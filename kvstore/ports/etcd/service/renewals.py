@@ -1,0 +1,50 @@
+"""Lets the keepalives of a few milliseconds share a log entry, which costs far more than a renewal does.
+
+A renewal is still answered only when it is committed. A rare one is sent at once, and so are those of a lone
+caller that waits for each answer.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+from kvstore.base.runtime.protocols import Runtime
+
+T = TypeVar("T")
+
+WAIT_S: Final = 0.04
+"""The longest delay of a renewal. The shortest TTL is 50 times as long."""
+FULL_COUNT: Final = 16
+"""So many renewals are worth an entry, and wait no longer."""
+PAUSE_S: Final = 1.0
+"""After a wait that gathered no second renewal, renewals are sent at once for so long."""
+
+
+class Renewals(Generic[T]):
+    def __init__(self, runtime: Runtime, send: Callable[[list[T]], None]) -> None:
+        self._runtime = runtime
+        self._send = send
+        self._waiting: list[T] = []
+        self._sent_at = self._paused_until = -math.inf
+
+    def add(self, renewal: T) -> None:
+        waiting, now = self._waiting, self._runtime.now()
+        waiting.append(renewal)
+        if len(waiting) == FULL_COUNT or now >= self._sent_at + WAIT_S or now < self._paused_until:
+            self._flush()
+        elif len(waiting) == 1:
+            self._runtime.call_later(self._sent_at + WAIT_S - now, lambda: self._on_wait_over(waiting))
+
+    def _on_wait_over(self, waiting: list[T]) -> None:
+        if waiting is not self._waiting:
+            return
+        if len(waiting) == 1:
+            self._paused_until = self._runtime.now() + PAUSE_S
+        self._flush()
+
+    def _flush(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        self._sent_at = self._runtime.now()
+        self._send(waiting)
