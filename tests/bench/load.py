@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 ETCD_VERSION = "v3.7.5"
-SOURCES = ("load.go", "load_redis.go", "load_paced.go", "load_aged.go")
+SOURCES = ("load.go", "load_redis.go", "load_paced.go", "load_aged.go", "load_overload.go")
 
 
 class Measured(NamedTuple):
@@ -15,6 +15,14 @@ class Measured(NamedTuple):
     seconds: float
     p50_ms: float
     p99_ms: float
+
+
+class Offered(NamedTuple):
+    in_time_per_s: float
+    refused: int
+    late: int
+    held_back: int
+    mean_ms: float
 
 
 class Load:
@@ -56,6 +64,16 @@ class Load:
         """Calls etcd at a fixed rate. Returns each call's seconds and whether it succeeded, in order."""
         flags = f"-seconds={seconds}", f"-rate={per_s}", f"-bytes={value_bytes}"
         return json.loads(self._run("etcd", addresses, "-kind=paced", *flags))
+
+    def offer(
+        self, api: str, address: str, value_bytes: int, *, callers: int, seconds: float, per_s: int = 0
+    ) -> Offered:
+        """Puts at a fixed rate, or without one as fast as the callers get their answers."""
+        flags = f"-callers={callers}", f"-seconds={seconds}", f"-rate={per_s}", f"-bytes={value_bytes}"
+        return Offered(**json.loads(self._run(api, address, "-kind=offer", *flags)))
+
+    def keep_alive(self, address: str, per_s: int, seconds: float) -> None:
+        self._run("etcd", address, "-kind=keepalive", f"-rate={per_s}", f"-seconds={seconds}")
 
     def _go(self, *arguments: str) -> None:
         subprocess.run(["go", *arguments], cwd=self._directory, check=True)

@@ -1,0 +1,166 @@
+// Loads at a fixed rate, for overload.py and keepalives.py.
+package main
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"os"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+)
+
+const putDeadline = time.Second
+
+// atRate calls `start` perS times a second, however long the calls that it starts take.
+func atRate(perS int, seconds float64, start func(number int)) {
+	began := time.Now()
+	for number := range int(float64(perS) * seconds) {
+		time.Sleep(time.Until(began.Add(time.Duration(number) * time.Second / time.Duration(perS))))
+		start(number)
+	}
+}
+
+// plainPutter puts on a connection of its own, and replaces that after a timeout, as client libraries do.
+func plainPutter(api, address string, value []byte) func(key string) error {
+	var connection net.Conn
+	var reader *bufio.Reader
+	exchange := func(key string) (isDone bool, err error) {
+		request := net.Buffers{nil, value}
+		if api == "redis" {
+			request[0] = fmt.Appendf(nil, "*3\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$%d\r\n", len(key), key, len(value))
+			request = append(request, []byte("\r\n"))
+		} else {
+			head := "PUT /v1/kv/%s HTTP/1.1\r\nHost: %s\r\nKV-Timeout: %s\r\nContent-Length: %d\r\n\r\n"
+			request[0] = fmt.Appendf(nil, head, key, address, putDeadline, len(value))
+		}
+		if _, err = request.WriteTo(connection); err != nil {
+			return false, err
+		}
+		if api == "redis" {
+			line, err := reader.ReadString('\n')
+			return line == "+OK\r\n", err
+		}
+		answer, err := http.ReadResponse(reader, nil)
+		if err != nil {
+			return false, err
+		}
+		_, err = io.Copy(io.Discard, answer.Body)
+		return answer.StatusCode < 300, err
+	}
+	return func(key string) (err error) {
+		deadline := time.Now().Add(putDeadline)
+		if connection == nil {
+			if connection, err = net.DialTimeout("tcp", address, putDeadline); err != nil {
+				return err
+			}
+			reader = bufio.NewReader(connection)
+		}
+		must(connection.SetDeadline(deadline))
+		isDone, err := exchange(key)
+		if err != nil {
+			connection.Close()
+			connection = nil
+		} else if !isDone {
+			err = errors.New("refused")
+		}
+		return err
+	}
+}
+
+// offer starts perS puts a second, and holds back those that find all callers busy. If perS is 0, each caller
+// makes one put after another.
+func offer(api, address string, callers, keyCount, perS, valueBytes int, seconds float64) {
+	value := []byte(strings.Repeat("x", valueBytes))
+	newPutter := func() func(string) error { return plainPutter(api, address, value) }
+	if api == "etcd" {
+		// etcd's own client would log every call that fails.
+		connection, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
+		must(err)
+		client := pb.NewKVClient(connection)
+		put := func(key string) error {
+			ctx, cancel := context.WithTimeout(context.Background(), putDeadline)
+			defer cancel()
+			_, err := client.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: value})
+			return err
+		}
+		newPutter = func() func(string) error { return put }
+	}
+	idle := make(chan func(string) error, callers)
+	for range callers {
+		idle <- newPutter()
+	}
+	var inTime, refused, late, heldBack, spent atomic.Int64
+	var group sync.WaitGroup
+	start := func(put func(string) error) {
+		group.Go(func() {
+			sent := time.Now()
+			err := put(fmt.Sprint("key", rand.IntN(keyCount)))
+			took := time.Since(sent)
+			spent.Add(took.Microseconds())
+			if took >= putDeadline {
+				late.Add(1)
+			} else if err != nil {
+				refused.Add(1)
+			} else {
+				inTime.Add(1)
+			}
+			idle <- put
+		})
+	}
+	began := time.Now()
+	for perS == 0 && time.Since(began).Seconds() < seconds {
+		start(<-idle)
+	}
+	atRate(perS, seconds, func(int) {
+		select {
+		case put := <-idle:
+			start(put)
+		default:
+			heldBack.Add(1)
+		}
+	})
+	group.Wait()
+	must(json.NewEncoder(os.Stdout).Encode(map[string]any{
+		"in_time_per_s": float64(inTime.Load()) / time.Since(began).Seconds(),
+		"refused":       refused.Load(),
+		"late":          late.Load(),
+		"held_back":     heldBack.Load(),
+		"mean_ms":       float64(spent.Load()) / 1000 / float64(inTime.Load()+refused.Load()+late.Load()),
+	}))
+}
+
+// keepAlive renews ten leases in turns on one stream, evenly spaced in time.
+func keepAlive(address string, perS int, seconds float64) {
+	client, ctx := connect("etcd", address, 1).(etcd).client, context.Background()
+	var ids [10]int64
+	for i := range ids {
+		lease, err := client.Grant(ctx, 60)
+		must(err)
+		ids[i] = int64(lease.ID)
+	}
+	stream, err := pb.NewLeaseClient(client.ActiveConnection()).LeaseKeepAlive(ctx)
+	must(err)
+	go atRate(perS, seconds, func(number int) {
+		must(stream.Send(&pb.LeaseKeepAliveRequest{ID: ids[number%len(ids)]}))
+	})
+	for range int(float64(perS) * seconds) {
+		answer, err := stream.Recv()
+		must(err)
+		if answer.TTL <= 0 {
+			must(errors.New("a lease has ended"))
+		}
+	}
+}
