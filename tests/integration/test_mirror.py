@@ -183,7 +183,7 @@ def test_the_data_of_all_ports_and_the_users_arrive(tmp_path: Path) -> None:
 
 
 @pytest.mark.chaos
-@pytest.mark.parametrize("follower", ["standby", "switchover"])
+@pytest.mark.parametrize("reader", ["standby", "switchover"])
 def test_a_promoted_standby_is_exact_after_kills_and_a_split(tmp_path: Path, reader: str) -> None:
     options = moments.Options(tmp_path, seed=1, seconds=10, readers=(reader,), clients=2, think_s=0.1)
     assert moments.run(options) == []
