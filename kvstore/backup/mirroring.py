@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.backup.change_stream import ChangeStream
 from kvstore.backup.clocks import measure_skew_ms
 from kvstore.backup.errors import BackupError, CheckFailed, TargetError
@@ -32,7 +33,6 @@ from kvstore.core.backup.pace import Pace
 from kvstore.core.backup.reader import is_passing
 from kvstore.errors import Compacted, DiskFull, KvError, StandbyRefused
 
-LEVEL = 3
 AGAIN_S = 1.0
 FULL_TRIES = 10
 """After a full standby has refused a step this often, the mirror takes a newer cut, which may have the
@@ -100,9 +100,9 @@ class Mirror:
                 "check the direction: --endpoints is the cluster that takes writes, and --to is its standby",
             )
         for side, cluster in (("source", source), ("target", target)):
-            if cluster.get("feature_level", 0) < LEVEL:
+            if cluster.get("feature_level", 0) < levels.STANDBY:
                 step = "upgrade its nodes, and run `kvctl cluster upgrade`"
-                raise CheckFailed(f"the {side} is below feature level {LEVEL}", step)
+                raise CheckFailed(f"the {side} is below feature level {levels.STANDBY}", step)
         self._reader_name = f"mirror-{target['id'][:8]}"
         process = f"pid {os.getpid()} on {socket.gethostname()[:100]!a} ({secrets.token_hex(4)})"
         return {"step": "claim", "source_id": source["id"], "source": source["name"], "mirror": process}

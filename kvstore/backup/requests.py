@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from kvstore import levels
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.transport import codec
@@ -22,7 +23,6 @@ from kvstore.core.backup.rows import KeyRow
 from kvstore.errors import Compacted, KvError
 from kvstore.reserved import ETCD, REDIS, RESERVED
 
-BACKUP_ID_LEVEL = 3
 IN_FLIGHT_MAX = 8
 """Maximum number of concurrent requests."""
 TTL_MS_MIN = 1000
@@ -52,7 +52,7 @@ def has_etcd(cluster: dict[str, Any]) -> bool:
 
 def new_backup_id(cluster: dict[str, Any]) -> str | None:
     """None if the feature level in this answer of `/v1/cluster` allows nodes that do not know such ids."""
-    return secrets.token_hex(8) if cluster.get("feature_level", 0) >= BACKUP_ID_LEVEL else None
+    return secrets.token_hex(8) if cluster.get("feature_level", 0) >= levels.BACKUP_IDS else None
 
 
 def release(driver: Driver, shard: int, backup_id: str | None) -> None:
@@ -149,7 +149,7 @@ def page(
     has_cost: bool = False,
 ) -> ApiCall[tuple[list[Any], bytes | None, int]]:
     """The call returns the items, the `after` of the next page, and the page's `cost`. Ask for the cost only
-    from `BACKUP_ID_LEVEL` on; it is 0 otherwise."""
+    from `levels.BACKUP_IDS` on; it is 0 otherwise."""
 
     def decode(reply: Any) -> tuple[list[Any], bytes | None, int]:
         fields = codec.document(reply)

@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from kvstore import __version__
+from kvstore import __version__, levels
 from kvstore.core.raft import messages as raft
 from kvstore.core.wal import record as wal
 from kvstore.core.wire import (
@@ -214,21 +214,6 @@ LEVELS: Final = (
 )
 SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""
-FINAL_REMOVALS_LEVEL: Final = 3
-"""From this level on, a recovery marks its removals as final, and undoes those that it has missed."""
-QUOTAS_LEVEL: Final = 3
-QUEUE_PREFIX_LEVEL: Final = 4
-"""From this level on, a quota may have `queue_prefix`. Earlier releases cannot decode such a record."""
-CORES_LEVEL: Final = 3
-"""From this level on, a machine may have extra nodes (`cores`)."""
-SHORT_PROMISES_LEVEL: Final = 3
-"""From this level on, leaders say how long their leases need a promise (`replication/failover.py`)."""
-SPLITS_LEVEL: Final = 2
-"""The level that has splits, and `shards: auto`."""
-ETCD_LEVEL: Final = 2
-"""The level that has etcd's key space, and the address of the etcd port in a node's record."""
-REDIS_LEVEL: Final = 2
-"""The same for the Redis databases and the Redis port."""
 
 
 def release_for(level: int) -> str:
@@ -265,7 +250,7 @@ class Features:
         self.records = frozenset(each for level in above for each in level.records)
         self.meta_keys = tuple(each for level in above for each in level.meta_keys)
         self.bars_some = bool(above)
-        self.has_short_promises = self.level >= SHORT_PROMISES_LEVEL
+        self.has_short_promises = self.level >= levels.SHORT_PROMISES
 
     @property
     def may_move(self) -> bool:

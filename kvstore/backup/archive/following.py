@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.backup.archive import layout, writing
 from kvstore.backup.archive.catalog import Catalog
 from kvstore.backup.archive.layout import ChangeFile, Full
@@ -42,7 +43,6 @@ from kvstore.core.backup.reader import is_passing
 from kvstore.errors import Compacted, Corrupt, KvError
 from kvstore.files import FOUND_BY_FSCK, OsFiles, is_full
 
-FEATURE_LEVEL: Final = 3
 FILE_BYTES: Final = 64 << 20
 """A file of changes ends at the first cut beyond this size."""
 STEP_MS: Final = 1000
@@ -122,9 +122,10 @@ class Archiver:
                         "check --endpoints. A restored cluster is a new one, and needs a new directory",
                     )
                 name = archiver or name
-        if (level := cluster.get("feature_level", 0)) < FEATURE_LEVEL:
+        if (level := cluster.get("feature_level", 0)) < levels.CONTINUOUS_BACKUP:
             problem = (
-                f"a continuous backup needs feature level {FEATURE_LEVEL}, and the cluster is at {level}"
+                f"a continuous backup needs feature level {levels.CONTINUOUS_BACKUP}, "
+                f"and the cluster is at {level}"
             )
             raise BackupError(problem, "upgrade the nodes, and run `kvctl cluster upgrade`")
         self._name, self._cluster = self._options.name or name, cluster["name"]

@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 
+from kvstore import levels
 from kvstore.backup.errors import CheckFailed, Misuse
 from kvstore.backup.events import Copied, Notice, OnEvent
 from kvstore.backup.full.sources import Source, no_progress
@@ -28,7 +29,7 @@ from kvstore.backup.requests import (
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.item import Item
 from kvstore.core.backup.manifest import BackupFile, ShardFile, encode
-from kvstore.core.backup.rows import VERSIONS_FORMAT, VERSIONS_LEVEL, KeyRow, LeaseRow
+from kvstore.core.backup.rows import VERSIONS_FORMAT, KeyRow, LeaseRow
 from kvstore.errors import InvalidArgument
 from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, RESERVED, is_queue_key
 from kvstore.rules.access import directory as directories
@@ -44,8 +45,6 @@ LARGE_BYTES = 1 << 20
 USERS_KEY = b"access"
 """Key of the record that holds the users and roles, among the cluster's own records."""
 QUOTAS_KEY = b"quotas"
-QUOTAS_LEVEL = 3
-QUEUE_PREFIX_LEVEL = 4
 ROWS_PER_STEP = 1000
 
 
@@ -114,9 +113,9 @@ class Restorer:
     def _check_level(self, own: int, backup_records: dict[bytes, bytes], preview: Iterable[bytes]) -> None:
         quotas = msgspec.json.decode(backup_records.get(QUOTAS_KEY) or b"{}")
         if any("queue_prefix" in quota for quota in quotas.values()):
-            what, level = "has a quota on a prefix of queue names, which needs", QUEUE_PREFIX_LEVEL
+            what, level = "has a quota on a prefix of queue names, which needs", levels.QUEUE_QUOTAS
         elif quotas:
-            what, level = "has quotas, which need", QUOTAS_LEVEL
+            what, level = "has quotas, which need", levels.QUOTAS
         elif QUEUES in (used := _prefixes_in(preview if own < RESERVED[QUEUES].level else ())):
             what, level = "has queues, which need", RESERVED[QUEUES].level
         elif self._manifest.format == 2 or (used and self._manifest.format > 2):
@@ -207,8 +206,10 @@ class Restorer:
                 send(step, rows[first : first + ROWS_PER_STEP])
         if stand_ins:
             self._report(Notice(_about_stand_ins(stand_ins)))
-        if level < VERSIONS_LEVEL and self._manifest.format >= VERSIONS_FORMAT:
-            self._report(Notice(f"below feature level {VERSIONS_LEVEL}, the keys' versions begin again at 1"))
+        if level < levels.BACKUP_VERSIONS and self._manifest.format >= VERSIONS_FORMAT:
+            self._report(
+                Notice(f"below feature level {levels.BACKUP_VERSIONS}, the keys' versions begin again at 1")
+            )
 
     def _clock_of(self, part: ShardFile) -> int:
         """The time on the shard's clock from which the times to live count."""
@@ -255,7 +256,7 @@ def stand_ins_for(keys: list[KeyRow], granted: set[bytes], level: int) -> list[l
     A cluster that is too old for stand-ins gets ordinary leases of the same length."""
     lacking = {row.lease for row in keys if row.lease is not None and row.lease not in granted}
     granted |= lacking
-    ttl_ms = STAND_IN_TTL_MS if level >= VERSIONS_LEVEL else STAND_IN_MS
+    ttl_ms = STAND_IN_TTL_MS if level >= levels.BACKUP_VERSIONS else STAND_IN_MS
     return [LeaseRow(lease_id, ttl_ms).packed() for lease_id in sorted(lacking)]
 
 
@@ -324,7 +325,9 @@ def _key_row(row: KeyRow, clock_ms: int, level: int) -> list[Any]:
     ttl_ms = None if row.due_ms is None else max(TTL_MS_MIN, row.due_ms - clock_ms)
     fields = [row.key, row.value, row.content_type, row.lease, ttl_ms]
     return (
-        [*fields, [row.create_revision, row.version]] if row.version and level >= VERSIONS_LEVEL else fields
+        [*fields, [row.create_revision, row.version]]
+        if row.version and level >= levels.BACKUP_VERSIONS
+        else fields
     )
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore import levels
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
@@ -27,8 +28,6 @@ if TYPE_CHECKING:
 
 SECRET_PREFIX = "kvg_"
 """Lets secret scanners recognize gateway tokens."""
-TOKENS_LEVEL = 1
-"""The lowest cluster feature level that supports gateway tokens, by reserving their key prefix."""
 EXPIRES_MS_MAX = 100 * 365 * 86_400_000
 
 gateway = LazyGroup("gateway", help="Manage the API gateway's tokens.", no_args_is_help=True)
@@ -292,7 +291,7 @@ def _write(client: Client, records: Iterable[tuple[Record, str | None]]) -> None
     from kvstore.gateway import token_names
 
     level = client.fetch("GET", "/v1/cluster").get("feature_level", 0)
-    if level < TOKENS_LEVEL:
+    if level < levels.GATEWAY_TOKENS:
         raise Failure(
             f"tokens need a later feature level than the cluster's, {level}",
             next_step="once all nodes are upgraded: kvctl cluster upgrade",

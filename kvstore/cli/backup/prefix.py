@@ -10,6 +10,7 @@ from typing import Final
 
 import click
 
+from kvstore import levels
 from kvstore.backup.archive.folding import local_time_s
 from kvstore.backup.full.sources import Source
 from kvstore.backup.undo.http_keys import PROTECTED
@@ -20,7 +21,6 @@ from kvstore.cli.global_settings import Settings
 from kvstore.cli.progress import Progress, show
 from kvstore.client.transport import codec
 from kvstore.client.transport.plan import ApiCall, Kind
-from kvstore.core.backup.undo import UNDO_LEVEL
 from kvstore.reserved import ETCD, REDIS, RESERVED
 
 KINDS: Final = {
@@ -78,9 +78,9 @@ def revert(
             output.warn(
                 f"the backup is of another cluster: {manifest.cluster} with the id {manifest.cluster_id}"
             )
-        is_upgraded = cluster.get("feature_level", 0) >= UNDO_LEVEL
+        is_upgraded = cluster.get("feature_level", 0) >= levels.UNDO
         if choices.space != "http" and not is_upgraded:
-            problem = f"--etcd and --redis need feature level {UNDO_LEVEL}; nothing was changed"
+            problem = f"--etcd and --redis need feature level {levels.UNDO}; nothing was changed"
             raise Failure(
                 problem, exit_codes.CHECK_FAILED, "upgrade the nodes, and run `kvctl cluster upgrade`"
             )

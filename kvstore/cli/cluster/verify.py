@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from kvstore import levels
 from kvstore.cli import exit_codes
 from kvstore.cli.cluster.responses import as_object
 from kvstore.cli.command import Command
@@ -20,7 +21,6 @@ if TYPE_CHECKING:
 
 REQUEST_S = 15.0
 """Default of --timeout, which bounds each request. The command takes as long as the data needs."""
-FEATURE_LEVEL = 4
 _NEXT_STEPS = {
     "differs": "replace the replica that differs: docs/operations/repair.md",
     "damaged": "check the disk; `kvctl doctor` shows whether the rebuild is done, or what it waits for",
@@ -44,8 +44,8 @@ def verify(settings: Settings, shards: tuple[str, ...]) -> None:
       kvctl cluster verify 3 meta -o json
     """
     level = as_object(settings.fetch("GET", "/v1/cluster"), "/v1/cluster").get("feature_level", 0)
-    if level < FEATURE_LEVEL:
-        found = f"this needs feature level {FEATURE_LEVEL}, but the cluster has {level}"
+    if level < levels.VERIFY:
+        found = f"this needs feature level {levels.VERIFY}, but the cluster has {level}"
         raise Failure(found, exit_codes.FAILURE, "once all nodes are upgraded: kvctl cluster upgrade")
     listed = as_object(settings.fetch("GET", "/v1/shards"), "/v1/shards")["shards"]
     known = {str(each): each for each in (*(row["id"] for row in listed), "meta")}

@@ -10,9 +10,7 @@ from kvstore.core.backup.blocks import Row
 from kvstore.reserved import ETCD_KEYS, REDIS
 
 VERSIONS_FORMAT: Final = 3
-VERSIONS_LEVEL: Final = 4
-"""The format in which the HTTP API's keys have their versions, and the feature level that it needs. From that
-level on, leases can also be read as of a cut."""
+"""The format in which the HTTP API's keys have their versions. It needs `levels.BACKUP_VERSIONS`."""
 
 
 class KeyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):

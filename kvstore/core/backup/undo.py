@@ -7,7 +7,6 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import Meta
 
-UNDO_LEVEL: Final = 4
 CHANGES_MAX: Final = 500
 MEMBERS_MAX: Final = 2000
 """A request has at most this many changes, and a change this many records of members."""

@@ -13,6 +13,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.base.config import Config, NodeConfig
 from kvstore.base.config.cores import own_addresses
 from kvstore.base.runtime.promises import Promise, in_thread, sleep
@@ -29,7 +30,6 @@ from kvstore.node.cores.directories import (
     identity_of,
     vacate,
 )
-from kvstore.node.features import CORES_LEVEL
 from kvstore.node.meta.cluster_map import DEAD, JOINING, MEMBER, REMOVED, ClusterMap, NodeRecord
 from kvstore.node.meta.joining import decode_welcome, save_membership
 from kvstore.node.meta.membership import Membership
@@ -97,7 +97,7 @@ class ExtraNodes:
             await sleep(self._host.runtime, CHECK_S)
 
     async def _check(self) -> None:
-        if self._host.features.level < CORES_LEVEL:
+        if self._host.features.level < levels.CORES:
             raise self._host.features.too_early("more than one core")
         found, damaged, empty = await self._on_disk(self._read_directories)
         missing = {*self._map.extras_of(self._host.me)} - {each.node for each in found.values()}

@@ -22,10 +22,11 @@ from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.base.runtime.promises import gather, sleep, spawn
 from kvstore.core.wire.peer import CopiesReply, ReplicaCopy, TakeCopy
 from kvstore.errors import InvalidArgument, NodeRefused, NotReady, ShardSealed, Unsupported
-from kvstore.node.features import FINAL_REMOVALS_LEVEL, PLACEMENT_PREFIX
+from kvstore.node.features import PLACEMENT_PREFIX
 from kvstore.node.majority_loss.closed_shards import ClosedShards, TornKeys
 from kvstore.node.majority_loss.copies import Copies
 from kvstore.node.majority_loss.plan import Loss, Survey, bytes_needed, desired_nodes_without
@@ -238,7 +239,7 @@ class Recovery:
         def wanted(held: bytes | None) -> bytes | None:
             # The meta shard may have been recovered from before the node joined.
             record = self._map.nodes.get(node, _UNKNOWN_NODE) if held is None else decode_node(held)
-            is_final = self._host.features.level >= FINAL_REMOVALS_LEVEL
+            is_final = self._host.features.level >= levels.FINAL_REMOVALS
             removed = replace(record, state=REMOVED, is_leaving=False, is_final=is_final)
             return None if held is not None and record == removed else encode(removed)
 

@@ -28,6 +28,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.base.config import Config
 from kvstore.core.placement import ShardMap
 from kvstore.core.placement.splits import Splits
@@ -35,7 +36,6 @@ from kvstore.node.boot.identity import DirectoryIdentity
 from kvstore.node.features import (
     ACCESS_KEY,
     CHANGE_READERS_KEY,
-    FINAL_REMOVALS_LEVEL,
     LEVEL_KEY,
     NODE_PREFIX,
     PLACEMENT_PREFIX,
@@ -229,7 +229,7 @@ class ClusterMap:
     def locks_out(self, node: NodeId, member_at: int) -> bool:
         """Whether the node's removal holds, although its own map shows it as a member at that revision."""
         return self.has_removed(node) and (
-            member_at <= self.revision or self.nodes[node].is_final or self.level < FINAL_REMOVALS_LEVEL
+            member_at <= self.revision or self.nodes[node].is_final or self.level < levels.FINAL_REMOVALS
         )
 
     def hear_member(self, node: NodeId, member_at: int) -> None:

@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import msgspec
 
+from kvstore import levels
 from kvstore.base.config import Config, ConfigError, NodeConfig, as_tree, as_yaml, parse_config
 from kvstore.core.wal import Wal
 from kvstore.core.wire.boot_messages import MEMBER, Proposal
@@ -29,7 +30,7 @@ from kvstore.node.boot.identity import (
     decode_identity,
     refuse_removed,
 )
-from kvstore.node.features import LEVELS, SPLITS_LEVEL
+from kvstore.node.features import LEVELS
 from kvstore.node.meta import map_updater
 from kvstore.node.meta.cluster_map import DEAD, ClusterMap
 from kvstore.node.peers.handshake import Addresses
@@ -78,7 +79,7 @@ def welcome(
 def settings_for(config: Config, supported: int) -> dict[str, Any]:
     """The settings without those that a release with this highest feature level does not know."""
     settings = as_tree(config)
-    if supported < SPLITS_LEVEL:
+    if supported < levels.SPLITS:
         settings["shards"] = config.shards
     for path in (path for level in LEVELS[supported + 1 :] for path in level.settings):
         section, _, name = path.partition(".")

@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from kvstore import levels
 from kvstore.base.config import Config
 from kvstore.core.placement.splits import Splits
 from kvstore.core.wire import peer
 from kvstore.files import Files
 from kvstore.node.boot.agreement import Boot
 from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity, Removed
-from kvstore.node.features import ETCD_LEVEL, NODE_PREFIX, REDIS_LEVEL, SETTINGS_KEY, SPLITS_KEY, Features
+from kvstore.node.features import NODE_PREFIX, SETTINGS_KEY, SPLITS_KEY, Features
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings, NodeRecord, encode, founders
 from kvstore.node.meta.map_updater import read_saved
 from kvstore.node.meta.records import MetaRecords
@@ -91,8 +92,8 @@ def record_of(written: Config, identity: DirectoryIdentity, features: Features) 
         features.release,
         features.supported,
         guards_peers=guards_peers(written, identity.node),
-        etcd=(mine.etcd or "") if features.level >= ETCD_LEVEL else "",
-        resp=(mine.resp or "") if features.level >= REDIS_LEVEL else "",
+        etcd=(mine.etcd or "") if features.level >= levels.ETCD else "",
+        resp=(mine.resp or "") if features.level >= levels.REDIS else "",
     )
 
 

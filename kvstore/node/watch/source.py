@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from typing import Final
 
+from kvstore import levels
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.node.replication.calls import Call, ReadAnswer, ReadDone
 from kvstore.node.replication.routing.router import Router
@@ -17,8 +18,6 @@ FRESH_S: Final = 15.0
 """A source counts as stale after this long without hearing from the shard."""
 WAIT_S: Final = 5.0
 ANSWER_S: Final = 5.0
-ORDINAL_LEVEL: Final = 3
-"""From this feature level on, other nodes can send a large revision in parts."""
 
 Arrived = Callable[[ChangePage | None, BaseException | None], None]
 """Callback that receives a page, or None if there are no changes yet, or an error."""
@@ -68,9 +67,11 @@ class ChangeSource:
         with any change, or with `skip` only with a change of a key that the options name.
 
         With `prev` or an `ordinal`, the page may end inside a revision. It leaves out the first `ordinal`
-        changes, unless it comes from another node below `ORDINAL_LEVEL`."""
+        changes, unless it comes from another node below `levels.REVISIONS_IN_PARTS`."""
         replica = self._router.local(self.shard)
-        if (ordinal or "prev" in options) and (replica is not None or self._router.level >= ORDINAL_LEVEL):
+        if (ordinal or "prev" in options) and (
+            replica is not None or self._router.level >= levels.REVISIONS_IN_PARTS
+        ):
             options = {**options, "ordinal": ordinal}
         query = Changes(revision, options)
         if replica is not None:

@@ -8,10 +8,10 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING, ClassVar, Final
 
+from kvstore import levels
 from kvstore.base.config.extras import has_redis_extra
 from kvstore.core.wire import peer
 from kvstore.errors import Fatal
-from kvstore.node.features import REDIS_LEVEL
 from kvstore.node.node import Node
 from kvstore.ports.http.routes import bound
 from kvstore.ports.redis import undo_route
@@ -40,7 +40,7 @@ class RedisProtocol:
     clients: ClassVar[str] = "Redis' clients"
     tls_protocols: ClassVar[tuple[str, ...]] = ()
     plain_paths: ClassVar[frozenset[str]] = frozenset()
-    required_from_level: ClassVar[int] = REDIS_LEVEL
+    required_from_level: ClassVar[int] = levels.REDIS
     """Below this feature level, a node starts even if it cannot listen on the Redis address. Earlier releases
     ignored the setting `resp`, so a bad value must not break their upgrade."""
 

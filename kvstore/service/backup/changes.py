@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.base.runtime.promises import gather, sleep, spawn
 from kvstore.core.backup.messages import (
     CHANGE_READER_NAME,
@@ -27,7 +28,7 @@ from kvstore.core.backup.messages import (
     Report,
     ShardCut,
 )
-from kvstore.core.backup.rows import VERSIONS_FORMAT, VERSIONS_LEVEL, KeyRow
+from kvstore.core.backup.rows import VERSIONS_FORMAT, KeyRow
 from kvstore.errors import (
     Compacted,
     DiskFull,
@@ -65,7 +66,7 @@ class Changes:
         self._check(context, request)
         shards = await self._named_cut(context.deadline)
         meta_revision = (await self._read(context, META_SHARD, Revision())).newest
-        has_versions = self._backend.view.feature_level() >= VERSIONS_LEVEL
+        has_versions = self._backend.view.feature_level() >= levels.BACKUP_VERSIONS
         return CutAnswer(shards, meta_revision, format=VERSIONS_FORMAT if has_versions else 2)
 
     async def _named_cut(self, deadline: float) -> list[ShardCut]:

@@ -15,8 +15,9 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.base.runtime.promises import Promise, gather, spawn
-from kvstore.core.backup.rows import VERSIONS_FORMAT, VERSIONS_LEVEL, KeyRow, has_numbers
+from kvstore.core.backup.rows import VERSIONS_FORMAT, KeyRow, has_numbers
 from kvstore.errors import (
     Compacted,
     OutcomeUnknown,
@@ -55,7 +56,6 @@ SLICE_ITEMS: Final = 125
 """Keys per read. A read blocks the node's event loop, for about a millisecond at this size."""
 SLICE_COST: Final = 10_000
 """The work of a read in the history, where deleted keys count too: about 10 ms (`ScanOptions.cost`)."""
-METERED_LEVEL: Final = 3
 PAGE_SLICES: Final = 16
 """A page ends after this many reads, even if it is empty."""
 PIN_MS: Final = 120_000
@@ -118,7 +118,7 @@ class Backups:
         shards, missing = await self._pinned_cut(context.deadline, is_partial, backup_id)
         if self._backend.view.feature_level() < RESERVED[ETCD].level:
             return Cut(shards, missing=missing)
-        if format_max >= VERSIONS_FORMAT and self._backend.view.feature_level() >= VERSIONS_LEVEL:
+        if format_max >= VERSIONS_FORMAT and self._backend.view.feature_level() >= levels.BACKUP_VERSIONS:
             return await self._with_marks(Cut(shards, VERSIONS_FORMAT, missing), context.deadline)
         return Cut(shards, await self._format_for(shards, format_max, context.deadline), missing)
 
@@ -240,7 +240,7 @@ class Backups:
         bytes_left, has_more = PAGE_BYTES, True
         has_redis = self._backend.view.feature_level() >= RESERVED[REDIS].level
         options: ScanOptions = {"cost": SLICE_COST} if has_redis else {}
-        if self._backend.view.feature_level() >= METERED_LEVEL:
+        if self._backend.view.feature_level() >= levels.METERED_BACKUP:
             options["metered"] = True
         cost = 0
         for _ in range(PAGE_SLICES):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
 
+from kvstore import levels
 from kvstore.base.runtime.promises import gather, spawn
 from kvstore.errors import Unavailable
 from kvstore.node.features import LEVEL_KEY
@@ -15,13 +15,11 @@ from kvstore.service.backend import Backend
 from kvstore.store.stream.timelines import BeginTimeline, FindTimeline
 from kvstore.types import ShardId
 
-LEVEL: Final = BeginTimeline.SPEC.level
-
 
 async def current(backend: Backend, shards: Iterable[int], deadline: float) -> list[int]:
-    """Returns each shard's timeline, or 0 below `LEVEL`. Call it after the cut was taken, so that the
-    timelines reach its revisions. Raises: ShardSealed."""
-    if backend.view.feature_level() < LEVEL:
+    """Returns each shard's timeline, or 0 below `levels.TIMELINES`. Call it after the cut was taken, so
+    that the timelines reach its revisions. Raises: ShardSealed."""
+    if backend.view.feature_level() < levels.TIMELINES:
         return [0 for _ in shards]
 
     async def of(shard: ShardId) -> int:
@@ -37,8 +35,8 @@ async def current(backend: Backend, shards: Iterable[int], deadline: float) -> l
 async def diverged(backend: Backend, points: list[tuple[int, int, int]], deadline: float) -> list[int]:
     """Each point is a shard, a timeline and a revision. Returns the shards whose history lacks theirs."""
     router = backend.router
-    if backend.view.feature_level() < LEVEL:
-        if int(await MetaRecords(router, backend.runtime).get(LEVEL_KEY, deadline) or 0) >= LEVEL:
+    if backend.view.feature_level() < levels.TIMELINES:
+        if int(await MetaRecords(router, backend.runtime).get(LEVEL_KEY, deadline) or 0) >= levels.TIMELINES:
             raise Unavailable("this node has not yet heard of the cluster's upgrade", retry_after=1)
         return [shard for shard, _, _ in points]
 

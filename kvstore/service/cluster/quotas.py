@@ -8,9 +8,10 @@ from typing import Any, Final, Required, TypedDict
 
 import msgspec
 
+from kvstore import levels
 from kvstore.base.runtime.promises import sleep
 from kvstore.errors import InvalidArgument, KvError, NotFound, Overloaded, ReadTimeout, ShardSealed
-from kvstore.node.features import QUEUE_PREFIX_LEVEL, QUOTAS_KEY, QUOTAS_LEVEL
+from kvstore.node.features import QUOTAS_KEY
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.quotas import record
 from kvstore.node.quotas.record import Quota
@@ -94,7 +95,7 @@ class Quotas:
         await self._change(context, without)
 
     async def _change(self, context: Context, change: Callable[[dict[str, Quota]], dict[str, Quota]]) -> None:
-        self._backend.guard.check_level(QUOTAS_LEVEL, "a quota")
+        self._backend.guard.check_level(levels.QUOTAS, "a quota")
         await self._records.replace(
             QUOTAS_KEY, lambda stored: record.encode(change(record.decode(stored))), context.deadline
         )
@@ -123,7 +124,7 @@ class Quotas:
         """Reads every key under the stored prefix, one page at a time. It is no snapshot."""
         context.caller.use(ADMIN)
         guard = self._backend.guard
-        guard.check_level(QUOTAS_LEVEL, "measuring prefixes")
+        guard.check_level(levels.QUOTAS, "measuring prefixes")
         guard.check_key(delimiter, "the delimiter")
         guard.check_bytes("the prefix", "key_bytes_max", len(prefix))
         if self._walk_count >= WALKS_MAX:
@@ -171,7 +172,7 @@ def _largest(groups: dict[bytes, Use], count: int) -> list[tuple[bytes, Use]]:
 
 def _check_level(backend: Backend, quota: Quota) -> None:
     if quota.queue_prefix is not None:
-        backend.guard.check_level(QUEUE_PREFIX_LEVEL, "a quota on a prefix of queue names")
+        backend.guard.check_level(levels.QUEUE_QUOTAS, "a quota on a prefix of queue names")
 
 
 def quotas_in(backend: Backend, stored: bytes, whose: str) -> dict[str, Quota]:
@@ -198,5 +199,5 @@ async def restore_quotas(backend: Backend, backed_up: bytes, deadline: float) ->
         return record.encode(quotas)
 
     if restored:
-        backend.guard.check_level(QUOTAS_LEVEL, "a backup with quotas")
+        backend.guard.check_level(levels.QUOTAS, "a backup with quotas")
         await MetaRecords(backend.router, backend.runtime).replace(QUOTAS_KEY, merged, deadline)

@@ -13,11 +13,12 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final, NamedTuple
 
+from kvstore import levels
 from kvstore.base.runtime.promises import Promise, settled, sleep, spawn
 from kvstore.errors import InvalidArgument, ItemLost, KvError, OutcomeUnknown, Overloaded
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.service.backend import Backend
-from kvstore.service.coordination.queues import LEVEL, Queue, Token, result_of
+from kvstore.service.coordination.queues import Queue, Token, result_of
 from kvstore.service.guard import check_duration
 from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import Wait
@@ -115,8 +116,8 @@ class Taking:
         self._lines = lines
         self._queue = queue
         self._op = ops.Take(queue.name, queue.backend.fresh_bytes(ops.SECRET_BYTES), ttl_ms)
-        if deliveries_max or queue.backend.router.level >= LEVEL:
-            queue.backend.guard.check_level(LEVEL, "max_deliveries")
+        if deliveries_max or queue.backend.router.level >= levels.JOB_QUEUES:
+            queue.backend.guard.check_level(levels.JOB_QUEUES, "max_deliveries")
             self._op = ops.TakeInTurn(queue.name, self._op.secret, ttl_ms, deliveries_max)
         self._waits = wait_ms > 0
         self.has_met_pins = False

@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from kvstore import levels
 from kvstore.base.encoding import api
 from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.core.backup.changes import clocks_by_key
@@ -27,8 +28,6 @@ from kvstore.store.results import Ok, foreign_result, require_ok
 from kvstore.store.standby.queries import FindStandby, StandbyAnswer
 from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_of
 
-LEVEL: Final = ops.Append.SPEC.level
-"""The feature level of turns, delayed puts, dead letters and transactions."""
 LISTED_MAX: Final = 100
 """The most queues in one page of a listing."""
 RETURNED_COUNTED_MAX: Final = 10_000
@@ -76,12 +75,12 @@ class Queues:
 
     def put_op(self, context: Context, name: bytes, value: bytes, delay_ms: int) -> ops.Append:
         """A checked and authorized put for a transaction."""
-        self._backend.guard.check_level(LEVEL, "a queue in a transaction")
+        self._backend.guard.check_level(levels.JOB_QUEUES, "a queue in a transaction")
         return self._named(context, name).put_op(value, delay_ms, self._backend.fresh_bytes(ops.SECRET_BYTES))
 
     def acknowledge_op(self, context: Context, name: bytes, token: str) -> ops.Complete:
         """The same for an acknowledgement."""
-        self._backend.guard.check_level(LEVEL, "a queue in a transaction")
+        self._backend.guard.check_level(levels.JOB_QUEUES, "a queue in a transaction")
         return ops.Complete(self._named(context, name).name, *Token.parsed(token))
 
     def _named(self, context: Context, name: bytes) -> Queue:
@@ -128,8 +127,8 @@ class Queue:
         """Append an item, and return its id."""
         op: ops.Enqueue = self.put_op(value, delay_ms, b"")
         if delay_ms:
-            self.backend.guard.check_level(LEVEL, "a put with a delay")
-        elif self.backend.router.level < LEVEL:
+            self.backend.guard.check_level(levels.JOB_QUEUES, "a put with a delay")
+        elif self.backend.router.level < levels.JOB_QUEUES:
             op = ops.Enqueue(self.name, value)
         return result_of(await self.write_once(op), ops.Enqueue).item_id
 
@@ -155,23 +154,23 @@ class Queue:
         check_duration(delay_ms, "the delay", 0, ops.DELAY_MS_MAX)
         op = ops.GiveBack(self.name, *token, delay_ms, False)
         if error:
-            self.backend.guard.check_level(LEVEL, "a release with an error")
+            self.backend.guard.check_level(levels.JOB_QUEUES, "a release with an error")
             op = ops.Fail(self.name, *token, delay_ms, False, error[: ops.ERROR_CHARS_MAX])
         result_of(await self.write_once(op), ops.GiveBack)
 
     async def peek(self) -> FrontAnswer:
-        self.backend.guard.check_level(LEVEL, "peek")
+        self.backend.guard.check_level(levels.JOB_QUEUES, "peek")
         await self.until_decided(self.context.deadline)
         return await self._ask(Front(self.name, await self._clock_ms(), True), self.context.deadline)
 
     async def dead_letters(self, after_id: int) -> DeadPage:
-        self.backend.guard.check_level(LEVEL, "a list of dead letters")
+        self.backend.guard.check_level(levels.JOB_QUEUES, "a list of dead letters")
         return await self._ask(DeadLetters(self.name, after_id), self.context.deadline)
 
     async def clear_dead(self, item_id: int | None, *, puts_back: bool) -> int:
         """Put back or delete one dead letter, or all, and return their number. Each is handled once, even if
         it dies again meanwhile."""
-        self.backend.guard.check_level(LEVEL, "a change of dead letters")
+        self.backend.guard.check_level(levels.JOB_QUEUES, "a change of dead letters")
         first_id, last_id = (0, api.INT64_MAX) if item_id is None else (item_id, item_id)
         return await self._in_steps(ops.ClearDead(self.name, first_id, last_id, puts_back))
 
@@ -261,8 +260,10 @@ class Queue:
 
 def check_copied(backend: Backend, key: bytes, value: bytes) -> None:
     """Refuse a queue's key from a backup or a mirror if some nodes of this cluster may misread it."""
-    if backend.router.level < LEVEL and layout.needs_level_4(key, value):
-        backend.guard.check_level(LEVEL, "a copy of a queue with delays, dead letters or failed jobs")
+    if backend.router.level < levels.JOB_QUEUES and layout.needs_level_4(key, value):
+        backend.guard.check_level(
+            levels.JOB_QUEUES, "a copy of a queue with delays, dead letters or failed jobs"
+        )
 
 
 def result_of(answer: Answer, op: type[BaseOp[R]]) -> R:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
+from kvstore import levels
 from kvstore.base.tls.dates import EXPIRED, NOT_YET_VALID
 from kvstore.service.diagnosis import links
 from kvstore.service.diagnosis.samples import ClusterSample, quantile, single_nodes
@@ -31,7 +32,6 @@ CHANGE_READER_LAG_S = 60.0
 STANDBY_LAG_S = 30.0
 SCRUB_GRACE_S = 3600.0
 NAMED_MAX = 5
-RECLAIM_LEVEL = 3
 METRICS: Final = (
     *links.METRICS,
     "kv_disk_free_bytes",
@@ -404,7 +404,7 @@ def _disk_space(_before: ClusterSample, now: ClusterSample) -> Finding:
     full = _troubles(now, "disk_space")
     if full:
         step = "enlarge the disk or remove other files; or delete keys, then: kvctl cluster reclaim"
-        if now.cluster.get("feature_level", RECLAIM_LEVEL) < RECLAIM_LEVEL:
+        if now.cluster.get("feature_level", levels.RECLAIM) < levels.RECLAIM:
             step = "enlarge the disk or remove other files; deleting keys frees little below feature level 3"
         is_stuck = any("has run out" in each for each in full)
         if is_stuck or any("(0 MiB free" in each for each in full):
@@ -495,10 +495,10 @@ def _versions(_before: ClusterSample, now: ClusterSample) -> Finding:
     if len(releases) > 1:
         found = "; ".join(f"{release}: {_first_few(nodes)}" for release, nodes in sorted(releases.items()))
         return Finding("versions", WARNING, found, "upgrade the nodes with the older release, one at a time")
-    levels = list((now.cluster.get("feature_levels") or {}).values())
+    supported = list((now.cluster.get("feature_levels") or {}).values())
     in_force = now.cluster.get("feature_level", 0)
-    if levels and None not in levels and min(levels) > in_force:
-        found = f"the cluster is at feature level {in_force}, but all nodes support {min(levels)}"
+    if supported and None not in supported and min(supported) > in_force:
+        found = f"the cluster is at feature level {in_force}, but all nodes support {min(supported)}"
         return Finding(
             "versions", WARNING, found, "once you no longer need to roll back: kvctl cluster upgrade"
         )

@@ -24,8 +24,6 @@ KEYS_MAX: Final = 10_000
 BYTES_MAX: Final = 16 << 20
 """Bounds of one page of a scan."""
 COUNT_KEYS_MAX: Final = 100_000
-SCAN_COST_LEVEL: Final = 2
-WHOLE_COUNT_LEVEL: Final = 4
 Items = list[Item | None]
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from kvstore.node.features import ETCD_LEVEL
+from kvstore import levels
 from kvstore.ports.etcd.api.messages import Message, ServingStatus, pb
 from kvstore.ports.etcd.api.methods import Handlers
 from kvstore.ports.etcd.api.status import NOT_FOUND, Status
@@ -28,9 +28,9 @@ def problems_of(backend: Backend) -> list[str]:
 
 def level_problem(backend: Backend) -> str | None:
     level = backend.view.feature_level()
-    if level >= ETCD_LEVEL:
+    if level >= levels.ETCD:
         return None
     return (
-        f"the etcd port needs feature level {ETCD_LEVEL}, and the cluster has {level}: once all nodes are "
+        f"the etcd port needs feature level {levels.ETCD}, and the cluster has {level}: once all nodes are "
         "upgraded, run `kvctl cluster upgrade`"
     )

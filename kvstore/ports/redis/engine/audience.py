@@ -10,8 +10,6 @@ from kvstore.ports.redis.engine import globs
 from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.replies import CommandError, Reply
 
-LEVEL: Final = 3
-"""The cluster feature level that adds cluster-wide subscriber counts, SPUBLISH and keyspace notifications."""
 _STEPS_PER_UNIT: Final = 2048
 _EVENT_CHANNEL: Final = re.compile(rb"__key(?:space|event)@(?:([0-9]|1[0-5])__:)?")
 

@@ -16,8 +16,6 @@ from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.replies import CommandError, Reply
 from kvstore.ports.redis.engine.tree import Tree
 
-GROUPS_LEVEL: Final = 3
-"""The cluster feature level from which streams have consumer groups, and record their highest deleted id."""
 ID_BYTES: Final = 16
 ID_MAX: Final = (1 << 128) - 1
 _SEQUENCE_MAX: Final = (1 << 64) - 1

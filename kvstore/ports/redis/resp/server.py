@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import cache, partial
 from typing import TYPE_CHECKING, Final
 
+from kvstore import levels
 from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.ports.redis.engine import globs
 from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR
-from kvstore.ports.redis.engine.audience import LEVEL
 from kvstore.ports.redis.engine.commands.connection import WITH_HELP
 from kvstore.ports.redis.engine.key_events import SETTING, parse_flags
 from kvstore.ports.redis.engine.replies import (
@@ -103,7 +103,7 @@ async def get_settings(connection: Connection, patterns: Arguments) -> Reply:
         matches = globs.matcher(pattern)
         found |= {name: value for name, value in settings.items() if matches(name)}
         await connection.pause()
-    if SETTING in found and backend.view.feature_level() >= LEVEL:
+    if SETTING in found and backend.view.feature_level() >= levels.PUBSUB:
         context, is_named = connection.new_context(), SETTING in names_of(patterns)
         deadline = context.deadline if is_named else context.started_s + _PATTERN_WAIT_S
         try:

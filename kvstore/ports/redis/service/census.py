@@ -21,11 +21,12 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import PeerMessage, SubscribersChanged, SubscribersReply, SubscribersRequest
 from kvstore.node.replication.host import Host
-from kvstore.ports.redis.engine.audience import LEVEL, Audience, Counts, Kind
+from kvstore.ports.redis.engine.audience import Audience, Counts, Kind
 from kvstore.ports.redis.service.publications import Publications
 from kvstore.service.backend import Backend
 from kvstore.store.redis.space import PREFIXES
@@ -172,7 +173,7 @@ class Census:
     @property
     def is_in_force(self) -> bool:
         """Whether nodes share subscriber counts. Until all are upgraded, each counts only its own."""
-        return self._backend.view.feature_level() >= LEVEL
+        return self._backend.view.feature_level() >= levels.PUBSUB
 
     @property
     def _peers(self) -> Iterable[NodeId]:

@@ -11,10 +11,9 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import Final
 
+from kvstore import levels
 from kvstore.errors import Denied, KvError, Unauthenticated
-from kvstore.node.features import REDIS_LEVEL
 from kvstore.node.meta.access import Credentials
-from kvstore.ports.redis.engine.audience import LEVEL
 from kvstore.ports.redis.engine.replies import CommandError
 from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup
 from kvstore.ports.redis.service.wire import NATIVE_DB, CommandOrMulti, Multi, distinct_commands
@@ -36,9 +35,9 @@ class Checks:
     def check_level(self) -> None:
         """Raises the error LOADING until the cluster has enabled its Redis features. Clients retry after that
         error, which helps with a new cluster: it enables them just after it starts serving."""
-        if (level := self._backend.view.feature_level()) < REDIS_LEVEL:
+        if (level := self._backend.view.feature_level()) < levels.REDIS:
             raise CommandError(
-                f"LOADING the Redis port needs feature level {REDIS_LEVEL}, and the cluster has {level}: "
+                f"LOADING the Redis port needs feature level {levels.REDIS}, and the cluster has {level}: "
                 "once all nodes are upgraded, run `kvctl cluster upgrade`"
             )
 
@@ -102,7 +101,7 @@ def may_publish(caller: Caller, feature_level: int) -> bool | tuple[int, ...]:
         return True
     if not caller.rights.may(PUBSUB):
         return False
-    return feature_level < LEVEL or _denied_databases(caller.rights) or True
+    return feature_level < levels.PUBSUB or _denied_databases(caller.rights) or True
 
 
 @lru_cache(maxsize=256)

@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
 
+from kvstore import levels
 from kvstore.base.runtime.turns import SLICE_S
 from kvstore.errors import Fatal
-from kvstore.node.features import REDIS_LEVEL
 from kvstore.node.replication.calls import Answer, pinned_call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
@@ -56,7 +56,7 @@ class RedisSweeps:
         """Starts background deletion in each database that this node leads and that has changed since it was
         last found clean. The node calls this periodically."""
         now = self._host.runtime.now()
-        if now < self._look_at or self._host.features.level < REDIS_LEVEL:
+        if now < self._look_at or self._host.features.level < levels.REDIS:
             return
         self._look_at = now + LOOK_EVERY_S
         for prefix in PREFIXES:

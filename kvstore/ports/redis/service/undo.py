@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from kvstore import levels
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.backup.undo import UNDO_LEVEL, Outcome, RedisChange
+from kvstore.core.backup.undo import Outcome, RedisChange
 from kvstore.errors import DiskFull, InvalidArgument, OutcomeUnknown, ReadOnly
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.commands.undo import NAME, RACED
@@ -24,7 +25,7 @@ class Undo:
     async def run(self, context: Context, database: int, changes: list[RedisChange]) -> list[Outcome]:
         """Each change is atomic. Some may have been written before an error."""
         context.caller.use(ADMIN)
-        self._guard.check_level(UNDO_LEVEL, "a restore into a live Redis database")
+        self._guard.check_level(levels.UNDO, "a restore into a live Redis database")
         commands = list(map(_command_of, changes))
         outcomes: list[Outcome] = []
         while rest := commands[len(outcomes) :]:

@@ -19,10 +19,8 @@ from kvstore.store.request_identity import RequestIdentity
 from kvstore.types import NodeId
 
 COMMANDS_MAX: Final = 1000
-ATTACHING_LEVEL: Final = 3
 FLUSHED: Final = b"|flushed\r\n"
-FLUSHED_LEVEL: Final = 4
-"""From this feature level on, `FLUSHED` precedes the reply to a command in which a script has run FLUSHDB.
+"""From `levels.FLUSH_MARKS` on, this precedes the reply to a command in which a script has run FLUSHDB.
 The client's node removes it, and writes the audit line, because only that node knows the user."""
 NATIVE_DB: Final = 16
 """The number of the Redis database whose keys are the ordinary keys that the HTTP API also serves."""
@@ -46,7 +44,7 @@ class Multi(msgspec.Struct, frozen=True, dict=True):
     """The keys that the client has watched. They all belong to the pipeline's database."""
     scripts: dict[bytes, bytes] | msgspec.UnsetType = msgspec.UNSET
     """The Lua sources for this MULTI's EVALSHAs, by SHA-1. Only database 0 stores scripts, so a MULTI for
-    another database brings them along. Older nodes lack this field, so it needs `ATTACHING_LEVEL`."""
+    another database brings them along. Older nodes lack this field, so it needs `levels.ATTACHED_SCRIPTS`."""
 
     @cached_property
     def distinct(self) -> list[Command]:

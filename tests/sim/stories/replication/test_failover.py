@@ -6,9 +6,10 @@ from unittest.mock import patch
 
 import pytest
 
+from kvstore import levels
 from kvstore.core.raft.messages import Heartbeat, VoteRequest
 from kvstore.core.wire import peer
-from kvstore.node.features import SHORT_PROMISES_LEVEL, SUPPORTED
+from kvstore.node.features import SUPPORTED
 from kvstore.node.replication.leader_lease import IN_USE_S
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
@@ -22,7 +23,7 @@ USES = {
     "limit": ("POST", "/v1/limits/check", CHECK, JSON),
 }
 LONG_LEASE = with_timeouts(lease_ms=700)
-OLD_LEVEL = SHORT_PROMISES_LEVEL - 1
+OLD_LEVEL = levels.SHORT_PROMISES - 1
 
 
 def led_by_n1(level: int = SUPPORTED, **shape) -> Script:
@@ -258,7 +259,7 @@ def raise_level(script: Script, *names: NodeId) -> None:
         features.supported = SUPPORTED
         # Only the replica host is to know: the other parts of the node would tell the cluster.
         with patch.object(features, "on_rise", []):
-            features.rise(SHORT_PROMISES_LEVEL)
+            features.rise(levels.SHORT_PROMISES)
 
 
 def test_below_the_level_a_failover_takes_an_election_timeout() -> None:

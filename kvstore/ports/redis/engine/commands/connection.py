@@ -2,14 +2,12 @@
 
 from typing import Final
 
-from kvstore.ports.redis.engine.audience import LEVEL, REPORTS, Kind, Route, receivers
+from kvstore import levels
+from kvstore.ports.redis.engine.audience import REPORTS, Kind, Route, receivers
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.replies import Reply, Status, TooLarge
 from kvstore.ports.redis.engine.table import NO_KEYS, Arguments, command, declare, wrong_arity
-
-SENTINEL_LEVEL: Final = 4
-"""From this feature level on, the nodes agree on a master."""
 
 
 @command("ping", -1, "", NO_KEYS)
@@ -37,18 +35,18 @@ def publish(database: Database, arguments: Arguments, kind: Kind = Kind.CHANNEL)
         raise TooLarge(f"ERR the channel has {len(channel)} bytes, key_bytes_max is {limit}")
     database.count_write(len(channel) + len(message))
     count = database.records.publish(channel, message, Route.SHARD.value if kind is Kind.SHARD else 0)
-    if database.limits.feature_level < LEVEL:
+    if database.limits.feature_level < levels.PUBSUB:
         return count
     return (yield from receivers(database.records.audience(), kind, channel, database.pace))
 
 
-@command("spublish", 3, "write pubsub", NO_KEYS, LEVEL)
+@command("spublish", 3, "write pubsub", NO_KEYS, levels.PUBSUB)
 def spublish(database: Database, arguments: Arguments) -> Work[Reply]:
     return publish(database, arguments, Kind.SHARD)
 
 
 def _register_report(name: str) -> None:
-    @command(name, 2 if name == "pubsub|numpat" else -2, "pubsub", NO_KEYS, LEVEL)
+    @command(name, 2 if name == "pubsub|numpat" else -2, "pubsub", NO_KEYS, levels.PUBSUB)
     def report(database: Database, arguments: Arguments) -> Work[Reply]:
         records = database.records
         return REPORTS[name](records.audience(), arguments, database.pace, records.may_use_channel)
@@ -83,7 +81,7 @@ declare("command|info", -2, "noscript")
 declare("command|count", 2, "noscript")
 declare("command|docs", -2, "noscript")
 declare("config|get", -3, "noscript")
-declare("config|set", -4, "audited noscript admin no_multi", level=LEVEL)
+declare("config|set", -4, "audited noscript admin no_multi", level=levels.PUBSUB)
 declare("multi", 1, "noscript")
 declare("exec", 1, "noscript")
 declare("discard", 1, "noscript")
@@ -93,14 +91,14 @@ declare("subscribe", -2, "noscript pubsub no_multi")
 declare("psubscribe", -2, "noscript pubsub no_multi")
 declare("unsubscribe", -1, "noscript pubsub no_multi")
 declare("punsubscribe", -1, "noscript pubsub no_multi")
-declare("ssubscribe", -2, "noscript pubsub no_multi", level=LEVEL)
-declare("sunsubscribe", -1, "noscript pubsub no_multi", level=LEVEL)
+declare("ssubscribe", -2, "noscript pubsub no_multi", level=levels.PUBSUB)
+declare("sunsubscribe", -1, "noscript pubsub no_multi", level=levels.PUBSUB)
 declare("wait", 3, "noscript")
 declare("waitaof", 4, "noscript")
 for _name in ("masters", "myid"):
-    declare(f"sentinel|{_name}", 2, "noscript", level=SENTINEL_LEVEL)
+    declare(f"sentinel|{_name}", 2, "noscript", level=levels.SENTINEL)
 for _name in ("get-master-addr-by-name", "master", "replicas", "sentinels", "slaves"):
-    declare(f"sentinel|{_name}", 3, "noscript", level=SENTINEL_LEVEL)
+    declare(f"sentinel|{_name}", 3, "noscript", level=levels.SENTINEL)
 
 WITH_HELP: Final = (
     "client",

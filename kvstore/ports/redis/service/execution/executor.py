@@ -6,12 +6,12 @@ import logging
 from collections.abc import Callable
 from typing import Final, TypeVar
 
+from kvstore import levels
 from kvstore.base.runtime.promises import Promise
 from kvstore.errors import Fatal, KvError, Unavailable
 from kvstore.node.quotas.gate import QuotaGate, error_for
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.engine import layout
-from kvstore.ports.redis.engine.audience import LEVEL
 from kvstore.ports.redis.engine.database import Database, Limits
 from kvstore.ports.redis.engine.execution import run_command, run_multi
 from kvstore.ports.redis.engine.key_events import NotifyingDatabase
@@ -26,7 +26,6 @@ from kvstore.ports.redis.service.execution.overlay import Overlay, Stopped
 from kvstore.ports.redis.service.scripts import Scripts
 from kvstore.ports.redis.service.wire import (
     FLUSHED,
-    FLUSHED_LEVEL,
     NATIVE_DB,
     CommandOrMulti,
     Multi,
@@ -260,7 +259,7 @@ class Executor:
         record = snapshot.get(EVENT_SETTINGS[database])
         if (
             record
-            and self._limits.feature_level >= LEVEL
+            and self._limits.feature_level >= levels.PUBSUB
             and not snapshot.machine.is_read_only
             and (flags := unpack_events(record[0])[1])
         ):
@@ -328,7 +327,7 @@ class Executor:
             reply = self._over_quota(self._quotas, mark, is_move) or reply
         if database.is_flushed_by_script:
             database.is_flushed_by_script = False
-            if overlay.mark() > mark and self._limits.feature_level >= FLUSHED_LEVEL:
+            if overlay.mark() > mark and self._limits.feature_level >= levels.FLUSH_MARKS:
                 reply = FLUSHED + reply
         self._reply_bytes += len(reply) + REPLY_OVERHEAD_BYTES
         return reply

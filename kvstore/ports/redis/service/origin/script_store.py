@@ -14,6 +14,7 @@ from typing import Final, TypeGuard
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.base.runtime.promises import Promise, then
 from kvstore.base.runtime.turns import Slices
 from kvstore.errors import KvError, TooLarge, Unavailable
@@ -22,7 +23,6 @@ from kvstore.ports.redis.engine.commands.scripts import has_valid_key_count
 from kvstore.ports.redis.service.error_replies import reply_for
 from kvstore.ports.redis.service.origin.sender import REQUEST_BYTES_MAX, EndWait, Sender
 from kvstore.ports.redis.service.wire import (
-    ATTACHING_LEVEL,
     NATIVE_DB,
     CommandOrMulti,
     Multi,
@@ -90,7 +90,7 @@ class _Sources:
         self._deadline = deadline
         self._found: dict[bytes, bytes | None] = {}
         self._byte_count = 0
-        self._may_attach = backend.view.feature_level() >= ATTACHING_LEVEL
+        self._may_attach = backend.view.feature_level() >= levels.ATTACHED_SCRIPTS
         self._slices = Slices(backend.turns)
 
     async def put_into(self, commands: list[CommandOrMulti]) -> list[CommandOrMulti]:

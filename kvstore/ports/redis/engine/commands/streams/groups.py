@@ -2,13 +2,14 @@
 
 from typing import Final
 
+from kvstore import levels
 from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, check_option_count, integer
 from kvstore.ports.redis.engine.consumer_groups import Group, Groups
 from kvstore.ports.redis.engine.database import MEMBER_BYTES_MAX, Database
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.replies import OK, CommandError, Reply
-from kvstore.ports.redis.engine.stream import GROUPS_LEVEL, Stream, parse_bound, parse_id, stream_of
+from kvstore.ports.redis.engine.stream import Stream, parse_bound, parse_id, stream_of
 from kvstore.ports.redis.engine.table import Arguments, command, quoted
 
 SECOND_WORD: Final = (2, 2, 1)
@@ -20,7 +21,7 @@ _KEY_REQUIRED: Final = (
 )
 
 
-@command("xgroup|create", -5, "write", SECOND_WORD, GROUPS_LEVEL)
+@command("xgroup|create", -5, "write", SECOND_WORD, levels.STREAM_GROUPS)
 def create(database: Database, arguments: Arguments) -> Work[Reply]:
     key, name, position, *options = arguments
     read_count, may_create = _options(options, "CREATE")
@@ -39,7 +40,7 @@ def create(database: Database, arguments: Arguments) -> Work[Reply]:
     return OK
 
 
-@command("xgroup|setid", -5, "write", SECOND_WORD, GROUPS_LEVEL)
+@command("xgroup|setid", -5, "write", SECOND_WORD, levels.STREAM_GROUPS)
 def setid(database: Database, arguments: Arguments) -> Work[Reply]:
     key, name, position, *options = arguments
     read_count, _ = _options(options, "SETID")
@@ -56,7 +57,7 @@ def setid(database: Database, arguments: Arguments) -> Work[Reply]:
     return OK
 
 
-@command("xgroup|destroy", 4, "write", SECOND_WORD, GROUPS_LEVEL)
+@command("xgroup|destroy", 4, "write", SECOND_WORD, levels.STREAM_GROUPS)
 def destroy(database: Database, arguments: Arguments) -> Work[Reply]:
     key, name = arguments
     groups = Groups(stream := _stream(database, key))
@@ -67,7 +68,7 @@ def destroy(database: Database, arguments: Arguments) -> Work[Reply]:
     return 1
 
 
-@command("xgroup|createconsumer", 5, "write", SECOND_WORD, GROUPS_LEVEL)
+@command("xgroup|createconsumer", 5, "write", SECOND_WORD, levels.STREAM_GROUPS)
 def create_consumer(database: Database, arguments: Arguments) -> Work[Reply]:
     key, name, consumer = arguments
     group = group_in(_stream(database, key), name)
@@ -78,7 +79,7 @@ def create_consumer(database: Database, arguments: Arguments) -> Work[Reply]:
     return 1
 
 
-@command("xgroup|delconsumer", 5, "write", SECOND_WORD, GROUPS_LEVEL)
+@command("xgroup|delconsumer", 5, "write", SECOND_WORD, levels.STREAM_GROUPS)
 def delete_consumer(database: Database, arguments: Arguments) -> Work[Reply]:
     key, name, consumer = arguments
     group = group_in(_stream(database, key), name)
@@ -137,7 +138,7 @@ def bad_subcommand(container: str, name: str) -> CommandError:
     )
 
 
-@command("xsetid", -3, "write", level=GROUPS_LEVEL)
+@command("xsetid", -3, "write", level=levels.STREAM_GROUPS)
 def xsetid(database: Database, arguments: Arguments) -> Work[Reply]:
     key, position, *options = arguments
     last_id, added_count, deleted_id = parse_id(position), None, 0

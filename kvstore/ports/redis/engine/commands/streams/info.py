@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from kvstore import levels
 from kvstore.ports.redis.engine.arguments import INTEGER_MAX, SYNTAX_ERROR, integer
 from kvstore.ports.redis.engine.commands.streams.deliveries import group_of
 from kvstore.ports.redis.engine.commands.streams.groups import NO_KEY, SECOND_WORD, bad_subcommand, group_in
@@ -9,7 +10,7 @@ from kvstore.ports.redis.engine.consumer_groups import Group, Groups, PendingWal
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.outcomes import Work
 from kvstore.ports.redis.engine.replies import NULL_ARRAY, CommandError, Map, Reply
-from kvstore.ports.redis.engine.stream import GROUPS_LEVEL, ID_MAX, Stream, format_id, parse_bound, stream_of
+from kvstore.ports.redis.engine.stream import ID_MAX, Stream, format_id, parse_bound, stream_of
 from kvstore.ports.redis.engine.table import Arguments, command
 
 _ROW_STRINGS: Final = 6
@@ -17,7 +18,7 @@ _ROW_STRINGS: Final = 6
 _FULL_COUNT: Final = 10
 
 
-@command("xpending", -3, "readonly", level=GROUPS_LEVEL)
+@command("xpending", -3, "readonly", level=levels.STREAM_GROUPS)
 def xpending(database: Database, arguments: Arguments) -> Work[Reply]:
     key, name, *words = arguments
     if not words:
@@ -55,7 +56,7 @@ def _summary(group: Group) -> Work[Reply]:
     return [group.record.pending_count, format_id(low), format_id(high), rows]
 
 
-@command("xinfo|consumers", 4, "readonly", SECOND_WORD, GROUPS_LEVEL)
+@command("xinfo|consumers", 4, "readonly", SECOND_WORD, levels.STREAM_GROUPS)
 def consumers(database: Database, arguments: Arguments) -> Work[Reply]:
     group = group_in(_stream(database, arguments[0]), arguments[1])
     rows: list[Reply] = []
@@ -67,7 +68,7 @@ def consumers(database: Database, arguments: Arguments) -> Work[Reply]:
     return rows
 
 
-@command("xinfo|groups", 3, "readonly", SECOND_WORD, GROUPS_LEVEL)
+@command("xinfo|groups", 3, "readonly", SECOND_WORD, levels.STREAM_GROUPS)
 def groups(database: Database, arguments: Arguments) -> Work[Reply]:
     rows: list[Reply] = []
     for name, group in Groups(_stream(database, arguments[0])):
@@ -78,7 +79,7 @@ def groups(database: Database, arguments: Arguments) -> Work[Reply]:
     return rows
 
 
-@command("xinfo|stream", -3, "readonly", SECOND_WORD, GROUPS_LEVEL)
+@command("xinfo|stream", -3, "readonly", SECOND_WORD, levels.STREAM_GROUPS)
 def describe_stream(database: Database, arguments: Arguments) -> Work[Reply]:
     key, *options = arguments
     stream = _stream(database, key)

@@ -1,0 +1,62 @@
+"""The cluster feature level from which each feature may be used.
+
+Code compares the cluster's level with these names, never with a number. Ops and queries declare their own
+level, and `node/features.py` lists the messages and records of each. A released number never changes.
+"""
+
+from typing import Final
+
+GATEWAY_TOKENS: Final = 1
+"""The key prefix of gateway tokens is reserved."""
+
+ETCD: Final = 2
+"""etcd's key space exists, and a node's record has the address of its etcd port."""
+REDIS: Final = 2
+"""The Redis databases exist, and a node's record has the address of its Redis port."""
+SCAN_COST: Final = 2
+"""A scan of the history can be given a bound on its work."""
+SPLITS: Final = 2
+"""Shards can split, and `shards` may be `auto`."""
+
+ATTACHED_SCRIPTS: Final = 3
+"""A forwarded Redis pipeline can carry the sources of its scripts."""
+BACKUP_IDS: Final = 3
+"""A backup names itself with a random id in its requests."""
+CONTINUOUS_BACKUP: Final = 3
+CORES: Final = 3
+"""A machine may run extra nodes (`cores`)."""
+FINAL_REMOVALS: Final = 3
+"""A recovery marks its removals of nodes as final, and undoes those that it has missed."""
+METERED_BACKUP: Final = 3
+"""The reads of a full backup have a bound on their work."""
+PUBSUB: Final = 3
+"""The Redis port has cluster-wide subscriber counts, SPUBLISH and keyspace notifications."""
+QUOTAS: Final = 3
+RECLAIM: Final = 3
+"""`kvctl cluster reclaim` can free disk space."""
+REVISIONS_IN_PARTS: Final = 3
+"""A node can send another the changes of a large revision in parts, for its watches."""
+SHORT_PROMISES: Final = 3
+"""Leaders say how long their leases need a promise (`node/replication/failover.py`)."""
+STANDBY: Final = 3
+STREAM_GROUPS: Final = 3
+"""Redis streams have consumer groups, and record their highest deleted id."""
+
+BACKUP_VERSIONS: Final = 4
+"""A backup holds the versions of the HTTP API's keys, and reads leases as of its cut."""
+FLUSH_MARKS: Final = 4
+"""A leader tells the client's node that a Redis script has run FLUSHDB."""
+JOB_QUEUES: Final = 4
+"""Queues have turns, delayed puts and dead letters, and take part in transactions."""
+QUEUE_QUOTAS: Final = 4
+"""A quota may have `queue_prefix`. Earlier releases cannot decode such a record."""
+SENTINEL: Final = 4
+"""The nodes agree on the master that they name to Redis Sentinel clients."""
+TIMELINES: Final = 4
+"""Shards record their timeline (`service/backup/timelines.py`)."""
+UNDO: Final = 4
+"""Keys of etcd and Redis can be restored into a live cluster."""
+VERIFY: Final = 4
+"""`kvctl cluster verify` can compare the replicas of a shard."""
+WHOLE_COUNTS: Final = 4
+"""A shard can count a range of any size in one query."""
