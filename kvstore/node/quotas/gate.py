@@ -6,6 +6,7 @@ A write that adds nothing always passes. Any other is admitted, refused, or held
 
 from __future__ import annotations
 
+import enum
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -44,6 +45,30 @@ HELD_SHARE: Final = 0.8
 
 Growth = Mapping[bytes, Use]
 """What a write adds to each quota's use, by the quota's prefix."""
+
+
+class Outcome(enum.Enum):
+    ADMIT = enum.auto()
+    """The write fits, and is charged to its quotas."""
+    REFUSE = enum.auto()
+    """Some op of the write does not fit. The other ops are charged."""
+    WAIT = enum.auto()
+    """The use is not known well enough yet. Nothing is charged, and the caller must ask again."""
+
+
+class Verdict(NamedTuple):
+    outcome: Outcome
+    refusals: Sequence[Refuse | None] = ()
+    """With REFUSE, this has the refusal of each op, or None for an op that fits."""
+
+    def first_error(self) -> KvError | None:
+        """The error for the write's first op, if that op is refused."""
+        refusal = self.refusals[0] if self.refusals else None
+        return None if refusal is None else error_of(refusal.result())
+
+
+_ADMIT: Final = Verdict(Outcome.ADMIT)
+_WAIT: Final = Verdict(Outcome.WAIT)
 
 
 class _Held(NamedTuple):
@@ -97,7 +122,7 @@ class QuotaGate:
         named = record.decode(self._map.quotas)
         self.quotas = {quota.stored_prefix(): (name, quota) for name, quota in named.items()}
         self.prefixes = tuple(self.quotas)
-        self._router.quotas = self if named else None
+        self._router.screen_write = self._screen if named else None
         for replica in self._host.replicas.values():
             replica.machine.meters.keep(self.prefixes if _holds_keys(replica) else ())
 
@@ -136,9 +161,9 @@ class QuotaGate:
 
     # ---- commands --------------------------------------------------------------------------------
 
-    def admits(self, replica: Replica, call: Call) -> bool:
-        """Whether the leader may propose the call, whose refused ops are replaced. If not, the call is held
-        or has failed."""
+    def _screen(self, replica: Replica, call: Call) -> bool:
+        """Carries out the verdict on a call, and returns whether the leader may propose it. A call that must
+        wait is held. A refused prepare fails, and any other refused op is replaced by its refusal."""
         if not _holds_keys(replica) or call.done is None:
             return True
         identity, ops = commands.decode(call.payload)
@@ -151,21 +176,22 @@ class QuotaGate:
             self._release(books, call)
             until_s = now + HELD_SHARE * (call.deadline - now)
             held = self._retried.get(call) or _Held(self._survey_count, until_s, set())
-            refusals = (
-                None if _awaits_a_try(replica, ops[0]) else self._decide(books, call, growths, held.since)
+            verdict = (
+                _WAIT if _awaits_a_try(replica, ops[0]) else self._decide(books, call, growths, held.since)
             )
         except Fatal:
             # Applying the command meets the same damage, and halts the replica.
             return True
-        if refusals is None:
+        if verdict.outcome is Outcome.WAIT:
             self._hold(books, call, held._replace(prefixes={each for growth in growths for each in growth}))
             return False
         call.done = partial(self._on_done, books, call, call.done)
-        if refusals[0] is not None and ops[0][0] == PREPARE:
-            call.fail(error_for(refusals[0]))
-            return False
-        if any(refusals):
-            call.payload = commands.encode(identity, [no or op for no, op in zip(refusals, ops, strict=True)])
+        if verdict.outcome is Outcome.REFUSE:
+            if ops[0][0] == PREPARE and (error := verdict.first_error()) is not None:
+                call.fail(error)
+                return False
+            ops_left = [refusal or op for refusal, op in zip(verdict.refusals, ops, strict=True)]
+            call.payload = commands.encode(identity, ops_left)
         return True
 
     def _hold(self, books: _Books, call: Call, held: _Held) -> None:
@@ -212,14 +238,15 @@ class QuotaGate:
 
     # ---- groups of Redis commands ------------------------------------------------------------------
 
-    def admit_step(self, replica: Replica, group: object, growth: Growth, is_move: bool) -> Refuse | bool:
-        """True admits one step of a group, and False means to try it again. Call `end_group` afterwards."""
+    def decide_step(self, replica: Replica, group: object, growth: Growth, is_move: bool) -> Verdict:
+        """Decides on one step of a group. Call `end_group` afterwards."""
+        if not growth:
+            return _ADMIT
         books, since = self._books_of(replica), self._survey_count
         for ledger in (self._ledger(books, prefix) for prefix in growth):
             if ledger.survey is not None and self._runtime.now() - ledger.surveyed_at_s < RECENT_S:
                 since = min(since, ledger.survey.number - 1)
-        refusals = self._decide(books, group, [growth], since, is_move)
-        return refusals is not None and (refusals[0] or True)
+        return self._decide(books, group, [growth], since, is_move)
 
     def end_group(self, replica: Replica, group: object) -> None:
         """The group's op is applied, or will not be in this term."""
@@ -230,19 +257,18 @@ class QuotaGate:
 
     def _decide(
         self, books: _Books, holder: object, growths: Sequence[Growth], since: int, is_move: bool = False
-    ) -> list[Refuse | None] | None:
-        """Returns the refusal of each op that does not fit, and charges the others to `holder`. Returns None
-        if they must wait."""
+    ) -> Verdict:
+        """Decides on a write whose ops add `growths`, and charges the admitted ops to `holder`."""
         machine = books.replica.machine
         ledgers = {prefix: self._ledger(books, prefix) for growth in growths for prefix in growth}
         # Entries of earlier terms may hold writes that another leader has admitted.
         if machine.applied_term != books.term or not books.awaited.isdisjoint(ledgers):
-            return None
+            return _WAIT
         used: dict[bytes, Use] = {}
         for prefix, ledger in ledgers.items():
             if (own := machine.use_of(prefix)) is None or ledger.survey is None:
                 self._survey(books, prefix, ledger)
-                return None
+                return _WAIT
             used[prefix] = own
         wanted = dict.fromkeys(ledgers, NOTHING)
         refusals: list[Refuse | None] = []
@@ -254,7 +280,7 @@ class QuotaGate:
                     if ledgers[prefix].is_fresh(since):
                         break
                     self._survey(books, prefix, ledgers[prefix])
-                    return None
+                    return _WAIT
             else:
                 wanted |= {prefix: wanted[prefix] + use for prefix, use in growth.items()}
             refusals.append(refusal)
@@ -264,12 +290,12 @@ class QuotaGate:
         if not all(
             ledgers[each].may_admit(used[each], use, since, is_move) for each, use in wanted.items() if use
         ):
-            return None
+            return _WAIT
         for prefix, use in wanted.items():
             ledgers[prefix].admitted += use
             books.charges.setdefault(holder, []).append((ledgers[prefix], use))
         self.refusal_counts.update(refusal.quota for refusal in refusals if refusal is not None)
-        return refusals
+        return Verdict(Outcome.REFUSE, refusals) if any(refusals) else _ADMIT
 
     def _release(self, books: _Books, holder: object) -> None:
         books.failed.pop(holder, None)
@@ -330,12 +356,6 @@ class QuotaGate:
             await sleep(self._runtime, RECENT_S)
         ledger.is_surveying = False
         self._retry_soon(books)
-
-
-def error_for(refusal: Refuse) -> KvError:
-    error = error_of(refusal.result())
-    assert error is not None
-    return error
 
 
 def _holds_keys(replica: Replica) -> bool:

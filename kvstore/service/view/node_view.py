@@ -53,6 +53,7 @@ class Survey(NamedTuple):
 class NodeView:
     def __init__(self, node: Node) -> None:
         self.me = node.me
+        self.quotas = node.quotas
         self.activity = node.activity
         self.activity_of_all = node.activity_survey.ask_all
         self.audit_of_all = node.audit_survey.ask_all

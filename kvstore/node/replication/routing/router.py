@@ -11,7 +11,7 @@ it. From there it follows its key to a child, or fails with ShardSealed if it wa
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvstore.base.runtime.gathering import Waves
 from kvstore.base.runtime.promises import Promise
@@ -38,9 +38,6 @@ from kvstore.store.kv.queries import Changes, Revision, WantedChanges
 from kvstore.store.ops import BaseOp, Packed, R
 from kvstore.store.queries import A, Query, WaitingQuery
 from kvstore.types import META_SHARD, NodeId, ShardId, Term, Token, node_of
-
-if TYPE_CHECKING:
-    from kvstore.node.quotas.gate import QuotaGate
 
 PROBE_S = 0.2
 """While a forwarded call is overdue, the other replicas are asked for their leader this often."""
@@ -76,8 +73,9 @@ class Router:
         self.is_read_only = False
         """This node's disk is nearly full."""
         self.disk_guard = DiskGuard(host, self)
-        self.quotas: QuotaGate | None = None
-        """None while the cluster has no quota."""
+        self.screen_write: Callable[[Replica, Call], bool] | None = None
+        """If set, the leader asks this before it proposes a write. False means that the function has failed
+        the call, or will dispatch it again."""
         self._shortcuts: dict[int, Shortcut] = {}
         """The shortcuts for forwarded commands, by the code of the command's first op."""
 
@@ -376,7 +374,7 @@ class Router:
             # A forwarded command was validated when it arrived.
             if not call.is_forwarded and self._checked_ops(call) is None:
                 return
-            if self.quotas is not None and not self.quotas.admits(replica, call):
+            if self.screen_write is not None and not self.screen_write(replica, call):
                 return
             if call.shortcut is None or not self._try_shortcut(replica, call, call.shortcut):
                 self._host.propose(replica, call)

@@ -76,7 +76,7 @@ def test_every_write_over_http_is_refused_by_name_and_a_delete_makes_room() -> N
     assert script.put(N3, other, "v").status == 507
     assert _ask(script, "DELETE", "/v1/quotas/q")[0] == 200
     assert script.put(N3, other, "v").status == 201
-    assert script.process(N1).node.router.quotas is None
+    assert script.process(N1).node.router.screen_write is None
     script.check()
 
 

@@ -286,7 +286,7 @@ def test_a_standby_has_the_quotas_of_its_source_and_they_hold_after_the_promotio
     standby.claim()
     standby.feed(Records([]), cut(1))
     assert standby.json("GET", "/v1/quotas")["quotas"] == []
-    assert not standby.process(N1).node.router.quotas, "a quota holds that is not listed"
+    assert not standby.process(N1).node.router.screen_write, "a quota holds that is not listed"
     standby.feed(Records([[b"quotas", b'{"k": {"prefix": "k", "max_keys": 3}}']]), cut(2))
     standby.feed(all_at("1"), cut(3))
     standby.promote()

@@ -9,7 +9,7 @@ from typing import Final, TypeVar
 from kvstore import levels
 from kvstore.base.runtime.promises import Promise
 from kvstore.errors import Fatal, KvError, Unavailable
-from kvstore.node.quotas.gate import QuotaGate, error_for
+from kvstore.node.quotas.gate import Outcome, QuotaGate
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.database import Database, Limits
@@ -103,7 +103,7 @@ class Executor:
         self._database_number = 0
         self.overlay = Overlay(backend, replica, census)
         self.is_disk_full = backend.router.refuses_growth(replica)
-        self._quotas = backend.router.quotas
+        self._quotas = backend.view.quotas if backend.view.quotas.prefixes else None
         self._pipeline_mark = 0
 
     @property
@@ -336,16 +336,16 @@ class Executor:
         """If the command exceeds a quota, undoes it and returns its error reply. Otherwise returns None."""
         overlay = self.overlay
         growth = gains_of(overlay.changes_of_use(mark, quotas.prefixes), quotas.prefixes)
-        verdict = quotas.admit_step(overlay.snapshot.replica, self, growth, is_move) if growth else True
-        if verdict is True:
+        verdict = quotas.decide_step(overlay.snapshot.replica, self, growth, is_move)
+        if verdict.outcome is Outcome.ADMIT:
             return None
         overlay.undo(mark)
-        if verdict is False:
+        if verdict.outcome is Outcome.WAIT:
             raise Stopped(NotRun.QUOTA)
         if mark > self._pipeline_mark:
             # The client's earlier commands may free quota once they are applied, so retry this one later.
             raise Stopped(NotRun.NO_ROOM)
-        return error_reply(f"OOM {error_for(verdict)}")
+        return error_reply(f"OOM {verdict.first_error()}")
 
     def end(self) -> None:
         """Releases the quota that the commands reserved. Call it once their writes are applied or failed."""
