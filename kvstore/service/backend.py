@@ -28,7 +28,7 @@ from kvstore.service.view.node_view import NodeView
 from kvstore.service.view.route_epoch import predates
 from kvstore.store import commands
 from kvstore.store.kv.ops import lease_of
-from kvstore.store.results import REFUSED, CommandResult, require_ok
+from kvstore.store.results import REFUSED, CommandResult, code_of, require_ok
 from kvstore.types import ShardId
 
 _BODY_HASH_INDEX: Final = 1 << 40
@@ -194,7 +194,7 @@ class Backend:
                 break
             for index, result in zip(sent, answer.result.results, strict=True):
                 results[index] = result
-            todo = [index for index in sent if results[index][0] == REFUSED]
+            todo = [index for index in sent if code_of(results[index]) == REFUSED]
             if not todo:
                 break
         if answer is None or len(todo) == len(ops):

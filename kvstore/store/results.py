@@ -108,9 +108,19 @@ class CommandResult(msgspec.Struct, frozen=True, array_like=True):
     results: list[Result]
 
     @property
+    def code(self) -> int:
+        """The code of the first op's result. A command that is refused as a whole has its reason here."""
+        return code_of(self.results[0]) if self.results else OK
+
+    @property
     def is_sealed(self) -> bool:
         """Whether the shard has split, and refused the whole command."""
         return bool(self.results) and self.results[0][0] == SEALED
+
+
+def code_of(result: Result) -> int:
+    code: int = result[0]
+    return code
 
 
 def is_txn_result(result: Result) -> bool:

@@ -33,6 +33,7 @@ from kvstore.store.results import (
     Fields,
     Ok,
     Result,
+    code_of,
 )
 from kvstore.types import ShardId, node_of
 
@@ -247,7 +248,7 @@ def outcome_of(result: Result | None) -> Outcome:
     """Convert one of `LeaderAnswer.results`."""
     if result is None:
         return None
-    code = result[0]
+    code = code_of(result)
     if code == OK:
         return Hit(*result) if len(result) > 2 else bool(result[1])
     if code == PRECONDITION_FAILED:

@@ -45,7 +45,7 @@ from kvstore.store.counters.apply import newer_limit
 from kvstore.store.counters.ops import Charge, CounterVerdict, GiveBack, limit_of
 from kvstore.store.counters.queries import Counters
 from kvstore.store.request_identity import RequestIdentity
-from kvstore.store.results import OK, Result, error_of, foreign_result
+from kvstore.store.results import OK, Result, code_of, error_of, foreign_result
 from kvstore.types import ShardId
 
 REFUND_S: Final = 10.0
@@ -370,7 +370,7 @@ def _take_result(
 ) -> None:
     """Record the result of a charge. It may be replayed from an earlier attempt, which had other policies or
     went to an ancestor of the shard."""
-    if result[0] != OK:
+    if code_of(result) != OK:
         outcome.error = error_of(result)
         return
     if len(result) <= len(CounterVerdict.__struct_fields__):  # Too short to hold a verdict.

@@ -129,7 +129,7 @@ class Leases:
             if not lease.is_registered:
                 op = Attach(lease_id, generation, shard)
                 written = await self.write_home(lease_id, commands.encode(None, [op]), True, deadline)
-                if written.first[0] != OK:
+                if written.code != OK:
                     generation = 0
         until_ms = clock_ms + HORIZON_MS
         return {"lease": lease_id, "lease_generation": generation, "lease_until_ms": until_ms}

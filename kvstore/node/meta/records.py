@@ -57,7 +57,7 @@ class MetaRecords:
                 return revision
             put = commands.put(key, value, if_revision=revision)
             answer = await self._router.write(META_SHARD, commands.encode(None, [put]), False, deadline)
-            if answer.first[0] == OK:
+            if answer.code == OK:
                 return answer.result_of(Put).revision
 
     async def get(self, key: bytes, deadline: float) -> bytes | None:

@@ -119,7 +119,7 @@ class ShardReply(NamedTuple):
         return TxnStatus(*self.result)
 
     def has_state(self, state: int) -> bool:
-        return self.answer is not None and self.result[0] == OK and self.status.state == state
+        return self.answer is not None and self.answer.code == OK and self.status.state == state
 
     @property
     def is_missing(self) -> bool:
@@ -129,7 +129,7 @@ class ShardReply(NamedTuple):
     @property
     def may_be_forgotten(self) -> bool:
         """The shard refused a resent prepare, but may have voted yes to an earlier copy and committed it."""
-        return self.answer is not None and self.answer.was_resent and self.result[0] == REFUSED
+        return self.answer is not None and self.answer.was_resent and self.answer.code == REFUSED
 
 
 class Transactions:
@@ -207,7 +207,7 @@ class Transactions:
                 shard, command, is_repeatable, deadline, is_doubtful=is_doubtful
             )
             result = answer.first
-            if result[0] != REFUSED:
+            if answer.code != REFUSED:
                 break
         else:
             raise Unavailable("a lease's grant or the shard's clock changes too fast", retry_after=1)
@@ -295,7 +295,7 @@ class Transactions:
             return vote
         # An earlier copy may have voted yes, and a resolver may have committed the transaction since.
         [vote] = await self._send_to(Ask(op.txid, op.not_after_ms, force=True), [shard], deadline)
-        if vote.answer is None or vote.result[0] != OK:
+        if vote.answer is None or vote.answer.code != OK:
             return ShardReply(None, OutcomeUnknown(f"shard {shard} has split, and its vote is unknown"))
         if vote.has_state(NO) and vote.answer.clock_ms > op.not_after_ms:
             # By now the heir may have forgotten a commit, so this says no more than a refused prepare.
@@ -354,10 +354,10 @@ class Transactions:
             if vote.answer is None:
                 if isinstance(vote.error, NotApplied) and not isinstance(vote.error, TxnConflict):
                     return FailedTry(False, vote.error)
-            elif vote.result[0] == TXN_FAILED:
+            elif vote.answer.code == TXN_FAILED:
                 # This is the request's stored result, from before a split, when it had only one shard.
                 require_ok(vote.result)
-            elif vote.result[0] not in (OK, REFUSED, LOCKED):
+            elif vote.answer.code not in (OK, REFUSED, LOCKED):
                 return FailedTry(False, error_of(vote.result))
         return FailedTry(is_doubtful)
 

@@ -43,7 +43,7 @@ from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops
 from kvstore.store.restore.apply import COMPLETE, EMPTYING, FILLING
 from kvstore.store.restore.queries import FindRestore, RestoreAnswer
-from kvstore.store.results import REFUSED
+from kvstore.store.results import REFUSED, code_of
 from kvstore.types import ShardId
 
 _Row = TypeVar("_Row")
@@ -209,7 +209,11 @@ class _AllShards:
             puts = await self._backend.leases.attach_all(puts, shard, self._deadline)
             op = ops.RestoreVersions(restore_id, puts, own) if origins else ops.Restore(restore_id, puts)
             results = (await self._write(shard, op)).results
-            puts = [put for put, result in zip(puts, results, strict=True) if result and result[0] == REFUSED]
+            puts = [
+                put
+                for put, result in zip(puts, results, strict=True)
+                if result and code_of(result) == REFUSED
+            ]
             if not puts:
                 return
         raise Unavailable("a lease or the shard's clock changes too fast", retry_after=1)

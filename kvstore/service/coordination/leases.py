@@ -106,7 +106,7 @@ class Leasing:
         op = ops.GrantTo(lease_id, ttl_ms, owner) if owner else ops.Grant(lease_id, ttl_ms)
         command = commands.encode(identity, [op])
         answer = await self._leases.write_home(lease_id, command, identity is not None, context.deadline)
-        if answer.first[0] == PRECONDITION_FAILED:
+        if answer.code == PRECONDITION_FAILED:
             raise Conflict("a lease with this id exists", lease=lease_id.decode())
         require_ok(answer.first)
         return Granted(lease_id, answer.clock_ms, answer.result.replayed)

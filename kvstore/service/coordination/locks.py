@@ -219,7 +219,7 @@ class Taking:
             self._not_after_ms = max(clock_ms + self._wait_ms + ENTER_DELAY_MS, floor_ms + 1)
             answer = await self._send_enter()
             result = answer.first
-            if result[0] != REFUSED:
+            if answer.code != REFUSED:
                 return ops.Enter.result_of(result)
             floor_ms, clock_ms = EnterRefused(*result).floor_ms, answer.clock_ms
             # After an attempt with a much longer wait, the shard accepts a deadline above the floor only from
@@ -242,10 +242,10 @@ class Taking:
         if fence is None:
             raise Locked(_ENTRY_EXPIRED)
         if fence:
-            result = (await self._send_enter()).first
-            if result[0] == REFUSED:
+            answer = await self._send_enter()
+            if answer.code == REFUSED:
                 raise Locked(_ENTRY_EXPIRED)
-            return ops.Enter.result_of(result)
+            return answer.result_of(ops.Enter)
         # The lock may have been granted since the wait ended. In that case the caller still gets it.
         answer = await self._send_leave(self._deadline, keeps_lock=True)
         left = answer.result_of(ops.Leave)

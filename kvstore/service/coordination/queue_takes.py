@@ -154,12 +154,12 @@ class Taking:
         if queue.context.identity is None:
             raise InvalidArgument("withdraw needs the KV-Session and KV-Sequence of the take")
         answer = await queue.write_once(self._op, self._deadline)
-        if answer.first[0] == REFUSED:
+        if answer.code == REFUSED:
             return
         taken = result_of(answer, ops.Take)
         for is_undelivered in (True, False):  # The first is refused if a retry has confirmed the hold.
             undo = ops.GiveBack(queue.name, taken.item_id, taken.secret, 0, is_undelivered)
-            if (await queue.write(undo, None, self._deadline)).first[0] == OK:
+            if (await queue.write(undo, None, self._deadline)).code == OK:
                 return
 
     def abandon(self) -> None:
@@ -194,8 +194,8 @@ class Taking:
         answer = await queue.write_once(self._op, self._deadline)
         while answer.first == ops.TAKE_AGAIN and not self._is_over:
             answer = await queue.write_once(self._op, self._deadline)
-        self.has_met_pins = answer.first == [REFUSED, True]
-        if answer.first[0] == REFUSED:
+        self.has_met_pins = answer.first == ops.TAKE_PINNED
+        if answer.code == REFUSED:
             return None
         taken = result_of(answer, ops.Take)
         token, [value] = Token(taken.item_id, taken.secret), taken.item

@@ -31,6 +31,8 @@ NAME_BYTES_MAX: Final = 200
 SECRET_BYTES: Final = 12
 TAKE_AGAIN: Final = [REFUSED, False, True]
 """The result of a take that has only turned items into dead letters, while more items are due."""
+TAKE_PINNED: Final = [REFUSED, True]
+"""The result of a take that has found no item, while a prepared transaction pins some."""
 TTL_MS_MIN: Final = 1_000
 TTL_MS_MAX: Final = 43_200_000
 DELAY_MS_MAX: Final = 43_200_000

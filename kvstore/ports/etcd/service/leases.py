@@ -19,7 +19,7 @@ from kvstore.store.etcd.space import PREFIX, TAG, lease_id, lease_number
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import ANY_GENERATION, Grant, GrantTo
 from kvstore.store.leases.queries import FindLease, LeaseKeys, LeaseList, LeaseRow
-from kvstore.store.results import PRECONDITION_FAILED, require_ok
+from kvstore.store.results import PRECONDITION_FAILED, code_of, require_ok
 
 TTL_S_MIN: Final = 2
 PAGE_ITEMS: Final = 2_000
@@ -58,7 +58,7 @@ class EtcdLeases:
         stored_id, owner = lease_id(number), context.caller.name.encode()
         op = GrantTo(stored_id, ttl_s * 1000, owner) if owner else Grant(stored_id, ttl_s * 1000)
         result = await self._space.write(op, context.deadline)
-        if result[0] == PRECONDITION_FAILED:
+        if code_of(result) == PRECONDITION_FAILED:
             raise Conflict("lease already exists")
         require_ok(result)
         return Lease(state.revision, number, ttl_s)

@@ -53,7 +53,7 @@ async def write(backend: Backend, flags: bytes, deadline: float) -> None:
             command = commands.encode(None, [put])
             with suppress(OutcomeUnknown):  # The read below shows whether the write took effect.
                 answer = await router.write(router.shard_of(key), command, False, deadline, key)
-                if answer.first[0] != PRECONDITION_FAILED:
+                if answer.code != PRECONDITION_FAILED:
                     require_ok(answer.first)
                     return
             copy = await _read_one(backend, key, deadline)

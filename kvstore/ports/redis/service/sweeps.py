@@ -101,9 +101,7 @@ class RedisSweeps:
         del self._sweeps[sweep.prefix]
 
     def _on_answer(self, sweep: _Sweep, answer: Answer | None, error: BaseException | None) -> None:
-        is_applied = (
-            answer is not None and answer.first[0] == OK and not answer.result_of(WriteShrink).is_void
-        )
+        is_applied = answer is not None and answer.code == OK and not answer.result_of(WriteShrink).is_void
         if is_applied and not sweep.has_ended:
             sweep.is_first_slice = False
             self._host.runtime.call_soon(self._propose, sweep)

@@ -22,7 +22,7 @@ from kvstore.ports.redis.service.leader.stored_answers import abridge, restore
 from kvstore.ports.redis.service.wire import NotRun, Ran, Replies, Waiting, pack
 from kvstore.service.backend import Backend
 from kvstore.store.redis.ops import KeptReplies, ShrinkAndTouch, Write, WriteAndTouch, WriteShrink
-from kvstore.store.results import OK
+from kvstore.store.results import OK, code_of
 from kvstore.types import Term
 
 REQUESTS_MAX: Final = 1000
@@ -118,7 +118,7 @@ class GroupCommit:
         if result is None:
             return False
         self.answers[pending] = None
-        if result[0] == OK:
+        if code_of(result) == OK:
             stored = self.stored[pending] = KeptReplies(*result).packed
             self.answers[pending] = restore(stored, self._overlay.snapshot.machine)
             self._replayed.add(pending)
