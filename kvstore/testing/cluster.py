@@ -12,10 +12,11 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+import yaml
+
 from kvstore.base.config.addresses import split_address
 from kvstore.base.forks import now_s
 from kvstore.base.http.single_request import request_once
-from kvstore.cli.cluster.init import cluster_yaml
 from kvstore.client import Client
 from kvstore.errors import KvError
 from kvstore.node.features import SUPPORTED
@@ -113,7 +114,8 @@ class Cluster:
             ]
             self._addresses = {each["id"]: each["client"] for each in plan}
             timeouts = f"timeouts: {{founding_s: 0, {TIMEOUTS if len(plan) > 1 else TIMEOUTS_ALONE}}}\n"
-            self._config.write_text(cluster_yaml("test", plan, SHARDS, len(plan)) + timeouts + STORAGE)
+            top = {"cluster": "test", "replication": len(plan), "shards": SHARDS, "nodes": plan}
+            self._config.write_text(yaml.safe_dump(top) + timeouts + STORAGE)
             self._data.mkdir()
             cleanup.callback(shutil.rmtree, self._data, ignore_errors=True)
             cleanup.callback(self.kill)

@@ -17,7 +17,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
-from kvstore.cli.processes import background
+from kvstore.server import background
 
 
 class ForkServer:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvstore.cli.processes.background import are_free, free_ports
+from kvstore.server.background import are_free, free_ports
 from tests.support.pages import ROOT, SHELL, Session, blocks_of, broken_promise, commands_of, promises_of
 
 pytestmark = pytest.mark.slow

@@ -30,9 +30,9 @@ from kvstore.cli.cluster.shard_count import SHARD_COUNT
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
-from kvstore.cli.processes import background
 from kvstore.cli.processes.child import graceful_termination, run
 from kvstore.rules.access.tokens import claimed_user
+from kvstore.server import background
 
 if TYPE_CHECKING:
     from kvstore.cli.demo.gateway import DemoGateway

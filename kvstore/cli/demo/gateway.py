@@ -12,9 +12,9 @@ from pathlib import Path
 
 from kvstore.cli.apps.gateway import new_token
 from kvstore.cli.demo.secure import DemoSecurity
-from kvstore.cli.processes import background
 from kvstore.client import Client
 from kvstore.gateway import passport
+from kvstore.server import background
 
 PORTS = (8080, 8081)
 ROUTE = "/api/v1/*"

@@ -16,7 +16,7 @@ import pytest
 from click.testing import Result
 
 from kvstore.cli.demo import command as demo
-from kvstore.cli.processes import background
+from kvstore.server import background
 from tests.support.kvctl import run_kvctl
 from tests.support.processes import Work, is_alive
 from tests.support.shares import few

@@ -1,4 +1,4 @@
-"""Background processes that must not outlive kvctl: the nodes and the gateway of `demo`."""
+"""Background processes that must not outlive their parent, such as the nodes of a demo or a test."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ import kvstore
 def start(
     command: Sequence[str], log: Path, environment: Mapping[str, str] | None = None
 ) -> subprocess.Popen[bytes]:
-    """Starts a kvstore program with its output in `log`. `environment` is added to kvctl's own."""
+    """Starts a kvstore program with its output in `log`. `environment` is added to the parent's own."""
     with log.open("wb") as sink:
         return subprocess.Popen(
             command,
@@ -26,7 +26,7 @@ def start(
             stdout=sink,
             stderr=subprocess.STDOUT,
             env={**importable(), **(environment or {})},
-            # Keep the terminal's Ctrl-C from reaching the process: kvctl itself decides when to stop it.
+            # Keep the terminal's Ctrl-C from reaching the process: the parent decides when to stop it.
             start_new_session=True,
             preexec_fn=die_with_parent if sys.platform == "linux" else None,
         )
