@@ -47,6 +47,22 @@ class Oversized(NamedTuple):
     byte_count: int
 
 
+def short_command(piece: bytes) -> list[bytes] | None:
+    """Returns the words if the piece is one whole, short array, and no word has a line break. Every other
+    line is a word then."""
+    if len(piece) > _SHORT_BYTES:
+        return None
+    lines = piece.split(b"\r\n")
+    if _COUNTS.get(lines[0], -1) * 2 + 2 != len(lines) or lines.pop():
+        return None
+    words, at = lines[2::2], 1
+    for word in words:
+        if _LENGTHS.get(lines[at]) != len(word):
+            return None
+        at += 2
+    return words
+
+
 class Parser:
     """An incremental parser. After each `feed`, call `take` until it returns None or no input is left."""
 
@@ -110,16 +126,9 @@ class Parser:
         end = buffer.find(b"\n*", start, start + _SHORT_BYTES) + 1 or len(buffer)
         if self._missing_count or self._arguments or end - start > _SHORT_BYTES:
             return self._take_by_line(is_trusted)
-        # If this is one whole array and no word has a line break, every other line is a word.
-        lines = buffer[start:end].split(b"\r\n")
-        if _COUNTS.get(lines[0], -1) * 2 + 2 != len(lines) or lines.pop():
+        if (words := short_command(buffer[start:end])) is None:
             return self._take_by_line(is_trusted)
-        words, size, at = lines[2::2], 0, 1
-        for word in words:
-            if _LENGTHS.get(lines[at]) != len(word):
-                return self._take_by_line(is_trusted)
-            at += 2
-            size += len(word) + ARGUMENT_BYTES
+        size = len(b"".join(words)) + ARGUMENT_BYTES * len(words)
         self._at, self.command_bytes = end, size
         if end == len(buffer):
             self._buffer, self._at = b"", 0

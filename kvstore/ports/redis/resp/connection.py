@@ -21,11 +21,12 @@ from kvstore.node.meta.access import Credentials
 from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
 from kvstore.ports.redis.engine.database import too_early
 from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encode, encode_in_pieces
-from kvstore.ports.redis.engine.requests import Parser, ProtocolError
+from kvstore.ports.redis.engine.requests import Parser, ProtocolError, short_command
 from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup
 from kvstore.ports.redis.resp.audit import audited, begin_act
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
 from kvstore.ports.redis.resp.held_output import HeldOutput
+from kvstore.ports.redis.resp.lanes import CONNECTIONS_MIN, SMALL_BYTES, Single
 from kvstore.ports.redis.resp.pipeline import CommandQueue
 from kvstore.ports.redis.resp.pubsub import LOCAL_REPORTS, PUBLISHING, Subscriber
 from kvstore.ports.redis.resp.transactions import Transaction
@@ -155,6 +156,9 @@ class Connection:
         self._output_bytes = 0
         self._slices = Slices(port.backend.turns)
         self._drained: Promise[None] | None = None
+        self._lane_caller: Caller | None = None
+        """The caller of the last command, if that went into a lane and the connection has no subscription.
+        The checks that it passed hold for the next such command. A change of grants makes a new `Caller`."""
         self._is_input_held = self._is_input_awaited = self._has_level = self._is_dismissed = False
 
     # ---- events of the socket --------------------------------------------------------------------
@@ -168,7 +172,8 @@ class Connection:
             self._input.append((piece, now_s))
             self.input_bytes += len(piece)
             self._regulate_input()
-        else:
+        elif self._lane_caller is None or not self._share_again(self._lane_caller, piece, now_s):
+            self._lane_caller = None
             if not self._parser.is_inside_command:
                 self._slices = Slices(self.port.backend.turns)
             self._parser.feed(piece)
@@ -179,7 +184,7 @@ class Connection:
                 caller = self._access.caller(self.credentials)
                 taken = None if caller is None else self._take(caller)
                 is_alone = taken is True and not self._parser.is_inside_command
-                if not (is_alone and self.pipeline.start_single(self._on_single_served)):
+                if not (is_alone and (self._share() or self.pipeline.start_single(self._on_single_served))):
                     self._start_serving(taken)
             except Exception as error:  # noqa: BLE001 - logged, and reported to the client
                 self._on_served(error)
@@ -248,6 +253,10 @@ class Connection:
         now_s = self.port.now()
         deadline = now_s + self.port.backend.config.timeouts.request_s
         return CommandContext(self.caller, self.credentials, now_s, deadline)
+
+    def context_of(self, single: Single) -> CommandContext:
+        deadline = single.started_s + self.port.backend.config.timeouts.request_s
+        return CommandContext(single.caller, self.credentials, single.started_s, deadline)
 
     def authorize(self, commands: Iterable[list[bytes]]) -> None:
         """Raises `CommandError` if the user has lost a permission since it sent these commands."""
@@ -326,9 +335,65 @@ class Connection:
             self.on_lost()
             self.socket.drop()
 
+    # ---- sharing a pipeline with other connections -----------------------------------------------
+
+    def _share(self) -> bool:
+        """Move the queued command into its lane. Return False if it cannot share a pipeline."""
+        if len(self.port.connections) < CONNECTIONS_MIN or (words := self.pipeline.take_for_lane()) is None:
+            return False
+        self.flush()
+        self._regulate_input()
+        caller = self.caller
+        # In the mode `observe` every command must be checked, so that each missing grant is counted.
+        if not (caller.is_observed or self.subscriber.count):
+            self._lane_caller = caller
+        self.port.lanes[words[0]].admit(Single(self, caller, words, self.arrived_s, self._on_shared))
+        return True
+
+    def _share_again(self, caller: Caller, piece: bytes, now_s: float) -> bool:
+        """Put the piece straight into a lane. Return False and do nothing if it needs `_take`'s checks."""
+        port = self.port
+        if (
+            len(piece) > SMALL_BYTES
+            or (words := short_command(piece)) is None
+            or (lane := port.lanes.get(words[0])) is None
+            or len(words) not in lane.word_counts
+            or self._access.caller(self.credentials) is not caller
+            or len(port.connections) < CONNECTIONS_MIN
+            or port.is_stopping
+            or self.socket.is_paused
+        ):
+            return False
+        self.is_serving, self.last_command = True, lane.name
+        self.active_s = self.arrived_s = now_s
+        port.command_counts[lane.name] += 1
+        lane.admit(Single(self, caller, words, now_s, self._on_shared))
+        return True
+
+    def _on_shared(self, outcome: bytes | Single, error: BaseException | None) -> None:
+        try:
+            if isinstance(outcome, bytes):
+                is_last = self.is_open and not (self._input or self.is_ending)
+                if is_last and self._lane_caller is not None and outcome[0] != _MINUS:
+                    self.is_serving = False
+                    self.port.sent_bytes += len(outcome)
+                    self.socket.write(outcome)
+                    return
+                if self.is_open:
+                    self.write(outcome)
+            elif error is None:
+                self.pipeline.send_single(self.context_of(outcome), [outcome.words], self._on_single_served)
+                if not self.is_open:
+                    self.pipeline.cancel()
+                return
+        except Exception as raised:  # noqa: BLE001 - passed on, so that only this connection fails
+            error = raised
+        self._on_single_served(error)
+
     # ---- serving ---------------------------------------------------------------------------------
 
     def _start_serving(self, first: _Taken | None) -> None:
+        self._lane_caller = None
         spawn(self._serve(first)).on_done(lambda served: self._on_served(served.error))
 
     async def _serve(self, first: _Taken | None) -> None:

@@ -7,6 +7,7 @@ no command waits for another connection's quota or large reply.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable
 from functools import partial
 from itertools import zip_longest
@@ -15,64 +16,88 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 
 from kvstore.base.runtime.gathering import GATHER_S, Gatherer, Waves
+from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.ports.redis.engine.table import COMMANDS
 from kvstore.ports.redis.service.wire import PIPELINES_MAX, CommandOrMulti, SharedPipeline
 from kvstore.rules.access.caller import Caller
 
 if TYPE_CHECKING:
-    from kvstore.ports.redis.resp.connection import CommandContext, Connection
+    from kvstore.ports.redis.resp.connection import Connection
     from kvstore.ports.redis.resp.port import RedisPort
 
 CONNECTIONS_MIN: Final = 4
 """With fewer connections, sharing saves less than gathering costs."""
-SMALL_BYTES: Final = 1024
+SMALL_BYTES: Final = 800
+"""Only a command up to this size shares. It is within the lowest possible `redis.write_bytes_max`."""
 _NAMES: Final = b"get set setex incr incrby exists ttl hget hset lpush rpush sadd zadd".split()
-"""These commands never run for long, so they need not be stopped when their client disconnects."""
+"""These commands never run for long, so they need not be stopped when their client disconnects. They all need
+the same grant and feature level, and change nothing in their connection."""
 
 
 class Single(msgspec.Struct):
     connection: Connection
-    context: CommandContext
-    command: CommandOrMulti
+    caller: Caller
+    words: list[bytes]
+    started_s: float
     done: Callable[[Any, BaseException | None], None] | None
-    """Gets the encoded reply or an exception. If it gets neither, the command has not run."""
+    """Gets the encoded reply, or an exception, or this `Single` itself if the command has not run."""
 
 
-def lanes_of(port: RedisPort) -> dict[str, Waves[Single]]:
-    """Returns the lane for each name of a command that may share. Reads do not wait in the lane of writes."""
+class Lane(msgspec.Struct, frozen=True):
+    """The way into a shared pipeline for the commands of one name."""
+
+    name: str
+    word_counts: range
+    admit: Callable[[Single], None]
+
+
+def lanes_of(port: RedisPort) -> dict[bytes, Lane]:
+    """Returns the lanes by command name, in lower and in upper case. Reads do not wait for writes."""
     gatherers = [Gatherer(port.backend.runtime, partial(_send_all, port), GATHER_S) for _ in range(2)]
     reads, writes = (Waves[Single](each, each.add) for each in gatherers)
-    return {name.decode(): writes if "write" in COMMANDS[name].flags else reads for name in _NAMES}
+    lanes = {}
+    for name in _NAMES:
+        command = COMMANDS[name]
+        word_counts = range(abs(command.arity), command.arity + 1 if command.arity > 0 else SMALL_BYTES)
+        waves = writes if "write" in command.flags else reads
+        lanes[name] = lanes[name.upper()] = Lane(command.name, word_counts, waves.admit)
+    return lanes
 
 
 def _send_all(port: RedisPort, singles: list[Single]) -> None:
-    groups: dict[tuple[Caller, int, int], list[Single]] = {}
+    groups: defaultdict[tuple[Caller, int, int], list[Single]] = defaultdict(list)
     for single in singles:
-        connection = single.connection
-        groups.setdefault((single.context.caller, connection.database, connection.protocol), []).append(
-            single
-        )
+        groups[single.caller, single.connection.database, single.connection.protocol].append(single)
     for group in groups.values():
         for at in range(0, len(group), PIPELINES_MAX):
             _send(port, group[at : at + PIPELINES_MAX])
 
 
 def _send(port: RedisPort, singles: list[Single]) -> None:
-    first, commands = singles[0], [each.command for each in singles]
-    database = first.connection.database
-
-    def on_replies(replies: list[bytes]) -> None:
-        if replies:
-            first.connection.pipeline.measure(first.context, database, commands, replies, is_shared=True)
-        _answer(singles, replies)
-
     if len(singles) == 1:
         _answer(singles, [])
         return
+    first = singles[0].connection
+    context, database = first.context_of(singles[0]), first.database
+    commands: list[CommandOrMulti] = [each.words for each in singles]
+
+    def on_replies(replies: list[bytes]) -> None:
+        try:
+            if replies:
+                first.pipeline.measure(context, database, commands, replies, is_shared=True)
+            now_s = port.now()
+            for single, reply in zip(singles, replies, strict=False):
+                queue = single.connection.pipeline
+                queue.answered_s = now_s
+                if now_s - single.started_s >= SLOW_S:
+                    queue.note_slow(single.connection.context_of(single), database, [single.words], [reply])
+        except Exception as error:  # noqa: BLE001 - passed on, so that only these connections fail
+            _answer(singles, [], error)
+        else:
+            _answer(singles, replies)
+
     try:
-        port.service.run(
-            first.context, SharedPipeline(database, first.connection.protocol, commands), on_replies
-        )
+        port.service.run(context, SharedPipeline(database, first.protocol, commands), on_replies)
     except Exception as error:  # noqa: BLE001 - passed on, so that only these connections fail
         _answer(singles, [], error)
 
@@ -81,4 +106,4 @@ def _answer(singles: list[Single], replies: list[bytes], error: Exception | None
     for single, reply in zip_longest(singles, replies):
         done, single.done = single.done, None
         if done is not None:
-            done(reply, error)
+            done(reply or single, error)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -15,7 +14,7 @@ from kvstore.node.telemetry.audit import OK
 from kvstore.ports.redis.engine.replies import CommandError, encode
 from kvstore.ports.redis.engine.table import COMMANDS, lookup
 from kvstore.ports.redis.resp.audit import begin_act
-from kvstore.ports.redis.resp.lanes import CONNECTIONS_MIN, SMALL_BYTES, Single
+from kvstore.ports.redis.resp.lanes import SMALL_BYTES
 from kvstore.ports.redis.service.wire import (
     COMMANDS_MAX,
     FLUSHED,
@@ -124,53 +123,26 @@ class CommandQueue:
         connection, commands = self._connection, self._commands
         if len(self._replies) != 1 or self._byte_count >= FULL_BYTES:
             return False
-        port, command = self._port, commands[0]
-        lane = port.lanes.get(connection.last_command)
-        if lane is None and not port.subscriptions.is_empty and _may_publish(command):
+        if not self._port.subscriptions.is_empty and _may_publish(commands[0]):
             return False
         connection.flush()
-        context = connection.new_context()
-        if (
-            lane is None
-            or self._byte_count > SMALL_BYTES
-            or connection.database == NATIVE_DB
-            or len(port.connections) < CONNECTIONS_MIN
-        ):
-            self._send_single(context, commands, done)
-        else:
-            self.used_databases.add(connection.database)
-            lane.admit(
-                Single(connection, context, command, partial(self._on_shared, context, commands, done))
-            )
+        self.send_single(connection.new_context(), commands, done)
         return True
 
-    def _on_shared(
-        self,
-        context: CommandContext,
-        commands: list[CommandOrMulti],
-        done: _Done,
-        reply: bytes | None,
-        error: BaseException | None,
-    ) -> None:
-        connection = self._connection
-        try:
-            if reply is not None:
-                self._replies.clear()
-                self._commands, self._byte_count, self.answered_s = [], 0, self._port.now()
-                if self.answered_s - context.started_s >= SLOW_S:
-                    self._note_slow(context, connection.database, commands, [reply])
-                if connection.is_open:
-                    connection.write(reply)
-            elif error is None:
-                self._send_single(context, commands, done)
-                if not connection.is_open:
-                    self.cancel()
-                return
-        except Exception as raised:  # noqa: BLE001 - passed on, so that only this connection fails
-            error = raised
-        done(error)
+    def take_for_lane(self) -> list[bytes] | None:
+        """If the queue holds just one command, and that may share a pipeline, remove and return it."""
+        database = self._connection.database
+        if len(self._replies) != 1 or self._byte_count > SMALL_BYTES or database == NATIVE_DB:
+            return None
+        words = self._commands[0]
+        if not isinstance(words, list) or words[0] not in self._port.lanes:
+            return None
+        self._replies.clear()
+        self._commands, self._byte_count = [], 0
+        self.used_databases.add(database)
+        return words
 
-    def _send_single(self, context: CommandContext, commands: list[CommandOrMulti], done: _Done) -> None:
+    def send_single(self, context: CommandContext, commands: list[CommandOrMulti], done: _Done) -> None:
         connection, database = self._connection, self._connection.database
 
         def on_replies(replies: list[bytes]) -> None:
@@ -221,7 +193,7 @@ class CommandQueue:
         self.answered_s = self._port.now()
         self.measure(context, database, commands, replies)
         if self.answered_s - context.started_s >= SLOW_S and replies and self.blocked_in is None:
-            self._note_slow(context, database, commands[: len(replies)], replies)
+            self.note_slow(context, database, commands[: len(replies)], replies)
 
     def measure(
         self,
@@ -250,7 +222,7 @@ class CommandQueue:
         if has_scripts:
             self._audit_scripts(context, replies)
 
-    def _note_slow(
+    def note_slow(
         self, context: CommandContext, database: int, commands: list[CommandOrMulti], replies: list[bytes]
     ) -> None:
         port, seconds = self._port, self.answered_s - context.started_s
