@@ -183,7 +183,7 @@ class Connection:
             try:
                 caller = self._access.caller(self.credentials)
                 taken = None if caller is None else self._take(caller)
-                is_alone = taken is True and not self._parser.is_inside_command
+                is_alone = taken is True and not (self._parser.is_inside_command or self.socket.is_paused)
                 if not (is_alone and (self._share() or self.pipeline.start_single(self._on_single_served))):
                     self._start_serving(taken)
             except Exception as error:  # noqa: BLE001 - logged, and reported to the client
@@ -436,7 +436,7 @@ class Connection:
                     return
             else:
                 await pipeline.finish()
-                if not self._input:
+                if not (self._input or self.socket.is_paused):
                     return
                 await self.pause()
 
