@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvstore import levels
 from kvstore.base.runtime.promises import Promise
@@ -12,14 +12,15 @@ from kvstore.errors import Fatal, KvError, Unavailable
 from kvstore.node.quotas.gate import Outcome, QuotaGate
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.engine import layout
-from kvstore.ports.redis.engine.database import Database, Limits
+from kvstore.ports.redis.engine.calls import encode_scalar
+from kvstore.ports.redis.engine.database import SLICE_WORK_MAX, Database, Limits
 from kvstore.ports.redis.engine.execution import run_command, run_multi
 from kvstore.ports.redis.engine.key_events import NotifyingDatabase
 from kvstore.ports.redis.engine.lua_messages import Killed, RedisCall
 from kvstore.ports.redis.engine.native import NativeDatabase
 from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Unfinished, Work
 from kvstore.ports.redis.engine.replies import NULL_ARRAY, OK, CommandError, TooLarge, encode
-from kvstore.ports.redis.engine.table import lookup
+from kvstore.ports.redis.engine.table import COMMANDS, lookup
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.error_replies import OOM, error_reply
 from kvstore.ports.redis.service.execution.overlay import Overlay, Stopped
@@ -56,6 +57,12 @@ _MOVES: Final = frozenset(
     b"lmove blmove rpoplpush brpoplpush smove rename renamenx xreadgroup xclaim xautoclaim".split()
 )
 """These commands move data that is already stored, so they may exceed a quota by a margin."""
+_PLAIN_HANDLERS: Final[dict[tuple[bytes, int], Callable[..., Any] | None]] = {
+    (spelling, word_count): COMMANDS[name].handler
+    for name, word_count in ((b"get", 2), (b"set", 3), (b"set", 5), (b"setex", 4))
+    for spelling in (name, name.upper())
+}
+"""The most frequent commands, by name and word count. Their handlers never pause, and return a scalar."""
 
 T = TypeVar("T")
 _Hook = Callable[[int], Work[None] | None]
@@ -180,16 +187,19 @@ class Executor:
         gets the savepoint from before the command, and may return work to do before the next."""
         results: list[Replies] = []
         database = None
+        has_space_checks = self._scripts is not None and (self.is_disk_full or self._quotas is not None)
         for pipeline in pipelines:
             replies: list[bytes] = []
             self._pipeline_mark = self.overlay.mark()
             try:
                 database = self._open(pipeline, database)
+                is_plain = type(database) is Database and not (database.is_read_only or has_space_checks)
                 for command in pipeline.commands:
                     if self.is_full:
                         break
                     mark = self.overlay.mark()
-                    reply = yield from self._run_command(database, command)
+                    plain_reply = self._run_plain(database, command, mark) if is_plain else None
+                    reply = plain_reply or (yield from self._run_command(database, command))
                     replies.append(
                         reply if isinstance(reply, bytes) else encode(reply.reply_at_once, pipeline.protocol)
                     )
@@ -272,6 +282,29 @@ class Executor:
             check_duration(ttl_ms, "the time to live", 0, self._backend.limits.ttl_ms_max)
         except KvError as error:
             raise TooLarge(f"ERR {error}") from error
+
+    def _run_plain(self, database: Database, command: CommandOrMulti, mark: int) -> bytes | None:
+        """Runs a GET or SET without the generators of `_run_command`, which cost as much as it does. For any
+        other command, a large one or an error, this leaves no writes and returns None."""
+        if (
+            not isinstance(command, list)
+            or (handler := _PLAIN_HANDLERS.get((command[0], len(command)))) is None
+            or sum(map(len, command)) >= FULL_BYTES
+            or self._work >= SLICE_WORK_MAX
+            or self._is_flushing[database.number]
+        ):
+            return None
+        database.work, database.written_bytes, database.is_atomic = self._work + 1, 0, False
+        try:
+            reply = encode_scalar(database, handler(database, command[1:]), 0)
+        except Fatal:
+            raise
+        except Exception:  # noqa: BLE001 - `_run_command` meets the error again, and handles it
+            self.overlay.undo(mark)
+            return None
+        self._work, self._has_run = database.work, True
+        self._reply_bytes += len(reply) + REPLY_OVERHEAD_BYTES
+        return reply
 
     def _run_command(self, database: Database, command: CommandOrMulti) -> Work[bytes | Blocked]:
         """Runs one command or MULTI. If it fails, is stopped or exceeds a limit, its writes are undone."""
