@@ -24,6 +24,7 @@ from tests.sim.clients.redis_clients import (
     ScriptClient,
 )
 from tests.sim.clients.redis_groups import GroupClient
+from tests.sim.clients.redis_pools import PoolClient
 from tests.sim.runs.scenario import HEAL_S, LOOK_S, Scenario
 
 
@@ -80,6 +81,8 @@ class ThroughRedis(Scenario):
             callers += crowd
         if has("groups", 0.3):
             self._final_readers.append(add(GroupClient, History(), 0, 0, 0)[0])
+        if self.aim.has_clients("pool"):
+            callers.append(PoolClient(self.cluster, 43, stage.rng_of("redis/43")))
         return [*callers, *probers(stage)] if self.aim.has_clients("probers") else callers
 
     def _check_outcome(self) -> None:

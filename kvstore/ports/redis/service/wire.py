@@ -81,7 +81,8 @@ class Pipeline(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SharedPipeline(Pipeline, frozen=True):
-    """Commands of different connections. If it would have to wait, it gets no replies, and has not run."""
+    """Commands of different connections. If its first one would make the others wait, or would take their
+    reads through the log, it gets no replies, and has not run."""
 
 
 PIPELINES_MAX: Final = 256

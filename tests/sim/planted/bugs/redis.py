@@ -16,6 +16,7 @@ from kvstore.ports.redis.engine.consumer_groups import Group
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.key_events import NotifyingDatabase
 from kvstore.ports.redis.engine.replies import Error
+from kvstore.ports.redis.resp import lanes
 from kvstore.ports.redis.service import head_start, routing
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import Executor
@@ -408,4 +409,16 @@ def redis_subscription_ignores_its_arrival() -> Iterator[None]:
 )
 def redis_freeze_goes_unnoticed() -> Iterator[None]:
     with patch.object(Master, "notice_freeze", lambda *_: None):
+        yield
+
+
+@planted(
+    0,
+    "connections that share a pipeline get each other's replies",
+    aim=Aim("redis", faults=(), clients=("pool",), nodes=3, fault_s=2),
+    sign="redis pool",
+)
+def redis_shared_replies_are_swapped() -> Iterator[None]:
+    answer = lanes._answer
+    with patch.object(lanes, "_answer", lambda singles, *rest: answer(singles[::-1], *rest)):
         yield

@@ -170,7 +170,7 @@ class Sender:
         if isinstance(result, list):
             pending.answer(result)
             return
-        if result in PAUSE_S and isinstance(pending.pipeline, wire.SharedPipeline):
+        if result is not NotRun.NO_ROOM and isinstance(pending.pipeline, wire.SharedPipeline):
             pending.answer([])
             return
         if result is NotRun.FLUSHING:
