@@ -25,15 +25,17 @@ from kvstore.core.backup.reader import PAGES_AT_ONCE, Outcomes, Reader, Request,
 from kvstore.errors import KvError, NotFound, Unsupported
 
 REPORT_S = 1.0
-"""The longest time between two reports. One also follows each `confirm`."""
+"""The longest time between two reports of the lag to the cluster. Each `confirm` also causes a report."""
 SKEW_AGAIN_S = 3600.0
 
 
 class ChangeStream:
-    """Entering pins the history after `position`, and a thread keeps the pins, so copy the full backup inside
-    the block. Iterating yields the items until `stop`, and waits while the cluster is unavailable.
+    """The changes of a cluster after `position`. Within the `with` block, a thread keeps these changes pinned
+    against compaction, so copy the full backup inside the block. Iterating yields the items until `stop`, and
+    waits while the cluster is unavailable.
 
-    Both raise StreamLost if a new full copy is needed, and Unsupported below feature level 3."""
+    Entering and iterating raise StreamLost if a new full copy is needed, and Unsupported below feature level
+    3."""
 
     def __init__(self, driver: Driver, name: str, position: Position, report: OnEvent = ignore) -> None:
         self._driver = driver
@@ -58,7 +60,7 @@ class ChangeStream:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """The pins stay until they expire, so that a change reader can be restarted."""
+        """Stops reading. The pins are left to expire, so that a restarted reader still finds its changes."""
         self.stop()
         self._threads.shutdown(wait=False)
         self._is_closed = True
@@ -85,7 +87,7 @@ class ChangeStream:
         while not self._is_closed:
             self._report_due.wait(REPORT_S)
             self._report_due.clear()
-            # The iteration meets any lasting error too.
+            # Errors can be ignored here: if one lasts, the thread that reads the stream gets it too.
             with suppress(KvError):
                 list(self._run(self._reader.report(), lambda _: None))
 
@@ -127,7 +129,8 @@ class ChangeStream:
             return error
 
     def _dated_body(self, sent_s: float, reply: Reply) -> bytes:
-        """Also compares the clocks. The node has dated its answer between `sent_s` and now."""
+        """Returns the reply's body, and warns if its `Date` header shows that this machine's clock is
+        wrong."""
         body = _packed_body(reply)
         self._skew_ms = skew_ms_in(reply, sent_s, _now_s())
         if self._skew_ms and time.monotonic() >= self._no_skew_warning_until:
@@ -142,7 +145,8 @@ def _now_s() -> float:
 
 
 def _packed_body(reply: Reply) -> bytes:
-    """A proxy in front of a node may answer with a page of its own. The driver then tries another node."""
+    """Returns the reply's body. Raises Garbled if it is not MessagePack, like the error page of a proxy, so
+    that the driver tries another node."""
     if not reply.headers.get("content-type", "").startswith(codec.MSGPACK):
         raise codec.Garbled(f"{reply.status}: expected MessagePack")
     return bytes(reply.body)

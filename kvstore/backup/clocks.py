@@ -11,11 +11,12 @@ from kvstore.client.transport.exchange import Reply
 from kvstore.client.transport.plan import ApiCall, Kind
 
 SKEW_S = 3.0
-"""A clock that differs from the cluster's by more is reported."""
+"""This machine's clock counts as wrong if it differs from the cluster's by more than this."""
 
 
 def measure_skew_ms(driver: Driver, report: OnEvent) -> int:
-    """Asks a node, and reports a skew. The caller must correct its times by it."""
+    """Returns how far this machine's clock is ahead of a node's, and warns unless that is 0. The caller must
+    correct its times by it."""
     sent_s = _now_s()
     call = ApiCall(Kind.READ, "GET", "/v1/cluster", lambda reply: skew_ms_in(reply, sent_s, _now_s()))
     if skew_ms := driver.call(call, None):
@@ -24,9 +25,11 @@ def measure_skew_ms(driver: Driver, report: OnEvent) -> int:
 
 
 def skew_ms_in(reply: Reply, sent_s: float, received_s: float) -> int:
-    """Exact to about a second. 0 if the clocks agree within `SKEW_S`, or the reply has no date."""
+    """Estimates the skew from the reply's `Date` header, to about a second. Returns 0 if the clocks agree
+    within `SKEW_S`, or if there is no such header."""
     try:
-        # The date is rounded down to seconds, and a node renews it once a second.
+        # Add a second, because the header is rounded down to seconds and a node updates it only once a
+        # second.
         node_s = parsedate_to_datetime(reply.headers.get("date", "")).timestamp() + 1
     except ValueError:
         return 0

@@ -11,7 +11,7 @@ _Read = TypeVar("_Read")
 
 
 class BackupError(KvError):
-    """`next_step` tells the operator what to do about it."""
+    """A backup, restore or mirror has failed. `next_step` tells the operator what to do about it."""
 
     def __init__(self, detail: str, next_step: str | None = None) -> None:
         super().__init__(detail)
@@ -35,7 +35,7 @@ class TargetError(BackupError):
 
 
 def checked(read: Callable[[], _Read]) -> _Read:
-    """Raises CheckFailed if `read` meets damage or an unknown format."""
+    """Returns the result of `read`. Raises CheckFailed if that finds damage or an unknown format."""
     try:
         return read()
     except (Corrupt, Unsupported) as error:

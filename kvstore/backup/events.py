@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 
 class Copied(NamedTuple):
-    """So many more keys and bytes are done."""
+    """The keys and bytes that were copied since the previous event of this kind."""
 
     keys: int
     bytes: int
@@ -33,7 +33,7 @@ class Trouble(NamedTuple):
 
 Event = Copied | Note | Notice | Trouble
 OnEvent = Callable[[Event], None]
-"""May be called from any thread."""
+"""The callback that receives the events. It may be called from any thread."""
 
 
 def ignore(event: Event) -> None:

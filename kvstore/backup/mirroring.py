@@ -35,10 +35,11 @@ from kvstore.errors import Compacted, DiskFull, KvError, StandbyRefused
 
 AGAIN_S = 1.0
 FULL_TRIES = 10
-"""After a full standby has refused a step this often, the mirror takes a newer cut, which may have the
-deletes that free the standby."""
+"""After a standby with a full disk has refused a step this many times, the mirror starts over with a newer
+cut, whose deletes may free space there."""
 NEWER_CUTS = 300
-"""It does so this often in a row, for about an hour, since each time renews its pins at the source."""
+"""The mirror starts over at most this many times in a row, which takes about an hour. Each time renews its
+pins, and the source must not keep its history forever."""
 
 
 class Mirror:
@@ -52,7 +53,8 @@ class Mirror:
         self._refused_cuts = 0
 
     def run(self) -> NoReturn:
-        """Raises BackupError, or an error of the source. Outlasts outages once both have answered."""
+        """Mirrors until it fails with BackupError or an error of the source. Once both clusters have
+        answered, it waits out their outages."""
         claim = self._first_step()
         lost: StreamLost | None = None
         while True:
@@ -69,7 +71,8 @@ class Mirror:
             try:
                 if position:
                     self._say(f"resuming after the standby's cut of {_moment(cut_ms)}")
-                    # Without the digest the records come again. Release 0.4 did not store the source's mode.
+                    # Clearing the digest makes the stream send the meta records again. A standby that got
+                    # them under release 0.4 has not stored the source's mode of authentication.
                     with self._stream(replace(position_of(position), records_digest=b"")) as stream:
                         self._follow(stream, feeder)
                 else:
@@ -108,7 +111,8 @@ class Mirror:
         return {"step": "claim", "source_id": source["id"], "source": source["name"], "mirror": process}
 
     def _claim(self, claim: Step) -> dict[str, Any]:
-        """Waits for the hold of a mirror that has died. One that takes another step is alive."""
+        """Claims the standby for this mirror. If another mirror has it, waits for that claim to expire.
+        Raises TargetError if the other mirror takes a step meanwhile, which shows that it is alive."""
         first_seen_ms = None
         while True:
             try:
@@ -121,7 +125,8 @@ class Mirror:
             time.sleep(AGAIN_S / 2)
 
     def _mark_diverged(self, claimed: dict[str, Any]) -> None:
-        """Commits the standby's cut once more, with a position from which no later mirror resumes."""
+        """Records in the standby that the source has lost changes, so that no later mirror resumes from its
+        position. It does so by committing the standby's cut again, with `is_diverged` set."""
         if claimed.get("position"):
             position = replace(position_of(claimed["position"]), is_diverged=True)
             # A standby of release 0.4 does not tell when its cut ended.
@@ -132,7 +137,7 @@ class Mirror:
         self._say("taking a full copy")
         copier, begun_ms = Copier(self._source, Pace(), self._report, is_partial=False), _now_ms()
         if copier.cluster["id"] != source_id:
-            # It may be an empty one that has replaced the lost source.
+            # An empty cluster may have replaced a lost source, and copying it would erase the standby.
             raise CheckFailed("another cluster answers at the source's address now")
         skew_ms = measure_skew_ms(self._source, self._report)
         unfinished = copier.begin()
@@ -148,7 +153,7 @@ class Mirror:
 
         with self._stream(position) as stream:
             copied = copier.copy(unfinished, open_part)
-            # Leases and records are copied as they are now, so the cut's time comes after them.
+            # The copied leases and records may be newer than the keys, so the cut's time is taken only now.
             self._feed(feeder, [Records(records), Cut(begun_ms, _now_ms(), position, skew_ms)])
             self._say(f"the standby has a full copy of {copied.keys} keys; following the source")
             self._follow(stream, feeder)
@@ -172,7 +177,8 @@ class Mirror:
     def _send(self, step: Step, *, may_give_up: bool = False) -> dict[str, Any]:
         """Repeats the step until the standby has done it.
 
-        Raises: StandbyRefused, TargetError; DiskFull if it `may_give_up`, or a claim can complete the cut."""
+        Raises: StandbyRefused, TargetError. Raises DiskFull after `FULL_TRIES` refusals if `may_give_up`, and
+        at once if the step's cut is already committed, since a new claim can then complete it."""
         is_troubled, is_committed, full_count = False, False, 0
         while True:
             headers = (("Content-Type", codec.MSGPACK), api_calls.ACCEPT_MSGPACK)
@@ -200,7 +206,8 @@ class Mirror:
                 if is_troubled:
                     self._say("the standby answers again")
                 return answer
-            # The rows are sent again, because the standby may be set back meanwhile.
+            # The step is repeated with all its rows, because the standby may lose them if it is set back
+            # meanwhile.
             is_committed = "cut" in step
 
     def _say(self, text: str) -> None:
@@ -208,7 +215,7 @@ class Mirror:
 
 
 class _Rows(PartWriter):
-    """Passes the rows of a backup's file on instead of storing them."""
+    """A writer that passes the rows of a backup's file to `take` instead of storing them."""
 
     def __init__(self, take: Callable[[list[Row]], None]) -> None:
         self._buffer = io.BytesIO()

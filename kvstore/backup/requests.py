@@ -35,7 +35,8 @@ FOUNDING_PAUSE_S = 0.25
 
 
 def cluster_of(driver: Driver) -> dict[str, Any]:
-    """The answer of `/v1/cluster`. A new cluster is at level 0 for a moment, so this waits for its level."""
+    """Returns the answer of `/v1/cluster`. A new cluster reports feature level 0 for a moment, so this waits
+    a few seconds for the real level."""
     for _ in range(FOUNDING_LOOKS):
         cluster: dict[str, Any] = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
         supported = cluster.get("feature_levels", {}).values()
@@ -51,12 +52,14 @@ def has_etcd(cluster: dict[str, Any]) -> bool:
 
 
 def new_backup_id(cluster: dict[str, Any]) -> str | None:
-    """None if the feature level in this answer of `/v1/cluster` allows nodes that do not know such ids."""
+    """Returns a random backup id, or None if the cluster is too old for ids. `cluster` is the answer of
+    `/v1/cluster`."""
     return secrets.token_hex(8) if cluster.get("feature_level", 0) >= levels.BACKUP_IDS else None
 
 
 def release(driver: Driver, shard: int, backup_id: str | None) -> None:
-    """Lets the shard compact and split again. If that fails, the backup's pin expires instead."""
+    """Releases the backup's pin, so that the shard may compact and split again. If that fails, the pin
+    expires."""
     if backup_id is not None:
         with suppress(KvError):
             target = codec.query(f"/v1/backup/{shard}/keepalive", id=backup_id)
@@ -115,11 +118,13 @@ class PresentPage(NamedTuple):
     rows: list[KeyRow]
     revision: int
     clock_origin_s: float
-    """The `time.monotonic` at which the clock of the rows' shard was 0."""
+    """The `time.monotonic()` at which the shard's clock was 0. Add it to a row's deadline to get local
+    time."""
 
 
 def present_records(driver: Driver, prefix: bytes, timeout_s: float | None = None) -> Iterator[PresentPage]:
-    """Yields the records of Redis' databases below `prefix`, as of one moment. No scan shows them."""
+    """Yields the records of Redis' databases below `prefix`, as of one moment. It uses the routes of a
+    backup, because scans hide these records."""
     backup_id = new_backup_id(driver.call(api_calls.fetch("GET", "/v1/cluster"), timeout_s))
     target = codec.query("/v1/backup", format=2, id=backup_id)
     shards = driver.call(api_calls.fetch("POST", target), timeout_s)["shards"]

@@ -11,7 +11,8 @@ from kvstore.backup.errors import BackupError
 
 @contextmanager
 def database(schema: str) -> Iterator[sqlite3.Connection]:
-    """SQLite keeps 2 MB in memory and the rest in a private file, which it unlinks as soon as it is open."""
+    """Opens a temporary SQLite database. It keeps 2 MB in memory, and the rest in a file that disappears when
+    the database is closed or the process dies."""
     with closing(sqlite3.connect("")) as tables:
         try:
             tables.executescript(f"PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; {schema}")

@@ -18,7 +18,8 @@ _CHECK_MIRROR: Final = "check that `kvctl mirror` runs"
 _CHOOSE: Final = "keep clients away from one of the two clusters"
 
 Site = Callable[[str, str, Any], Any]
-"""Sends a method, a target and a JSON body to one cluster, and returns the answer. Raises: KvError."""
+"""A function that sends a request (method, path, JSON body) to one cluster, and returns the answer. Raises:
+KvError."""
 
 
 class Clock(Protocol):
@@ -36,7 +37,8 @@ class Switchover:
         """Whether the source may refuse writes by now. The operator must hear of that after a failure."""
 
     def run(self, wait_s: float, *, ignores_locks: bool = False) -> tuple[SourceState, TargetState]:
-        """Returns when the standby takes writes. Each wait may last `wait_s`."""
+        """Carries out the switchover, and returns once the standby accepts writes. Each phase may wait for
+        `wait_s`."""
         source, target = self._states()
         if not target.committed:
             _check_unpromoted(target)
@@ -47,7 +49,8 @@ class Switchover:
                 self._wait_for_mirror(target, wait_s)
                 if not ignores_locks:
                     self._locks_s(wait_s)
-                # Another operator may have begun or finished meanwhile.
+                # Read the states again, because another operator may have begun or finished a switchover
+                # meanwhile.
                 source, target = self._states()
         if not target.committed:
             source = self._close(source, target, wait_s)
@@ -75,7 +78,8 @@ class Switchover:
         return bool(source.target_id)
 
     def cancel_alone(self) -> bool:
-        """Like `cancel`, without asking the standby. It must never take a write again."""
+        """Like `cancel`, but without asking the standby. The standby may already be promoted, so the operator
+        must make sure that it never accepts a write again."""
         source = self._ask_source()
         if source.target_id:
             self._reopen(source)
@@ -97,7 +101,8 @@ class Switchover:
         return source, target
 
     def _wait_for_mirror(self, target: TargetState, wait_s: float) -> None:
-        """Two new cuts show that the mirror runs and has caught up, so that writes stop only briefly."""
+        """Waits until the standby has got two new cuts. They show that the mirror runs and has caught up, so
+        that writes will stop only briefly."""
         self._say("waiting for the mirror to catch up")
         cuts = {target.cut_ms}
         for _ in self._looks(wait_s, "the standby gets no new cuts", _CHECK_MIRROR):
@@ -119,7 +124,8 @@ class Switchover:
         return source
 
     def _wait_for_locks(self, closed: SourceState, wait_s: float) -> None:
-        """Locks are free at the new site, so their holders must have lost them. They cannot renew them."""
+        """Waits until all locks at the source have expired, because they will be free in the promoted
+        standby. Their holders cannot renew them, since the source is closed."""
         while left_s := self._locks_s(wait_s):
             if left_s >= 1:
                 self._say(f"waiting {left_s:.0f} s until the held locks have run out")
@@ -156,7 +162,7 @@ class Switchover:
         return self._ask_source(step)
 
     def _looks(self, wait_s: float, problem: str, next_step: str) -> Iterator[None]:
-        """Yields now and then. Raises CheckFailed after `wait_s`."""
+        """Drives a polling loop: yields every `LOOK_S`, and raises CheckFailed after `wait_s`."""
         until = self._clock.monotonic() + wait_s
         while True:
             yield

@@ -1,1 +1,1 @@
-"""An archive: full backups with the changes between them, which restore any moment."""
+"""An archive holds full backups and the changes between them, so that any moment can be restored."""

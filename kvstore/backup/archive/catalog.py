@@ -1,4 +1,5 @@
-"""Finds the moments that an archive restores, and its damage. The archiver may be running."""
+"""Finds the moments that can be restored from an archive, and its damaged files. This is safe while the
+archiver is writing."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ from kvstore.errors import Corrupt
 
 
 class Restorable(NamedTuple):
-    """The intact cuts of one file, and the newest full backup that leads to them."""
+    """The intact cuts of one file of changes, and the newest full backup from which they can be restored."""
 
     file: ChangeFile
     span: Span
@@ -28,10 +29,10 @@ class Restorable(NamedTuple):
 
 
 class Catalog:
-    """The moments that an archive restores. Raises Unsupported.
+    """Lists the moments that can be restored from an archive. Raises Unsupported for an unknown format.
 
-    It judges a backup by the sizes of its files, and a file of changes by its trailer. With `on_block` it
-    reads every byte. It also does so for the files and backups in `suspects`."""
+    By default it checks only the file sizes of a backup, and only the trailer of a file of changes. It reads
+    every byte of the paths in `suspects`, and of all files if `on_block` is given."""
 
     def __init__(
         self, directory: Path, on_block: OnBlock | None = None, suspects: frozenset[Path] = frozenset()
@@ -39,13 +40,15 @@ class Catalog:
         self.directory = directory
         self.problems: list[str] = []
         self.splice_count = 0
-        """How many of the problems are no damage, so that every copy of the archive has them."""
+        """How many of `problems` are intact files that mix two histories of the cluster. Fetching the archive
+        again does not fix those."""
         self.manifests: dict[Full, Manifest] = {}
         """The intact full backups."""
         self.runs: list[list[Restorable]] = []
-        """The files of each of `spans`."""
+        """The restorable files, grouped into runs without a gap in time. Each run gives one of `spans`."""
         self.overlaps: set[tuple[Full, Full]] = set()
-        """Successive backups, of which the earlier also leads to the first moment of the later."""
+        """Pairs of successive full backups from both of which the later one's first moment can be
+        restored."""
         self.bytes = 0
         self._on_block = on_block
         self._suspects = suspects
@@ -57,9 +60,10 @@ class Catalog:
         return [Span(run[0].span.first_ms, run[-1].span.last_ms) for run in self.runs]
 
     def newest_skew_ms(self) -> int:
-        """How far the archiver's clock was ahead at the newest moment. Reads that moment's file."""
+        """Reads the newest file, and returns how far the archiver's clock was ahead of the cluster's at its
+        last cut."""
         skew_ms = 0
-        # An open file has no end.
+        # A file that is still being written has no trailer, so reading it ends with Corrupt.
         with suppress(Corrupt), self.runs[-1][-1].file.reader() as reader:
             for item in reader.items():
                 if isinstance(item, Cut):
@@ -76,7 +80,7 @@ class Catalog:
             raise CheckFailed(problem)
 
     def distrust(self, full: Full, problem: str) -> None:
-        """Takes out the moments that this backup serves."""
+        """Records the problem, and removes all moments that would be restored from this full backup."""
         self.problems.append(problem)
         self.splice_count += 1
         others, self.runs = [each for run in self.runs for each in run if each.full != full], []
@@ -136,7 +140,8 @@ class Catalog:
         return True
 
     def _look_at(self, file: ChangeFile, after: Position | None) -> tuple[Span | None, bool, Position | None]:
-        """Returns the file's intact cuts, whether it is whole, and its last position if that was read."""
+        """Checks a file. Returns the times of its intact cuts, whether it is complete and undamaged, and its
+        last position if the whole file was read."""
         is_finished, span = False, None
         with suppress(FileNotFoundError), file.path.open("rb") as content:
             is_finished, size = True, content.seek(0, os.SEEK_END)
@@ -153,7 +158,8 @@ class Catalog:
                 for item in reader.items():
                     self._count(len(getattr(item, "rows", ())), 0)
         except Corrupt as error:
-            # An open file has no end. That is a fault only in a copy that lacks its finished form.
+            # A file that is still being written has no trailer, which is normal. But if the next file is
+            # finished, this copy of the archive should have the finished form of this one too.
             if is_finished or file._replace(number=file.number + 1).path.exists():
                 self.problems.append(str(error))
             return reader.span if reader else None, False, None

@@ -1,4 +1,5 @@
-"""One moment of an archive, as a backup that can be restored: a full backup with the changes laid over it."""
+"""Builds one moment of an archive by applying its changes to a full backup. The result reads like a
+backup."""
 
 from __future__ import annotations
 
@@ -62,7 +63,8 @@ def opened(directory: Path, time_ms: int | None, report: OnEvent, prefix: bytes 
             except (Corrupt, Unsupported) as error:
                 if moment.reading <= suspects:
                     raise CheckFailed(str(error)) from error
-                # An older full backup, or a cut before the damage, may still serve.
+                # Check these files in full and choose again: an older full backup, or a cut before the
+                # damage, may still be usable.
                 suspects |= moment.reading
                 continue
             if skew_ms := moment.cut.skew_ms:
@@ -75,7 +77,8 @@ def opened(directory: Path, time_ms: int | None, report: OnEvent, prefix: bytes 
 
 
 def local_time_s(source: Source, driver: Driver, report: OnEvent) -> float:
-    """The Unix time of a backup or moment by this machine's clock, which is compared with the cluster's."""
+    """Returns the Unix time of a backup or moment, converted to this machine's clock. It asks the cluster how
+    far the clocks differ."""
     skew_ms = (source.cut.skew_ms if isinstance(source, Moment) else 0) - measure_skew_ms(driver, report)
     return datetime.fromisoformat(source.manifest.created).timestamp() - skew_ms / 1000
 
@@ -99,7 +102,8 @@ def _choose(catalog: Catalog, time_ms: int | None, report: OnEvent) -> tuple[Res
 
 
 class Moment:
-    """A `Source`, once `fold` has returned. It has one shard, and all deadlines are by that shard's clock."""
+    """The data of an archive at one cut. Once `fold` has returned, it is a `Source` that looks like the
+    backup of a single shard, with all deadlines converted to that shard's clock."""
 
     cut: Cut
     manifest: Manifest
@@ -111,10 +115,11 @@ class Moment:
         self._prefix = prefix
         self._records: list[Row] = []
         self.reading = frozenset({found.full.path})
-        """What `fold` has read last, and so what is to blame if it fails."""
+        """The paths that `fold` is reading. If it fails, the damage is in one of them."""
 
     def fold(self, until_ms: int) -> None:
-        """Raises Corrupt."""
+        """Applies the changes up to the last cut at or before `until_ms`, and sets `cut` and `manifest`.
+        Raises Corrupt."""
         for rows in self._base_rows(self._base.leases):
             self._apply(Leases(rows))
         self._records = list(chain.from_iterable(self._base_rows(self._base.records)))
@@ -161,7 +166,8 @@ class Moment:
         after: Position | None = None
         for number in range(self._found.full.replays_from, last.number + 1):
             file = ChangeFile(last.series, number)
-            # Only a reading of both files shows that one does not continue the other.
+            # Suspect the previous file too: the catalog must read both to see that this one does not continue
+            # it.
             self.reading = frozenset({file.path, ChangeFile(last.series, number - 1).path})
             with file.reader(after) as reader:
                 for item in reader.items():
@@ -219,15 +225,15 @@ class Moment:
             raise Corrupt(f"{self._found.full.name}/{error}") from None
 
     def finish(self) -> None:
-        """Each file was checked when it was read."""
+        """Does nothing, because each file was checked when it was read."""
 
     def damage(self, on_block: OnBlock) -> list[str]:
-        """`fold` has read everything."""
+        """Returns no damage, because `fold` has read all files and would have raised."""
         return []
 
 
 def _by_clock(row: KeyRow, clock_ms: int, clock_of: Callable[[bytes], int]) -> KeyRow:
-    """Moves the row's deadline from the clock of its shard to `clock_ms`."""
+    """Converts the row's deadline to a clock that shows `clock_ms` at the cut, keeping its time to live."""
     if row.due_ms is not None:
         return replace(row, due_ms=row.due_ms + clock_ms - clock_of(row.key))
     if hold := hold_in(row.key, row.value):

@@ -1,8 +1,8 @@
 """`kvctl backup follow`: writes the change stream into an archive, and takes full backups beside it.
 
-The stream never waits for a full backup. A row of the stream holds all of its key, so it does no harm to lay
-changes over a backup that has them already. A backup therefore needs only the changes from some cut before
-it began, and restores the cuts that began after it ended.
+The stream never waits for a full backup. Each row of the stream holds the whole state of its key, so applying
+a change to a backup that already has it does no harm. A backup therefore needs only the changes from some cut
+before it began, and can restore every cut that began after it ended.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from kvstore.files import FOUND_BY_FSCK, OsFiles, is_full
 FILE_BYTES: Final = 64 << 20
 """A file of changes ends at the first cut beyond this size."""
 STEP_MS: Final = 1000
-"""A cut that is dated further ahead shows that the clock has stepped back."""
+"""If a cut's time is more than this far in the future, this machine's clock has been set back."""
 AGAIN_S: Final = 2.0
 FULL_AGAIN_S: Final = 60.0
 """The pause after a full backup that failed or had no room."""
@@ -58,7 +58,7 @@ class Options(NamedTuple):
     full_every_s: float
     file_every_s: float
     rate: float | None
-    """In MB/s, for full backups."""
+    """The most MB/s at which full backups are copied. None means no limit."""
 
 
 class _Base(NamedTuple):
@@ -67,7 +67,8 @@ class _Base(NamedTuple):
 
 
 class Archiver:
-    """The caller holds the directory's lock. `connect` makes a driver."""
+    """Writes a cluster's changes and full backups into `directory`, which the caller must have locked.
+    `connect` opens a new connection to the cluster."""
 
     def __init__(
         self, directory: Path, options: Options, connect: Callable[[], Driver], report: OnEvent
@@ -80,13 +81,14 @@ class Archiver:
         self._name = self._cluster = ""
         self._full: _FullBackup | None = None
         self._last_full: _Base | None = None
-        """The newest full backup that the stream continues. Without one, no new cut can be restored."""
+        """The newest full backup after which no change is missing. Without one, new cuts cannot be
+        restored."""
         self._no_full_until = self._file_began_at = self._heard_at = 0.0
         self._records: Records | None = None
         self._last_ms: int | None = None
 
     def run(self) -> None:
-        """Ends only by an exception."""
+        """Archives the cluster until an exception stops it. It never returns."""
         with closing(self._connect()) as driver:
             self._identify(driver)
             self._prune(may_wait=True)
@@ -142,7 +144,8 @@ class Archiver:
             except StreamLost as error:
                 lost = error.detail
                 if isinstance(error, Diverged):
-                    # Only the last series is ever resumed, so an empty one ends it for all later runs.
+                    # The old series must never be continued. Only the last series is ever resumed, so
+                    # creating an empty one now ensures that, even after a restart.
                     writing.new_series(self._directory)
                 time.sleep(AGAIN_S)
             except KvError as error:
@@ -152,7 +155,7 @@ class Archiver:
                 time.sleep(AGAIN_S)
 
     def _resume(self, driver: Driver) -> bool:
-        """Follows from the end of the last series, and returns False if that cannot be continued."""
+        """Continues the archive's last series from its last cut. Returns False if it cannot be continued."""
         for series in layout.series_in(self._directory)[-1:]:
             writing.recover(series)
             try:
@@ -164,7 +167,7 @@ class Archiver:
                 return False
             last, cut = end
             self._last_ms = cut.time_ms
-            # Without the digest, the stream begins with the records, which `_begin_full` needs.
+            # Clearing the digest makes the stream send the meta records again, which `_begin_full` needs.
             position = replace(cut.position, records_digest=b"")
             with ChangeStream(driver, self._name, position, self._report) as stream:
                 self._report(
@@ -176,7 +179,8 @@ class Archiver:
         return False
 
     def _take_stock(self, last: ChangeFile) -> None:
-        """Finds the full backup that leads to the last file, and resumes one that was interrupted."""
+        """Finds the full backup from which the last file can be restored, and resumes an interrupted full
+        backup."""
         catalog = Catalog(self._directory)
         for problem in catalog.problems:
             self._warn(problem)
@@ -192,7 +196,8 @@ class Archiver:
 
     @contextmanager
     def _new_series(self, driver: Driver, lost: str) -> Iterator[tuple[ChangeStream, ChangeFile, Position]]:
-        # A restored cluster may have taken the place of ours. Its backups must not displace those here.
+        # Check the cluster's id again: another cluster may answer at this address by now, and its backups
+        # must not cause the existing ones to be pruned.
         self._identify(driver)
         if lost:
             self._warn(f"{lost}. Starting a new full backup; the moments so far are kept")
@@ -211,8 +216,9 @@ class Archiver:
             yield stream, first, position
 
     def _follow(self, stream: ChangeStream, first: ChangeFile, after: Position) -> None:
-        """Returns, with all files finished, when the clock has stepped back or the cluster is silent. So a
-        copy of the finished files gets the last moments of a cluster that is lost."""
+        """Writes the stream into files, from `first` on. Finishes the open file and returns when the clock is
+        set back or the cluster stops answering. So if the cluster is lost, its last moments are in a finished
+        file, which a copy of the archive picks up."""
         try:
             with closing(ChangeWriter(first, after, self._cluster, self._name)) as writer:
                 self._file_began_at = self._heard_at = time.monotonic()
@@ -225,11 +231,12 @@ class Archiver:
                             stream.confirm(item, is_restorable=self._last_full is not None)
                             self._on_cut(item, writer)
                             if item.time_ms > ms_of(datetime.now(UTC)) + STEP_MS:
-                                # A stream's times never fall. Those of a new one are true again.
+                                # The clock was set back. The times of one stream only rise, so it takes a new
+                                # stream to get correct times again.
                                 stream.stop()
                         self._heard_at = time.monotonic()
         finally:
-            # If this fails too, the next start does it.
+            # Finish the open file. If that fails, the archiver does it when it next resumes.
             with suppress(OSError):
                 writing.recover(first.series)
 
@@ -299,7 +306,8 @@ class Archiver:
             )
             return
         self._next_file(writer)
-        # The backup reads the users at no particular cut, and could catch a state that no cut has.
+        # Repeat the meta records in the new file, so that they replace the backup's. The backup may read them
+        # between two cuts, in a state that the stream never sees.
         if self._records is not None:
             writer.add(self._records)
         self._start_full(writer.file)
@@ -320,12 +328,13 @@ class Archiver:
             return
         restores_from = full.first.number
         if not _begins_at(full.first, full.manifest):
-            # Once the stream has passed the backup's cut in the same history, it also notices its loss.
+            # Publish the backup only once the stream has passed the backup's cut. From then on, the stream
+            # notices if the cluster is set back to before that cut.
             position = Position.of_backup(full.manifest)
             check_history(full.driver, position.cluster_id, position.shards)
             if not cut.position.has_reached(position):
                 return
-            # The next file's cuts begin after this cut was handed to us, and so after the backup has ended.
+            # Start a new file. All its cuts begin after the backup has ended, so the backup can restore them.
             self._next_file(writer)
             restores_from = writer.file.number
         published = writing.publish_full(full.first, restores_from)
@@ -348,7 +357,7 @@ class Archiver:
 
 
 class _FullBackup:
-    """Takes or resumes a full backup in a thread, and reads it back."""
+    """Takes or resumes a full backup in a thread, and then reads its files to verify them."""
 
     def __init__(
         self, first: ChangeFile, driver: Driver, copier: Callable[[Driver], Copier], report: OnEvent
@@ -367,7 +376,8 @@ class _FullBackup:
         try:
             manifest = files.read_manifest(path) if (path / MANIFEST).exists() else None
             if manifest is not None and not _begins_at(self.first, manifest):
-                # A finished manifest has no timelines, so this backup may be of another history.
+                # Take the backup again. A finished manifest has no timelines, so there is no way to check
+                # whether the cluster has been set back since.
                 files.remove(path, manifest)
                 manifest = None
             while manifest is None:
@@ -398,7 +408,8 @@ class _FullBackup:
 
 
 def _writer_of(series: Path) -> list[tuple[str, str, str]]:
-    """The cluster, its id and the archiver's name, from the newest intact file that has them."""
+    """Returns the cluster's name, its id and the archiver's name from the newest intact file of the series,
+    as a list of one. The list is empty if no file is intact."""
     for file in reversed(layout.changes_in(series)):
         with suppress(Corrupt), file.reader() as reader:
             return [(reader.header.cluster, reader.header.after.cluster_id, reader.header.archiver)]
@@ -409,7 +420,8 @@ def _writer_of(series: Path) -> list[tuple[str, str, str]]:
 
 
 def _begins_at(file: ChangeFile, manifest: Manifest) -> bool:
-    """If the stream began at a backup's cut, it has listed the leases and records, and all its cuts count."""
+    """Whether the file starts exactly at the backup's cut. If so, it begins with all leases and meta records,
+    and the backup can restore every cut in it."""
     with suppress(Corrupt), file.reader() as reader:
         after = reader.header.after
         timelines = manifest.timelines or {each.shard: each.timeline for each in after.shards}

@@ -6,8 +6,8 @@
                             file M on
         open/               the file and the backup that are being written, as `changes-N` and `full-N`
 
-No file lists the others, so any subset of the files restores what it can. The archiver may be running.
-`docs/internals/archive.md` explains the rules.
+There is no index file, so a partial copy still restores the moments whose files it has. The directory may be
+read while the archiver runs. `docs/internals/archive.md` explains the rules.
 """
 
 from __future__ import annotations
@@ -51,8 +51,9 @@ class ChangeFile(NamedTuple):
 
     @contextmanager
     def reader(self, after: Position | None = None) -> Iterator[Reader]:
-        """Raises Corrupt, also if the file does not begin at `after`."""
-        # The archiver may finish the file between two attempts.
+        """Opens the file, finished or not. Raises Corrupt if it is missing or damaged, or does not begin at
+        `after`."""
+        # Try the finished path twice, because the archiver may move the file there between two attempts.
         for path in (self.path, self.open_path, self.path):
             try:
                 file = path.open("rb")
@@ -85,7 +86,7 @@ class Full(NamedTuple):
 
     @property
     def first_changes(self) -> list[ChangeFile]:
-        """The files that lead to its first moment."""
+        """The files of changes that are needed to restore the earliest moment from this backup."""
         return [ChangeFile(self.series, each) for each in range(self.replays_from, self.restores_from + 1)]
 
     def leads_to(self, last: ChangeFile) -> bool:
@@ -97,7 +98,7 @@ class Full(NamedTuple):
         return False
 
     def manifest(self) -> Manifest:
-        """Raises Corrupt unless all files are there, with their sizes."""
+        """Reads the manifest. Raises Corrupt if a file of the backup is missing or has the wrong size."""
         try:
             found = files.read_manifest(self.path)
             if lacking := files.incomplete(self.path, found):
@@ -114,13 +115,13 @@ def is_archive(directory: Path) -> bool:
 
 
 def around(directory: Path) -> Path | None:
-    """The archive of which this directory is a series, if it is one."""
+    """Returns the enclosing archive if `directory` is one of its series, and else None."""
     found = directory.resolve()
     return found.parent if _SERIES.fullmatch(found.name) and fulls_in(found) else None
 
 
 def series_in(directory: Path) -> list[Path]:
-    """The oldest comes first, here and in the other lists."""
+    """Returns the archive's series, oldest first. The functions below use the same order."""
     return [directory / found[0] for found in _matches(directory, _SERIES)]
 
 
@@ -137,7 +138,7 @@ def open_full(first: ChangeFile) -> Path:
 
 
 def changes_in(series: Path) -> list[ChangeFile]:
-    # Open files first, so that a file that is finished meanwhile is in one of the listings.
+    # List `open/` first, so that a file that is moved out of it meanwhile is in at least one listing.
     found = [*_matches(series / OPEN, _CHANGES), *_matches(series, _CHANGES)]
     return [ChangeFile(series, number) for number in sorted({int(each[1]) for each in found})]
 

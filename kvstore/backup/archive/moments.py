@@ -21,7 +21,7 @@ _OF_DATE: Final = (
     "%a %d %b %Y %H:%M:%S %z",
     "%a %d %b %Y %I:%M:%S %p %z",
 )
-"""What `date` prints in English, and `date -R`."""
+"""The formats that `date` prints in English locales, and the format of `date -R`."""
 
 
 def spans_for(spans: Sequence[Span], time_ms: int) -> list[int]:
@@ -57,7 +57,7 @@ def parse(text: str, now_ms: int) -> int:
     with suppress(ValueError, OverflowError):
         if words.endswith(" ago"):
             seconds = seconds_of(length := words.removesuffix(" ago").strip())
-            # A bare number would be seconds, and "10 ago" more likely means minutes.
+            # Require a unit: a bare number would count as seconds, but "10 ago" more likely means minutes.
             if seconds is not None and length[-1].isalpha() and 0 <= seconds * 1000 <= now_ms:
                 return now_ms - round(seconds * 1000)
         elif words[:1].isalpha():
@@ -73,7 +73,8 @@ def parse(text: str, now_ms: int) -> int:
 
 
 def _printed_by_date(words: str) -> datetime:
-    """Raises ValueError, or InvalidArgument for a zone like CST, which several places use."""
+    """Parses the output of `date`. Raises InvalidArgument for an ambiguous zone like CST, and else
+    ValueError."""
     text = re.sub(r"\b(UTC|GMT)\b", "+0000", words.replace(",", "", 1))
     text = re.sub(r" ([+-][0-9]{2})\b", r" \g<1>00", text)
     for form in _OF_DATE:
@@ -91,5 +92,5 @@ def ms_of(time: datetime) -> int:
 
 
 def text_of(time_ms: int) -> str:
-    """`parse` reads the text back exactly."""
+    """Formats a time in ISO 8601, such that `parse` returns exactly the same time."""
     return (_EPOCH + time_ms * _MS).isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -1,7 +1,8 @@
 """Decides which full backups an archive keeps, and deletes the others with their changes.
 
-`--keep N` promises N backups, and the N - 1 intervals of `--full-every` between them. A broken stream forces
-backups before their time, so keeping both promises may take more than N. That surplus goes if room is short.
+`--keep N` promises N full backups, and a past of N - 1 times `--full-every`. When the change stream breaks, a
+full backup is taken ahead of schedule, so keeping both promises may take more than N backups. The extra ones
+are deleted if disk space is short.
 """
 
 from __future__ import annotations
@@ -23,14 +24,16 @@ from kvstore.errors import Corrupt, Unsupported
 from kvstore.files import OsFiles
 
 GRACE_S: Final = 3600.0
-"""How long a new full backup exists before it displaces an old one; at most half the time between two. A copy
-of the directory that began before it was finished needs that time to fetch the old one."""
+"""An old full backup is deleted only once the new one has existed this long, or for half of `--full-every` if
+that is less. A copy of the directory that began before the new one was finished needs that time to fetch the
+old one."""
 SPARE_BYTES: Final = 128 << 20
-"""Room is short if less is free than this and two full backups."""
+"""Disk space counts as short if less is free than this plus the size of two full backups."""
 
 
 class _Counted(NamedTuple):
-    """A full backup that has all its files, and the changes that lead to its first moment."""
+    """A full backup that counts for `--keep`: it has all its files, and the changes up to its first
+    moment."""
 
     full: Full
     age_s: float
@@ -39,7 +42,8 @@ class _Counted(NamedTuple):
 
 
 class Retention:
-    """Call `prune` from the thread that writes the archive."""
+    """Deletes an archive's old full backups and their changes. Call `prune` from the thread that writes the
+    archive."""
 
     def __init__(self, directory: Path, keep: int, every_s: float, report: OnEvent) -> None:
         self._directory = directory
@@ -51,8 +55,9 @@ class Retention:
         self._reading: threading.Thread | None = None
 
     def prune(self, *, may_wait: bool = False) -> None:
-        """Deletes a backup only after every byte of its successor has been read. A thread does that, and a
-        later call deletes. With `may_wait` this call waits for the thread if room is short."""
+        """Deletes the backups that are no longer needed, but only after the next backup that stays has been
+        verified. A thread verifies it, and a later call deletes. With `may_wait`, this call waits for that
+        thread if disk space is short."""
         while not (self._reading and self._reading.is_alive()):
             fulls = [full for series in layout.series_in(self._directory) for full in layout.fulls_in(series)]
             counted = self._count(fulls)
@@ -91,8 +96,10 @@ class Retention:
         return next((each.full for each in newest_first[self._keep - 1 :] if each.age_s >= past_s), None)
 
     def _surplus(self, counted: list[_Counted]) -> tuple[list[Full], Full | None]:
-        """Returns the backup to give up, if any, and its successor. It is the forced one that serves the
-        shortest time, so that the moments before an incident stay. Without a forced one, it is the oldest."""
+        """Chooses a backup to delete because disk space is short, and returns it (as a list of at most one)
+        and the backup after it. Of the backups taken ahead of schedule it picks the one that covers the
+        shortest time, so that the moments before an incident stay. If there is none, it picks the oldest
+        backup."""
         served_s = [round(earlier.age_s - later.age_s) for earlier, later in pairwise(counted)]
         forced = [at for at in range(1, len(served_s)) if served_s[at - 1] < self._every_s]
         oldest = [0] if sum(each.is_past_grace for each in counted) > self._keep else []
@@ -128,7 +135,7 @@ class Retention:
                         f"room is short in {self._directory}: deleted {full.name} before its time"
                     )
                     self._report(early if is_early else Note(f"deleted {full.name} and its changes"))
-        # Earlier series may have changes that an interrupted deletion left.
+        # Clean up the earlier series too, in which an interrupted deletion may have left files of changes.
         for series in (each for each in layout.series_in(self._directory) if each <= doomed[-1].series):
             kept = filter(_has_files, layout.fulls_in(series))
             writing.drop(series, next((full.replays_from for full in kept), None))
@@ -140,5 +147,6 @@ def _is_deletable(full: Full) -> bool:
 
 
 def _has_files(full: Full) -> bool:
-    """The directory of a deleted backup remains if somebody has put other files into it."""
+    """Whether any file of the backup exists. Its directory outlives it if a user has put other files
+    there."""
     return any(writing.OF_A_BACKUP.fullmatch(each.name) for each in full.path.iterdir())

@@ -1,4 +1,4 @@
-"""Reads every byte of an archive, and finds changes that belong to two histories of the cluster."""
+"""Reads every byte of an archive. It also detects that the cluster was set back while it was archived."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from kvstore.backup.full.sources import OnBlock, no_progress
 
 
 def verified(directory: Path, on_block: OnBlock) -> Catalog:
-    """Returns the catalog, with all problems and without the moments in doubt. Raises Unsupported."""
+    """Returns a catalog that lists all problems, and only the moments that can be trusted. Raises
+    Unsupported."""
     with ExitStack() as stack:
         for series in layout.series_in(directory):
             for full in layout.fulls_in(series):
@@ -36,7 +37,9 @@ def verified(directory: Path, on_block: OnBlock) -> Catalog:
 
 
 def _needs_comparison(catalog: Catalog, old: Restorable, new: Restorable) -> bool:
-    """Whether two backups lead to `new`, and some archiver had no timelines to check the history with."""
+    """Whether `new` should be built from both full backups and compared. That needs both to reach it, and is
+    useful only if some file was written without timelines, when the archiver could miss that the cluster was
+    set back."""
     if (old.full, new.full) not in catalog.overlaps:
         return False
     for number in range(old.full.replays_from, new.file.number + 1):

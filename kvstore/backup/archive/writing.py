@@ -51,12 +51,13 @@ class ChangeWriter:
         self._index += 1
 
     def add(self, item: Item) -> None:
-        """A cut is durable when this returns."""
+        """Appends an item. If it is a cut, the file is synced before this returns."""
         if not isinstance(item, Cut):
             self._append(item)
             return
         if self.span is not None and not self.span.goes_on_at(item.time_ms):
-            # A file has no gap, and its times rise. So its trailer tells all that a listing needs.
+            # Start a new file after a gap in time or a step of the clock. Then the two times in a file's
+            # trailer are enough to tell which moments it has.
             self.begin_next()
         self._append(item)
         self._content.datasync()
@@ -119,7 +120,8 @@ def recover(series: Path) -> None:
 
 
 def end_of(series: Path) -> tuple[ChangeFile, Cut] | None:
-    """The last file of a recovered series, and its last cut. Raises Corrupt."""
+    """Returns the last file of a series and its last cut, or None if it has no file. Call `recover` first.
+    Raises Corrupt."""
     for file in layout.changes_in(series)[-1:]:
         with file.reader() as reader:
             reader.skip()
@@ -129,7 +131,8 @@ def end_of(series: Path) -> tuple[ChangeFile, Cut] | None:
 
 
 def new_series(directory: Path) -> Path:
-    """Its name sorts after all others, even if the clock has gone back."""
+    """Creates the directory of a new series. Its name sorts after all others, even if the clock has gone
+    back."""
     time = datetime.now(UTC)
     for last in layout.series_in(directory)[-1:]:
         time = max(
@@ -141,7 +144,8 @@ def new_series(directory: Path) -> Path:
 
 
 def abandon(series: Path) -> None:
-    """Deletes what is of no use in a series that will not be continued."""
+    """Cleans up a series that will not be continued: deletes its unfinished backups, and all of it if it has
+    no finished one."""
     for path in layout.open_fulls_in(series).values():
         remove_full(path)
     if not layout.fulls_in(series):
@@ -149,8 +153,8 @@ def abandon(series: Path) -> None:
 
 
 def drop(series: Path, before: int | None) -> None:
-    """Deletes the files of changes before a number, or the whole series. Delete their backups first, so that
-    an interruption leaves none whose changes are missing."""
+    """Deletes the files of changes numbered below `before`, or the whole series if that is None. The caller
+    must first delete the backups that need them, so that a crash leaves no backup without its changes."""
     for file in layout.changes_in(series):
         if before is None or file.number < before:
             file.path.unlink(missing_ok=True)
@@ -163,7 +167,7 @@ def drop(series: Path, before: int | None) -> None:
 
 
 def remove_full(path: Path) -> None:
-    """Leaves files that are no part of a backup."""
+    """Deletes the files of a full backup, and also its directory unless other files are in it."""
     with suppress(FileNotFoundError):
         (path / MANIFEST).unlink(missing_ok=True)
         for name in filter(OF_A_BACKUP.fullmatch, os.listdir(path)):

@@ -65,7 +65,8 @@ class Copier:
         self._keepalive_at = 0.0
         self._lease_marks: dict[int, int] = {}
         self._meta_revision: int | None = None
-        """Where the cut is in the leases and records. Unknown below format 3, and in a resumed backup."""
+        """The lease marks and this revision let leases and meta records be read as they were at the backup's
+        cut. They are unknown below format 3, and in a resumed backup."""
 
     def begin(self) -> Manifest:
         """Asks the cluster for a consistent revision of every shard, and returns the unfinished manifest."""
@@ -141,7 +142,8 @@ class Copier:
             list(threads.map(renew, self._unread))
 
     def _copy_whole(self, part: BackupFile, open_part: OpenPart, pages: Iterator[list[Any]]) -> BackupFile:
-        """Copies leases or records. No pin keeps their past, so an unfinished file is started over."""
+        """Copies the leases or the meta records. An unfinished file is started over, because the cluster may
+        no longer have the state from which it was begun."""
         with closing(open_part(part)) as file:
             if not file.is_finished:
                 file.restart()
@@ -152,7 +154,8 @@ class Copier:
             return part.with_sum(file.sum)
 
     def _leases(self, unfinished: Manifest) -> Iterator[list[Any]]:
-        """Yields pages of the leases at the cut, or else of the current ones."""
+        """Yields pages of the leases as they were at the cut, or as they are now if the lease marks are
+        unknown."""
         if marks := self._lease_marks.items():
             return chain.from_iterable(
                 leases_at(self._driver, unfinished.cluster_id, *each) for each in marks

@@ -60,9 +60,9 @@ def new_directory(folder: Path, report: OnEvent) -> Iterator[Path]:
 def prune(newest: Path, keep: int, report: OnEvent) -> list[Path]:
     """Removes old backups of the same cluster from beside `newest`, and returns their directories.
 
-    The newest `keep` complete backups stay. Partial or damaged ones never displace those: they are counted
-    apart, and go once they are older than all of them. The oldest one that counts is read first, since
-    it takes the place of those that go. Directories that --keep has not named stay."""
+    The newest `keep` complete backups stay. Partial or damaged backups are counted separately, and are
+    removed once they are older than all of those. The oldest complete backup that stays is verified before
+    older ones are removed. Directories whose names are not of the form that --keep gives are left alone."""
     cluster_id = files.read_manifest(newest).cluster_id
     others = (each for each in newest.parent.iterdir() if _NAME.fullmatch(each.name) and each != newest)
     whole_count = other_count = 0

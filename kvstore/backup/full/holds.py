@@ -1,6 +1,7 @@
 """Keeps `--keep` from deleting a backup while it is read.
 
-A reader takes a shared lock on the manifest. That needs no right to write, and ends with its process.
+A reader takes a shared lock on the manifest. The lock needs no write permission, and is released if the
+process dies.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ from kvstore.core.backup.manifest import MANIFEST
 
 @contextmanager
 def held(directory: Path) -> Iterator[None]:
-    """Holds nothing if the backup is gone already, or if its file system has no locks."""
+    """Protects the backup from deletion during the block, unless it is already gone or its file system has no
+    locks."""
     with ExitStack() as stack:
         with suppress(OSError):
             fcntl.flock(stack.enter_context((directory / MANIFEST).open("rb")), fcntl.LOCK_SH)

@@ -49,10 +49,12 @@ ROWS_PER_STEP = 1000
 
 
 class Restorer:
-    """Reads its source once. Raises Corrupt if that is damaged, before the step that opens the store.
+    """Restores a backup, reading it in one pass. If it is damaged, Corrupt is raised while the store is still
+    closed to clients.
 
-    The id of a restore from an archive ends with its moment, so that a later run can name it. With
-    `moment_s`, the Unix time of the backup by this machine's clock, keys keep their original deadlines."""
+    The id of a restore from an archive includes the moment's time, so that a later run can tell the operator
+    which moment was interrupted. With `moment_s`, the Unix time of the backup by this machine's clock, keys
+    keep their original deadlines."""
 
     def __init__(
         self,
@@ -136,7 +138,7 @@ class Restorer:
 
     def _begin(self) -> Any:
         manifest, now = self._manifest, datetime.now(UTC)
-        # A restore must not be resumed with other deadlines than it began with.
+        # The id depends on --keep-deadlines, so that a restore cannot be resumed with the opposite choice.
         plain, keeping = (sha256(encode(manifest) + each).digest()[:16] for each in (b"", b"deadlines"))
         backup_id = (
             plain if self._moment_s is None else keeping
@@ -212,12 +214,14 @@ class Restorer:
             )
 
     def _clock_of(self, part: ShardFile) -> int:
-        """The time on the shard's clock from which the times to live count."""
+        """Returns the time on the shard's clock from which times to live are measured: the time of the
+        backup, or the present if keys keep their original deadlines."""
         age_s = 0 if self._moment_s is None else datetime.now(UTC).timestamp() - self._moment_s
         return part.clock_ms + max(0, round(age_s * 1000))
 
     def _is_restored(self, row: KeyRow, clock_ms: int) -> bool:
-        """An expired collection of Redis is restored, and expires at once: only that deletes its members."""
+        """Whether the row is sent with the ordinary keys. Expired keys and the holds of queues are not. An
+        expired Redis collection is, because its members are deleted only when the cluster expires it."""
         has_expired = self._moment_s is not None and row.due_ms is not None and row.due_ms <= clock_ms
         if has_expired and dropped_key(row.key, row.value or b"") is None:
             return False
@@ -252,8 +256,9 @@ class Restorer:
 
 
 def stand_ins_for(keys: list[KeyRow], granted: set[bytes], level: int) -> list[list[Any]]:
-    """Returns the rows of stand-ins for the keys' leases that are not in `granted`, and adds them to it.
-    A cluster that is too old for stand-ins gets ordinary leases of the same length."""
+    """Returns the rows of *stand-ins*, and adds their ids to `granted`. A stand-in is a short lease that
+    replaces one that a key names but the backup lacks. A cluster that is too old for stand-ins gets ordinary
+    leases of the same length."""
     lacking = {row.lease for row in keys if row.lease is not None and row.lease not in granted}
     granted |= lacking
     ttl_ms = STAND_IN_TTL_MS if level >= levels.BACKUP_VERSIONS else STAND_IN_MS
@@ -275,7 +280,8 @@ def _prefixes_in(keys: Iterable[bytes]) -> set[bytes]:
 
 
 def _has_deadline_of_queue(key: bytes) -> bool:
-    """The step `holds` writes these keys anew, by the new cluster's clock."""
+    """Whether a queue stores the deadline of a held item in this key. Such keys are not copied: the step
+    `holds` writes them with deadlines by the new cluster's clock."""
     return key.startswith((HOLDS, DUES)) and is_queue_key(key)
 
 
@@ -321,7 +327,8 @@ def _slices(rows: list[KeyRow]) -> Iterator[list[KeyRow]]:
 
 
 def _key_row(row: KeyRow, clock_ms: int, level: int) -> list[Any]:
-    """`clock_ms` is the time on the clock of the key's shard from which its time to live counts."""
+    """Builds a row for the step `keys`. Its time to live is measured from `clock_ms`, on its shard's
+    clock."""
     ttl_ms = None if row.due_ms is None else max(TTL_MS_MIN, row.due_ms - clock_ms)
     fields = [row.key, row.value, row.content_type, row.lease, ttl_ms]
     return (

@@ -109,7 +109,8 @@ def opened(path: Path | None) -> Iterator[Source]:
 
 
 def keys_again(source: Source, path: Path | None) -> Iterator[bytes]:
-    """Reads the keys of `source`, which is at `path`, without using it up. Of a pipe it yields none."""
+    """Yields the keys of the backup at `path` in a separate pass, so that `source` can still be read. Yields
+    nothing for a pipe, which can be read only once."""
     if not is_repeatable(path):
         return
     with opened(path) if isinstance(source, StreamSource) else nullcontext(source) as again:

@@ -1,4 +1,4 @@
-"""The keys of the etcd port, as a `Space`."""
+"""Reads and writes the keys of the etcd port for an undo. It implements `space.Space`."""
 
 from __future__ import annotations
 

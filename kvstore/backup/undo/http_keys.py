@@ -1,4 +1,4 @@
-"""The HTTP API's keys, as a `Space`."""
+"""Reads and writes the keys of the HTTP API for an undo. It implements `space.Space`."""
 
 from __future__ import annotations
 
@@ -62,7 +62,8 @@ class HttpKeys:
         return [outcomes.get(it.key, "too_large") for it in writes]
 
     def _allows(self, ttl_s: float | None) -> bool:
-        """The cluster refuses a whole batch if one time to live is outside its limits."""
+        """Whether the time to live is within the cluster's limits. One that is not would fail its whole
+        batch."""
         return ttl_s is None or self._limits["ttl_ms_min"] <= ttl_s * 1000 <= self._limits["ttl_ms_max"]
 
     @cached_property

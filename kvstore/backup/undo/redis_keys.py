@@ -1,7 +1,7 @@
-"""The keys of a Redis database, as a `Space`.
+"""Reads and writes the keys of a Redis database for an undo. It implements `space.Space`.
 
-A key is compared and written as its records (`ports/redis/engine/layout.py`), apart from the id of its
-collection. So every type comes back exactly, a stream with its groups and pending entries too.
+Keys are compared and written in their stored form (`ports/redis/engine/layout.py`), ignoring the internal ids
+of collections. So every type is restored exactly, even a stream with its groups and pending entries.
 """
 
 from __future__ import annotations
@@ -117,8 +117,8 @@ class _Records:
         )
 
     def keys(self, prefix: bytes) -> Iterator[tuple[bytes, bytes, float | None]]:
-        """Yields the names, values and deadlines. What only awaits its deletion in the background is gone:
-        the keys of a flushed database, and the records of a stream's destroyed groups."""
+        """Yields the name, value and deadline of each key. Records that only await deletion in the background
+        are left out: the keys of a flushed database, and the records of a stream's destroyed groups."""
         if any(self._below(FLUSHING)):
             return
         for marker, _, _ in self._below(layout.DROPPED):

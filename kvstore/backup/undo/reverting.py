@@ -37,9 +37,10 @@ _SCHEMA: Final = """
     CREATE TABLE leases (id TEXT PRIMARY KEY, is_alive INTEGER) WITHOUT ROWID;
 """
 NAMED_MAX: Final = 5
-"""Keys of each kind that a summary names."""
+"""A summary lists at most this many keys of each kind by name."""
 DEADLINE_SLACK_S: Final = 3.0
-"""Deadlines this close count as equal: different clocks give them, and backups are dated to a second."""
+"""Deadlines this close count as equal, because they come from different clocks, and a backup's time is exact
+only to a second."""
 BATCH_KEYS: Final = CHANGES_MAX
 BATCH_BYTES: Final = 1 << 20
 
@@ -51,7 +52,7 @@ class Choices(NamedTuple):
     only_missing: bool
     delete_new: bool
     rate: float | None
-    """In MB/s."""
+    """The most MB/s at which keys are written. None means no limit."""
     is_etcd: bool = False
     database: int | None = None
     """The number of a Redis database."""
@@ -62,7 +63,8 @@ class Choices(NamedTuple):
 
     @property
     def stored_prefix(self) -> bytes:
-        """Covers all records that are needed. Redis' are not in the order of their names."""
+        """The prefix of the stored records that must be read. For Redis it covers the whole database, whose
+        records are not sorted by key name."""
         if self.database is not None:
             return prefix_of(self.database)
         return ETCD_KEYS + self.prefix if self.is_etcd else self.prefix
@@ -90,7 +92,9 @@ class _Live(NamedTuple):
         if self.deadline_s is None or then.deadline_s is None:
             return self.deadline_s == then.deadline_s
         if min(self.deadline_s, then.deadline_s) > TTL_MS_MAX / 1000:
-            return True  # A write cuts the time to live to this, so they would differ in every run.
+            # A restore caps the time to live at `TTL_MS_MAX`, so such deadlines would differ again in every
+            # run.
+            return True
         return abs(self.deadline_s - then.deadline_s) <= DEADLINE_SLACK_S
 
 
@@ -108,7 +112,8 @@ class Tally:
 
 
 class Reverter:
-    """Call `compare`, then `write`. `tables` must have `_SCHEMA`."""
+    """Sets keys back to their state in a backup: call `compare`, then `write`. `tables` must have
+    `_SCHEMA`."""
 
     def __init__(self, client: Client, tables: Connection, choices: Choices, timeout_s: float) -> None:
         self._tables = tables
@@ -116,7 +121,8 @@ class Reverter:
         self.planned = Tally()
         self.done = Tally()
         self.outliving = Tally()
-        """The keys whose old state has ended, and which therefore stay as they were written since."""
+        """The live keys that stay as they are, because their version in the backup has expired or lost its
+        lease."""
         self._space: Space
         if choices.database is not None:
             self._space = RedisKeys(client, choices.prefix, timeout_s, choices.database, tables)
@@ -126,7 +132,8 @@ class Reverter:
             self._space = HttpKeys(client, choices.prefix, timeout_s, partial(self.planned.add, "reserved"))
 
     def compare(self, source: Source, moment_s: float) -> None:
-        """Reads all of the backup. Raises Corrupt."""
+        """Compares the whole backup with the live keys, and stores the needed writes in the table `plan`.
+        Raises Corrupt."""
         keys = self._space.keys_in(self._saved_in(source, moment_s))
         self._tables.executemany("INSERT INTO saved VALUES (?, ?, ?, ?, ?)", keys)
         saved = map(Saved._make, self._tables.execute("SELECT * FROM saved ORDER BY key"))
@@ -144,7 +151,8 @@ class Reverter:
                 self._tables.execute("INSERT INTO plan VALUES (?, ?, ?)", (key, kind, now and now.revision))
 
     def _scan(self) -> Iterator[_Live]:
-        """Read it without pauses, because a time to live counts from the arrival of its page."""
+        """Yields the live keys. The caller must not pause, because each deadline is computed as the present
+        time plus the time to live that the key had when its page arrived."""
         for key, digest, revision, ttl_s in self._space.scan():
             yield _Live(key, digest, revision, None if ttl_s is None else _now_s() + ttl_s)
 
@@ -185,7 +193,7 @@ class Reverter:
         return is_alive
 
     def write(self, report: OnEvent) -> None:
-        """Deletions go first, because they make room in quotas."""
+        """Carries out the plan. Deletions go first, because they make room in quotas."""
         for kind in reversed(WRITES):
             self._write_all(kind, report)
 

@@ -1,4 +1,5 @@
-"""What `reverting.py` needs of a port's keys. They are named as that port's clients see them."""
+"""The interface by which `reverting.py` reads and writes the keys of one port: HTTP, etcd or Redis. Keys have
+the names that the port's clients see."""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ class Saved(NamedTuple):
     content_type: str | None
     lease: str | None
     deadline_s: float | None
-    """Unix time."""
+    """The Unix time at which the key expires, if it does."""
 
 
 class Found(NamedTuple):
@@ -36,7 +37,8 @@ class Found(NamedTuple):
 class Write(NamedTuple):
     key: bytes
     revision: int | None
-    """That of `Found`, or None if the key must be absent."""
+    """The write happens only if the key is unchanged since this `Found.revision`. None means that it must be
+    absent."""
     value: bytes | None
     """None deletes the key."""
     content_type: str | None
@@ -45,15 +47,16 @@ class Write(NamedTuple):
 
 
 OnSent = Callable[[int], None]
-"""Gets the bytes of each request, and may sleep."""
+"""A callback that gets the size of each request in bytes. It may sleep to limit the rate."""
 
 
 class Space(Protocol):
     def keys_in(self, records: Iterator[Saved]) -> Iterator[Saved]:
-        """Reads all `records`, which have their stored keys, and yields the keys that are wanted."""
+        """Turns a backup's records into the keys to restore, named as clients see them. It reads all
+        `records`."""
 
     def digest_of(self, key: Saved) -> bytes:
-        """It equals that of `Found` if all but the deadlines are the same."""
+        """Returns a hash that equals `Found.digest` if the live key is the same, apart from its deadline."""
 
     def scan(self) -> Iterator[Found]: ...
 
@@ -65,7 +68,8 @@ class Space(Protocol):
 def send_changes(
     client: Client, route: str, changes: Sequence[EtcdChange | RedisChange], timeout_s: float, on_sent: OnSent
 ) -> list[Outcome]:
-    """A repeated request does no harm: it reports the keys that its first attempt wrote as `raced`."""
+    """Sends the changes, and returns the outcome of each. A retry does no harm, but reports the keys that the
+    first attempt wrote as `raced`."""
     if not changes:
         return []
     body = msgspec.msgpack.encode({"changes": changes})

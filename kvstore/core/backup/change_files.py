@@ -20,13 +20,14 @@ from kvstore.errors import Corrupt, Unsupported
 
 FORMAT: Final = 1
 GAP_MS_MAX: Final = 10_000
-"""A cut stands for the times up to this long after it. Cuts that are further apart have a gap between."""
+"""`restore --at` uses the last cut before the given time only if the cut is at most this much older. Two cuts
+that are further apart leave a gap: times that cannot be restored."""
 _TIMES: Final = struct.Struct(">QQ")
 _Decoded = TypeVar("_Decoded")
 
 
 class Span(NamedTuple):
-    """The first and the last of some cuts whose times rise without a gap."""
+    """The times of the first and the last cut in a sequence of cuts that are at most `GAP_MS_MAX` apart."""
 
     first_ms: int
     last_ms: int
@@ -39,11 +40,11 @@ class Header(msgspec.Struct, frozen=True, array_like=True):
     format: int
     cluster: str
     archiver: str
-    """The name by which the cluster knows the writer."""
+    """The name under which the process that wrote the file reports its lag to the cluster."""
     series: str
     number: int
     after: Position
-    """Where the file before it ends."""
+    """The position of the previous file's last cut. This file has the changes after it."""
 
 
 def pack(index: int, content: Header | Item) -> bytes:
@@ -58,7 +59,8 @@ TRAILER_BYTES: Final = len(trailer(Span(0, 0)))
 
 
 def span_in(tail: bytes) -> Span | None:
-    """Returns the times in a file's last `TRAILER_BYTES`, or None if these are no trailer."""
+    """Returns the times in the trailer, or None if `tail`, a file's last `TRAILER_BYTES`, is not a
+    trailer."""
     try:
         match [block.rows for block in blocks.read(BytesIO(tail), "")]:
             case [[[bytes(times)]], []] if len(times) == _TIMES.size:
@@ -69,18 +71,19 @@ def span_in(tail: bytes) -> Span | None:
 
 
 class Reader:
-    """Reads a file once. Everything raises Corrupt at the first damage, and at the end of an unfinished file.
-    What was read before is intact. Raises Unsupported for another release's format."""
+    """Reads a file of changes in one pass. Reading raises Corrupt at the first damaged block, and at the end
+    of an unfinished file; the items read until then are intact. Raises Unsupported for another release's
+    format."""
 
     def __init__(self, file: IO[bytes], name: str) -> None:
         self._name = name
         self._blocks = blocks.read(file, name)
         self.last: Cut | None = None
         self.span: Span | None = None
-        """The times of the cuts so far."""
+        """The times of the first and the last cut that have been read."""
         first = next(self._blocks)
         self.cut_end = self.at = len(first.packed)
-        """The offset after the last cut so far."""
+        """`cut_end` is the file offset after the last cut that was read, and `at` after the last item."""
         match first.rows:
             case [[0, [int(written), *_]]] if written != FORMAT:
                 raise Unsupported(f"{name}: has format {written}; this release reads {FORMAT}")
@@ -88,7 +91,7 @@ class Reader:
 
     @property
     def position(self) -> Position:
-        """That of the last cut so far."""
+        """The stream's position at the last cut that was read, or at the start of the file if none was."""
         return self.header.after if self.last is None else self.last.position
 
     def items(self) -> Iterator[Item]:
@@ -109,7 +112,7 @@ class Reader:
             yield item
 
     def skip(self) -> None:
-        """Reads to the end."""
+        """Reads the rest of the file and discards its items. This verifies it, and sets `last` and `span`."""
         for _ in self.items():
             pass
 

@@ -26,8 +26,9 @@ class StreamLost(Compacted):
 
 
 class Diverged(StreamLost):
-    """The cluster's history no longer leads through the position. Without timelines this shows only until
-    the revisions have caught up, so the consumer must remember it."""
+    """The cluster has lost changes that the consumer has already copied, for example because its disks were
+    set back to a snapshot. Below feature level 4 this can be detected only until new writes have reached the
+    old revisions again, so the consumer must record that it happened."""
 
     title = "the cluster has lost changes that were copied: it was set back, restored or recovered"
 
@@ -37,13 +38,15 @@ class ShardPosition(msgspec.Struct, frozen=True, array_like=True):
     revision: int
     """The cut has all of the shard's changes up to this revision."""
     clock_ms: int
-    """The shard's clock at the cut. A key's time to live is its due clock minus this."""
+    """The shard's clock at the cut. A key's remaining time to live is its `due_ms` minus this."""
     ahead: tuple[int, ...] = ()
-    """Later revisions that the cut also has, ascending: the rest of transactions that it has elsewhere."""
+    """Revisions above `revision` that also belong to the cut, in ascending order. Each is this shard's part
+    of a transaction that the cut includes in another shard."""
     lease_mark: int | None = None
-    """How far the shard's leases are known. None if they must be listed."""
+    """The log index up to which the reader knows the shard's leases. None if it must list them all again."""
     timeline: int = 0
-    """The history that the revisions belong to (`store/stream/timelines.py`). 0 below feature level 4."""
+    """Identifies the history that the revisions belong to, so that a reader notices if the cluster was set
+    back (`store/stream/timelines.py`). It is 0 below feature level 4."""
 
     @classmethod
     def of(cls, part: ShardFile, manifest: Manifest) -> ShardPosition:
@@ -61,7 +64,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
     shards: tuple[ShardPosition, ...]
     records_digest: bytes = b""
     is_diverged: bool = False
-    """A reader has met `Diverged` here, so no other may resume."""
+    """Whether a reader got `Diverged` at this position. If so, no later reader may resume from it."""
 
     @classmethod
     def of_backup(cls, manifest: Manifest) -> Position:
@@ -71,8 +74,8 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
         return cls(manifest.cluster_id, tuple(shards))
 
     def origins(self, shards: list[int]) -> list[ShardPosition | None]:
-        """`shards` are all shards of another cut. Returns the position of each, or of its ancestor; None if
-        this position has neither."""
+        """Returns, for each of `shards`, its position here, or the position of the shard that it was split
+        from, or None if there is neither. `shards` must list all shards of another cut, in order."""
         known = {each.shard: each for each in self.shards}
         parent_of = ShardMap(len(shards) - shards[0], shards[0]).parent_of
 
@@ -82,7 +85,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
         return [origin(shard) for shard in shards]
 
     def without_timelines(self) -> Position:
-        """The position as release 0.4 stores it after reading it."""
+        """Returns a copy without timelines. Release 0.4 drops them when it reads and stores a position."""
         return replace(self, shards=tuple(replace(each, timeline=0) for each in self.shards))
 
     def has_reached(self, other: Position) -> bool:
@@ -95,7 +98,7 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
 
 
 def clocks_by_key(clocks: Iterable[tuple[int, int]]) -> Callable[[bytes], int]:
-    """`clocks` pairs each of a cluster's shards with its clock."""
+    """Returns a function from a key to its shard's clock. `clocks` has (shard, clock) for every shard."""
     by_shard = dict(clocks)
     sealed = min(by_shard)
     shard_of = ShardMap(len(by_shard) - sealed, sealed).shard_of
@@ -103,7 +106,7 @@ def clocks_by_key(clocks: Iterable[tuple[int, int]]) -> Callable[[bytes], int]:
 
 
 def are_all_shards(clocks: Iterable[tuple[int, int]]) -> bool:
-    """Whether `clocks_by_key` accepts them."""
+    """Whether the (shard, clock) pairs name exactly the shards of a cluster, as `clocks_by_key` requires."""
     shards = sorted(shard for shard, _ in clocks)
     if not shards or shards[0] < 0 or len(shards) > SHARDS_MAX:
         return False
@@ -116,8 +119,9 @@ def are_all_shards(clocks: Iterable[tuple[int, int]]) -> bool:
 class Keys(msgspec.Struct, frozen=True, array_like=True, tag=1):
     """Changed keys of one shard, about a megabyte at most, plus one value.
 
-    A row is a `KeyRow`. A deletion may name a key that the copy lacks. Only one of etcd's keys may occur
-    twice in one item, in the order of its revisions. A key exists even if its lease has ended."""
+    Each row is a `KeyRow`. A deletion may name a key that the consumer's copy lacks. A key occurs once in an
+    item, except that keys of the etcd port may repeat, in the order of their revisions. The consumer must
+    keep a key even if its lease has ended."""
 
     shard: int
     clock_ms: int
@@ -132,8 +136,8 @@ class Leases(msgspec.Struct, frozen=True, array_like=True, tag=2):
     rows: list[Row]
     ended: list[bytes] = []
     is_reset: bool = False
-    """First forget all leases of the cluster: those that exist follow, in this item and the next ones. It
-    happens before the first cut, and after a split or a long absence."""
+    """If set, the consumer must first forget all leases: this item and the next ones list all that exist.
+    That happens before the first cut, after a split, and when the reader was away for long."""
 
 
 class Records(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -143,7 +147,7 @@ class Records(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
 
 class Cut(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """The items so far are a state of the cluster that splits no transaction.
+    """Marks a consistent state: the items up to here contain each transaction either whole or not at all.
 
     It has every write that was acknowledged before `begun_ms`, and none that began after `time_ms`. Both are
     Unix times by the reader's clock. So the last cut with `time_ms` at or before some moment has no mistake

@@ -54,8 +54,8 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     """The shards that a partial backup lacks: numbers, or "meta". Releases without partial backups refuse
     the field."""
     timelines: dict[int, int] = {}
-    """The history that each shard's revision belongs to, if the cluster names it. Only a backup that can be
-    resumed stores it, because earlier releases refuse the field."""
+    """The id of each shard's history (`store/stream/timelines.py`), from feature level 4 on. It is stored
+    only in the manifest of an unfinished backup, because earlier releases refuse the field."""
 
     @property
     def parts(self) -> list[BackupFile]:

@@ -10,7 +10,8 @@ CHANGE_READER_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 2)]
 Revisions = Annotated[list[Number], msgspec.Meta(max_length=1024)]
-"""A cut has at most one for each commit that a replica remembers."""
+"""The revisions of a shard's `ahead`. Each is one of the latest commits that a replica keeps in memory, which
+bounds their number."""
 
 
 class CutRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -22,12 +23,14 @@ class ShardCut(msgspec.Struct, frozen=True):
     id: int
     revision: int
     ahead: list[int]
-    """Later revisions that belong to the cut: the rest of transactions that it has in other shards."""
+    """Revisions above `revision` that also belong to the cut, because it includes their transactions in other
+    shards."""
     clock_ms: int
     lease_mark: int
-    """Names the present state of the shard's leases."""
+    """Identifies the present state of the shard's leases. Pass it as `since` or `at` when asking for
+    leases."""
     leases_changed_at: int
-    """The leases are unchanged since any mark at or above this one."""
+    """A reader whose last `lease_mark` is at least this high already knows the shard's present leases."""
     timeline: int = 0
     """Names the history that the revisions belong to. It is 0 below feature level 4."""
 
@@ -38,9 +41,9 @@ class CutAnswer(msgspec.Struct, frozen=True):
 
     shards: list[ShardCut]
     meta_revision: int
-    """While it stays the same, so does /v1/backup/meta."""
+    """The revision of the meta shard. The answer of /v1/backup/meta changes only when this does."""
     format: int = 2
-    """The newest format of rows that the cluster has. With 3, requests may name `format` and `at`."""
+    """The newest row format that the cluster supports. If it is 3, requests may set `format` and `at`."""
 
 
 class KeysRequest(CutRequest, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -67,7 +70,8 @@ class KeysPage(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class LeasesRequest(CutRequest, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Asks for the leases that have changed since a mark, or without one for a page of all leases."""
+    """Asks for the leases that have changed after the `lease_mark` in `since`, or else for a page of all
+    leases."""
 
     since: Number | None = None
     after: Annotated[bytes, msgspec.Meta(max_length=1024)] = b""
@@ -82,12 +86,13 @@ class LeasesPage(msgspec.Struct, frozen=True, omit_defaults=True):
     mark: int = 0
     ended: list[bytes] = []
     next: bytes | None = None
-    """The `after` of the next page."""
+    """Pass this as `after` to get the next page. It is null on the last page."""
 
 
 class HistoryRequest(CutRequest, frozen=True, forbid_unknown_fields=True):
     points: Annotated[list[tuple[Number, Number, Number]], msgspec.Meta(max_length=4096)]
-    """Each is a shard, with its timeline and its highest revision at a cut."""
+    """The points to look up in the shards' histories. Each is `[shard, timeline, highest revision]` at a
+    cut."""
 
 
 class HistoryAnswer(msgspec.Struct, frozen=True):
@@ -106,7 +111,8 @@ class Report(CutRequest, frozen=True, forbid_unknown_fields=True):
 class Follower(msgspec.Struct, frozen=True):
     name: str
     lag_ms: int
-    """The age of the newest cut that it can restore. Without one, the time since the node learned of it."""
+    """The age of the newest cut that the change reader can restore. If it has reported none, this is the time
+    since the node learned of the reader."""
 
 
 class FollowerList(msgspec.Struct, frozen=True):

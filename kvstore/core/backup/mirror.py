@@ -18,7 +18,7 @@ from kvstore.core.backup.rows import KeyRow
 
 BATCH_ROWS: Final = 1000
 BATCH_BYTES: Final = 1 << 20
-"""A larger row travels alone."""
+"""The most bytes of rows in one batch. A row that is larger is sent in a batch of its own."""
 _KEY: Final = 0
 _LEASE: Final = 1
 """The tags of the rows in `store/standby/ops.py`."""
@@ -31,8 +31,8 @@ def position_of(packed: bytes) -> Position:
 
 
 class Feeder:
-    """Holds one batch at most. With `is_full`, the items up to the first cut replace all that the standby
-    has; until then it keeps its previous cut."""
+    """Collects rows into batches for the standby, and keeps at most one batch in memory. With `is_full`, the
+    items up to the first cut are a full copy, which replaces all of the standby's data at that cut."""
 
     def __init__(self, standby_id: bytes, epoch: int, *, is_full: bool) -> None:
         self._head = {"step": "feed", "id": standby_id, "epoch": epoch}
@@ -46,7 +46,7 @@ class Feeder:
     def steps(self, item: Item) -> Iterator[Step]:
         match item:
             case Keys():
-                # The standby gives new revisions, in the order of the rows.
+                # The standby assigns new revisions in the order of the rows, so keep the source's order.
                 for key in sorted(starmap(KeyRow, item.rows), key=lambda each: each.revision):
                     yield from self._add(_key_row(key, item.clock_ms), key.byte_count)
             case Leases():
@@ -72,7 +72,8 @@ class Feeder:
             yield self._step()
         shards = cut.position.shards
         revision, clock_ms = max(each.revision_max for each in shards), max(each.clock_ms for each in shards)
-        # By a mirror's clock that is ahead, the cut would look fresh long after the mirror has died.
+        # Convert the times to the source's clock. Otherwise, if the mirror's clock is ahead, the cut would
+        # look fresh long after the mirror has died.
         begun_ms, until_ms = cut.begun_ms - cut.skew_ms, cut.time_ms - cut.skew_ms
         facts = [begun_ms, revision, clock_ms, self._is_full, self._leases_from, until_ms]
         step = self._step(cut=facts, position=msgspec.msgpack.encode(cut.position), records=self._records)

@@ -46,22 +46,25 @@ from kvstore.errors import Compacted, DiskFull, KvError, NotFound, OutcomeUnknow
 CUT_S: Final = 1.0
 RETRY_S: Final = 0.5
 RENEW_S: Final = 60.0
-"""A pin lasts five times as long."""
+"""How often the reader renews its pins, which keep unread changes from being compacted. A pin lasts five
+times as long."""
 RENEW_REVISIONS: Final = 10_000
-"""A pin that is this far behind is moved at once, so that a busy shard keeps no more history than usual."""
+"""A pin is moved forward early once it is this many revisions behind the stored cut, so that a busy shard
+keeps no more history than usual."""
 COPY_S_MAX: Final = 86_400.0
-"""For how long the history is pinned before the first cut is taken, while the full backup is copied."""
+"""The longest time for which pins are renewed before the first cut, while the full backup is copied."""
 PAGES_AT_ONCE: Final = 8
 """Shards are read side by side, so that the lag is not a round trip for each of them."""
 
 _Answer = TypeVar("_Answer")
 _Body = TypeVar("_Body", bound=CutRequest)
 _Unread = tuple[ShardCut, int, _Body]
-"""A shard of the cut, the shard to ask, which differs after a split, and the request for its next page."""
+"""A page that is still to be read: the shard of the cut, the shard to ask (its child, if it has split since),
+and the request."""
 
 
 class Request(NamedTuple):
-    """The body is JSON. The answer must be asked for in MessagePack."""
+    """An HTTP request with a JSON body. The driver must ask for the answer in MessagePack."""
 
     method: str
     target: str
@@ -71,7 +74,7 @@ class Request(NamedTuple):
 class Wait(NamedTuple):
     seconds: float
     error: KvError | None = None
-    """Why a request will be sent again, if one will."""
+    """The error that caused this wait before a retry. None for the ordinary pause between two cuts."""
 
 
 Outcomes = list[bytes | KvError]
@@ -90,24 +93,26 @@ class _Pin(NamedTuple):
 
 
 class Reader:
-    """`now_s` returns the Unix time. `steps` and `report` may run in different threads."""
+    """Reads the change stream from `position` on. `now_s` returns the Unix time. `steps` and `report` may run
+    in different threads."""
 
     def __init__(self, name: str, position: Position, now_s: Callable[[], float]) -> None:
         self._name = name
         self._now_s = now_s
         self._opened_s = now_s()
         self._position = position
-        """That of the latest cut that was yielded."""
+        """The position of the latest cut that was passed to the consumer."""
         self._stored = position
         self._restorable_ms: int | None = None
         self._newest: dict[int, int] | None = None
-        """The revisions of the latest cut that was taken."""
+        """Each shard's revision in the latest cut that the cluster returned, which may not be read yet."""
         self._page_count = 0
         self._pins: dict[int, _Pin] = {}
         self._meta_revision: int | None = None
 
     def steps(self) -> Steps[None]:
-        """Never ends. Raises: StreamLost, and any error that a retry cannot mend."""
+        """Yields requests, waits and items forever. Raises: StreamLost, and any error that is not worth a
+        retry."""
         if self._position.is_diverged:
             raise Diverged
         time_ms = 0
@@ -119,7 +124,8 @@ class Reader:
             starts, page_count = _starts(self._position, cut), self._page_count
             if any(at.timeline != end.timeline for at, end in zip(starts, cut.shards, strict=True)):
                 yield from self._check_history(self._position)
-                # A cluster that was set back may have lost only leases or records, which no timeline shows.
+                # Read all leases and meta records again. A cluster that was set back may have lost only
+                # those, and the check of its history would not show that.
                 starts, self._meta_revision = [replace(each, lease_mark=None) for each in starts], None
             marks = yield from self._leases(starts, cut)
             if marks is None:
@@ -127,7 +133,8 @@ class Reader:
                 self._position = replace(self._position, shards=unlisted)
                 continue
             digest = yield from self._records(cut.meta_revision)
-            # Leases and records may be newer than the keys, so the cut's time comes after them.
+            # The leases and records just read may be newer than the cut's keys, so take the cut's time only
+            # now.
             time_ms = max(time_ms + 1, math.ceil(self._now_s() * 1000))
             yield from self._keys(starts, cut)
             shards = (
@@ -138,7 +145,7 @@ class Reader:
             )
             self._position = Position(request.cluster_id, tuple(shards), digest)
             if self._page_count != page_count:
-                # The cluster may have been set back between the cut and a page.
+                # The cluster may have been set back to an older state while the pages were read.
                 yield from self._check_history(self._position)
             yield Cut(int(begun_s * 1000), time_ms, self._position)
             yield Wait(min(CUT_S, max(0.0, begun_s + CUT_S - self._now_s())))
@@ -155,7 +162,8 @@ class Reader:
                 raise Diverged
 
     def _leases(self, starts: list[ShardPosition], cut: CutAnswer) -> Steps[dict[int, int] | None]:
-        """Returns the new marks, or None if all leases must be listed."""
+        """Yields the changed leases, and returns each shard's new lease mark. Returns None if a shard no
+        longer knows its changes, so that all leases must be listed."""
         is_listing = any(each.lease_mark is None for each in starts)
         if is_listing:
             yield Leases([], is_reset=True)
@@ -179,7 +187,7 @@ class Reader:
         return marks
 
     def _records(self, meta_revision: int) -> Steps[bytes]:
-        """Returns the digest of the records."""
+        """Yields the meta records if they have changed, and returns their digest."""
         if meta_revision == self._meta_revision:
             return self._position.records_digest
         rows: list[Row] = []
@@ -216,7 +224,8 @@ class Reader:
     def _pages(
         self, unread: list[_Unread[_Body]], route: str, kind: type[_Answer]
     ) -> Steps[list[tuple[_Unread[_Body], _Answer]]]:
-        """Takes a few of `unread`, and returns them with their pages."""
+        """Removes up to `PAGES_AT_ONCE` requests from `unread`, sends them, and returns each with its
+        page."""
         some = unread[-PAGES_AT_ONCE:]
         del unread[-PAGES_AT_ONCE:]
         requests = [_request("POST", f"/v1/changes/{shard}/{route}", body) for _, shard, body in some]
@@ -227,8 +236,8 @@ class Reader:
     # ---- pins and lag ----------------------------------------------------------------------------
 
     def confirm(self, cut: Cut, *, is_restorable: bool = True) -> None:
-        """The consumer has stored everything up to this cut, and will not resume from an earlier one. The
-        lag counts from the last cut that can be restored."""
+        """Notes that the consumer has stored everything up to this cut, and will not resume from an earlier
+        one. The lag counts from the last cut that can be restored."""
         self._stored = cut.position
         if is_restorable:
             self._restorable_ms = cut.begun_ms
@@ -251,14 +260,14 @@ class Reader:
         except KvError as error:
             if not is_passing(error):
                 raise
-            # The next attempt needs a new lag.
+            # Do not resend this report, since its lag would be out of date. The caller makes a new one.
             yield Wait(RETRY_S, error)
             return
         self._pins.update({each.shard: _Pin(each.revision, now_s, page_count) for each in due})
 
     @property
     def has_pinned(self) -> bool:
-        """Whether a report has succeeded."""
+        """Whether a report has reached the cluster, so that the unread changes are pinned."""
         return bool(self._pins)
 
     def _is_due(self, stored: ShardPosition, now_s: float) -> bool:
@@ -269,17 +278,20 @@ class Reader:
             return False
         if self._newest is None:
             return now_s - self._opened_s < COPY_S_MAX
-        # The pins of an idle shard expire, which spares it the writes, and so do those of a stuck consumer.
+        # Renew the pin only if the shard has changed and the reader makes progress. An idle shard is spared
+        # the writes, and a stuck consumer cannot keep history forever.
         return self._newest.get(stored.shard) != pin.revision and self._page_count != pin.page_count
 
 
 def is_passing(error: KvError) -> bool:
-    """Whether a change reader waits and tries again. All their requests are safe to repeat."""
+    """Whether the error is temporary, so that a change reader should retry. Its requests are all safe to
+    repeat."""
     return error.retryable or isinstance(error, OutcomeUnknown | DiskFull)
 
 
 def _starts(position: Position, cut: CutAnswer) -> list[ShardPosition]:
-    """Where each of the cut's shards is read from. A child continues the history of its parent."""
+    """Returns the position from which to read each shard of the cut. A shard that came from a split continues
+    at its parent's position. Raises Diverged if a shard is behind its position."""
     starts = []
     for at, end in zip(position.origins([each.id for each in cut.shards]), cut.shards, strict=True):
         if at is None or at.revision_max > end.revision:
@@ -289,7 +301,8 @@ def _starts(position: Position, cut: CutAnswer) -> list[ShardPosition]:
 
 
 def history_request(cluster_id: str, shards: Iterable[ShardPosition]) -> Request | None:
-    """Its answer is a `HistoryAnswer`. Returns None if no shard has a timeline."""
+    """Builds the request that asks whether these positions are still part of the cluster's history. Returns
+    None if no shard has a timeline to check."""
     points = [(each.shard, each.timeline, each.revision_max) for each in shards if each.timeline]
     return _request("POST", "/v1/changes/history", HistoryRequest(cluster_id, points)) if points else None
 

@@ -20,14 +20,16 @@ class KeyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     content_type: str | None = None
     lease: bytes | None = None
     due_ms: int | None = None
-    """By the clock of the key's shard."""
+    """When the key expires, by the clock of its shard. None if it has no time to live."""
     revision: int = 0
     create_revision: int = 0
     version: int = 0
-    """These three are 0 unless the key `has_numbers`. A deletion has at most its revision."""
+    """`revision`, `create_revision` and `version` are 0 unless `has_numbers` is true for the key. The row of
+    a deleted key has at most `revision`."""
 
     def packed(self) -> Row:
-        """Leaves out the fields that earlier formats lack, if they are unused."""
+        """Returns the row as a list. Unused fields at its end are left out, since earlier formats lack
+        them."""
         fields = list(msgspec.structs.astuple(self))
         return fields if self.revision else fields[: 2 if self.value is None else 5]
 
@@ -37,7 +39,8 @@ class KeyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def is_of_etcd(self) -> bool:
-        """The prefix alone does not tell: before it was reserved, any key could have it."""
+        """Whether the key belongs to the etcd port. Its prefix alone does not prove that, because users could
+        write such keys before the prefix was reserved."""
         return self.revision > 0 and self.key.startswith(ETCD_KEYS)
 
 
@@ -51,7 +54,8 @@ class LeaseRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def has_numbers(key: bytes, backup_format: int) -> bool:
-    """Whether the key's row has its revision, create revision and version. Redis' clients see none."""
+    """Whether a backup of this format stores the key's revision, create revision and version. Redis' clients
+    see none."""
     if backup_format >= VERSIONS_FORMAT:
         return not key.startswith(REDIS)
     return backup_format == 2 and key.startswith(ETCD_KEYS)

@@ -1,4 +1,5 @@
-"""The requests and answers of a switchover, and the rule for its last cut."""
+"""The requests and answers of a switchover, and the test for whether the standby has all of the source's
+data."""
 
 from __future__ import annotations
 
@@ -33,21 +34,24 @@ class SourceStep(_Step, frozen=True):
 class TargetStep(_Step, frozen=True):
     step: Literal["commit", "cancel"]
     ends: Ends = []
-    """For `commit`, from the answer to `close`. It has no effect until the standby has reached them."""
+    """For `commit`: the `ends` that the source returned for `close`. A commit has no effect until the standby
+    has copied all changes up to them."""
 
 
 class SourceState(msgspec.Struct, frozen=True):
     id: str
     name: str
     number: int
-    """That of the present switchover, or else one for a new switchover."""
+    """The number of the switchover under way, or else the number that a new switchover must use."""
     target_id: str
     target: str
-    """Both are empty unless a switchover has begun to close the cluster."""
+    """The standby's name. It and `target_id` are empty unless a switchover has begun to close this
+    cluster."""
     ends: Ends = []
-    """Only in the answer to `close`, once the writes that had begun have ended."""
+    """The final position of each shard. Only the answer to `close` has it, once all writes under way have
+    ended."""
     locks_ms: int = 0
-    """Only on request: the time until the last holder of a lock, semaphore or election has lost it."""
+    """The time until all held locks, semaphores and elections have expired. It is set only with `locks=1`."""
 
 
 class TargetState(msgspec.Struct, frozen=True):
@@ -56,17 +60,18 @@ class TargetState(msgspec.Struct, frozen=True):
     source_id: str
     cut_ms: int
     cancelled: int
-    """No switchover up to this number can promote the standby."""
+    """The highest cancelled number. No switchover with this or a lower number can promote the standby."""
     committed: bool
     promoted: bool
-    """Without `committed`, it was promoted by `kvctl cluster promote`."""
+    """Whether the standby is promoted. If `committed` is false, `kvctl cluster promote` did that."""
 
 
 def is_last_cut(position: Position, ends: Ends) -> bool:
-    """Whether the cut has all of the source's data. It compares no clocks.
+    """Whether the cut at `position` has all data of the closed source, whose shards stopped at `ends`.
 
-    The index shows that the cut's leases and users were read late enough: they change no revision. The child
-    of a split has other indexes, but it exists only since its parent's end was read."""
+    Changes of leases and users raise no revision of these shards, so log indexes are compared too, to show
+    that the cut was taken after those changes. A shard that is not in `ends` needs no such check: it came
+    from a split after its parent's end was read."""
     last = Position("", tuple(ShardPosition(shard, revision, 0, (), at) for shard, revision, at in ends))
     if position.is_diverged or not position.has_reached(last):
         return False

@@ -9,17 +9,19 @@ from msgspec import Meta
 
 CHANGES_MAX: Final = 500
 MEMBERS_MAX: Final = 2000
-"""A request has at most this many changes, and a change this many records of members."""
+"""A request has at most `CHANGES_MAX` changes, and one change at most this many members of a collection."""
 TTL_MS_MAX: Final = 1 << 62
 STAGE: Final = b"kvstore:undo:"
-"""Begins the name of a *stage*: a Redis key that owns a large collection's members until all have arrived."""
+"""The prefix of a *stage*: a temporary Redis key that collects the members of a large collection until all
+parts have arrived."""
 
 Outcome = Literal["written", "raced", "lease_ended", "too_large", "over_quota"]
 _Count = Annotated[int, Meta(ge=0, le=(1 << 63) - 1)]
 
 
 class EtcdChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Puts the key, or without `value` deletes it, if its `mod_revision` is `revision`: 0 if it is absent."""
+    """Puts the key, or deletes it if there is no `value`. This happens only if the key's `mod_revision`
+    equals `revision`, where 0 means that the key must be absent."""
 
     key: Annotated[bytes, Meta(min_length=1)]
     revision: _Count = 0
@@ -28,10 +30,11 @@ class EtcdChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_d
 
 
 class RedisChange(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
-    """Replaces the key by the record `value` of a backup, or without `value` deletes it, if it is unchanged
-    since `revision`: 0 if it is absent. `members` are pairs of a record's key, without the collection's id,
-    and its value. A large collection comes in numbered parts with one `stage`, of which only the last has
-    `value`. A part with neither `value` nor `members` gives the stage up."""
+    """Replaces the key by `value`, its record in a backup, or deletes it if there is no `value`. This happens
+    only if the key is unchanged since `revision`, where 0 means that it must be absent. Each of `members` is
+    the key of a member's record, without the collection's id, and its value. A large collection is sent in
+    numbered parts with the same `stage`, and only the last part has `value`. A part with neither `value` nor
+    `members` discards the parts so far."""
 
     key: bytes
     revision: _Count = 0
