@@ -1,4 +1,4 @@
-"""`kvctl mirror`."""
+"""`kvctl mirror`, which keeps a standby cluster up to date."""
 
 from __future__ import annotations
 

@@ -128,7 +128,7 @@ def revert(
 
 
 def _where(choices: Choices) -> str:
-    """Completes "the keys ..."."""
+    """Returns the words that follow "the keys" in a message, such as "of the etcd port"."""
     below = f"that begin with {output.printable(choices.prefix)!r}" if choices.prefix else ""
     if choices.space == "http":
         return below or "of the store"

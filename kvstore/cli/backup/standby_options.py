@@ -28,7 +28,8 @@ _NEXT_STEPS = {
 
 class _TargetSettings(Settings):
     def token(self) -> str | None:
-        """The source's token is never sent to the target."""
+        """Returns the standby's own token. It never falls back on the source's, which must not be sent to
+        another cluster."""
         found = os.environ.get("KVCTL_TO_TOKEN") or self._from_context().get("token")
         return None if found is None else found.strip()
 

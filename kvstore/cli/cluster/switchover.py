@@ -1,4 +1,4 @@
-"""`kvctl cluster switchover`."""
+"""`kvctl cluster switchover`, which promotes a standby without losing a write."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The change readers, and how far each lags.
+"""Tracks the processes that read the change stream (archivers and mirrors), and how far each lags.
 
 The meta shard has their names, so a reader that has died is still known. Their lags are only in memory, so
 that an idle cluster writes nothing: the node that gets a change reader's report passes it to all others.
@@ -35,7 +35,8 @@ class ChangeReaders:
 
     @property
     def may_pin(self) -> bool:
-        """No history is kept for change readers while a disk is full."""
+        """Whether change readers may keep history from compaction. They may not while any node's disk is
+        full."""
         return not self._host.full_nodes
 
     def lags_s(self) -> dict[str, float]:
@@ -43,11 +44,13 @@ class ChangeReaders:
         return {name: now - self._cut_at.get(name, since) for name, since in self._known_at.items()}
 
     def behind(self, moment: float) -> list[str]:
-        """The change readers that have reported no stored cut that began after `moment`."""
+        """Returns the change readers that may still lack changes from before `moment`, because they have
+        reported no later cut."""
         return [name for name in self._known_at if self._cut_at.get(name, moment) <= moment]
 
     async def enrol(self, name: str, deadline: float) -> None:
-        """Raises: InvalidArgument if there are too many; the errors of a write."""
+        """Stores the reader's name in the meta shard. Raises: InvalidArgument if there are too many readers;
+        the errors of a write."""
 
         def with_it(stored: bytes | None) -> bytes | None:
             names = _names(stored)
@@ -64,11 +67,11 @@ class ChangeReaders:
             await self._records.replace(CHANGE_READERS_KEY, with_it, deadline)
 
     async def retire(self, name: str, deadline: float) -> None:
-        """Raises: NotFound; the errors of a write."""
+        """Removes the reader's name from the meta shard. Raises: NotFound; the errors of a write."""
 
         def without_it(stored: bytes | None) -> bytes:
             names = _names(stored)
-            # After a recovery of the meta shard, the nodes may know of a change reader that it has lost.
+            # Accept a name that only this node knows: the meta shard may have lost it in a recovery.
             if name not in names and name not in self._known_at:
                 raise NotFound(f"there is no follower {name!r}; the cluster has {', '.join(names) or 'none'}")
             return " ".join(each for each in names if each != name).encode()

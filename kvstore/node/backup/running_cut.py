@@ -1,7 +1,8 @@
-"""Finds a cut that splits no transaction, by reads alone: nothing is written, and no transaction waits.
+"""Finds a cut in which every transaction is whole or absent. It only reads, so no transaction has to wait.
 
-Under steady transactions there may be no revision per shard that splits none. So this cut is a revision per
-shard, plus some later revisions: the missing parts of transactions that it has in another shard.
+Shards commit transactions in different orders, so under steady load every choice of one revision per shard
+may include only half of some transaction. This cut therefore adds single later revisions: the missing parts
+of the transactions that it includes in another shard.
 
 Three rounds read all shards, one round after the other:
 
@@ -9,8 +10,8 @@ Three rounds read all shards, one round after the other:
 2. each shard's revision again, which is the least that the cut has;
 3. the transactions that each shard has committed since round 1, and those that it has prepared.
 
-The cut takes every transaction of which it has a part, and in each shard of that transaction all revisions up
-to its vote. `docs/internals/change_stream.md` has the proof.
+If the cut includes one part of a transaction, it includes all parts, and in each of their shards all
+revisions up to the transaction's vote. `docs/internals/change_stream.md` has the proof.
 """
 
 from __future__ import annotations
@@ -33,11 +34,12 @@ from kvstore.store.stream.queries import Commits
 from kvstore.types import ShardId
 
 LOOK_S: Final = 0.02
-"""The pause before shards are asked again for a commit that is on its way to them."""
+"""The pause before the shards are asked again while a transaction is committed in only some of them."""
 
 
 async def running_cut(router: Router, runtime: Runtime, deadline: float) -> list[ShardCut]:
-    """Raises: Unavailable if a transaction stays half done; the router's errors if a shard is down."""
+    """Returns each shard's part of a new cut. Raises: Unavailable if a transaction stays half done; the
+    router's errors if a shard is down."""
     while True:
         with suppress(ShardSealed):
             if found := await _attempt(router, runtime, deadline):
@@ -46,7 +48,8 @@ async def running_cut(router: Router, runtime: Runtime, deadline: float) -> list
 
 
 async def _attempt(router: Router, runtime: Runtime, deadline: float) -> list[ShardCut] | None:
-    """Returns None if a replica has forgotten commits since the first round."""
+    """Runs the three rounds once. Returns None if a replica no longer remembers all commits since the first
+    round."""
     shards = sorted(router.shards())
 
     async def ask(query: Callable[[ShardId], Query[A]]) -> dict[ShardId, ReadAnswer[A]]:
@@ -74,7 +77,8 @@ async def _attempt(router: Router, runtime: Runtime, deadline: float) -> list[Sh
                 for each in commits[shard]
                 if each.txid in taken and revisions[shard] <= each.before < each.after
             ),
-            # A resting replica answers with the clock of its last tick.
+            # An idle replica answers with the clock of its last tick, which may be old, so take the later of
+            # the two.
             max(answers[shard].clock_ms, router.clock_of(shard) or 0),
             last[shard].applied,
             last[shard].leases_changed_at,
@@ -86,7 +90,8 @@ async def _attempt(router: Router, runtime: Runtime, deadline: float) -> list[Sh
 def closure(
     least: Mapping[ShardId, int], committed: Iterable[bytes], commits: Mapping[ShardId, list[Commit]]
 ) -> tuple[dict[ShardId, int], set[bytes]]:
-    """Returns the revisions of the cut, and the transactions that it has."""
+    """Raises the revisions `least` until they include the votes of every transaction that is partly in the
+    cut. Returns the raised revisions, and the ids of those transactions."""
     revisions, taken = dict(least), set(committed)
     while True:
         taken.update(each.txid for at, own in commits.items() for each in own if each.before < revisions[at])

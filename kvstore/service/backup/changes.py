@@ -1,4 +1,4 @@
-"""The change stream: cuts, the changes of each shard between two cuts, and the change readers that read them.
+"""Serves the change stream: takes cuts, reads each shard's changes between two cuts, and tracks the readers.
 
 The nodes keep no state for a reader but its pins, so each request may go to any node.
 """
@@ -54,7 +54,8 @@ from kvstore.types import META_SHARD, ShardId
 
 PAGE_SLICES: Final = 8
 PIN_MS: Final = 300_000
-"""How long a change reader's history is kept without a new report."""
+"""How long a shard keeps a change reader's unread changes from compaction after the reader last asked for
+that."""
 
 
 class Changes:
@@ -83,7 +84,7 @@ class Changes:
         return HistoryAnswer(await timelines.diverged(self._backend, request.points, context.deadline))
 
     async def keys(self, context: Context, shard: ShardId, request: KeysRequest) -> KeysPage:
-        """Raises: Compacted, RevisionInFuture."""
+        """Return a page of the shard's changed keys. Raises: Compacted, RevisionInFuture."""
         self._check(context, request)
         await self._check_shard(context, shard)
         kind = VersionedRows if request.format == VERSIONS_FORMAT else ChangedRows
@@ -103,7 +104,8 @@ class Changes:
             place, byte_count = found.next, byte_count + found.byte_count
             if byte_count >= SLICE_BYTES:
                 break
-            # A shard with a single replica answers at once, and the slices would add up.
+            # Let other requests run. A shard with a single replica answers without waiting, so the reads
+            # would otherwise block the event loop one after another.
             await sleep(self._backend.runtime, 0)
         return KeysPage(list(rows.values()), (place[0], place[1]))
 
@@ -120,7 +122,8 @@ class Changes:
         return LeasesPage(found.rows, found.applied, found.ended, following)
 
     async def report(self, context: Context, name: str, report: Report) -> None:
-        """Enrol the change reader if it is new, note its lag, and move its pins."""
+        """Register the change reader if it is new, note its lag, and pin the changes that it has not stored
+        yet."""
         self._check(context, report)
         _check_name(name)
         change_readers = self._backend.view.change_readers
@@ -171,7 +174,8 @@ class Changes:
 
     async def _read(self, context: Context, shard: ShardId, query: Query[A]) -> A:
         if self._backend.view.feature_level() < query.LEVEL:
-            # The node that made the cut may have heard of an upgrade first.
+            # The request follows from a cut by another node, which may have learned of an upgrade before this
+            # one.
             raise Unavailable(f"this node is not at feature level {query.LEVEL} yet", retry_after=1)
         return (await self._router.read(shard, query, "linearizable", context.deadline)).value
 

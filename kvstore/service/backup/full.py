@@ -71,7 +71,8 @@ class CutShard(msgspec.Struct, frozen=True):
     timeline: int = 0
     """Names the history that the revision belongs to. It is 0 below format 3."""
     lease_mark: int | msgspec.UnsetType = msgspec.UNSET
-    """In format 3: the `at` with which /v1/changes/{shard}/leases lists the leases of this cut."""
+    """In format 3: pass this as `at` to /v1/changes/{shard}/leases to list the leases as they were at this
+    cut."""
 
 
 class Cut(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -80,8 +81,8 @@ class Cut(msgspec.Struct, frozen=True, omit_defaults=True):
 
     shards: list[CutShard]
     format: int = 1
-    """3 if the caller and the feature level allow it; else 2 if the etcd port or the Redis port is in use.
-    Ask for the pages in this format."""
+    """The format in which to ask for the pages. It is 3 if the caller and the feature level allow that, else
+    2 if the etcd port or the Redis port is in use, and else 1."""
     missing: list[int | str] = []
     """The shards that a partial backup leaves out because they do not serve: numbers, or "meta"."""
     meta_revision: int | None = None
@@ -97,7 +98,8 @@ class BackupPage(msgspec.Struct, frozen=True, omit_defaults=True):
     next: bytes | None
     """The `after` of the next page; None on the last page."""
     cost: int = 0
-    """The further work of reading old versions, counted in keys. The page took longer by so many keys."""
+    """The extra work of finding old versions for this page, as the number of keys that take as long to
+    read."""
 
 
 class Backups:
@@ -123,8 +125,9 @@ class Backups:
         return Cut(shards, await self._format_for(shards, format_max, context.deadline), missing)
 
     async def _with_marks(self, found: Cut, deadline: float) -> Cut:
-        """The marks are taken after all revisions. So a lease that is alive at its mark has lost no key to
-        its end, and the lease of every key was granted before."""
+        """Add each shard's timeline and lease mark, and the meta shard's revision, to the cut. The mark is
+        the log index as of which leases are copied. Marks are taken after all revisions, so each key's lease
+        was granted before the mark, and a lease that is alive at the mark still has all its keys."""
 
         async def marked(shard: CutShard) -> CutShard:
             named = spawn(timelines.current(self._backend, [shard.id], deadline))
@@ -222,7 +225,8 @@ class Backups:
             raise RevisionInFuture(f"revision {revision} is beyond the shard's, {readable.newest}")
 
     async def release(self, context: Context, shard: ShardId, backup_id: bytes) -> None:
-        """End the backup's pin, if it has one. Below feature level 3 it has none of its own."""
+        """End the backup's pin on the shard. Below feature level 3 pins have no owner, so this does
+        nothing."""
         await self._authorize(context, shard)
         if self._names_pins():
             with suppress(ShardSealed):

@@ -88,7 +88,8 @@ class Restores:
         self._backend = backend
 
     def check_undo(self, context: Context) -> None:
-        """Only an administrator may announce a restore into the live cluster in the audit log."""
+        """Check the grant for `POST /v1/undo`, by which kvctl records a restore into a live cluster in the
+        audit log."""
         context.caller.use(ADMIN)
 
     async def run(self, context: Context, step: Restore) -> RestoreProgress:

@@ -46,31 +46,32 @@ from kvstore.store.standby.state import (
 from kvstore.types import ShardId
 
 WORK_S: Final = 1.0
-"""A step begins no further round of ops after this time."""
+"""After working this long, a step sends no more ops, and answers that it must be repeated."""
 SHARDS_AT_ONCE: Final = 8
-"""Each op may hold megabytes while it is applied."""
+"""An op goes to only this many shards at a time, because each may need megabytes of memory to apply it."""
 ROWS_MAX: Final = 10_000
 REVISIONS_PER_S: Final = 1 << 20
-"""More than any shard can issue."""
+"""An upper bound on the revisions that a shard can issue in one second."""
 
 
 class MirrorProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     done: bool
-    """False: repeat the step."""
+    """If false, the step ran out of time, and the mirror must send it again."""
     id: bytes = b""
     epoch: int = 0
-    """From `claim`, for the steps that follow."""
+    """The step `claim` returns `id` and `epoch`, and the mirror sends both with every later step."""
     cut_ms: int = 0
     """The Unix time of the last whole cut; 0 if there is none."""
     position: bytes = b""
-    """That cut's position. Empty if the standby needs a full copy."""
+    """The position in the change stream at the last whole cut. It is empty if the standby needs a full
+    copy."""
     until_ms: int = 0
-    """That cut has no write that began after this Unix time."""
+    """The last whole cut has no write that began after this Unix time."""
 
 
 class Promotion(msgspec.Struct, frozen=True):
     done: bool
-    """False: repeat the request with `after`."""
+    """If false, the promotion is unfinished: repeat the request, and pass `after` back."""
     after: str
     source: str
     cut_ms: int
@@ -86,7 +87,8 @@ class Standbys:
         self._backend = backend
 
     async def claim(self, context: Context, step: MirrorClaim) -> MirrorProgress:
-        """Make an empty cluster a standby, or complete a standby's last cut, and begin an epoch.
+        """Give the calling mirror a new epoch, which shuts out earlier mirrors. An empty cluster becomes a
+        standby. An existing standby finishes applying its last cut, and drops the rows staged after it.
 
         Raises: StandbyRefused."""
         shards = self._shards(context)
@@ -109,8 +111,9 @@ class Standbys:
         return MirrorProgress(True, ledger.id, ledger.epoch, cut.facts.time_ms, position, cut.facts.until_ms)
 
     async def feed(self, context: Context, step: MirrorFeed) -> MirrorProgress:
-        """Stage a batch of rows. With a cut, also commit it and show it to readers. The caller must have had
-        the answers to all earlier steps of its epoch.
+        """Stage a batch of rows: store them where readers do not see them yet. If the batch ends a cut, also
+        commit the cut and make it visible. With a cut, also commit it and show it to readers. The caller must
+        have had the answers to all earlier steps of its epoch.
 
         Raises: StandbyRefused; AccessRefused if the source's users conflict with this cluster's own."""
         shards = self._shards(context)
@@ -181,8 +184,9 @@ class Standbys:
 
 
 def revision_above(facts: CutFacts, now_s: float) -> int:
-    """A revision above all that the source can have issued until now. The first bound is that of a restore
-    or recovery of the source. The second also holds if this machine's clock is a minute behind."""
+    """Return a revision above all that the source can have issued until now. The first bound covers a source
+    that was restored or recovered, since its revisions then start from the Unix time. The second counts on
+    from the cut, and holds even if this machine's clock is a minute behind."""
     age_s = max(0, int(now_s - facts.time_ms / 1000))
     return max((int(now_s) + 1) * REVISIONS_PER_S, facts.revision + age_s * REVISIONS_PER_S + HEADROOM)
 
@@ -206,11 +210,13 @@ class _AllShards:
         return await self._read_all(FindStandby())
 
     async def join(self, ledger: Ledger) -> None:
-        """Make all shards standbys. Raises StandbyRefused, and frees the others, if a write came first."""
+        """Make all shards standbys. If a client has meanwhile written to one, make the others ordinary shards
+        again, and raise StandbyRefused."""
         found = await self.repeat(ops.BeginStandby(ledger.id, ledger.source))
         if any((each.id, each.phase) != (ledger.id, FOLLOWING) for each in found or ()):
             if ledger.cut is None:
-                # The ledger goes last, so that the next claim can complete this.
+                # Reset the ledger's shard last, so that the next claim can finish this cleanup if it is
+                # interrupted.
                 op = ops.EndStandby(ledger.id, None, [])
                 others = set(self._router.shards()) - {self._router.shard_of(HOME_KEY)}
                 await ask_shards(self._router, sorted(others), lambda shard, _: self._write(shard, op))
@@ -218,14 +224,15 @@ class _AllShards:
             raise _not_empty("a client has written to it")
 
     async def stage(self, standby_id: bytes, mark: bytes, rows: list[Row], *, ends_cut: bool) -> bool:
-        """Returns False if a shard is not part of this standby, or lacks what came before this batch."""
+        """Stage the rows in their shards. Returns False if a shard is not part of this standby, or lacks an
+        earlier batch."""
         if not self._allows(ops.StageNext):
             return await self._stage_unchecked(standby_id, mark, rows)
         places: dict[ShardId, list[int]] = {}
 
         async def stage_in(shard: ShardId, _is_doubtful: bool) -> bool:
             if shard not in places:
-                # This is the first shard, or the child of a split.
+                # Group the rows by shard on the first call, and again when a split has made a new shard.
                 found = grouped(self._router.shard_map, range(len(rows)), lambda place: rows[place].home)
                 places.update({each: found.get(each, []) for each in (shard, *self._router.shards())})
             op = ops.StageNext(standby_id, mark, [(place, rows[place]) for place in places[shard]], ends_cut)
@@ -247,7 +254,7 @@ class _AllShards:
         return all(done for _, done in await ask_by_key(self._router, [row.home for row in rows], stage_part))
 
     async def finish(self, ledger: Ledger) -> list[Standby] | None:
-        """Bring the cluster to the ledger's cut. Returns the shards' states, or None if time is up.
+        """Apply the last committed cut to all shards. Returns the shards' states, or None if time is up.
 
         The users come first, so that keys are never open to all if the source requires authentication."""
         cut = ledger.cut
@@ -260,7 +267,8 @@ class _AllShards:
         return self._level >= op.SPEC.level
 
     async def _take_records(self, mark: bytes, records: dict[bytes, bytes]) -> None:
-        """The users' record has the mark, and is written last. So a repeated or late step changes nothing."""
+        """Store the source's quotas and users. The users' record is written last and remembers `mark`, so a
+        repeated or late step is recognized and changes nothing."""
         access, stored = self._backend.access, MetaRecords(self._router, self._backend.runtime)
 
         async def stored_users() -> Directory:
@@ -272,7 +280,8 @@ class _AllShards:
         before = await stored_users()
         if before.has_followed(mark):
             return
-        # The record is emptied and never deleted, because the nodes' maps would not notice that.
+        # Without quotas, write an empty record: the nodes' copies of the meta shard would not notice a
+        # deletion.
         quotas = records.get(QUOTAS_KEY, b"{}")
         await stored.replace(
             QUOTAS_KEY, lambda own: None if own == quotas else quotas, self._deadline, is_late
@@ -304,7 +313,8 @@ class _AllShards:
             await self._write(part.shard, StartStandIns(sorted({lease_id for lease_id, _ in own})))
 
     async def repeat(self, op: BaseOp[StandbyResult]) -> list[Standby] | None:
-        """Send `op` to each shard until it has done it all. Returns their states, or None if time is up."""
+        """Send `op` to each shard until the shard has no more work for it. Returns the shards' states, or
+        None if time is up."""
 
         async def until_done(shard: ShardId, _is_doubtful: bool) -> Standby | None:
             while (result := await self._write(shard, op)).has_more:
@@ -338,7 +348,8 @@ def _check_target(states: dict[ShardId, StandbyAnswer]) -> None:
     phases = {shard: standby_of(each.standby).phase for shard, each in states.items()}
     if PROMOTED in phases.values():
         raise _promoted()
-    # A standby that has only some shards is given up by `join`.
+    # If some shards are standbys already, do not refuse here: `join` finds the used shard, and resets the
+    # others.
     for shard, each in () if FOLLOWING in phases.values() else states.items():
         if each.key_count:
             raise _not_empty(f"shard {shard} holds {each.key_count} keys")
@@ -371,7 +382,8 @@ def _not_empty(why: str) -> StandbyRefused:
 
 
 def are_whole(shards: Sequence[Standby], ledger: Ledger) -> bool:
-    """Whether drained shards have just the ledger's cut. They are beyond it if its shard was set back."""
+    """Whether every shard has all data of exactly the ledger's cut. A shard can be ahead of that cut if the
+    ledger's own shard was set back to a snapshot of its disks."""
     cut_ms = ledger.cut and ledger.cut.facts.time_ms
     return all((each.need, each.cut_ms) == (WHOLE, cut_ms) for each in shards)
 

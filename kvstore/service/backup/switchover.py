@@ -39,11 +39,13 @@ class Switchovers:
     # ---- at the source ---------------------------------------------------------------------------
 
     async def source(self, context: Context, *, with_locks: bool = False) -> SourceState:
-        """The meta shard speaks for all shards: its barrier is set first, and lifted last."""
+        """Return the state of the source. It is read from the meta shard alone, whose write barrier is the
+        first to be set and the last to be lifted."""
         own_id, name = self._checked(context)
         found = await self._router.read(META_SHARD, FindSwitchover(), "linearizable", context.deadline)
         barrier = barrier_of(found.value.barrier)
-        # With the time, numbers also grow if the meta shard has lost entries with its majority.
+        # A new number is at least the Unix time, so that numbers still grow if the meta shard has lost
+        # entries in a recovery.
         unused = max(barrier.number + 1, int(self._backend.runtime.wall_s() * 1000))
         number = barrier.number if barrier.target_id else unused
         locks_ms = await self._locks_ms(context.deadline) if with_locks else 0
@@ -55,7 +57,8 @@ class Switchovers:
             start: bytes | None = b""
             while start is not None:
                 page = await self._router.read(shard, LastHold(start), "linearizable", deadline)
-                # A resting replica answers with the clock of its last tick.
+                # An idle replica answers with the clock of its last tick, which may be old, so take the later
+                # of the two.
                 clock_ms = max(page.clock_ms, self._router.clock_of(shard) or 0)
                 left_ms, start = max(left_ms, page.value.due_ms - clock_ms), page.value.next
                 await self._backend.turns.next()
@@ -64,7 +67,7 @@ class Switchovers:
         return max((await ask_shards(self._router, self._router.shards(), left_in)).values())
 
     async def step_source(self, context: Context, step: SourceStep) -> SourceState:
-        """Raises: StandbyRefused."""
+        """Close the source to writes, or reopen it. Raises: StandbyRefused."""
         own_id, name = self._checked(context, step.source_id)
         if step.step == "close":
             ends = await self._close(step, context.deadline)
@@ -75,13 +78,14 @@ class Switchovers:
         return await self.source(context)
 
     async def _close(self, step: SourceStep, deadline: float) -> Ends:
-        # This read also fails if a shard is down, before any other shard refuses writes.
+        # This read also makes the step fail early if a shard is down, before any shard has been closed.
         states = await read_shards(self._router, self._router.shards(), FindStandby(), deadline)
         if any(standby_of(each.value.standby).phase == FOLLOWING for each in states.values()):
             raise StandbyRefused("the source is itself a standby", reason="other-source")
         op = SetBarrier(step.number, step.target_id, step.target, [])
         _require_set(await self._router.run(META_SHARD, replace(op, only=[*IN_BACKUPS]), deadline))
-        # The end of a lease deletes keys in other shards, so only the revisions of a second round are final.
+        # Ask twice. During the first round, an ended lease may still delete keys in a shard that has already
+        # answered, so only the second round's revisions are final.
         for _ in range(2):
             results = await self._write_all(op, deadline)
             _require_set(*results.values())
@@ -96,7 +100,8 @@ class Switchovers:
     # ---- at the standby --------------------------------------------------------------------------
 
     async def target(self, context: Context) -> TargetState:
-        """Raises: StandbyRefused, if this cluster has never been a standby."""
+        """Return the state of the standby. Raises: StandbyRefused, if this cluster has never been a
+        standby."""
         own_id, name = self._checked(context)
         home, deadline = self._router.shard_of(HOME_KEY), context.deadline
         found = await self._router.read(home, FindSwitchover(), "linearizable", deadline, key=HOME_KEY)
@@ -114,7 +119,8 @@ class Switchovers:
         )
 
     async def step_target(self, context: Context, step: TargetStep) -> TargetState:
-        """The answer shows whether the step took effect. Raises: StandbyRefused."""
+        """Commit or cancel the switchover. The returned state shows whether that took effect. Raises:
+        StandbyRefused."""
         self._checked(context, step.target_id)
         commits = step.step == "commit"
         if commits and not step.ends:

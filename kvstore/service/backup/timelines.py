@@ -1,4 +1,5 @@
-"""Names the history that a cut belongs to, and checks it later. See `store/stream/timelines.py`."""
+"""Gives a cut the ids of its shards' histories (timelines), by which a reader later detects that the cluster
+was set back. See `store/stream/timelines.py`."""
 
 from __future__ import annotations
 
@@ -17,8 +18,8 @@ from kvstore.types import ShardId
 
 
 async def current(backend: Backend, shards: Iterable[int], deadline: float) -> list[int]:
-    """Returns each shard's timeline, or 0 below `levels.TIMELINES`. Call it after the cut was taken, so
-    that the timelines reach its revisions. Raises: ShardSealed."""
+    """Returns each shard's timeline, and begins one where there is none. They are 0 below `levels.TIMELINES`.
+    Call it after taking the cut, so that the timelines include the cut's revisions. Raises: ShardSealed."""
     if backend.view.feature_level() < levels.TIMELINES:
         return [0 for _ in shards]
 
@@ -33,7 +34,8 @@ async def current(backend: Backend, shards: Iterable[int], deadline: float) -> l
 
 
 async def diverged(backend: Backend, points: list[tuple[int, int, int]], deadline: float) -> list[int]:
-    """Each point is a shard, a timeline and a revision. Returns the shards whose history lacks theirs."""
+    """Returns the shards that were set back: their history does not contain their (shard, timeline, revision)
+    in `points`."""
     router = backend.router
     if backend.view.feature_level() < levels.TIMELINES:
         if int(await MetaRecords(router, backend.runtime).get(LEVEL_KEY, deadline) or 0) >= levels.TIMELINES:

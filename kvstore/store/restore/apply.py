@@ -88,7 +88,8 @@ class Restoring:
     def _set_barrier(self, barrier: Barrier) -> None:
         self.barrier = barrier
         self.has_barrier = bool(barrier.target_id)
-        """Not part of `refuses`, because the retry of an earlier write must still get its stored result."""
+        """Whether a switchover has closed the shard. `refuses` does not check this, because the retry of an
+        earlier write must still get its stored result."""
 
     def _set(self, current: RestoreState, standby: Standby) -> None:
         self.current, self.standby = current, standby

@@ -99,7 +99,7 @@ class RestoreVersions(Restore, frozen=True, tag=RESTORE_VERSIONS):
 
     SPEC = Spec(level=4, runs=Runs.WHILE_CLOSED)
     origins: list[Origin | None]
-    """One for each op."""
+    """The create revision and version for each put in `ops`, where the backup has them."""
 
     def problem(self) -> str | None:
         if len(self.origins) != len(self.ops) or not all(checked_among(op, {PUT: Put}) for op in self.ops):
@@ -108,7 +108,8 @@ class RestoreVersions(Restore, frozen=True, tag=RESTORE_VERSIONS):
 
 
 class StartStandIns(BaseOp[Ok], frozen=True, tag=START_STAND_INS):
-    """Lets those of the leases that are stand-ins last `STAND_IN_MS` from now, unless the shard is open."""
+    """Makes the stand-ins among these leases expire `STAND_IN_MS` from now. A stand-in replaces a lease that
+    a copied key names but the copy lacks. The op does nothing once the shard is open to writes."""
 
     SPEC = Spec(level=4, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     lease_ids: list[LeaseId]
@@ -122,7 +123,8 @@ class HoldRow(NamedTuple):
 
 
 class RestoreHolds(BaseOp[Ok], frozen=True, tag=RESTORE_HOLDS):
-    """Writes the holds of queues' items into a shard that this restore has closed. Their times begin now."""
+    """Writes the holds of queue items into a shard that this restore has closed. The time that each had left
+    at the backup counts from now."""
 
     SPEC = Spec(level=3, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId

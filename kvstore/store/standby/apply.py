@@ -1,15 +1,16 @@
 """Applies the ops that feed a standby and promote it.
 
 A cut reaches the shards in three steps. Its rows are *staged* in their shards, where no reader sees them.
-Then one entry in one shard *commits* the cut to the ledger. Only then are the staged rows *drained* into the
-keys. So whenever the mirror stops, every shard can reach the ledger's cut, and none is beyond it.
+Then one entry *commits* the cut to the *ledger*, a record in one shard that holds the progress of the whole
+standby. Only then are the staged rows *drained*: moved into the visible keys. So whenever the mirror stops,
+every shard can reach the ledger's cut, and none is beyond it.
 
 A mirror works in an *epoch*, which it claims from the ledger. Only the newest epoch can commit, and none
 after `Promote`. Rows that an earlier epoch has not committed are dropped, so late ops do no harm.
 
 A shard refuses reads while it has drained only a part of a cut. Nothing expires on a standby: keys and leases
-go when the source says so. A mirrored lease has no deadline and no registered shards until the promotion.
-The holds of queues keep the source's deadlines until then.
+are deleted when the source deletes them. Until the promotion, a mirrored lease has no deadline and does not
+know which shards have its keys, and held items of queues keep their deadlines by the source's clocks.
 """
 
 from __future__ import annotations
@@ -54,12 +55,14 @@ from kvstore.store.standby.state import FOLLOWING, Ledger, Standby, StoredCut, g
 from kvstore.store.write_batch import WriteBatch
 
 HOLD_MS: Final = 5_000
-"""No other mirror gets an epoch for this long after a mirror's step."""
+"""Another mirror may take over once the current one has been silent this long."""
 RECORDS_MAX: Final = 10_000
 BYTES_MAX: Final = 8 << 20
-"""What one op reads of one range, and what `DrainGrouped` moves into the history."""
+"""One op reads at most `RECORDS_MAX` records and about this many bytes from a range. `DrainGrouped` also
+stops once it has replaced this many bytes of old values."""
 HEADROOM: Final = 1 << 26
-"""The revision jumps this far above the source's whenever that has passed it."""
+"""A standby's revisions stay above the source's. Whenever the source catches up, they jump this far ahead of
+it."""
 
 _decode_row = msgspec.msgpack.Decoder(Row).decode
 
@@ -112,7 +115,8 @@ def _write_ledger(batch: WriteBatch, ledger: Ledger) -> None:
 
 
 def _pass_clock(batch: WriteBatch, facts: CutFacts) -> None:
-    """As after a restore, the retry of a write that may be in the cut is too old to be executed again."""
+    """Moves the shard's clock a session's lifetime past the source's. If a client retries a write here that
+    may already be in the cut, it is then refused as too old, and not applied twice."""
     batch.clock_ms = max(batch.clock_ms, facts.clock_ms + batch.limits.session_lifetime_ms)
 
 
@@ -126,7 +130,7 @@ def _apply_begin(batch: WriteBatch, op: BeginStandby) -> Result:
 
 
 def _begin(batch: WriteBatch, standby_id: bytes, source: str) -> bool:
-    """Returns whether the shard is a standby now."""
+    """Makes an unused shard a standby. Returns whether the shard is a standby now."""
     own = batch.restoring.standby
     is_used = batch.key_count or batch.intents.locks or batch.restoring.has_barrier
     if own.phase == state.OFF and own.id != standby_id and not is_used:
@@ -165,7 +169,8 @@ def _apply_stage_next(batch: WriteBatch, op: StageNext) -> Steps[Result]:
 
 
 def continues(own: Standby, mark: bytes) -> bool:
-    """False for a repeated batch, and in a shard that was set back to a snapshot of its disks."""
+    """Whether `mark` is the very next batch for this shard, and all earlier cuts are drained. That is false
+    for a repeated batch, and if the shard has lost batches by being set back to a snapshot of its disks."""
     is_drained = not own.fed_cut or own.staged_from >= keys.staged_end(own.fed_cut)
     return is_drained and int.from_bytes(mark, "big") == int.from_bytes(max(own.fed, own.mark), "big") + 1
 
@@ -203,7 +208,8 @@ def _apply_drain(batch: WriteBatch, op: Drain) -> Steps[Result]:
     if facts is not None and not has_more:
         own = replace(own, is_torn=False, cut_ms=facts.time_ms)
         if facts.is_full:
-            # The change log lacks etcd's keys, so no watch may go on, not even from the next revision.
+            # A full copy writes etcd's keys without logging changes, so a watch would miss them. Skipping two
+            # revisions ends every watch as compacted, even one that starts at the next revision.
             batch.skip_to(batch.revision + 2)
     batch.restoring.write_standby(batch, own)
     return _result(batch, has_more)
@@ -216,7 +222,8 @@ def _drain_grouped(
     following: bytes | None,
     facts: CutFacts,
 ) -> Steps[bytes | None]:
-    """Applies a page of staged rows. Returns where to go on, which may be before `following`."""
+    """Applies a page of staged rows. Returns the record key at which the next op continues: `following`, or
+    an earlier one if only a part of the page was applied."""
     rows: list[Row] = []
     replaced_bytes = 0
     for record_key, record in page:
@@ -261,7 +268,8 @@ def _begin_drain(batch: WriteBatch, own: Standby, facts: CutFacts | None) -> Sta
 
 
 def _clear(batch: WriteBatch, start: bytes) -> Steps[bytes | None]:
-    """Deletes some keys, and after them some leases. Returns where to go on, or None at the end."""
+    """Deletes one page of keys or, once they are gone, of leases. Returns the record key at which to
+    continue, or None at the end."""
     if start < keys.LEASE:
         found, following = yield from _page(batch, start, keys.HEAD_END)
         for record_key, head in found:
@@ -302,8 +310,9 @@ def _apply_row(batch: WriteBatch, standby_id: bytes, record_key: bytes, row: Row
 
 
 def _write_key(batch: WriteBatch, standby_id: bytes, row: KeyRow, is_full: bool) -> None:
-    """etcd's locks and queues are ordered by revisions. So its keys keep their create revision and version.
-    In a full copy they keep their revision too, and later ones get new revisions in the source's order."""
+    """Writes or deletes a mirrored key. etcd's clients order their locks and queues by revisions, so etcd's
+    keys keep their create revision and version. In a full copy they keep their revision too; later changes
+    get new revisions in the source's order."""
     record_key = keys.HEAD + row.key
     old = batch.head(record_key)
     if row.value is None:
@@ -381,7 +390,8 @@ def _apply_end(batch: WriteBatch, op: EndStandby) -> Steps[Result]:
 
 
 def _start_holds(batch: WriteBatch, start: bytes, clocks: list[tuple[int, int]]) -> Steps[bytes | None]:
-    """Moves some holds to this shard's clock. Returns where to go on, or None at the end."""
+    """Converts the deadlines of one page of held queue items from the source's clocks to this shard's.
+    Returns the record key at which to continue, or None at the end."""
     found, following = yield from _page(batch, start, keys.HEAD + HOLDS + b"\xff")
     clock_of = clocks_by_key(clocks)
     for record_key, head in found:

@@ -1,6 +1,7 @@
 """The ops that feed a standby and promote it. `apply.py` explains them.
 
-A *mark* is an epoch and the number of a batch of rows within it, 8 bytes each, so that marks sort.
+A *mark* identifies a batch of rows: the mirror's epoch and the batch's number, 8 bytes each, big endian. So a
+later batch has a greater mark.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ TtlMs = Annotated[int, Meta(ge=1, le=1 << 62)]
 
 LAST_MARK: Final = b"\xff" * 16
 _EVEN_IF_FULL: Final = Runs.ON_STANDBY | Runs.ON_FULL_DISK
-"""A full disk must not prevent a promotion."""
+"""The ops that a promotion needs also run on a full disk, which must not prevent it."""
 
 
 def mark_of(epoch: int, batch: int) -> bytes:
@@ -54,7 +55,8 @@ class KeyRow(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """For one of etcd's keys: its revision, create revision and version at the source. Of a deletion, only
     the revision counts."""
     origin: Origin | None = None
-    """For any other key. `Drain` ignores it, as release 0.4 does."""
+    """The create revision and version of a key that is not etcd's. Only `DrainGrouped` uses them: `Drain`
+    must behave as in release 0.4."""
 
     @property
     def home(self) -> bytes:
@@ -77,23 +79,24 @@ Row = KeyRow | LeaseRow
 
 class CutFacts(NamedTuple):
     time_ms: Millis
-    """Unix time. The cut has every write that was acknowledged before."""
+    """The cut has every write that the source acknowledged before this Unix time."""
     revision: Number
     clock_ms: Millis
     """The highest revision and the highest shard clock of the source."""
     is_full: bool = False
-    """The cut's rows replace all keys and leases."""
+    """Whether the cut is a full copy, whose rows replace all keys and leases."""
     leases_from: Number = 0
-    """If not 0, the leases in this batch and the later ones replace all leases."""
+    """If not 0, the number of the batch in which a list of all leases begins. That list replaces the shard's
+    leases."""
     until_ms: Millis = 0
-    """Unix time. The cut has no write that began after it."""
+    """The cut has no write that began after this Unix time."""
 
 
 class StandbyResult(Ok):
     standby: bytes | None
     """The shard's packed `Standby` after the op."""
     has_more: bool = False
-    """The op must be repeated."""
+    """Whether the op did only a part of its work, and must be sent again."""
 
 
 class LedgerResult(Ok):
@@ -110,7 +113,8 @@ class BeginStandby(BaseOp[StandbyResult], frozen=True, tag=BEGIN_STANDBY):
 
 
 class Claim(BaseOp[LedgerResult], frozen=True, tag=CLAIM):
-    """Gives a new epoch to a mirror, unless another one is at work. The first claim creates the ledger."""
+    """Gives a mirror a new epoch, and so the sole right to commit cuts, unless another mirror is active. The
+    first claim creates the ledger."""
 
     SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
     id: StandbyId
@@ -118,11 +122,12 @@ class Claim(BaseOp[LedgerResult], frozen=True, tag=CLAIM):
     source: Label
     mirror: Label
     epoch_min: Millis
-    """The Unix time, so that epochs also grow if the ledger's shard has lost entries with its majority."""
+    """The lowest epoch to give. It is the Unix time, so that epochs still grow if the ledger's shard has lost
+    entries in a recovery."""
 
 
 class Stage(BaseOp[StandbyResult], frozen=True, tag=STAGE):
-    """Stores rows where no reader sees them."""
+    """Stores rows where readers do not see them, until a `Drain` applies or drops them."""
 
     SPEC = Spec(level=3, runs=Runs.ON_STANDBY)
     id: StandbyId
@@ -147,7 +152,8 @@ class StageNext(Stage, frozen=True, tag=STAGE_NEXT):
 
 
 class Commit(BaseOp[LedgerResult], frozen=True, tag=COMMIT):
-    """Shows that the mirror of this epoch is at work. With `facts`, its batches up to `batch` are a cut."""
+    """Records that the mirror of this epoch is alive. With `facts`, it also commits the batches up to `batch`
+    as a cut."""
 
     SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
     epoch: Number
@@ -167,19 +173,22 @@ class Drain(BaseOp[StandbyResult], frozen=True, tag=DRAIN):
 
 
 class DrainGrouped(Drain, frozen=True, tag=DRAIN_GROUPED):
-    """Like `Drain`, but no revision shows half a transaction (`revisions.py`), and keys get their origin."""
+    """Like `Drain`, but rows share revisions so that none shows half a transaction (`revisions.py`), and keys
+    keep their create revisions and versions."""
 
     SPEC = Drain.SPEC._replace(level=4)
 
 
 class Promote(BaseOp[LedgerResult], frozen=True, tag=PROMOTE):
-    """Ends all epochs for good, if there is a whole cut."""
+    """Marks the ledger as promoted, after which no mirror can commit. It does nothing before the first whole
+    cut."""
 
     SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
 
 
 class Adopt(BaseOp[Ok], frozen=True, tag=ADOPT):
-    """Registers shards that have keys of mirrored leases. A missing lease becomes an overdue stand-in."""
+    """Tells the home shard of mirrored leases which shards have keys attached to them. A missing lease is
+    replaced by a stand-in, which expires at once unless `StartStandIns` extends it."""
 
     SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
     id: StandbyId
@@ -187,12 +196,14 @@ class Adopt(BaseOp[Ok], frozen=True, tag=ADOPT):
 
 
 class EndStandby(BaseOp[StandbyResult], frozen=True, tag=END_STANDBY):
-    """Starts the time of the shard's holds and leases, and makes it writable above `revision`."""
+    """Makes the shard writable, with revisions above `revision`. Its leases and held queue items start to
+    expire."""
 
     SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
     id: StandbyId
     revision: Number | None
-    """None gives up a standby that not all shards could join."""
+    """None makes this an ordinary shard again, without a promotion, because another shard could not become a
+    standby."""
     clocks: list[tuple[Shard, Millis]]
     """The source's shards with their clocks at the cut."""
 

@@ -22,8 +22,8 @@ def grouped(rows: Sequence[KeyRow]) -> list[Iterable[KeyRow]]:
 
 
 def whole_count(rows: Sequence[Row]) -> int:
-    """How many rows of a full page to apply now. The last of etcd's revisions may go on in the next page, so
-    it waits, unless the page begins with it."""
+    """Returns how many rows of a full page to apply now. The rows of the page's last etcd revision are left
+    for the next op, since more of them may follow, unless the page begins with them."""
     revisions = [_etcd_revision(row) for row in rows]
     last = next(filter(None, reversed(revisions)), 0)
     return (last and revisions.index(last)) or len(rows)

@@ -13,7 +13,7 @@ from kvstore.core.backup.mirror import position_of
 from kvstore.store.standby.ops import CutFacts
 
 HOME_KEY: Final = b"_standby"
-"""The shard of this key has the `Ledger`. No such key is stored."""
+"""The ledger is stored in the shard that this key hashes to. The key itself is never written."""
 
 OFF: Final = 0
 FOLLOWING: Final = 1
@@ -22,11 +22,12 @@ PROMOTED: Final = 2
 WHOLE: Final = 0
 NEEDS_COPY: Final = 1
 NEEDS_CLAIM: Final = 2
-"""The shard may have lost staged rows, so only a full copy of a later epoch makes it whole."""
+"""The values of `Standby.need`. A shard that may lack data first needs a mirror to claim a new epoch, and
+then a full copy in that epoch. After that it is whole."""
 
 
 class Standby(msgspec.Struct, frozen=True, array_like=True):
-    """The record `keys.STANDBY`, which every shard has."""
+    """One shard's state as part of a standby. It is stored in the record `keys.STANDBY`."""
 
     id: bytes = b""
     phase: int = OFF
@@ -34,26 +35,27 @@ class Standby(msgspec.Struct, frozen=True, array_like=True):
     """The name of the mirrored cluster."""
     need: int = NEEDS_CLAIM
     is_torn: bool = True
-    """The keys are those of no cut, so they may not be read."""
+    """Whether the shard has applied no cut yet, or only a part of one. It refuses reads of keys meanwhile."""
     cut_ms: int = 0
     """The Unix time of the newest cut that the shard has applied whole; 0 before the first."""
     mark: bytes = b""
-    """The highest mark of a `Drain`."""
+    """The mark (epoch and batch number) of the latest `Drain` that has begun."""
     staged_from: bytes = b""
     sweep_from: bytes | None = None
-    """The record keys at which the scans of staged rows, and of keys or leases, go on. Deleted records would
-    slow a scan that began earlier."""
+    """The record keys at which the next op continues: `staged_from` in the staged rows, and `sweep_from` in
+    the keys or leases. Scanning from the start again would be slow, because of the deleted records there."""
     fed: bytes = b""
     """The mark up to which the shard has every batch of an epoch. Empty below feature level 4."""
     fed_cut: bytes = b""
-    """The mark of the last such batch that ends a cut."""
+    """The mark of the last staged batch that ends a cut."""
 
     def has_batch(self, mark: bytes) -> bool:
         reached = max(self.fed, self.mark)
         return reached[:8] == mark[:8] and reached >= mark
 
     def packed(self) -> bytes:
-        """Below feature level 4, the bytes must equal those of a replica of release 0.4."""
+        """Encodes the state. `fed` and `fed_cut` are left out while unused, so that below feature level 4 the
+        bytes equal those on a replica of release 0.4."""
         return pack(self if self.fed else msgspec.structs.astuple(self)[:-2])
 
 
@@ -61,12 +63,13 @@ class StoredCut(msgspec.Struct, frozen=True, array_like=True):
     mark: bytes
     facts: CutFacts
     position: bytes
-    """Where the mirror resumes."""
+    """The encoded position in the change stream from which a mirror resumes."""
     records: dict[bytes, bytes] | None
     """The source's meta records, if they have changed since the previous cut."""
 
     def clocks(self) -> list[tuple[int, int]]:
-        """The source's shards with their clocks. A position that cannot be read must not stop a promotion."""
+        """Returns the source's shards with their clocks at the cut. If the position is invalid, the highest
+        clock is used for all keys, so that a promotion is still possible."""
         with suppress(msgspec.DecodeError, UnicodeDecodeError):
             found = [(each.shard, each.clock_ms) for each in position_of(self.position).shards]
             if are_all_shards(found) and all(0 <= each <= self.facts.clock_ms for _, each in found):
@@ -75,7 +78,8 @@ class StoredCut(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Ledger(msgspec.Struct, frozen=True, array_like=True):
-    """The record `keys.LEDGER`, which decides for the whole cluster."""
+    """The progress of the whole standby: which mirror feeds it, and its last committed cut. One shard stores
+    it, in the record `keys.LEDGER`."""
 
     id: bytes
     source_id: str
@@ -84,7 +88,7 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
     """Names the process that holds `epoch`."""
     epoch: int = 0
     seen_ms: int = 0
-    """The shard clock at that process's latest step."""
+    """The shard clock at the mirror's latest step."""
     cut: StoredCut | None = None
     """The last whole cut."""
     is_promoted: bool = False
@@ -104,5 +108,6 @@ def ledger_of(record: bytes | None) -> Ledger | None:
 
 
 def generation_of(standby_id: bytes, lease_id: bytes) -> int:
-    """The generation of a mirrored lease. Every shard can compute it, and no grant ever reaches it."""
+    """Returns the generation of a mirrored lease. It is a hash, so that every shard can compute it without
+    asking the lease's home shard, and it is too high to collide with that of an ordinary lease."""
     return 1 << 62 | int.from_bytes(hashlib.sha256(standby_id + lease_id).digest()[:8], "big") >> 3

@@ -1,4 +1,4 @@
-"""The op by which a change reader keeps history."""
+"""The op by which a change reader keeps its unread changes from being compacted."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class PinChanges(BaseOp[Ok], frozen=True, tag=PIN_CHANGES):
 
     SPEC = Spec(level=3, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     name: Annotated[bytes, Meta(max_length=64)]
-    """Empty to release the pins of all change readers."""
+    """The change reader's name. An empty name releases the pins of all change readers."""
     revision: Count
     length_ms: Annotated[int, Meta(ge=0, le=3_600_000)]
     """0 releases the pin."""

@@ -1,4 +1,5 @@
-"""The queries of the change stream that need the replica's journal."""
+"""The change stream's queries that use the journal: a replica's memory of its latest commits and lease
+changes."""
 
 from __future__ import annotations
 
@@ -31,15 +32,17 @@ class CommitsAnswer(Fields):
     applied: int
     leases_changed_at: int
     txids: list[bytes]
-    """Without `after`, the transactions that are committed here, and perhaps not everywhere. With it, those
-    that are prepared here."""
+    """If the query has no `after`: the transactions that are committed here, but perhaps not yet in their
+    other shards. Otherwise: the transactions that are prepared here."""
     commits: list[Any] | None
-    """Each is a `journal.Commit`. None without `after`, or if the replica has forgotten some."""
+    """The `journal.Commit`s after the query's `after`. None if it has no `after`, or the replica no longer
+    remembers them all."""
 
 
 @since_level(3)
 class Commits(JournalQuery[CommitsAnswer], frozen=True, tag="commits"):
-    """Tells of the transactions across shards that a cut might split (`node/backup/running_cut.py`)."""
+    """Lists the transactions across shards of which a cut might include only a part
+    (`node/backup/running_cut.py`)."""
 
     after: Unsigned | None
 
@@ -53,7 +56,8 @@ class LeaseChanges(Fields):
     applied: int
     """The index as of which the leases were read."""
     rows: list[Packed] | None
-    """As in a backup. None if the replica has forgotten some changes."""
+    """The leases, as packed `LeaseRow`s. None if the replica no longer remembers all changes that were asked
+    for."""
     ended: list[bytes]
     has_more: bool
 

@@ -33,30 +33,31 @@ PUBLISHED: Final = frozenset(prefix + b"p" for prefix in DATABASES)
 """The records that carry published messages to Redis' subscribers. A message is not delivered twice."""
 
 SLICE_WORK: Final = 5000
-"""A slice blocks the event loop for a few milliseconds. Each change counts 1, and each put `PUT_WORK`."""
+"""Bounds one query, so that it blocks the event loop for only a few milliseconds. A deletion counts 1, and a
+put `PUT_WORK`."""
 PUT_WORK: Final = 10
 SLICE_COST: Final = 5000
-"""The work of a slice in the history (`history.Reader.cost`)."""
+"""Bounds the work that one query spends on finding old versions, in the units of `history.Reader.cost`."""
 SLICE_BYTES: Final = 512 << 10
 _HEADS_AT_ONCE: Final = 16
 
 Place = tuple[int, int]
-"""A revision, and the number of its changes that come before."""
+"""A place in the change log: a revision, and the index of a change within that revision."""
 _Change = tuple[int, int, bytes, int]
-"""A place, the key and the kind."""
+"""A change in the log: its revision, its index within that revision, its key and its kind."""
 
 
 class RowSlice(Fields):
     rows: list[Packed]
     byte_count: int
     next: Place | None
-    """None after the last slice."""
+    """Where the next query continues. None if all changes have been read."""
 
 
 @since_level(3)
 class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
-    """Reads the changes from a place through the revision `until`, without the revisions `skip`, and with the
-    later revisions `ahead`."""
+    """Reads the changes from the `ordinal`th one of `revision` through the revision `until`. It leaves out
+    the revisions in `skip`, and adds the later revisions in `ahead`."""
 
     READS_KEYS = True
     FORMAT: ClassVar[int] = 2
@@ -85,7 +86,9 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
                 break
             written = 0 if head is None else unpack_head(head)[1]
             is_needed = kind or written == revision or keeps_every_change(key, self.FORMAT)
-            # A deleted key has no head. A full standby would refuse its put, and never get its deletion.
+            # Skip a put that the same cut overwrites or deletes. A deleted key has no head, so the history is
+            # checked too. Otherwise a standby with a full disk would refuse the put, and never get to the
+            # deletion.
             if not is_needed and (
                 replaces(written, revision) or replaces(reader.next_marked(key, revision), revision)
             ):
@@ -122,12 +125,14 @@ class VersionedRows(ChangedRows, frozen=True, tag="versioned_rows"):
 
 
 def keeps_every_change(key: bytes, row_format: int) -> bool:
-    """A standby repeats etcd's revisions one by one. Without a change, one would show half a transaction."""
+    """Whether even the key's overwritten changes are sent. A standby replays etcd's revisions one by one, and
+    a revision that lacked one of its changes would show half a transaction."""
     return row_format >= VERSIONS_FORMAT and key.startswith(PREFIX)
 
 
 def slot_of(key: bytes, revision: int, row_format: int) -> tuple[bytes, int]:
-    """Of the changes with the same slot, only the last one is needed."""
+    """Returns the value by which changes are deduplicated: of those with the same slot, only the last one is
+    sent."""
     return key, revision if keeps_every_change(key, row_format) else 0
 
 

@@ -1,4 +1,5 @@
-"""Timelines tell two histories of a shard apart, although both have the same revisions, terms and indexes.
+"""Timelines let a backup or mirror detect that a shard was set back to an older state. Revisions, terms and
+indexes cannot show that, because the shard reaches the same numbers again with other writes.
 
 A timeline is a random id for the log of one leader. It is written when a cut first needs one, and ends with
 that leader's term. A node that is set back to a snapshot of its disk restarts, and so writes only in a new
@@ -21,10 +22,11 @@ from kvstore.store.write_batch import WriteBatch
 
 BEGIN_TIMELINE: Final = 81
 TIMELINES_MAX: Final = 256
-"""A shard forgets older ones."""
+"""A shard remembers only this many of its latest timelines."""
 
 _Timelines = list[tuple[int, int | None]]
-"""Each id with its last revision, oldest first. The timeline of the present term has None."""
+"""The id and the last revision of each timeline, oldest first. The revision is None while the timeline's term
+lasts."""
 _decode = msgspec.msgpack.Decoder(_Timelines).decode
 
 
@@ -49,7 +51,8 @@ def _apply_begin(batch: WriteBatch, op: BeginTimeline) -> Result:
 
 
 def end_term(batch: WriteBatch) -> None:
-    """Call before the first entry of each term is applied."""
+    """Ends the current timeline at the present revision. Call it before the first entry of each term is
+    applied."""
     known = _unpack(batch.get(keys.TIMELINES))
     if current := _current(known):
         batch.writes[keys.TIMELINES] = msgspec.msgpack.encode([*known[:-1], (current, batch.revision)])
@@ -57,7 +60,7 @@ def end_term(batch: WriteBatch) -> None:
 
 class TimelineAnswer(Fields):
     current: int
-    """0 if the present term has no timeline."""
+    """The id of the present term's timeline, or 0 if it has none."""
     reached: int | None
     """The last revision of the timeline that was asked for. None if the shard does not know it."""
 

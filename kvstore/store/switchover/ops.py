@@ -24,12 +24,14 @@ DECIDE_SWITCHOVER: Final = 122
 
 class BarrierResult(Ok):
     is_set: bool
-    """False if another switchover has the shard, or this one was cancelled."""
+    """Whether this switchover's barrier is in place. It is not if it was cancelled, or another switchover has
+    closed the shard."""
     is_settled: bool
-    """The shard has no prepared transaction, and no ended lease whose keys are still to be deleted."""
+    """Whether the shard has no prepared transaction, and no ended lease whose keys are still to be
+    deleted."""
     revision: int
     index: int
-    """That of the op's log entry."""
+    """The log index of the entry that carried the op."""
 
 
 class SetBarrier(BaseOp[BarrierResult], frozen=True, tag=SET_BARRIER):
@@ -56,7 +58,8 @@ def is_settled(batch: WriteBatch) -> bool:
 
 
 class LiftBarrier(BaseOp[Ok], frozen=True, tag=LIFT_BARRIER):
-    """Ends the barriers up to `number`, also those that arrive later. The standby must have cancelled it."""
+    """Reopens the shard, and makes it ignore any late `SetBarrier` up to `number`. Send it only after the
+    standby has cancelled that switchover."""
 
     SPEC = Spec(level=4, runs=Runs.ALWAYS | Runs.BEHIND_BARRIER)
     number: Positive
@@ -72,7 +75,8 @@ def _apply_lift(batch: WriteBatch, op: LiftBarrier) -> Result:
 
 
 class DecideSwitchover(BaseOp[Ok], frozen=True, tag=DECIDE_SWITCHOVER):
-    """In the shard of a standby's ledger: promotes the standby or cancels the switchover. The first wins."""
+    """Promotes the standby, or cancels the switchover. Both go to the shard of the standby's ledger, so only
+    the one that is applied first takes effect."""
 
     SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
     number: Positive

@@ -13,10 +13,11 @@ _PASSES: Final = Runs.ON_STANDBY | Runs.BEHIND_BARRIER
 
 
 class Barrier(msgspec.Struct, frozen=True, array_like=True):
-    """The record `keys.BARRIER`, in every shard of the source. It is not copied."""
+    """A write barrier, which closes a shard of the source. It is stored in `keys.BARRIER`, which backups and
+    mirrors do not copy."""
 
     number: int = 0
-    """The newest switchover that the shard knows. It stays when the barrier is lifted."""
+    """The number of the newest switchover that the shard knows. It stays when the barrier is lifted."""
     target_id: str = ""
     target: str = ""
     """The standby's cluster id and name. Both are empty unless the barrier is set."""
@@ -33,12 +34,13 @@ class Barrier(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Decision(msgspec.Struct, frozen=True, array_like=True):
-    """The record `keys.SWITCHOVER`, beside the standby's ledger."""
+    """What the standby has decided about switchovers. It is stored in `keys.SWITCHOVER`, in the shard of the
+    ledger."""
 
     cancelled: int = 0
     """No switchover with this number or a lower one can promote the standby."""
     is_committed: bool = False
-    """A switchover has promoted the standby."""
+    """Whether a switchover has promoted the standby."""
 
 
 def barrier_of(record: bytes | None) -> Barrier:
