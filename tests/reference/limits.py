@@ -168,6 +168,12 @@ GROUPS = {
         ("the time that an HTTP connection is idle", "timeouts.idle_s", "it is closed"),
         ("watches of a node, with those of the etcd port", "limits.watchers_max", OVERLOADED),
         ("waiting reads of a node", "limits.waiting_reads_max", OVERLOADED),
+        (
+            "writes above 16 KiB that a node runs at once",
+            "node.replication.admission:RUNNING_BYTES_MAX",
+            "the others wait",
+        ),
+        ("the large writes that wait", "node.replication.admission:WAITING_BYTES_MAX", OVERLOADED),
         ("writes that are queued for a shard", "limits.shard_queue_ops_max", OVERLOADED),
         ("their size", "limits.shard_queue_bytes_max", OVERLOADED),
         ("the log entry of one write", "node.settings_of:ENTRY_BYTES_MAX", TOO_LARGE),
@@ -398,10 +404,10 @@ GROUPS = {
         ("the time of a read, if its client allows so much", "ports.etcd.service.reading:READ_S_MAX", ENDED),
         (
             "requests above 64 KiB that a node runs at once",
-            "ports.etcd.large_requests:RUNNING_BYTES_MAX",
+            "node.replication.admission:RUNNING_BYTES_MAX",
             "the others wait",
         ),
-        ("their wait", "ports.etcd.large_requests:WAIT_S_MAX", "an error"),
+        ("their wait", "ports.etcd.dispatch:LARGE_WAIT_S_MAX", "an error"),
         ("large reads that a node runs at once", "ports.etcd.service.reading:RUNNING_MAX", "the others wait"),
         (
             "the answer to a Range that is sorted, in a Txn, or sent as JSON",

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.base.runtime.promises import then
+from kvstore.errors import Overloaded
+from kvstore.node.replication.admission import Admission, Ticket
 from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.ports.etcd.api.header import Headers
 from kvstore.ports.etcd.api.messages import Message
@@ -22,12 +25,15 @@ from kvstore.ports.etcd.api.status import (
 from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.handlers import auth, cluster, health, kv, leases, queues, watch
 from kvstore.ports.etcd.held_bytes import HeldBytes
-from kvstore.ports.etcd.large_requests import LARGE_BYTES, LargeRequests
 from kvstore.ports.etcd.service.service import Etcd
 from kvstore.reserved import ETCD_KEYS
 from kvstore.rules.access.caller import UNRESTRICTED
 
 _HANDLER_MODULES: Final = (auth, cluster, health, kv, leases, queues, watch)
+LARGE_BYTES: Final = 1 << 16
+LARGE_WAIT_S_MAX: Final = 30.0
+WAIT_SHARE: Final = 0.5
+"""A large request needs the rest of its timeout to arrive and to run."""
 OPEN_ENDED_MAX: Final = 32_768
 """A node allows this many open streams and waiting calls, such as Lock."""
 EVENT_BYTES_PER_TURN: Final = 16 << 20
@@ -46,7 +52,10 @@ class EtcdPort:
         self.held = HeldBytes(max(config.limits.answers_bytes_max, 2 * config.etcd.answer_bytes_max))
         self._backend = backend
         self._open_ended: dict[EtcdCall, None] = {}
-        self._large = LargeRequests(backend.turns)
+        self._large = Admission(backend.runtime, math.inf)
+        """Large requests wait here before they are decoded, which copies them. `held` bounds their memory."""
+        self._arriving: dict[EtcdCall, int] = {}
+        """The announced sizes of the large requests that have not arrived whole yet."""
         self._event_bytes = 0
         self._is_stopping = False
         self._durations = backend.metrics.histogram(
@@ -79,6 +88,21 @@ class EtcdPort:
         except Exception as error:  # noqa: BLE001 - becomes the call's status
             call.fail(error)
 
+    def on_arriving(self, call: EtcdCall, byte_count: int) -> None:
+        """Refuse a large request at its first bytes if it could not finish in time. A connection's calls
+        share it in turns, so receiving the rest would make the other calls late too."""
+        if byte_count <= LARGE_BYTES or call in self._arriving:
+            return
+        wait_s = self._large.wait_s(None, sum(self._arriving.values()))
+        if call.timeout_s and wait_s > WAIT_SHARE * call.timeout_s:
+            call.fail(Overloaded(f"other large requests would keep this one waiting for {wait_s:.1f} s"))
+        else:
+            self._arriving[call] = byte_count
+            call.on_close(lambda: self._forget_arrival(call))
+
+    def _forget_arrival(self, call: EtcdCall) -> None:
+        self._arriving.pop(call, None)
+
     def _admit(self, call: EtcdCall) -> None:
         if problem := health.level_problem(self._backend):
             # Clients retry this status, and a new cluster raises its level a moment after it begins to serve.
@@ -108,7 +132,6 @@ class EtcdPort:
         for call in tuple(self._open_ended):
             if call.timeout_s is not None and now_s > call.started_s + call.timeout_s:
                 call.fail(Status(DEADLINE_EXCEEDED, "context deadline exceeded"))
-        self._large.sweep()
         self._resume_streams()
 
     @property
@@ -146,20 +169,31 @@ class EtcdPort:
         if call.caller is not UNRESTRICTED and not handler.is_public:
             self._backend.guard.admit(call.caller)
         if call.request_bytes > LARGE_BYTES and not call.method.is_open_ended:
-            self._large.admit(call, lambda: then(self._run_large(call, handler), call.reply))
+            self._queue_large(call, handler)
         elif (work := self._begin(call, handler, request)) is not None:
             then(work, call.reply)
 
-    async def _run_large(self, call: EtcdCall, handler: Handler) -> None:
+    def _queue_large(self, call: EtcdCall, handler: Handler) -> None:
+        def start(ticket: Ticket) -> None:
+            then(self._run_large(call, handler, ticket), call.reply)
+
+        self._forget_arrival(call)
+        deadline = min(self.now() + LARGE_WAIT_S_MAX, call.started_s + (call.timeout_s or math.inf))
+        ticket = Ticket(None, call.request_bytes, deadline, start, call.fail)
+        call.on_close(lambda: None if ticket.is_running else self._large.release(ticket))
+        self._large.admit(ticket)
+
+    async def _run_large(self, call: EtcdCall, handler: Handler, ticket: Ticket) -> None:
         """Authenticate again and run the handler: roles may have changed while the request was queued."""
         try:
+            await self._backend.turns.next()
             if call.is_open:
                 if not handler.is_public:
                     self._backend.guard.authenticate_again(call)
                     self._backend.guard.require_user(call)
                 call.reply(await (self._begin(call, handler, None) or call.closed()))
         finally:
-            self._large.release(call)
+            self._large.release(ticket)
 
     def _begin(self, call: EtcdCall, handler: Handler, request: Message | None) -> Any:
         call.runs_since_s = self.now()

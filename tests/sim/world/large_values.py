@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import ExitStack, contextmanager
 from random import Random
 from unittest.mock import patch
 
@@ -26,6 +26,14 @@ values_in_heads = patch.object(records, "HEAD_VALUE_BYTES_MAX", 1 << 30)
 """For a test in which one large value stands for many small ones, which a delete has to copy."""
 
 
-def large_values_of_seed(seed: int) -> AbstractContextManager[None]:
-    """Two seeds in five have a tiny threshold."""
-    return large_above(Random(f"{seed}/large values").choice((0, 4))) if seed % 5 > 2 else nullcontext()
+@contextmanager
+def large_values_of_seed(seed: int) -> Iterator[None]:
+    """Two seeds in five store tiny values apart, and one in seven makes tiny writes wait for admission."""
+    with ExitStack() as stack:
+        if seed % 5 > 2:
+            stack.enter_context(large_above(Random(f"{seed}/large values").choice((0, 4))))
+        if seed % 7 == 6:
+            stack.enter_context(patch("kvstore.node.replication.routing.router.LARGE_BYTES", 32))
+            stack.enter_context(patch("kvstore.ports.redis.service.origin.sender.LARGE_BYTES", 32))
+            stack.enter_context(patch("kvstore.node.replication.admission.RUNNING_BYTES_MAX", 400))
+        yield

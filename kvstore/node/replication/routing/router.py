@@ -24,6 +24,7 @@ from kvstore.errors import (
     Unavailable,
     WrongRoute,
 )
+from kvstore.node.replication.admission import LARGE_BYTES, Admission
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, ReadDone, Shortcut
 from kvstore.node.replication.disk_guard import DiskGuard
 from kvstore.node.replication.host import Host
@@ -60,6 +61,7 @@ class Router:
         self._parked: dict[ShardId, list[Call]] = {}
         """Calls that wait until their shard has a reachable leader."""
         self._waves: Waves[Call] = Waves(host, self.dispatch)
+        self.admission = Admission(host.runtime)
         self.read_indexes = ReadIndexes(host, self._leaders)
         self._forwarder = Forwarder(host, clocks, self._leaders, self.dispatch, self._park, self._hear_sealed)
         self.on_new_link = self._forwarder.on_new_link
@@ -134,7 +136,11 @@ class Router:
         explains the other arguments."""
         call = Call(shard, command, deadline, done, key)  # Keyword arguments would cost a third more.
         call.identified, call.is_doubtful, call.is_direct = identified, is_doubtful, is_direct
-        self._waves.admit(call)
+        # An op that frees something or ends a transaction never waits for admission.
+        if len(command) > LARGE_BYTES and commands.grows(command):
+            self.admission.admit_write(shard, len(command), call, self._waves.admit, call.fail)
+        else:
+            self._waves.admit(call)
 
     def read_then(
         self,

@@ -155,6 +155,7 @@ class _Channel:
             self._start(call)
         else:
             stream.ask_for_more()
+            call.port.on_arriving(call, size)
 
     def on_writable(self) -> None:
         if self._call is not None:

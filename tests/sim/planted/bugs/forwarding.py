@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
+from kvstore.node.replication.admission import Admission
 from kvstore.node.replication.routing.held_reads import HeldReads
 from kvstore.node.replication.routing.router import Router
 from tests.sim.planted.plant import planted
@@ -31,4 +32,25 @@ def leader_never_probed() -> Iterator[None]:
 )
 def reads_never_held() -> Iterator[None]:
     with patch.object(HeldReads, "is_backed_up", False):
+        yield
+
+
+@planted(
+    0,
+    "a write that admission control has refused is sent all the same",
+    shown_by="tests/sim/stories/service/test_overload.py::"
+    "test_at_five_times_the_capacity_most_of_it_is_used_and_refused_writes_are_absent",
+)
+def refused_write_is_sent() -> Iterator[None]:
+    admit = Admission.admit_write
+
+    def admit_wrongly(self, shard, byte_count, write, send, refuse):
+        def refuse_and_send(error):
+            refuse(error)
+            write.done = lambda *_: None
+            send(write)
+
+        admit(self, shard, byte_count, write, send, refuse_and_send)
+
+    with patch.object(Admission, "admit_write", admit_wrongly):
         yield

@@ -7,12 +7,14 @@ import logging
 import struct
 from collections import Counter
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from kvstore.base.config import Limits
 from kvstore.base.config.settings import EtcdSettings
-from kvstore.ports.etcd import dispatch, large_requests
+from kvstore.node.replication import admission
+from kvstore.ports.etcd import dispatch
 from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.api.methods import METHODS, Handler
 from kvstore.ports.etcd.held_bytes import HeldBytes
@@ -426,7 +428,7 @@ def test_requests_beyond_the_nodes_memory_fail_one_by_one(node):
 
 
 def test_large_requests_run_a_few_at_a_time_and_then_have_all_their_time(node, monkeypatch):
-    monkeypatch.setattr(large_requests, "RUNNING_BYTES_MAX", 150_000)
+    monkeypatch.setattr(admission, "RUNNING_BYTES_MAX", 150_000)
     node.call("Put", PUT)
     peer, large = Peer(node), pb.PutRequest(key=b"a", value=bytes(100_000))
     held = node.router.held = []
@@ -443,12 +445,22 @@ def test_large_requests_run_a_few_at_a_time_and_then_have_all_their_time(node, m
     assert node.call("Range", GET).kvs[0].version == 6
 
 
+def test_a_large_request_that_would_be_late_is_refused_at_its_first_bytes(node, monkeypatch):
+    monkeypatch.setattr(admission.Admission, "wait_s", lambda *_: 2.0)
+    hasty, patient, without_timeout = (Mock(timeout_s=each) for each in (1.0, 10.0, None))
+    node.port.on_arriving(hasty, 100)
+    assert not hasty.fail.called
+    for call in (hasty, patient, without_timeout):
+        node.port.on_arriving(call, 100_000)
+    assert [call.fail.called for call in (hasty, patient, without_timeout)] == [True, False, False]
+
+
 def test_a_large_request_does_not_wait_for_ever(node, monkeypatch):
-    monkeypatch.setattr(large_requests, "RUNNING_BYTES_MAX", 0)
+    monkeypatch.setattr(admission, "RUNNING_BYTES_MAX", 0)
     peer = Peer(node)
     peer.send(unary(1, "Put", pb.PutRequest(key=b"a", value=bytes(100_000))))
     peer.wait(31)
-    assert (peer.status(1)[0], "waiting for 30 s" in peer.status(1)[1], peer.held.total) == (8, True, 0)
+    assert (peer.status(1)[0], "too many requests" in peer.status(1)[1], peer.held.total) == (8, True, 0)
 
 
 def test_a_large_event_reaches_many_watches_over_several_turns(node, monkeypatch):

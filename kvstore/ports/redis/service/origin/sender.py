@@ -30,6 +30,7 @@ from kvstore.errors import (
     TxnConflict,
     Unavailable,
 )
+from kvstore.node.replication.admission import LARGE_BYTES
 from kvstore.node.replication.calls import Call, Done, UnloggedAnswer
 from kvstore.node.replication.routing.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
 from kvstore.ports.redis.engine.table import COMMANDS, Command
@@ -157,7 +158,12 @@ class Sender:
         if pending.is_abandoned:
             return
         pending.done = partial(self._on_result, pending)
-        if pending.mode in self._waves:
+        if pending.byte_count > LARGE_BYTES and pending.mode is Mode.WRITES:
+            router, send = self._backend.router, self._waves[Mode.WRITES].admit
+            shard = router.shard_of(pending.pipeline.routing_key or prefix_of(pending.pipeline.database))
+            refuse = partial(pending.end_attempt, None)
+            router.admission.admit_write(shard, pending.byte_count, pending, send, refuse)
+        elif pending.mode in self._waves:
             self._waves[pending.mode].admit(pending)
         else:
             self._send_all([pending])
