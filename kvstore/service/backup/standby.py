@@ -112,8 +112,8 @@ class Standbys:
 
     async def feed(self, context: Context, step: MirrorFeed) -> MirrorProgress:
         """Stage a batch of rows: store them where readers do not see them yet. If the batch ends a cut, also
-        commit the cut and make it visible. With a cut, also commit it and show it to readers. The caller must
-        have had the answers to all earlier steps of its epoch.
+        commit the cut and make it visible. The caller must have had the answers to all earlier steps of its
+        epoch.
 
         Raises: StandbyRefused; AccessRefused if the source's users conflict with this cluster's own."""
         shards = self._shards(context)
