@@ -27,7 +27,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 DELAY_S_MAX = 43_200
-"""The nodes' bound, checked here because a refusal at the end of a failed block would go unseen."""
+"""The longest delay of a release that nodes accept. The client checks it early, because the release at the
+end of a failed `with` block could not report a refusal."""
 DELIVERIES_MAX = 1_000_000
 TTL_S_MAX = 43_200
 ERROR_BYTES_MAX = 1000
@@ -38,7 +39,7 @@ POLL_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class QueueInfo:
-    """The numbers of a queue's items."""
+    """How many items a queue has in each state."""
 
     name: str
     waiting: int
@@ -46,7 +47,7 @@ class QueueInfo:
     held: int
     """The items that workers hold, or whose delay has not passed."""
     dead: int = field(default=0, compare=False, repr=False)
-    """The dead letters. Like `oldest_s`, this is left out of `==` and `repr`."""
+    """The number of dead letters. Like `oldest_s`, this is left out of `==` and `repr`."""
     oldest_s: float | None = field(default=None, compare=False, repr=False)
     """For how many seconds the oldest waiting item has been ready. None below feature level 4."""
 
@@ -135,7 +136,7 @@ class QueueCalls:
         return call._replace(wait_s=wait_s, waiting=waiting)
 
     def withdraw(self, ticket: Ticket) -> ApiCall[None]:
-        """Give back whatever the take that was sent with `ticket` has got."""
+        """Build the request that gives back any item that the take with the identity `ticket` has got."""
         target = f"{self._path}/take?withdraw=1"
         return ApiCall(Kind.REPEATABLE, "POST", target, lambda _: None, b"", ticket.headers, self._key)
 
@@ -148,7 +149,7 @@ class QueueCalls:
         return ApiCall(Kind.WRITE, "POST", self._of(token, "ack"), lambda _: None, key=self._key)
 
     def release(self, token: str, delay_s: float, error: str = "") -> ApiCall[Any]:
-        """Nodes below feature level 4 refuse an `error`."""
+        """Build the request that gives an item back. Nodes below feature level 4 refuse an `error`."""
         cut = error.encode(errors="backslashreplace")[:ERROR_BYTES_MAX].decode(errors="ignore")
         target = codec.query(self._of(token, "release"), delay=_duration(delay_s), error=cut.encode() or None)
         return ApiCall(Kind.WRITE, "POST", target, lambda _: None, key=self._key)
@@ -265,7 +266,8 @@ def all_queues(
 
 
 class Taking:
-    """Takes one item. If `take` fails or is cancelled, it may have got one, which `give_up` gives back."""
+    """Takes one item. A `take` that fails or is cancelled may still have got an item, so run `give_up` then
+    to return it."""
 
     def __init__(
         self,
@@ -279,7 +281,8 @@ class Taking:
         self._core, self._calls, self._ttl_s, self._clock = core, calls, ttl_s, clock
         self._token: str | None = None
         self._ticket: Ticket | None = None
-        """The identity of a request whose outcome is unknown. It stays open, so that the store remembers."""
+        """The identity of a take whose outcome is unknown. It is kept open, so that the store keeps the
+        take's result for `give_up`."""
 
     def take(self, wait_s: float, timeout_s: float, start: Event) -> Plan[tuple[Taken, Claim] | None]:
         """Wait for an item, and return it with its claim. The result is None when `wait_s` has passed."""
@@ -300,7 +303,8 @@ class Taking:
                 if clock() >= until or not poll_s:
                     return None
             except ItemLost:
-                self._token = None  # it came back before this worker learned of it
+                # The hold expired before this worker could renew it, so try for another item.
+                self._token = None
             event = yield Sleep(0.0)
 
     def _ask(self, poll_s: float, timeout_s: float, event: Event) -> Plan[Taken | None]:

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 
 class JobRenewer(Renewer):
     def stop(self) -> None:
-        """A finalizer may call this, in any thread and after the loop has closed."""
+        """Give the item back in the background. A finalizer may call this from any thread, even after the
+        loop has closed."""
         if not self._is_inherited and self._driver.loop is not None:
             with suppress(RuntimeError):
                 self._driver.loop.call_soon_threadsafe(self._start_release)
@@ -126,7 +127,7 @@ class Queue(BaseQueue[Job]):
         driver, loop = self._driver, self._driver.check_loop()
 
         def interrupt() -> None:
-            with suppress(RuntimeError):  # the wait has ended meanwhile
+            with suppress(RuntimeError):  # `reschedule` raises RuntimeError if the wait has already ended.
                 scope.reschedule(0)
 
         with suppress(TimeoutError):
@@ -148,7 +149,8 @@ async def _handle(handler: Callable[[Job], Awaitable[object]], job: Job) -> None
                 forgotten.close()
                 raise TypeError("the handler has returned a coroutine that never ran: await it")
     except (Exception, asyncio.CancelledError) as error:
-        # A job that has awaited some cancelled task has only failed.
+        # Unless this task itself is being cancelled, a CancelledError comes from something that the handler
+        # awaited, and counts as an ordinary failure of the job.
         if error is misuse or cast("asyncio.Task[None]", asyncio.current_task()).cancelling():
             raise
         log.exception("%s failed", repr(job))

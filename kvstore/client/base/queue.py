@@ -47,7 +47,8 @@ START_CHECK_S = 0.05
 
 @dataclass(slots=True)
 class _Start:
-    """The start of `work`, during which only its first slot takes items."""
+    """The first phase of `work`, in which only one of its threads or tasks takes items. `Slot` explains
+    why."""
 
     until_s: float
 
@@ -59,9 +60,10 @@ class _Start:
 class Slot(NamedTuple):
     """One thread or task of `work`.
 
-    A job that kills its process also ends the jobs beside it, and would do so again if they came back
-    together. So each slot has another TTL. And since all may be due by the time a new process starts, that
-    runs redeliveries one by one until it meets a fresh item or none, for at most one TTL."""
+    A job that crashes its process also interrupts the jobs that run beside it, and would do so again if they
+    were redelivered together. So each slot holds its items with a different TTL. All of them may have expired
+    by the time a new process starts, so `work` begins by running one job at a time. That lasts until it gets
+    a first delivery or no item, and at most for one TTL."""
 
     is_first: bool
     ttl_s: float
@@ -136,13 +138,15 @@ class BaseJob(Generic[Flag]):
 
     @property
     def _is_open(self) -> bool:
-        """Whether the end of a block must settle the item. In a forked child that is left to the parent."""
+        """Whether the item must still be acknowledged or given back. A forked child leaves that to its
+        parent."""
         self._renewer.claim  # noqa: B018 - notices a fork
         return not self._is_settled and not self._renewer._is_inherited
 
     @property
     def _patience_s(self) -> float:
-        """The timeout of the ack at the end of a block, which is worth trying while the item is held."""
+        """The timeout of the ack at the end of a `with` block. The ack is worth retrying for as long as the
+        hold lasts."""
         return max(self._queue._driver.timeout_s, self._renewer.claim.remaining_s)
 
     def _enter(self) -> None:
@@ -150,21 +154,22 @@ class BaseJob(Generic[Flag]):
             raise RuntimeError(f"{self!r} has ended: take the next one")
 
     def _on_failure(self, error: BaseException) -> None:
-        """Prepare the release at the end of a failed block. Only dead letters show an error, and a cluster
-        that is too old for them would refuse it."""
+        """Prepare the release at the end of a failed `with` block. The error is sent only with
+        `max_deliveries`, because only dead letters show it, and an older cluster would refuse it."""
         self._is_settled = True
         if self._queue._retries.deliveries_max is not None:
             text = "".join(traceback.format_exception_only(error)).strip()
             self._renewer._release = self._queue._calls.release(self._token, self._delay_s, text)
 
     def _on_ack_failure(self, error: KvError) -> None:
-        """Raise the error of the ack at the end of a block, unless the job's loop outlasts it."""
+        """Raise the error of the ack at the end of a `with` block. In a worker's loop, an outage or a lost
+        hold is only logged, so that the loop goes on."""
         if not self._is_in_loop or not (isinstance(error, ItemLost) or is_outage(error)):
             raise error
         log.warning("%s is done, but its acknowledgement failed, so it may run again: %s", repr(self), error)
 
     def _on_committed(self) -> None:
-        """A transaction has acknowledged the item."""
+        """Note that a transaction has acknowledged the item, and stop renewing its hold."""
         self._outcome = "acknowledged"
         self._end_renewals()
 
@@ -179,7 +184,8 @@ class BaseJob(Generic[Flag]):
         self._renewer.stop()
 
     def _settle(self, outcome: str, call: ApiCall[None], timeout: Duration | None) -> None:
-        """Renewals end first, so that the item comes back by itself if the call fails."""
+        """Acknowledge the item or give it back, once. Renewals stop first, so that the hold expires if the
+        call fails."""
         driver = self._queue._driver
         limit_s = driver.limit(timeout)
         if self._outcome == outcome:
@@ -234,8 +240,8 @@ class BaseQueue(Generic[Job]):
         return f"<queue {self.name!r}>"
 
     def stop(self) -> None:
-        """Make `work` and the loops over this object end after their running jobs, and later ones at once.
-        It does not wait. Any thread, a job or a signal handler may call it."""
+        """Make `work` and all loops over this object end once their running jobs are done. Any that start
+        later end at once. It does not wait. Any thread, a job or a signal handler may call it."""
         self._stop.set()
 
     def _take(self, wait: Duration | None, timeout: Duration | None) -> tuple[Taken, Claim] | None:
@@ -263,8 +269,8 @@ class BaseQueue(Generic[Job]):
     def _next_job(
         self, stop: Stop, claim: Callable[..., Any], pause: Callable[[float], object], slot: Slot | None
     ) -> Steps[Job | None]:
-        """Wait for a loop's next job, or return None at its end. Outside of `work`, a cluster that has
-        never answered is an error, because the address may be wrong."""
+        """Wait for a loop's next job, or return None when the loop should end. Outages are waited out. But a
+        `for` loop fails if the cluster has never answered, because the address may be wrong."""
 
         def is_over() -> bool:
             return stop.is_set or self._driver.is_closing
@@ -294,7 +300,8 @@ class BaseQueue(Generic[Job]):
 
     @contextmanager
     def _working(self, handler: object, concurrency: int) -> Iterator[Stop]:
-        """Check the arguments of `work`, and give it what stops this one call."""
+        """Check the arguments of `work`, and yield a `Stop` for this one call, which `stop` and SIGTERM
+        set."""
         if not callable(handler):
             raise TypeError(f"the handler must be a function that takes a job, not {type(handler).__name__}")
         arguments.integer(concurrency, "concurrency", 1, CONCURRENCY_MAX)

@@ -22,12 +22,13 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 SIGNAL_CHECK_S = 0.5
-"""A signal that the kernel gives to another thread is handled only when the main thread wakes up."""
+"""How often the main thread wakes up. Python handles signals only there, even one that the kernel gave to
+another thread."""
 _NOT_PLAIN = "the handler must be a plain function and no generator; for an async def, use AsyncClient"
 
 
 class JobRenewer(Renewer):
-    """Starts its thread late, because a short job would cost less than the thread."""
+    """Renews the hold of a job. Its thread starts after a delay, so that short jobs do not pay for one."""
 
     def start(self) -> None:
         self._driver.soon(self._start_now)
@@ -113,7 +114,8 @@ class Queue(QueueCommands[Job]):
         if inspect.iscoroutinefunction(handler) or inspect.isgeneratorfunction(handler):
             raise TypeError(_NOT_PLAIN)
         errors: list[BaseException] = []
-        ends: list[Latch] = []  # not `Thread.join`, which cannot be repeated after a Ctrl-C
+        # Latches are used because `Thread.join` cannot safely be repeated after a Ctrl-C.
+        ends: list[Latch] = []
 
         def run(slot: Slot, ended: Latch) -> None:
             try:
@@ -154,7 +156,7 @@ def _handle(handler: Callable[[Job], object], job: Job) -> None:
         with job:
             result = handler(job)
             if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
-                raise misuse  # its body has not run
+                raise misuse  # The handler's code has not run, so the job must not be acknowledged.
     except Exception as error:
         if error is misuse:
             raise

@@ -1,1 +1,2 @@
-"""Quotas. `record` has their definitions, `ledger` the rule that keeps the slack, and `gate` applies it."""
+"""Quotas. `record` has their definitions, `ledger` decides what a shard's leader may admit, and `gate` checks
+each write."""

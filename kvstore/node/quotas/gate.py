@@ -1,7 +1,7 @@
 """Checks each write against the quotas at its shard's leader, before it enters the log.
 
 A write that adds nothing always passes. Any other is admitted, refused, or held until that can be decided
-(`ledger.py`). All replicas keep their meters counted, so that a new leader need not count first.
+(`ledger.py`). Followers count their use too, so that a new leader need not count first.
 """
 
 from __future__ import annotations
@@ -39,9 +39,11 @@ COUNT_PAUSE_S: Final = 0.002
 SURVEY_S: Final = 1.0
 SURVEY_PAUSE_S: Final = 0.01
 RECENT_S: Final = 0.05
-"""A Redis command is not held but sent again, so a survey of this age counts as fresh for it."""
+"""For a Redis command, a survey of the other shards counts as fresh up to this age. Such a command is resent
+instead of held, so no survey would ever be newer than its arrival."""
 HELD_SHARE: Final = 0.8
-"""A write is held for this share of the time to its deadline, and then refused as not applied."""
+"""A write waits for a decision for at most this share of the time to its deadline. Then it fails as not
+applied."""
 
 Growth = Mapping[bytes, Use]
 """What a write adds to each quota's use, by the quota's prefix."""
@@ -73,7 +75,8 @@ _WAIT: Final = Verdict(Outcome.WAIT)
 
 class _Held(NamedTuple):
     since: int
-    """The number of the node's latest survey when the write arrived."""
+    """The number of the node's latest survey of other shards when the write arrived. Only a later one can
+    refuse it."""
     until_s: float
     prefixes: set[bytes]
 
@@ -86,9 +89,10 @@ class _Books:
         self.term = replica.led_term
         self.ledgers: dict[bytes, Ledger] = {}
         self.charges: dict[object, list[tuple[Ledger, Use]]] = {}
-        """What was admitted and is not applied yet, by the call or Redis group."""
+        """The growth that was admitted but is not applied yet, for each call or group of Redis commands."""
         self.failed: dict[object, int] = {}
-        """For each write that ended without an answer, the log index until which it stays charged."""
+        """A write that ended without an answer may still be applied. This has the log index until which each
+        stays charged."""
         self.held: dict[Call, _Held] = {}
         self.held_bytes = 0
         self.awaited: set[bytes] = set()
@@ -108,7 +112,7 @@ class QuotaGate:
         self._router = router
         self._map = cluster_map
         self.quotas: dict[bytes, tuple[str, record.Quota]] = {}
-        """Name and definition, by the stored prefix."""
+        """The name and the definition of each quota, by the prefix of the stored keys that it covers."""
         self.prefixes: tuple[bytes, ...] = ()
         self.refusal_counts = Counter[str]()
         self._books: dict[Replica, _Books] = {}
@@ -127,7 +131,8 @@ class QuotaGate:
             replica.machine.meters.keep(self.prefixes if _holds_keys(replica) else ())
 
     def sweep(self) -> None:
-        """Runs every tick."""
+        """Starts any counting that is due, releases the charges of failed writes, and retries held writes. It
+        runs every tick."""
         if self.prefixes and not self._is_counting:
             self._count()
         for replica, books in list(self._books.items()):
@@ -139,7 +144,8 @@ class QuotaGate:
                 del self._books[replica]
 
     def _count(self) -> None:
-        """Counts one page of one meter, and goes on after a pause. Led shards go first."""
+        """Counts one page of keys, and schedules the next page. Shards that this node leads are counted
+        first."""
         self._is_counting = False
         replicas = () if self._host.is_stopped else self._host.replicas.values()
         for replica in sorted(replicas, key=lambda each: each.led_term is None):
@@ -172,7 +178,7 @@ class QuotaGate:
             if not any(growths) or _repeats_a_vote(replica, ops[0]):
                 return True
             books, now = self._books_of(replica), self._runtime.now()
-            # A write that has met a transaction's lock comes by again.
+            # A write that waited for a transaction's lock is checked a second time, so drop its first charge.
             self._release(books, call)
             until_s = now + HELD_SHARE * (call.deadline - now)
             held = self._retried.get(call) or _Held(self._survey_count, until_s, set())
@@ -180,7 +186,8 @@ class QuotaGate:
                 _WAIT if _awaits_a_try(replica, ops[0]) else self._decide(books, call, growths, held.since)
             )
         except Fatal:
-            # Applying the command meets the same damage, and halts the replica.
+            # The tablet is damaged. Let the command pass: applying it fails the same way, and halts the
+            # replica.
             return True
         if verdict.outcome is Outcome.WAIT:
             self._hold(books, call, held._replace(prefixes={each for growth in growths for each in growth}))
@@ -239,7 +246,8 @@ class QuotaGate:
     # ---- groups of Redis commands ------------------------------------------------------------------
 
     def decide_step(self, replica: Replica, group: object, growth: Growth, is_move: bool) -> Verdict:
-        """Decides on one step of a group. Call `end_group` afterwards."""
+        """Decides on one step of a group of Redis commands that commit together. Call `end_group`
+        afterwards."""
         if not growth:
             return _ADMIT
         books, since = self._books_of(replica), self._survey_count
@@ -249,7 +257,7 @@ class QuotaGate:
         return self._decide(books, group, [growth], since, is_move)
 
     def end_group(self, replica: Replica, group: object) -> None:
-        """The group's op is applied, or will not be in this term."""
+        """Releases the group's charges. Call it once the group's op is applied, or cannot be in this term."""
         if replica in self._books:
             self._release(self._books[replica], group)
 
@@ -261,7 +269,8 @@ class QuotaGate:
         """Decides on a write whose ops add `growths`, and charges the admitted ops to `holder`."""
         machine = books.replica.machine
         ledgers = {prefix: self._ledger(books, prefix) for growth in growths for prefix in growth}
-        # Entries of earlier terms may hold writes that another leader has admitted.
+        # Wait until the entries of earlier terms are applied, since their growth is not counted before. Also
+        # wait behind held writes under the same quotas.
         if machine.applied_term != books.term or not books.awaited.isdisjoint(ledgers):
             return _WAIT
         used: dict[bytes, Use] = {}
@@ -334,7 +343,8 @@ class QuotaGate:
             detach(self._run_survey(books, prefix, ledger))
 
     async def _run_survey(self, books: _Books, prefix: bytes, ledger: Ledger) -> None:
-        # This also keeps the survey from changing under the decision that has asked for it.
+        # Space the surveys out. Even a sleep of 0 lets the decision that asked for this survey finish before
+        # the ledger changes.
         await sleep(self._runtime, max(0.0, ledger.surveyed_at_s + SURVEY_PAUSE_S - self._runtime.now()))
         number = self._survey_count = self._survey_count + 1
         applied, deadline = ledger.applied, self._runtime.now() + SURVEY_S
@@ -368,7 +378,8 @@ def _identity_of(op: Packed) -> TxnIdentity | None:
 
 
 def _repeats_a_vote(replica: Replica, op: Packed) -> bool:
-    """Whether the op is a prepare that the shard will answer from its records. It must get that answer."""
+    """Whether the op repeats a prepare that the shard has already voted on. It must get the same vote,
+    whatever the quota says now."""
     if op[0] == PREPARE and Prepare(*op[1:]).txid in replica.machine.intents.pending:
         return True
     identity = _identity_of(op)
@@ -378,6 +389,6 @@ def _repeats_a_vote(replica: Replica, op: Packed) -> bool:
 
 
 def _awaits_a_try(replica: Replica, op: Packed) -> bool:
-    """Whether the op is a prepare of a request whose earlier try may still be committed."""
+    """Whether the op prepares the retry of a transaction whose earlier attempt may still commit."""
     identity = _identity_of(op)
     return identity is not None and replica.machine.intents.is_in_progress(identity)

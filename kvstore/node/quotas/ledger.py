@@ -1,13 +1,16 @@
-"""What one shard's leader may admit under one quota, in one term.
+"""Decides how much one shard's leader may add under one quota, without asking the other shards for every
+write.
 
-The leader knows its own shard's use exactly, and that of the others from its latest *survey*. It admits a
-write only if that fits beside both, and beside the writes that are not applied yet. Other leaders do the same
-at the same time. So between two surveys each admits at most a *step*: its share of the hash tokens, times
-`SLACK`, times the limit. A larger write needs a survey of its own.
+The leader knows its own shard's use exactly. It knows the use of the other shards from its latest *survey*,
+in which it asked them all. It admits a write only if the limit has room for both, for the writes that are not
+applied yet, and for the new write. Other leaders do the same at the same time. So between two surveys each
+admits at most one *step*: its share of the hash tokens, times `SLACK`, times the limit. A larger write needs
+a survey of its own.
 
-Take the last survey on which anything was admitted. All that it saw, and all that its leader added, fits into
-the limit. What it missed is at most one step, or one larger write, for each other shard. The shares add up
-to 1 however shards split, and a new leader begins without a survey. That is the slack.
+This bounds how far a quota can be exceeded. Consider the last survey after which a write was admitted. The
+use that it saw, plus all that its leader added, is within the limit. It missed at most one step, or one
+larger write, in each other shard. The shares add up to 1 however shards split, so the steps add up to at most
+`SLACK` times the limit. A change of leader adds nothing, since a new leader must survey first.
 """
 
 from __future__ import annotations
@@ -21,21 +24,23 @@ from kvstore.store.quotas.use import NOTHING, Use
 
 SLACK: Final = 0.1
 MOVE_SLACK: Final = Use(bytes=16 << 10, keys=100)
-"""Redis' moves may exceed a quota by this and by `SLACK`, so that a worker can drain a full database."""
+"""LMOVE, RENAME and other Redis commands that only move data may exceed a quota by this plus `SLACK` times
+its limit, so that a worker can still empty a full database."""
 
 
 class Survey(NamedTuple):
     number: int
-    """Surveys are numbered when they begin."""
+    """A node numbers its surveys in the order in which they begin."""
     others: Use
     """The use in all other shards."""
     applied: Use
-    """`Ledger.applied` when it began."""
+    """The value of `Ledger.applied` when the survey began."""
 
 
 class Ledger:
     def __init__(self, name: str, quota: Quota, share: float) -> None:
-        """`share` is 1 if all keys of the quota are in this shard. It then needs no survey."""
+        """`share` is the fraction of the quota's keys that hash to this shard. If it is 1, other shards need
+        not be asked."""
         self.name = name
         self.quota = quota
         self.is_alone = share == 1
@@ -49,7 +54,8 @@ class Ledger:
         self._share = share
 
     def refusal(self, used: Use, growth: Use, is_move: bool = False) -> Refuse | None:
-        """`used` is the use in this shard. The answer is final only if `is_fresh`."""
+        """Returns a refusal if `growth` exceeds the quota, given the use `used` in this shard. The refusal is
+        final only if `is_fresh`, because other shards may have freed space since the survey."""
         assert self.survey is not None
         total = self.survey.others + used
         for unit, limit, added in self._limits(growth):
@@ -63,13 +69,15 @@ class Ledger:
         return self.is_alone or (self.survey is not None and self.survey.number > since)
 
     def may_admit(self, used: Use, growth: Use, since: int, is_move: bool) -> bool:
-        """False means that the write must wait for a survey, or for earlier writes."""
+        """Whether the write can be admitted now. If not, it must wait for a new survey, or for earlier writes
+        to be applied."""
         if self.refusal(used + self.admitted - self.applied, growth, is_move) is not None:
             return False
         return self.is_alone or self.is_within(1.0, growth) or (self.is_fresh(since) and not self._spent)
 
     def is_within(self, steps: float, growth: Use) -> bool:
-        """Whether the growth since the survey, with this one, is at most so many steps."""
+        """Whether `growth` plus all that was admitted since the survey fits into `steps` times this shard's
+        share of the slack."""
         return all(
             getattr(self._spent, unit) + added <= steps * self._share * SLACK * limit
             for unit, limit, added in self._limits(growth)

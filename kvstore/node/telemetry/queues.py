@@ -21,12 +21,13 @@ from kvstore.store.queues.layout import SUMMARIES, Layout, Summary, decoded, nam
 from kvstore.store.queues.queries import Front
 
 SEEN_MAX: Final = 2000
-"""Summaries that a scrape reads. Each shard gets an equal share of what the earlier ones have left."""
+"""One scrape looks at this many queues at most. Each shard gets an equal share of what the earlier shards
+have left."""
 REPORTED_MAX: Final = 100
-"""Of these, the queues with the most items get series."""
+"""Only this many queues get metrics: those with the most items."""
 RETURNED_COUNTED_MAX: Final = 5000
-"""Items whose hold or delay has ended, shared equally by the queues that may have some. The rest count as
-held."""
+"""One scrape counts at most this many items whose hold or delay has ended, divided equally among the queues.
+Further ones are reported as held."""
 _UNREADABLE: Final = (KvError, Fatal)
 """A shard that is being restored or is damaged must not fail the scrape."""
 
@@ -46,7 +47,7 @@ class _Queue(NamedTuple):
 def fill_queues(metrics: NodeMetrics, replicas: Iterable[Replica], unix_ms: int) -> None:
     metrics.queue_items.cells.clear()
     metrics.queue_oldest_seconds.cells.clear()
-    # A standby's deadlines refer to the clocks of its source.
+    # Leave out standbys, where deadlines refer to the source's clocks and would give wrong counts.
     led = [each for each in replicas if each.led_term is not None and not each.machine.is_standby]
     seen, room, has_more = list[_Queue](), SEEN_MAX, False
     for at, replica in enumerate(led):

@@ -24,18 +24,18 @@ from kvstore.store.quotas.queries import QuotaUse, Sizes
 from kvstore.store.quotas.use import NOTHING, Use
 
 USE_S: Final = 1.0
-"""The list of quotas waits this long for their use."""
+"""A listing of quotas waits this long for the shards to report their use."""
 GROUPS_MAX: Final = 100
 KEPT_GROUPS_MAX: Final = 20_000
-"""While a walk has more groups, it forgets the smaller half."""
+"""When `usage` has collected more groups than this, it drops the smaller half, to bound its memory."""
 WALKS_MAX: Final = 2
 PAGE_PAUSE_S: Final = 0.002
 WALK_SHARE: Final = 0.9
-"""A walk may use this share of the request's time. Then it answers with what it has."""
+"""`usage` may scan for this share of the request's timeout. Then it answers with what it has counted."""
 
 
 class QuotaRow(TypedDict, total=False):
-    """The use is null while a shard is counting or does not answer."""
+    """A quota and its use. The use is null while a shard is still counting or does not answer."""
 
     name: Required[str]
     prefix: str
@@ -57,7 +57,8 @@ class GroupRow(InSpace, total=False):
 
 
 class Usage(TypedDict):
-    """`groups` are the largest. If `complete` is false, time has run out and all numbers are too low."""
+    """The space under a prefix, and its largest `groups`. If `complete` is false, time has run out and all
+    numbers are too low."""
 
     complete: bool
     bytes: int
@@ -121,7 +122,8 @@ class Quotas:
         return rows
 
     async def usage(self, context: Context, prefix: bytes, delimiter: bytes) -> Usage:
-        """Reads every key under the stored prefix, one page at a time. It is no snapshot."""
+        """Measures a prefix by reading all its keys. Pages are read at different moments, so the result is
+        not a snapshot."""
         context.caller.use(ADMIN)
         guard = self._backend.guard
         guard.check_level(levels.QUOTAS, "measuring prefixes")
@@ -176,7 +178,7 @@ def _check_level(backend: Backend, quota: Quota) -> None:
 
 
 def quotas_in(backend: Backend, stored: bytes, whose: str) -> dict[str, Quota]:
-    """Decodes another cluster's record. Raises: InvalidArgument, Unsupported."""
+    """Decodes the quotas of a backup or of a mirror's source. Raises: InvalidArgument, Unsupported."""
     try:
         quotas = record.decode(stored)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
@@ -187,7 +189,7 @@ def quotas_in(backend: Backend, stored: bytes, whose: str) -> dict[str, Quota]:
 
 
 async def restore_quotas(backend: Backend, backed_up: bytes, deadline: float) -> None:
-    """Adds a backup's quotas. Where the cluster has one of the same name or keys, it keeps its own."""
+    """Adds a backup's quotas, except where the cluster already has a quota with the same name or prefix."""
     restored = quotas_in(backend, backed_up, "backup's")
 
     def merged(stored: bytes | None) -> bytes:

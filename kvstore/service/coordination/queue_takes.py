@@ -1,8 +1,8 @@
 """Takes an item from a work queue, and waits for one if there is none.
 
-The takes that wait for one queue at one node form a *line*. The line has one waiting read of the queue's
-summary, and lets only as many takes write as there are items. So a put costs at most one futile write at each
-node, however many workers wait.
+The takes that wait for one queue at one node form a *line*. The line watches the queue's summary with a
+single long poll, and lets only as many takes write to the log as there are items. So a put causes at most one
+futile write at each node, however many workers wait.
 
 If a caller leaves while its take is written, the item is given back at once. If this node cannot do that, or
 never learns the outcome, the item comes back after its TTL.
@@ -28,13 +28,14 @@ from kvstore.store.queues.layout import Summary, decoded
 from kvstore.store.results import OK, REFUSED
 
 WAIT_MS_MAX: Final = 60_000
-"""Far below half a session's lifetime, after which a shard refuses the identity of a take."""
+"""The longest wait of a take. It must be far below half a session's lifetime, after which a shard refuses the
+take as too old."""
 ANSWER_S: Final = 5.0
-"""The time between the end of a wait and its deadline."""
+"""The time that a request gets, after its wait has ended, to finish and answer."""
 LOOK_S: Final = 5.0
-"""The longest wait of a line's read. A line without takes ends after that."""
+"""The longest time of one long poll. A line whose takes have all left ends when its poll returns."""
 PINNED_S: Final = 0.1
-"""The pause of a line while the only items that are due are pinned by transactions."""
+"""How long waiting takes pause while the only available items are locked by prepared transactions."""
 
 
 class Delivery(NamedTuple):
@@ -44,12 +45,12 @@ class Delivery(NamedTuple):
 
 
 class Lines:
-    """The lines of this node."""
+    """The takes that wait at this node, in one line for each queue."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._lines: dict[bytes, dict[Taking, None]] = {}
-        """By the key of the queue's summary: the takes in the order of their arrival."""
+        """Maps the key of each queue's summary to its waiting takes, in the order of their arrival."""
         self.waiting_count = 0
 
     def join(self, key: bytes, taking: Taking) -> None:
@@ -121,7 +122,8 @@ class Taking:
             self._op = ops.TakeInTurn(queue.name, self._op.secret, ttl_ms, deliveries_max)
         self._waits = wait_ms > 0
         self.has_met_pins = False
-        """The last attempt found no item, and prepared transactions that change the queue."""
+        """Whether the last attempt found no item while prepared transactions were about to change the
+        queue."""
         wait_s, started_s = wait_ms / 1000, queue.context.started_s
         timeout_s = queue.context.timeout_s or wait_s + ANSWER_S
         # If the caller's timeout is shorter, end the wait early enough for a last write.
@@ -131,8 +133,8 @@ class Taking:
         self.outcome: Promise[Delivery | None] = Promise()
 
     async def run(self) -> Delivery | None:
-        """Return None if no item came in time. The first attempt does not wait for its turn, because the
-        request may be the retry of one that has taken an item."""
+        """Return an item, or None if none came in time. The first attempt goes ahead of the waiting takes,
+        because the request may be the retry of one that already took an item."""
         await self.attempt()
         if self.has_met_pins and not self._waits:
             await self._queue.until_decided(self._deadline)
@@ -148,8 +150,8 @@ class Taking:
         return await self.outcome
 
     async def withdraw(self) -> None:
-        """Give back what an earlier copy of this request has taken. If that has taken nothing, this one takes
-        an item and gives it back, so that a copy that is still on its way finds its identity used."""
+        """Give back the item that an earlier request with this identity has taken. If there was none, take an
+        item and give it back, so that the identity is used up in case that request arrives late."""
         queue = self._queue
         if queue.context.identity is None:
             raise InvalidArgument("withdraw needs the KV-Session and KV-Sequence of the take")
@@ -157,7 +159,8 @@ class Taking:
         if answer.code == REFUSED:
             return
         taken = result_of(answer, ops.Take)
-        for is_undelivered in (True, False):  # The first is refused if a retry has confirmed the hold.
+        # First try not to count the delivery. That is refused if a retry of the take has renewed the hold.
+        for is_undelivered in (True, False):
             undo = ops.GiveBack(queue.name, taken.item_id, taken.secret, 0, is_undelivered)
             if (await queue.write(undo, None, self._deadline)).code == OK:
                 return
@@ -172,7 +175,7 @@ class Taking:
             self.outcome.resolve(None)
 
     async def attempt(self) -> None:
-        """Write the take, and settle `outcome` unless the request goes on waiting."""
+        """Try once to take an item, and settle `outcome` unless the request goes on waiting."""
         if self.outcome.is_done:
             return
         self._is_writing = True
@@ -202,7 +205,8 @@ class Taking:
         is_own = taken.secret == self._op.secret
         try:
             if not is_own and not self._is_abandoned:
-                # An earlier copy of the request has taken the item. Its node may be about to give it back.
+                # An earlier copy of this request took the item. Renew the hold, which keeps that copy's node
+                # from giving the item back as undelivered.
                 await queue.extend(token, self._deadline)
                 queue.last = answer
             if value is None:

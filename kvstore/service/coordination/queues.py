@@ -1,4 +1,5 @@
-"""Work queues: what a caller can do with one. `store/queues/` keeps them, and `queue_takes.py` waits."""
+"""The operations of work queues. `store/queues/` stores the queues, and `queue_takes.py` has the takes, which
+may wait."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_
 LISTED_MAX: Final = 100
 """The most queues in one page of a listing."""
 RETURNED_COUNTED_MAX: Final = 10_000
-"""At most this many items whose hold has ended are counted as returned. Further ones count as held."""
+"""At most this many items whose hold has ended are counted as waiting. Further ones count as held."""
 
 
 class Counts(NamedTuple):
@@ -74,12 +75,12 @@ class Queues:
         return queue
 
     def put_op(self, context: Context, name: bytes, value: bytes, delay_ms: int) -> ops.Append:
-        """A checked and authorized put for a transaction."""
+        """Check the grant and the sizes, and return the op that puts an item in a transaction."""
         self._backend.guard.check_level(levels.JOB_QUEUES, "a queue in a transaction")
         return self._named(context, name).put_op(value, delay_ms, self._backend.fresh_bytes(ops.SECRET_BYTES))
 
     def acknowledge_op(self, context: Context, name: bytes, token: str) -> ops.Complete:
-        """The same for an acknowledgement."""
+        """Check the grant, and return the op that acknowledges an item in a transaction."""
         self._backend.guard.check_level(levels.JOB_QUEUES, "a queue in a transaction")
         return ops.Complete(self._named(context, name).name, *Token.parsed(token))
 
@@ -141,16 +142,17 @@ class Queue:
         return max(0, int(self.backend.runtime.wall_s() * 1000))
 
     async def extend(self, token: Token, deadline: float) -> int:
-        """Hold the item for another TTL, and return that. Raises: ItemLost."""
+        """Hold the item for another TTL, and return the TTL in milliseconds. Raises: ItemLost."""
         self.last = await self.write(ops.Extend(self.name, *token), None, deadline)
         return result_of(self.last, ops.Extend).ttl_ms
 
     async def acknowledge(self, token: Token) -> None:
-        """Raises: ItemLost."""
+        """Delete the held item. Raises: ItemLost."""
         result_of(await self.write_once(ops.Acknowledge(self.name, *token)), ops.Acknowledge)
 
     async def give_back(self, token: Token, delay_ms: int, error: str = "") -> None:
-        """A dead letter will show the beginning of `error`. Raises: ItemLost."""
+        """Return the item to the queue. If it becomes a dead letter, that shows the beginning of `error`.
+        Raises: ItemLost."""
         check_duration(delay_ms, "the delay", 0, ops.DELAY_MS_MAX)
         op = ops.GiveBack(self.name, *token, delay_ms, False)
         if error:
@@ -208,7 +210,8 @@ class Queue:
         return await self.counted(await self.read(self.keys.summary, self.context.deadline))
 
     async def counted(self, stored: bytes | None) -> Counts:
-        """Count the items of the summary `stored`. One whose hold has run out is waiting again."""
+        """Count the queue's items, given its encoded summary. An item whose hold has expired counts as
+        waiting."""
         summary, router = layout.decoded(stored, Summary) or Summary(0, 0), self.backend.router
         deadline, returned = self.context.deadline, 0
         clock_ms = await self._clock_ms() if summary.hold_count else 0
@@ -267,7 +270,8 @@ def check_copied(backend: Backend, key: bytes, value: bytes) -> None:
 
 
 def result_of(answer: Answer, op: type[BaseOp[R]]) -> R:
-    """Raises: the error that the result stands for, or IdempotencyMismatch if it is another op's."""
+    """Return the op's result. Raises: the error that it stands for; IdempotencyMismatch if the request's
+    identity was used for another kind of op."""
     result = require_ok(answer.first)
     kind: type[R] = op.RESULT
     if len(result) != len(kind.__struct_fields__):

@@ -64,12 +64,12 @@ _encode = msgspec.msgpack.Encoder().encode
 
 class QueueHead(msgspec.Struct, array_like=True):
     holder: int = 0
-    """The order of the newest holder. All entries up to it hold, and all later ones wait."""
+    """The serial number of the newest holder. All entries up to it are holders, and all later ones wait."""
     last: int = 0
-    """The last order that was issued."""
+    """The serial number of the entry that was added last."""
     count: int = 0
     permits: int = 1
-    """Not stored for a lock."""
+    """How many entries may hold at once. The field is stored only for semaphores."""
 
 
 class QueueEntry(msgspec.Struct, array_like=True):

@@ -1,1 +1,1 @@
-"""Work queues, whose whole state is ordinary keys."""
+"""Work queues. All their state is stored in ordinary keys."""

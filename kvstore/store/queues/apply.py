@@ -1,8 +1,8 @@
 """Applies the ops of work queues. `layout.py` describes their keys.
 
-Nothing happens when a hold's deadline passes: its token is void from then on, and the next take finds it. So
-a queue needs no timer, and a copy of its keys at any revision is a whole queue. An op's changes share one
-revision, and it writes no key twice.
+Nothing is written when a worker's hold on an item expires: its token is invalid from then on, and the next
+take finds the item. So a queue needs no timer, and a copy of its keys at any revision is a whole queue. An
+op's changes share one revision, and it writes no key twice.
 """
 
 from __future__ import annotations
@@ -74,7 +74,8 @@ def _take_in_turn(batch: WriteBatch, op: TakeInTurn) -> Result:
 
 
 def _living(queue: StoredQueue, deliveries_max: int) -> Iterator[Due]:
-    """Yields the items that are due, but turns those that have had their last delivery into dead letters."""
+    """Yields the items whose hold or delay has ended. Those that have used up their deliveries become dead
+    letters instead."""
     for due in queue.due(LOOKED_AT_MAX):
         hold = due.hold
         if hold.is_last or 0 < deliveries_max <= hold.deliveries:
@@ -84,7 +85,8 @@ def _living(queue: StoredQueue, deliveries_max: int) -> Iterator[Due]:
 
 
 def _deliver(queue: StoredQueue, op: Take, due: Due | None, deliveries_max: int) -> Result | None:
-    """Holds the item `due`, or else the first fresh one. Returns None if there is none."""
+    """Gives the taker a hold on the item `due`, or else on the first item that was never taken. Returns None
+    if there is none."""
     summary = queue.summary
     if due is not None or summary.fresh_count > 0:
         item_id, old_due_ms = (due.item_id, due.hold.due_ms) if due else (summary.first_id, None)
@@ -95,7 +97,7 @@ def _deliver(queue: StoredQueue, op: Take, due: Due | None, deliveries_max: int)
             hold = Hold(op.secret, deliveries, op.ttl_ms, due_ms, deliveries_max=deliveries_max, error=error)
             queue.write_hold(item_id, hold, old_due_ms)
             return [OK, item_id, op.secret, deliveries, [value]]
-        # Only an incomplete copy of the queue's keys lacks a value.
+        # The item has no value, which happens only if the queue's keys were copied incompletely. Drop it.
         queue.delete(item_id, old_due_ms)
     queue.batch.has_refused = True
     return None
@@ -181,7 +183,8 @@ def _purge(batch: WriteBatch, op: Purge) -> Steps[Result]:
 
 
 class BranchQueues:
-    """Runs the queue ops of a transaction's branch. `close` then writes each summary once."""
+    """Runs the queue ops of a transaction's branch. Call `close` afterwards, which writes each queue's
+    summary once."""
 
     def __init__(self, batch: WriteBatch) -> None:
         self._batch = batch
@@ -191,7 +194,8 @@ class BranchQueues:
         queue = self._queues[op.name] = self._queues.get(op.name) or StoredQueue(self._batch, op.name)
         if isinstance(op, Append):
             return [OK, queue.append(op)]
-        # The token was checked at the vote, and the pin has kept the hold since, even beyond its deadline.
+        # The token was checked when the transaction was prepared. Its lock has kept the item from being taken
+        # since, even if the hold has expired.
         if hold := queue.hold(op.item_id):
             queue.delete(op.item_id, hold.due_ms)
         return [OK]

@@ -13,7 +13,8 @@ The records are JSON, so that tools which show keys can show them. In keys, numb
 digits, so that they sort. The fields of feature level 4 are left out while they are unused, so that the
 ops of level 3 write the same bytes in every release.
 
-A deadline is a reading of the shard's clock, so in another cluster each hold must be `Hold.moved`.
+Deadlines are times on the shard's clock, so a hold that is copied to another cluster must be converted with
+`Hold.moved`.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ HOLDS: Final = QUEUES + b"h/{"
 DUES: Final = QUEUES + b"d/{"
 DEATHS: Final = QUEUES + b"x/{"
 DELAYED_IDS: Final = 4 * 10**15
-"""The ids of delayed items begin here, so that those of fresh items have no gaps. It is below 2**53."""
+"""Delayed items get ids from here on, so that the ids of the other items have no gaps. It is below 2**53, so
+JSON's numbers hold the ids exactly."""
 _PUT_AT: Final = "application/x-item;at="
 
 _Record = TypeVar("_Record", bound=msgspec.Struct)
@@ -42,16 +44,18 @@ class Summary(msgspec.Struct, array_like=True):
     FIELDS_OF_LEVEL_3: ClassVar = 4
     first_id: Count
     next_id: Count
-    """The items from `first_id` to below `next_id` have never been taken."""
+    """The items from `first_id` to below `next_id` are *fresh*: they have never been taken."""
     hold_count: Count = 0
     floor_ms: Count = 0
-    """No hold has an earlier deadline. A search for one begins here, and so skips the deleted keys."""
+    """A lower bound on the deadlines of all holds. The search for expired holds begins here, and so skips
+    deleted keys."""
     is_fresh_turn: bool = False
-    """No fresh item has been delivered since the last one that takes turns (`order.py`)."""
+    """Whether a fresh item is next, because a retried or delayed item has had its turn (`order.py`)."""
     dead_count: Count = 0
     serial: Count = 0
-    """Ids follow the shard's revision, but a transaction can put many items at one revision. This counts the
-    puts while they are ahead of it, and keeps even an empty queue's summary, so that no id is used twice."""
+    """Keeps ids unique. They derive from the shard's revision, but a transaction can put many items at one
+    revision. This counter then runs ahead of the revision, and while it does, even an empty queue keeps its
+    summary."""
 
     @property
     def has_items(self) -> bool:
@@ -74,13 +78,13 @@ class Hold(msgspec.Struct, array_like=True):
     due_ms: Count
     """From this time of the shard clock on, the token is void and the item can be taken again."""
     is_confirmed: bool = False
-    """The hold has been renewed, so a worker knows of it."""
+    """Whether the hold has been renewed, which shows that a worker has received the item."""
     deliveries_max: Count = 0
-    """The limit that the last take has set, or 0."""
+    """The most deliveries that the item may have, as set by the last take. 0 means no limit."""
     is_scheduled: bool = False
-    """The item was put with a delay or was a dead letter, and has not been taken since."""
+    """Whether the item was put with a delay or was a dead letter, and has not been taken since."""
     error: str = ""
-    """What a worker said when it last gave the item back."""
+    """The error that a worker reported when it last gave the item back."""
 
     @property
     def takes_turns(self) -> bool:
@@ -92,8 +96,9 @@ class Hold(msgspec.Struct, array_like=True):
         return 0 < self.deliveries_max <= self.deliveries
 
     def moved(self, old_clock_ms: int, new_clock_ms: int) -> Hold:
-        """The hold by another clock, which must not be behind. Like the holder of a lease, a worker gets its
-        whole TTL again: it must reconnect, and its last renewals may be lost. A delay keeps what was left."""
+        """Returns the hold with its deadline converted to another shard clock, which must not be behind the
+        old one. A worker gets its whole TTL again, because it must reconnect and its last renewals may be
+        lost. A delayed item keeps the delay that was left."""
         left_ms = self.due_ms - old_clock_ms
         if self.secret and left_ms > 0:
             left_ms = max(left_ms, self.ttl_ms)
@@ -128,8 +133,8 @@ class Layout:
 
     @property
     def pins(self) -> bytes:
-        """A prepared transaction locks a *pin* with this prefix for each put and acknowledgement. No pin is a
-        stored key, so the other items of the queue are not blocked."""
+        """The prefix of the queue's *pins*: made-up keys that a prepared transaction locks, one for each put
+        or acknowledgement. Locking these instead of stored keys leaves the queue's other items usable."""
         return b"%bp/%b/" % (QUEUES, self._name.hex().encode())
 
     @property
@@ -146,12 +151,12 @@ def name_in(summary_key: bytes) -> bytes:
 
 
 def summary_of(queue_key: bytes) -> bytes:
-    """The key of the summary of the queue that has written this key."""
+    """Returns the key of a queue's summary, given any other key of that queue."""
     return SUMMARIES + queue_key[queue_key.index(b"{") + 1 : queue_key.index(b"}") + 1]
 
 
 def hold_in(key: bytes, value: bytes | None) -> Hold | None:
-    """None unless this is the key and the value of a hold."""
+    """Decodes the value if `key` is the key of a hold. Returns None otherwise."""
     return decoded(value, Hold) if key.startswith(HOLDS) and is_queue_key(key) else None
 
 
@@ -173,7 +178,7 @@ def item_attributes(unix_ms: int) -> Attributes:
 
 
 def put_at_ms(attributes: Attributes) -> int | None:
-    """None for an item that was put below feature level 4."""
+    """Returns the Unix time at which an item was put, or None if that was below feature level 4."""
     digits = (attributes.content_type or "").removeprefix(_PUT_AT)
     return int(digits) if digits.isdecimal() and len(digits) < 19 else None
 
@@ -198,7 +203,8 @@ def _used_fields(record: Summary | Hold) -> list[object]:
 
 
 def decoded(value: bytes | None, kind: type[_Record]) -> _Record | None:
-    """None for a value that no queue has written. A restore may bring one, and it must not halt a replica."""
+    """Decodes a queue's record, or returns None if it is absent or malformed. A restore may bring a malformed
+    one, and that must not halt the replica."""
     try:
         return None if value is None else msgspec.json.decode(value, type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):

@@ -32,7 +32,7 @@ SECRET_BYTES: Final = 12
 TAKE_AGAIN: Final = [REFUSED, False, True]
 """The result of a take that has only turned items into dead letters, while more items are due."""
 TAKE_PINNED: Final = [REFUSED, True]
-"""The result of a take that has found no item, while a prepared transaction pins some."""
+"""The result of a take that has found no item, while a prepared transaction is about to change the queue."""
 TTL_MS_MIN: Final = 1_000
 TTL_MS_MAX: Final = 43_200_000
 DELAY_MS_MAX: Final = 43_200_000
@@ -64,7 +64,8 @@ class Enqueue(QueueOp[EnqueueResult], frozen=True, tag=ENQUEUE):
     value: bytes
 
     def puts(self) -> Iterable[tuple[bytes, int]]:
-        # The id is not known yet, but every id has the same length and no item has this one.
+        # The item's id is not known yet. Id 0 gives a key of the right length that no item has, which is all
+        # that quotas need.
         return ((Layout(self.name).item(0), len(self.value)),)
 
 
@@ -75,15 +76,15 @@ class Append(Enqueue, frozen=True, tag=APPEND):
     delay_ms: Annotated[int, Meta(ge=0, le=PUT_DELAY_MS_MAX)]
     unix_ms: Count
     nonce: Annotated[bytes, Meta(max_length=SECRET_BYTES)]
-    """In a transaction, random bytes that give it a pin of its own."""
+    """Random bytes, so that each put in a transaction locks a different key and none blocks another."""
 
     @property
     def key(self) -> bytes:
-        """The pin."""
+        """The key that a transaction locks for this put. It is never stored (`Layout.pins`)."""
         return b"%bn/%b" % (Layout(self.name).pins, self.nonce.hex().encode())
 
     def puts(self) -> Iterable[tuple[bytes, int]]:
-        # Quotas count each key once, so the puts of one transaction need different ones.
+        # Quotas count each key once, so the nonce gives each put of a transaction a different key.
         return ((Layout(self.name).item(int.from_bytes(self.nonce[:8], "big")), len(self.value)),)
 
 
@@ -92,12 +93,13 @@ class TakeResult(Ok):
     secret: bytes
     deliveries: int
     item: list[bytes | None]
-    """Only the value. In this form a session stores None in place of a large one."""
+    """The item's value, as a list of one. That form lets a session store the result with None in place of a
+    large value."""
 
 
 class Take(QueueOp[TakeResult], frozen=True, tag=TAKE):
-    """Holds the item that has come back first, or else the oldest fresh one. If there is none the result is
-    REFUSED, which sessions do not store: the request can try again under the same identity."""
+    """Takes the item whose hold ended first, or else the oldest item that was never taken. If there is none
+    the result is REFUSED, which sessions do not store: the request can try again under the same identity."""
 
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
     secret: Secret
@@ -105,23 +107,24 @@ class Take(QueueOp[TakeResult], frozen=True, tag=TAKE):
 
 
 class TakeInTurn(Take, frozen=True, tag=TAKE_IN_TURN):
-    """Takes the next item by `order.py`. Items that have had their last delivery become dead letters on the
-    way. True follows a REFUSED if prepared transactions are about to change the queue."""
+    """Takes the next item in the order of `order.py`, and turns items that have used up their deliveries into
+    dead letters. If it gets no item, its result may be `TAKE_AGAIN` or `TAKE_PINNED`."""
 
     SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK, copies=True)
     deliveries_max: Annotated[int, Meta(ge=0, le=DELIVERIES_MAX)]
-    """0 means no limit."""
+    """The item becomes a dead letter if it fails this many deliveries. 0 means no limit."""
 
 
 class HolderOp(QueueOp[R], frozen=True):
-    """Its result is ITEM_LOST unless the secret holds the item."""
+    """An op by the worker that holds an item. Its result is ITEM_LOST unless `secret` is that of the current
+    hold."""
 
     item_id: Count
     secret: Secret
 
     @property
     def key(self) -> bytes:
-        """The item's pin."""
+        """The key that a transaction locks to acknowledge this item. It is never stored (`Layout.pins`)."""
         return Layout(self.name).item_pin(self.item_id)
 
     def is_blocked(self, intents: Intents) -> bool:
@@ -136,7 +139,8 @@ class Extend(HolderOp[ExtendResult], frozen=True, tag=EXTEND):
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK)
 
     def is_blocked(self, intents: Intents) -> bool:
-        """A pinned hold can be renewed, because its transaction may abort."""
+        """A renewal does not wait for a transaction that acknowledges the item: if that aborts, the hold is
+        still needed."""
         return self.is_read(intents)
 
 
@@ -145,7 +149,8 @@ class Acknowledge(HolderOp[Ok], frozen=True, tag=ACKNOWLEDGE):
 
 
 class Complete(Acknowledge, frozen=True, tag=COMPLETE):
-    """An `Acknowledge` in a transaction. Once that is prepared, the hold cannot end in any other way."""
+    """An `Acknowledge` in a transaction. While the transaction is prepared, the item cannot be taken or given
+    back."""
 
     SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK)
 
@@ -154,8 +159,8 @@ class GiveBack(HolderOp[Ok], frozen=True, tag=GIVE_BACK):
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK)
     delay_ms: Annotated[int, Meta(ge=0, le=DELAY_MS_MAX)]
     is_undelivered: bool
-    """The take's caller has left, so the delivery does not count. It does nothing to a confirmed hold, which
-    a retry of the take has handed to the caller."""
+    """Whether the take's caller left before it got the item, so that the delivery does not count. The op then
+    leaves a confirmed hold alone, because a retry of the take has delivered that item after all."""
 
 
 class Fail(GiveBack, frozen=True, tag=FAIL):
@@ -174,7 +179,8 @@ class Purge(QueueOp[PurgeResult], frozen=True, tag=PURGE):
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
 
     def lock_sets(self) -> tuple[Collection[bytes], Collection[bytes]]:
-        """Transactions with a `Complete` share this lock, so that new ones let a waiting purge go first."""
+        """Returns a lock that every transaction with a `Complete` shares, so that new ones queue behind a
+        waiting purge and cannot starve it."""
         return (), (Layout(self.name).item_pins,)
 
     def is_blocked(self, intents: Intents) -> bool:

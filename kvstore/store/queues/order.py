@@ -1,8 +1,8 @@
 """Which item of a queue comes next.
 
-An item that has come back for the first time goes ahead, because its worker has probably just died. Items
-that have come back more often, or that were put with a delay, take turns with fresh ones. So jobs that always
-fail get at most every second delivery.
+An item whose first hold has ended goes ahead of the *fresh* (never taken) items, because its worker has
+probably just died. Items that have come back more often, or that were put with a delay, take turns with fresh
+ones. So jobs that always fail get at most every second delivery.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ class Due(NamedTuple):
 
 
 def next_due(summary: Summary, due: Iterable[Due]) -> Due | None:
-    """Chooses among `due`, which is in the order of return. None means the first fresh item, if any."""
+    """Chooses the next item among `due`, which is sorted by deadline. None means that the first fresh item is
+    next, if there is one."""
     is_fresh_turn = summary.is_fresh_turn and summary.fresh_count > 0
     return next((each for each in due if not (is_fresh_turn and each.hold.takes_turns)), None)

@@ -17,7 +17,7 @@ from kvstore.store.results import Fields
 
 DEAD_LISTED_MAX: Final = 100
 DEAD_LISTED_BYTES_MAX: Final = 4 << 20
-"""A page of dead letters ends with the one that reaches either bound."""
+"""A page of dead letters ends once it has `DEAD_LISTED_MAX` items or this many bytes."""
 
 
 class FrontAnswer(Fields):
@@ -26,7 +26,8 @@ class FrontAnswer(Fields):
     deliveries: int = 0
     value: bytes | None = None
     due_ms: int | None = None
-    """The shard clock since which an item that was held or delayed has been waiting, at the longest."""
+    """The earliest time, by the shard clock, at which the hold or delay of an item that now waits has
+    ended."""
     put_at_ms: int | None = None
     """The Unix time at which the first fresh item was put, if that is known."""
 
@@ -68,7 +69,8 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
 
 @since_level(4)
 class Decided(Query[None], frozen=True, tag="queue_decided"):
-    """Waits for the transactions that are about to change the queue. Other shards may show them already."""
+    """Waits for the prepared transactions that change the queue, because their writes in other shards may
+    already be visible."""
 
     name: bytes
 

@@ -1,4 +1,5 @@
-"""Reads and changes the keys of one queue, and keeps its summary true. `layout.py` describes the keys."""
+"""Reads and changes the keys of one queue, and keeps its summary up to date. `layout.py` describes the
+keys."""
 
 from __future__ import annotations
 
@@ -47,8 +48,9 @@ def _write(
 
 
 def adopt_hold(batch: WriteBatch, key: bytes, value: bytes, clock_ms: int) -> None:
-    """Writes a hold that was copied when its shard's clock was at `clock_ms`, in place of any that has its
-    key. This shard's clock is ahead of that one, so the summary's floor stays true."""
+    """Writes a hold from another cluster, replacing any with the same key, and converts its deadline to this
+    shard's clock. `clock_ms` is the other clock at the time of the copy. Deadlines only rise by this, so
+    `Summary.floor_ms` remains a lower bound."""
     if (copied := hold_in(key, value)) is None:
         return
     if (old := hold_in(key, _read(batch, key))) is not None:
@@ -59,13 +61,15 @@ def adopt_hold(batch: WriteBatch, key: bytes, value: bytes, clock_ms: int) -> No
 
 
 class StoredQueue:
-    """Reads and changes one queue for one op, as a context manager. Its end writes the summary."""
+    """Reads and changes one queue for one op. Use it in a `with` block, which writes the summary at its
+    end."""
 
     def __init__(self, batch: WriteBatch, name: bytes) -> None:
         self.batch = batch
         self.keys = Layout(name)
         self._stored = self.read(self.keys.summary)
-        # Each put takes a revision, so these ids exceed all that an earlier queue of this name has had.
+        # A new queue's ids start above the shard's revision. Each put raises the revision, so an earlier
+        # queue of this name cannot have used them.
         self.summary = decoded(self._stored, Summary) or Summary(batch.revision + 1, batch.revision + 1)
 
     def __enter__(self) -> StoredQueue:
@@ -95,7 +99,7 @@ class StoredQueue:
         return decoded(self.read(self.keys.hold(item_id)), Hold)
 
     def hold_of(self, op: HolderOp[Ok]) -> Hold | None:
-        """The hold that the op's token names, unless it has ended."""
+        """Returns the item's hold if the op has its secret and it has not expired, and else None."""
         hold = self.hold(op.item_id)
         is_held = hold is not None and hold.secret == op.secret and self.batch.clock_ms < hold.due_ms
         return hold if is_held else None
@@ -112,7 +116,8 @@ class StoredQueue:
         self.write(self.keys.hold(item_id), encoded(hold))
 
     def first_holds(self, count: int) -> list[tuple[int, int]]:
-        """The deadlines and item ids of the holds that end first. It raises the floor to the first."""
+        """Returns (deadline, item id) of the `count` holds that end first, and raises `Summary.floor_ms` to
+        the earliest."""
         summary = self.summary
         start, end = (keys.HEAD + self.keys.due(due_ms) for due_ms in (summary.floor_ms, INT64_MAX))
         found = [due_parts(key) for key, _ in islice(self.batch.scan(start, end), count)]
@@ -123,7 +128,8 @@ class StoredQueue:
         return found
 
     def due(self, count: int) -> Iterator[Due]:
-        """Yields up to `count` items whose hold has ended, but none that a transaction has pinned."""
+        """Yields about `count` items whose hold or delay has ended, except those that a prepared transaction
+        acknowledges."""
         clock_ms = self.batch.clock_ms
         if not self.summary.may_have_due(clock_ms):
             return
@@ -137,7 +143,8 @@ class StoredQueue:
         summary = self.summary
         summary.serial = max(summary.serial, self.batch.revision) + 1
         if op.delay_ms:
-            # A restored queue may have ids from a shard with a higher revision.
+            # Skip ids that are in use: a restored queue may have got its ids from a shard with a higher
+            # revision.
             while self.read(self.keys.item(DELAYED_IDS + summary.serial)) is not None:
                 summary.serial += 1
             item_id = DELAYED_IDS + summary.serial

@@ -1,1 +1,2 @@
-"""What quotas need of a tablet: how much lies under a prefix, and the op that stands for a refused write."""
+"""The store's part of quotas: it counts the bytes and keys under a prefix, and has the op that replaces a
+refused write."""

@@ -1,8 +1,8 @@
-"""Keeps the exact use of some prefixes of one tablet, in memory.
+"""Keeps an exact count of the bytes and keys under each quota's prefix in one tablet, in memory.
 
-A meter counts its prefix once, page by page, and follows the changes of the keys that it has passed. Nothing
-is stored, so ops write the same bytes with and without quotas, and a tablet that was opened, copied or split
-simply counts again.
+A meter scans its prefix once, page by page, and adds every later change of the keys that it has already
+scanned. Nothing is stored, so ops write the same bytes with and without quotas, and a tablet that was opened,
+copied or split simply counts again.
 """
 
 from __future__ import annotations
@@ -32,7 +32,8 @@ class Meters:
         self._meters: dict[bytes, _Meter] = {}
         self._changes: list[tuple[bytes, Use]] = []
         self._noted: tuple[int, tuple[bytes, ...]] = (0, ())
-        """The last entry of the batch that has those changes, and the prefixes that they cover."""
+        """Says what `_changes` belongs to: the log index of its batch, and the prefixes that had meters at
+        that time."""
         self._prepared: dict[bytes, Mapping[bytes, Use]] = {}
         """What each prepared transaction may add, by its id."""
 
@@ -42,7 +43,8 @@ class Meters:
             self._meters = {prefix: self._meters.get(prefix) or _Meter() for prefix in prefixes}
 
     def use_of(self, prefix: bytes, intents: Intents) -> Use | None:
-        """Includes what prepared transactions may add. None until the prefix is counted."""
+        """Returns the bytes and keys under the prefix, including what prepared transactions may add. Returns
+        None until the prefix is counted."""
         meter = self._meters.get(prefix)
         if meter is None or meter.rest is not None:
             return None
@@ -61,7 +63,8 @@ class Meters:
         return growth_of(puts_of(record.then, record.otherwise), self.prefixes, self._engine.get)
 
     def count_page(self) -> bool:
-        """Returns False if nothing was left to count. Raises: Fatal if the tablet fails."""
+        """Counts one more page of keys. Returns False if nothing was left to count. Raises: Fatal if the
+        tablet fails."""
         for prefix, meter in self._meters.items():
             if meter.rest is not None:
                 rows, meter.rest = page_of(self._engine, prefix, meter.rest)
@@ -70,7 +73,8 @@ class Meters:
         return False
 
     def note(self, batch: WriteBatch) -> Steps[None]:
-        """Call this for a closed batch, before the engine gets it."""
+        """Works out how a finished batch changes the use. Call this before the engine writes it, while the
+        old values can still be read."""
         prefixes, changes = self.prefixes, []
         wanted = tuple(keys.HEAD + prefix for prefix in prefixes)
         for record_key in [each for each in batch.pending if each.startswith(wanted)]:
@@ -81,12 +85,14 @@ class Meters:
         self._changes, self._noted = changes, (batch.meta.applied, prefixes)
 
     def settle(self, batch: WriteBatch) -> None:
-        """Call this once the engine has the batch."""
+        """Adds the changes that `note` found to the meters. Call this once the engine has written the
+        batch."""
         (applied, noted), changes = self._noted, self._changes
         self._changes, self._noted = [], (0, ())
         for prefix, meter in self._meters.items():
             if applied != batch.meta.applied or prefix not in noted:
-                # The meter was made while the batch was paused.
+                # This meter was created after `note` began, so it may have missed changes. It must count
+                # again.
                 self._meters[prefix] = _Meter()
                 continue
             for key, change in changes:

@@ -1,4 +1,4 @@
-"""The op that a leader puts in the place of one that does not fit into a quota."""
+"""The op with which a leader replaces a write that would exceed a quota."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ REFUSE: Final = 100
 
 
 class Refuse(BaseOp[Ok], frozen=True, tag=REFUSE):
-    """Changes nothing, and fails with its fields. It goes through the log so that the other ops of its
+    """Changes nothing, and fails with OVER_QUOTA. It goes through the log so that the other ops of its
     command run, and so that a retry of a write that was applied gets that write's result."""
 
     SPEC = Spec(level=3)

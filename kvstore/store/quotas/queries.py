@@ -1,4 +1,4 @@
-"""Queries of how much lies under a prefix."""
+"""Queries of the bytes and keys that are stored under a prefix."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from kvstore.store.results import Fields
 
 @since_level(3)
 class QuotaUse(Query[list[Use | None]], frozen=True, tag="quota_use"):
-    """Answers with a `Use` for each prefix, or None while it is not counted. Only a machine's meters know."""
+    """Answers with a `Use` for each prefix, or None while it is not counted. The state machine answers this
+    query from its meters; `answer` has no access to them."""
 
     prefixes: list[bytes]
 
@@ -27,15 +28,16 @@ class QuotaUse(Query[list[Use | None]], frozen=True, tag="quota_use"):
 
 class SizePage(Fields):
     groups: list[tuple[bytes, int, int]]
-    """A prefix, its bytes and its keys."""
+    """The prefix of each group, with its bytes and its number of keys."""
     rest: bytes | None
     """The `start` of the next page."""
 
 
 @since_level(3)
 class Sizes(Query[SizePage], frozen=True, tag="sizes"):
-    """Adds up a page of the keys under `prefix`, by their part up to the next delimiter. Keys without one
-    count for `prefix` itself. etcd's keys, each Redis database and each queue are one group."""
+    """Adds up the sizes of a page of the keys under `prefix`, grouped by their names up to the next
+    delimiter. Keys without a delimiter count for `prefix` itself. etcd's keys form one group, and so does
+    each Redis database and each queue."""
 
     READS_KEYS = True
     prefix: bytes

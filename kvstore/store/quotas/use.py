@@ -14,13 +14,14 @@ from kvstore.store.redis import space
 
 PAGE_RECORDS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 1 << 20
-"""A page of `page_of` takes a few milliseconds."""
+"""These two bounds keep one call of `page_of` to a few milliseconds."""
 LOOKED_UP_BYTES_MAX: Final = 8 << 20
-"""After it has read this much, `growth_of` takes the remaining keys for new ones."""
+"""`growth_of` reads at most this many bytes of old values. It counts the remaining keys as new, which can
+only overestimate."""
 
 
 class Use(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Bytes and keys, or a change of them."""
+    """A number of bytes and of keys: what is stored under a prefix, or by how much that changes."""
 
     bytes: int = 0
     keys: int = 0
@@ -42,8 +43,8 @@ NOTHING: Final = Use()
 
 
 def use_of(key: bytes, value_bytes: int | None) -> Use:
-    """None is an absent key. The members of Redis' collections count as bytes only, and a database's
-    bookkeeping not at all."""
+    """Returns what a key counts against a quota; `value_bytes` is None if it is absent. A member of a Redis
+    collection counts as bytes but not as a key, and a database's internal records do not count."""
     if value_bytes is None:
         return NOTHING
     if key.startswith(REDIS) and not space.is_named_key(key):
@@ -58,7 +59,8 @@ def use_of_head(key: bytes, head: bytes | None) -> Use:
 def growth_of(
     puts: Iterable[tuple[bytes, int]], prefixes: tuple[bytes, ...], head: Callable[[bytes], bytes | None]
 ) -> dict[bytes, Use]:
-    """The most that these `BaseOp.puts` add under each prefix. `head` looks up a record key."""
+    """Returns the most that the puts, as (key, bytes of the value), can add under each prefix. `head` reads a
+    key's stored record."""
     sizes: dict[bytes, int] = {}
     for key, value_bytes in puts:
         if key.startswith(prefixes):
@@ -81,7 +83,8 @@ def gains_of(changes: Iterable[tuple[bytes, Use]], prefixes: tuple[bytes, ...]) 
 
 
 def page_of(engine: Engine, prefix: bytes, start: bytes) -> tuple[list[tuple[bytes, Use]], bytes | None]:
-    """The use of the first keys from `start` on that have the prefix, and the start of the next page."""
+    """Returns a page of the keys under `prefix` from `start` on, each with its use, and the start of the next
+    page."""
     rows: list[tuple[bytes, Use]] = []
     byte_count = 0
     for key, head in _heads(engine, prefix, start):

@@ -52,7 +52,8 @@ class QueueReads:
 
     async def _read(self, context: Context, request: Range) -> Found:
         with Reading(self._line, context) as reading:
-            reading.may_wait = False  # A lock must change hands also while large reads stand in line.
+            # Do not queue behind large reads, which would delay handing the lock over.
+            reading.may_wait = False
             result = await self._space.read(EtcdRead(tree.packed(request)), reading.deadline)
             [first] = EtcdTxn.result_of(result).boxed
             assert first is not None, "only a replayed write lacks its response"

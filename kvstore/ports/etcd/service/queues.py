@@ -130,7 +130,8 @@ class Queues:
             if not start:
                 return found.revision, place
             gone = Wanted(KeyValue(*rows[start - 1]).key, b"", found.revision + 1, has_puts=False)
-            del found, rows  # Each waiter would keep a copy of the queue.
+            # Free the rows before waiting, or every waiter would keep its own copy of the queue.
+            del found, rows
             await changes.next(gone)
 
 
