@@ -308,7 +308,7 @@ class Acquisition:
         """Record that the caller now owns the claim and will release it."""
         self._token = None
 
-    def acquire(self, start: Event) -> Plan[tuple[Claimed, Claim]]:
+    def acquire(self, start: Event) -> Plan[tuple[Claimed, HeldClaim]]:
         """Wait in the queue until the claim is granted. Raises Locked when `wait_s` has passed."""
         options, clock = self._options, self._clock
         event, began_at = start, clock()
@@ -318,7 +318,7 @@ class Acquisition:
             wait_s = min(left_s, WAIT_S_MAX)
             try:
                 claimed = yield from self._ask(wait_s, event)
-                claim = Claim(self._queue.keep(claimed.token), options.ttl_s, sent_at, clock)
+                claim = HeldClaim(self._queue.keep(claimed.token), options.ttl_s, sent_at, clock)
                 if clock() - sent_at > options.ttl_s / (2 * RENEWALS_PER_TTL):
                     # We do not know when during the wait the TTL began. A renewal gives a known start.
                     event = yield Sleep(0.0)
@@ -354,7 +354,7 @@ class Acquisition:
             yield from execute(self._core, self._queue.release(token), RELEASE_S_MAX, event)
 
 
-class Claim:
+class HeldClaim:
     """A claim that is held, and its expiry time. `clock` returns seconds, and must run while the machine is
     suspended."""
 
@@ -474,11 +474,11 @@ class Claim:
                     event = yield Sleep(max(RENEWAL_S_MIN, min(self.ttl_s / 20, self.remaining_s)))
 
 
-def lease_claim(granted: Granted, sent_at: float, clock: Callable[[], float]) -> Claim:
-    return Claim(keep_lease(granted.id), granted.ttl_s, sent_at, clock, has_token=False)
+def lease_claim(granted: Granted, sent_at: float, clock: Callable[[], float]) -> HeldClaim:
+    return HeldClaim(keep_lease(granted.id), granted.ttl_s, sent_at, clock, has_token=False)
 
 
-def lost(claim: Claim, name: str | bytes, what: str) -> KvError:
+def lost(claim: HeldClaim, name: str | bytes, what: str) -> KvError:
     """Return the error that reports a lost claim."""
     reason = claim.why_lost.detail if claim.why_lost is not None else "its time ran out"
     kind = LeaseNotFound if what == "lease" else LockLost

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from kvstore.client import arguments
 from kvstore.client.api_calls import ACCEPT_MSGPACK
-from kvstore.client.coordination import RELEASE_S_MAX, RENEWALS_PER_TTL, Claim
+from kvstore.client.coordination import RELEASE_S_MAX, RENEWALS_PER_TTL, HeldClaim
 from kvstore.client.transport import codec
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import Event, Reply, Sleep
@@ -284,7 +284,7 @@ class Taking:
         """The identity of a take whose outcome is unknown. It is kept open, so that the store keeps the
         take's result for `give_up`."""
 
-    def take(self, wait_s: float, timeout_s: float, start: Event) -> Plan[tuple[Taken, Claim] | None]:
+    def take(self, wait_s: float, timeout_s: float, start: Event) -> Plan[tuple[Taken, HeldClaim] | None]:
         """Wait for an item, and return it with its claim. The result is None when `wait_s` has passed."""
         clock, ttl_s, event = self._clock, self._ttl_s, start
         until = clock() + wait_s
@@ -295,7 +295,7 @@ class Taking:
                 taken = yield from self._ask(poll_s, timeout_s, event)
                 if taken is not None:
                     self._token = taken.token
-                    claim = Claim(self._calls.keep(taken.token), ttl_s, sent_at, clock, has_token=False)
+                    claim = HeldClaim(self._calls.keep(taken.token), ttl_s, sent_at, clock, has_token=False)
                     if clock() - sent_at > ttl_s / (2 * RENEWALS_PER_TTL):
                         # We do not know when during the wait the TTL began. A renewal gives a known start.
                         yield from claim.renew(self._core, timeout_s, (yield Sleep(0.0)))

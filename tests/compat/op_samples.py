@@ -237,7 +237,7 @@ ROWS = [
 ]
 STANDBY_OPS: dict[str, commands.Op] = {
     "standby-begin": standby.BeginStandby(b"id", "paris"),
-    "standby-claim": standby.Claim(b"other", "5f", "paris", "pid 1", 7),
+    "standby-claim": standby.ClaimEpoch(b"other", "5f", "paris", "pid 1", 7),
     "standby-drop": standby.Drain(b"id", standby.mark_of(7, 0), None),
     "standby-stage": standby.Stage(b"id", MARK, list(enumerate(ROWS))),
     "standby-commit": standby.Commit(7, 1, FACTS, {b"access": b"{}"}, b"position"),

@@ -79,7 +79,7 @@ SWITCHOVER_OPS: dict[str, commands.Op] = {
     "barrier-put": commands.put(b"k", b"v"),
     "barrier-of-another": switchover.SetBarrier(8, "6f", "rome", [b"access"]),
     "barrier-lift": switchover.LiftBarrier(7, "5f"),
-    "switchover-claim": standby.Claim(b"id", "5f", "paris", "pid 1", 7),
+    "switchover-claim": standby.ClaimEpoch(b"id", "5f", "paris", "pid 1", 7),
     "switchover-cut": standby.Commit(7, 1, FACTS),
     "switchover-cancel": switchover.DecideSwitchover(7, False),
     "switchover-commit": switchover.DecideSwitchover(8, True),

@@ -56,7 +56,7 @@ from kvstore.service.view.cluster_state import (
     TornRow,
     VerifyRow,
 )
-from kvstore.service.view.node_view import Survey
+from kvstore.service.view.node_view import ClusterSurvey
 from kvstore.store import StoreLimits, commands, queries
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.leases import ops as lease_commands
@@ -494,8 +494,10 @@ class StubCluster:
     def upgrade(self, deadline: float) -> Promise[int]:
         return _known(1)
 
-    async def survey(self) -> Survey:
-        return Survey(await self.cluster(), await self.nodes(), await self.shard_rows(), dict(self.measures))
+    async def survey(self) -> ClusterSurvey:
+        return ClusterSurvey(
+            await self.cluster(), await self.nodes(), await self.shard_rows(), dict(self.measures)
+        )
 
     def cluster(self) -> Promise[ClusterRow]:
         return _known(ClusterRow("paper", "c1", NodeId("n1"), "ok", [], 4, 3, [], 3, self.me))

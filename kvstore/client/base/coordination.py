@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 from kvstore.base import forks
 from kvstore.client import coordination
 from kvstore.client.base.driver import BaseDriver
-from kvstore.client.coordination import Claim, Claimed, ClaimQueue, Granted, Release
+from kvstore.client.coordination import Claimed, ClaimQueue, Granted, HeldClaim, Release
 from kvstore.errors import KvError
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
     _flag_type: type[Flag]
 
     def __init__(
-        self, driver: BaseDriver, claim: Claim, release: Release, name: str | bytes, what: str
+        self, driver: BaseDriver, claim: HeldClaim, release: Release, name: str | bytes, what: str
     ) -> None:
         super().__init__()
         self._driver, self._claim, self._release = driver, claim, release
@@ -45,7 +45,7 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         self._is_inherited = False
 
     @property
-    def claim(self) -> Claim:
+    def claim(self) -> HeldClaim:
         self._notice_fork()
         return self._claim
 
@@ -82,7 +82,7 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
 class BaseLease(Generic[Flag]):
     _renewer_type: type[BaseRenewer[Flag]]
 
-    def __init__(self, driver: BaseDriver, granted: Granted, claim: Claim) -> None:
+    def __init__(self, driver: BaseDriver, granted: Granted, claim: HeldClaim) -> None:
         self.id = granted.id
         """What `put` takes as `lease`."""
         self.ttl = granted.ttl_s
@@ -124,7 +124,7 @@ class BaseHeld(Generic[Flag]):
     _renewer_type: type[BaseRenewer[Flag]]
 
     def __init__(
-        self, driver: BaseDriver, queue: ClaimQueue, claimed: Claimed, claim: Claim, name: str | bytes
+        self, driver: BaseDriver, queue: ClaimQueue, claimed: Claimed, claim: HeldClaim, name: str | bytes
     ) -> None:
         self.fence = claimed.fence
         """A number greater than that of every earlier holder. The protected resource should reject a fence

@@ -17,7 +17,7 @@ from kvstore.client.base.driver import BaseDriver
 from kvstore.client.base.supervisor import Stop, Supervisor, is_outage, set_at_sigterm
 from kvstore.client.base.txn import may_run_again
 from kvstore.client.clock import claim_s
-from kvstore.client.coordination import Claim, Release
+from kvstore.client.coordination import HeldClaim, Release
 from kvstore.client.queues import (
     DELAY_S_MAX,
     TTL_S_MAX,
@@ -75,7 +75,7 @@ class _Renewer(Protocol[Lost]):
     _release: Release
 
     @property
-    def claim(self) -> Claim: ...
+    def claim(self) -> HeldClaim: ...
 
     @property
     def lost(self) -> Lost: ...
@@ -87,9 +87,9 @@ class _Renewer(Protocol[Lost]):
 
 
 class BaseJob(Generic[Flag]):
-    _renewer_type: Callable[[Any, Claim, Release, str, str], _Renewer[Flag]]
+    _renewer_type: Callable[[Any, HeldClaim, Release, str, str], _Renewer[Flag]]
 
-    def __init__(self, queue: BaseQueue[Any], taken: Taken, claim: Claim) -> None:
+    def __init__(self, queue: BaseQueue[Any], taken: Taken, claim: HeldClaim) -> None:
         self.id = taken.id
         """What `put` returned. It is the same in each delivery, and no other item of the queue has it."""
         self.value = taken.value
@@ -244,7 +244,7 @@ class BaseQueue(Generic[Job]):
         later end at once. It does not wait. Any thread, a job or a signal handler may call it."""
         self._stop.set()
 
-    def _take(self, wait: Duration | None, timeout: Duration | None) -> tuple[Taken, Claim] | None:
+    def _take(self, wait: Duration | None, timeout: Duration | None) -> tuple[Taken, HeldClaim] | None:
         wait_s = math.inf
         if wait is not None:
             wait_s = arguments.seconds(wait, "wait", may_be_zero=True, may_be_endless=True)
@@ -255,14 +255,14 @@ class BaseQueue(Generic[Job]):
 
     def _plans(
         self, wait_s: float, timeout: Duration | None = None, slot: Slot | None = None
-    ) -> tuple[Plan[tuple[Taken, Claim] | None], Callable[[], Plan[None] | None]]:
+    ) -> tuple[Plan[tuple[Taken, HeldClaim] | None], Callable[[], Plan[None] | None]]:
         """Return the arguments of the driver's `claim` for one take."""
         driver, ttl_s = self._driver, slot.ttl_s if slot else self._ttl_s
         taking = Taking(driver.core, self._calls, ttl_s, claim_s, self._retries.deliveries_max)
         plan = taking.take(wait_s, driver.limit(timeout), driver.event())
         return plan, lambda: taking.give_up(driver.event())
 
-    def _job_of(self, found: tuple[Taken, Claim] | None) -> Job | None:
+    def _job_of(self, found: tuple[Taken, HeldClaim] | None) -> Job | None:
         self._has_contact = True
         return None if found is None else self._job_type(self, *found)
 

@@ -13,7 +13,7 @@ from kvstore.client import coordination as claim_plans
 from kvstore.client.base.coordination import BaseHeld, BaseRenewer, LeaseCommands
 from kvstore.client.blocking.driver import Driver, Latch, event
 from kvstore.client.clock import claim_s
-from kvstore.client.coordination import Acquisition, Claim, ClaimOptions, ClaimQueue
+from kvstore.client.coordination import Acquisition, ClaimOptions, ClaimQueue, HeldClaim
 from kvstore.errors import KvError, LockLost
 
 if TYPE_CHECKING:
@@ -31,7 +31,7 @@ class Renewer(BaseRenewer[threading.Event]):
     _flag_type = threading.Event
 
     def __init__(
-        self, driver: Driver, claim: Claim, release: claim_plans.Release, name: str | bytes, what: str
+        self, driver: Driver, claim: HeldClaim, release: claim_plans.Release, name: str | bytes, what: str
     ) -> None:
         super().__init__(driver, claim, release, name, what)
         self.holder: Held | None = None

@@ -13,8 +13,8 @@ from typing import Final, NamedTuple
 
 from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.errors import ShardSealed
-from kvstore.node.majority_loss.plan import Survey
-from kvstore.node.majority_loss.transactions import Known, Ledger, Torn, questions, settle
+from kvstore.node.majority_loss.plan import LossSurvey
+from kvstore.node.majority_loss.transactions import Known, Torn, TxnLedger, questions, settle
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.replication.routing.descendants import holders_of
 from kvstore.node.replication.routing.router import Router
@@ -47,7 +47,7 @@ class TornKeys(NamedTuple):
 class ClosedShards:
     """Runs one step within one deadline. After ShardSealed, repeat the step with a new survey."""
 
-    def __init__(self, router: Router, survey: Survey, deadline: float) -> None:
+    def __init__(self, router: Router, survey: LossSurvey, deadline: float) -> None:
         self._router = router
         self._survey = survey
         self._deadline = deadline
@@ -97,7 +97,7 @@ class ClosedShards:
         answers = await gather([self._read(shard, FindRestore()) for shard in self._survey.shards])
         return {each.shard: each.value.restore_id for each in answers if each.value.state == SETTLING}
 
-    async def _ledgers(self) -> dict[ShardId, Ledger]:
+    async def _ledgers(self) -> dict[ShardId, TxnLedger]:
         """The ledger of each shard, and for each participant that of the shard with its records."""
         shards = self._survey.shards
         ledgers = dict(zip(shards, await gather([spawn(self._ledger(each)) for each in shards]), strict=True))
@@ -111,7 +111,7 @@ class ClosedShards:
         living = ((each, shard_map.parent_of(each)) for each in holders_of(shard_map, participant))
         return list(dict.fromkeys(parent if parent in childless else each for each, parent in living))
 
-    async def _ledger(self, shard: ShardId) -> Ledger:
+    async def _ledger(self, shard: ShardId) -> TxnLedger:
         known: dict[bytes, Known] = {}
         after = b""
         while True:
@@ -121,9 +121,9 @@ class ClosedShards:
                 known[row.txid], after = Known(row.state, row.participants, row.detail), row.txid
             if not page.has_more:
                 copy_ms = page.copy_clock_ms
-                return Ledger(answer.clock_ms if copy_ms is None else copy_ms, copy_ms is not None, known)
+                return TxnLedger(answer.clock_ms if copy_ms is None else copy_ms, copy_ms is not None, known)
 
-    async def _ask(self, ledger: Ledger, shard: ShardId, questions: list[Ask]) -> None:
+    async def _ask(self, ledger: TxnLedger, shard: ShardId, questions: list[Ask]) -> None:
         for question in questions:
             status = await self._write(shard, question)
             if status.state == COMMITTED:

@@ -52,7 +52,7 @@ class Loss(NamedTuple):
         return replica_id(node_of(self.copy.replica), Incarnation(max(known) + UNKNOWN_MAX))
 
 
-class Survey:
+class LossSurvey:
     """The copies and the quarantined replicas on all nodes that will run again. `shard_map` and
     `retired_below` are the most that any of them knows of splits."""
 

@@ -29,7 +29,7 @@ from kvstore.errors import InvalidArgument, NodeRefused, NotReady, ShardSealed, 
 from kvstore.node.features import PLACEMENT_PREFIX
 from kvstore.node.majority_loss.closed_shards import ClosedShards, TornKeys
 from kvstore.node.majority_loss.copies import Copies
-from kvstore.node.majority_loss.plan import Loss, Survey, bytes_needed, desired_nodes_without
+from kvstore.node.majority_loss.plan import Loss, LossSurvey, bytes_needed, desired_nodes_without
 from kvstore.node.meta.cluster_map import (
     REMOVED,
     ClusterMap,
@@ -288,13 +288,13 @@ class Recovery:
                 return await step(ClosedShards(self._router, await self._survey(), deadline))
             await self._look_again("a shard is splitting", deadline)
 
-    async def _survey(self) -> Survey:
+    async def _survey(self) -> LossSurvey:
         return self._survey_of(await self._canvass())
 
-    def _survey_of(self, canvass: Canvass) -> Survey:
+    def _survey_of(self, canvass: Canvass) -> LossSurvey:
         replies = canvass.replies.values()
         self._router.learn_sealed(max((reply.sealed for reply in replies), default=0))
-        survey = Survey(
+        survey = LossSurvey(
             {node: reply.copies for node, reply in canvass.replies.items()},
             self._router.shard_map,
             max((reply.retired_below for reply in replies), default=0),

@@ -28,7 +28,7 @@ class Known(NamedTuple):
     detail: Any = None
 
 
-class Ledger(NamedTuple):
+class TxnLedger(NamedTuple):
     """The transactions that one shard knows."""
 
     clock_ms: int
@@ -37,7 +37,7 @@ class Ledger(NamedTuple):
     known: dict[bytes, Known]
 
 
-Ledgers = Mapping[ShardId, Ledger]
+TxnLedgers = Mapping[ShardId, TxnLedger]
 
 
 class Torn(NamedTuple):
@@ -58,7 +58,7 @@ class Settlement(NamedTuple):
 class _Transaction:
     """One transaction, as recorded in each of its shards."""
 
-    def __init__(self, txid: bytes, not_after_ms: Mapping[ShardId, int], ledgers: Ledgers) -> None:
+    def __init__(self, txid: bytes, not_after_ms: Mapping[ShardId, int], ledgers: TxnLedgers) -> None:
         self.txid = txid
         self.not_after_ms = not_after_ms
         self.ledgers = ledgers
@@ -80,7 +80,7 @@ class _Transaction:
         return Ask(self.txid, self.not_after_ms[shard], True)
 
 
-def questions(ledgers: Ledgers) -> Iterator[tuple[ShardId, Ask]]:
+def questions(ledgers: TxnLedgers) -> Iterator[tuple[ShardId, Ask]]:
     """Yields ops that make a healthy shard vote no unless it has voted already. They are needed where a
     recovered shard is about to abort a transaction that the healthy shard could still prepare. The caller
     must send them and enter the answers in the ledgers before `settle`."""
@@ -91,7 +91,7 @@ def questions(ledgers: Ledgers) -> Iterator[tuple[ShardId, Ask]]:
                     yield shard, each.refusal(shard)
 
 
-def settle(ledgers: Ledgers) -> Settlement:
+def settle(ledgers: TxnLedgers) -> Settlement:
     """Decides every transaction that involves a recovered shard. `ledgers` must cover all shards and every
     participant that they name, and the recovered shards must not change meanwhile."""
     found = Settlement({}, [])
@@ -108,7 +108,7 @@ def settle(ledgers: Ledgers) -> Settlement:
     return found
 
 
-def _reaching_into_recovered(ledgers: Ledgers) -> Iterator[_Transaction]:
+def _reaching_into_recovered(ledgers: TxnLedgers) -> Iterator[_Transaction]:
     seen = set()
     for shard in sorted(ledgers):
         for txid, known in ledgers[shard].known.items():

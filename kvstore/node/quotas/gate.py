@@ -18,7 +18,7 @@ from kvstore.core.placement import hash_tag
 from kvstore.errors import Fatal, KvError, Overloaded, Unavailable
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.quotas import record
-from kvstore.node.quotas.ledger import Ledger, Survey
+from kvstore.node.quotas.ledger import QuotaLedger, UseSurvey
 from kvstore.node.replication.calls import Call, Done
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
@@ -87,8 +87,8 @@ class _Books:
     def __init__(self, replica: Replica) -> None:
         self.replica = replica
         self.term = replica.led_term
-        self.ledgers: dict[bytes, Ledger] = {}
-        self.charges: dict[object, list[tuple[Ledger, Use]]] = {}
+        self.ledgers: dict[bytes, QuotaLedger] = {}
+        self.charges: dict[object, list[tuple[QuotaLedger, Use]]] = {}
         """The growth that was admitted but is not applied yet, for each call or group of Redis commands."""
         self.failed: dict[object, int] = {}
         """A write that ended without an answer may still be applied. This has the log index until which each
@@ -325,24 +325,24 @@ class QuotaGate:
             bool(self.prefixes) and self._router.hosts(books.replica) and books.replica.led_term == books.term
         )
 
-    def _ledger(self, books: _Books, prefix: bytes) -> Ledger:
+    def _ledger(self, books: _Books, prefix: bytes) -> QuotaLedger:
         name, quota = self.quotas[prefix]
         if prefix not in books.ledgers:
             is_tagged = hash_tag(prefix) != prefix
             share = 1 if is_tagged else 0.5 ** self._router.shard_map.bits_of(books.replica.shard)
-            books.ledgers[prefix] = Ledger(name, quota, share)
+            books.ledgers[prefix] = QuotaLedger(name, quota, share)
         ledger = books.ledgers[prefix]
         ledger.name, ledger.quota = name, quota
         return ledger
 
     # ---- surveys ---------------------------------------------------------------------------------
 
-    def _survey(self, books: _Books, prefix: bytes, ledger: Ledger) -> None:
+    def _survey(self, books: _Books, prefix: bytes, ledger: QuotaLedger) -> None:
         if not ledger.is_alone and not ledger.is_surveying:
             ledger.is_surveying = True
             detach(self._run_survey(books, prefix, ledger))
 
-    async def _run_survey(self, books: _Books, prefix: bytes, ledger: Ledger) -> None:
+    async def _run_survey(self, books: _Books, prefix: bytes, ledger: QuotaLedger) -> None:
         # Space the surveys out. Even a sleep of 0 lets the decision that asked for this survey finish before
         # the ledger changes.
         await sleep(self._runtime, max(0.0, ledger.surveyed_at_s + SURVEY_PAUSE_S - self._runtime.now()))
@@ -359,7 +359,7 @@ class QuotaGate:
 
         try:
             others = await ask_shards(self._router, self._router.shards(), ask)
-            ledger.survey, ledger.problem = Survey(number, sum(others.values(), NOTHING), applied), ""
+            ledger.survey, ledger.problem = UseSurvey(number, sum(others.values(), NOTHING), applied), ""
             ledger.surveyed_at_s = self._runtime.now()
         except KvError as error:
             ledger.problem = error.detail

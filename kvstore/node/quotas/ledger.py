@@ -28,16 +28,16 @@ MOVE_SLACK: Final = Use(bytes=16 << 10, keys=100)
 its limit, so that a worker can still empty a full database."""
 
 
-class Survey(NamedTuple):
+class UseSurvey(NamedTuple):
     number: int
     """A node numbers its surveys in the order in which they begin."""
     others: Use
     """The use in all other shards."""
     applied: Use
-    """The value of `Ledger.applied` when the survey began."""
+    """The value of `QuotaLedger.applied` when the survey began."""
 
 
-class Ledger:
+class QuotaLedger:
     def __init__(self, name: str, quota: Quota, share: float) -> None:
         """`share` is the fraction of the quota's keys that hash to this shard. If it is 1, other shards need
         not be asked."""
@@ -46,7 +46,7 @@ class Ledger:
         self.is_alone = share == 1
         self.admitted = self.applied = NOTHING
         """The growth that was admitted in this term, and the part of it that is applied or has failed."""
-        self.survey = Survey(0, NOTHING, NOTHING) if self.is_alone else None
+        self.survey = UseSurvey(0, NOTHING, NOTHING) if self.is_alone else None
         self.surveyed_at_s = 0.0
         self.is_surveying = False
         self.problem = ""

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from kvstore.node.replication.host import Host
 
 
-class Survey(Generic[Reply]):
+class PeerSurvey(Generic[Reply]):
     def __init__(self, host: Host, request: type, reply: type[Reply], report: Callable[[Any], Any]) -> None:
         """`report` makes this node's reply to a request."""
         self._host = host

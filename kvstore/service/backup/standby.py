@@ -38,8 +38,8 @@ from kvstore.store.standby.state import (
     OFF,
     PROMOTED,
     WHOLE,
-    Ledger,
     Standby,
+    StandbyLedger,
     ledger_of,
     standby_of,
 )
@@ -97,7 +97,9 @@ class Standbys:
         before = await shards.states()
         _check_target(before)
         now_ms = int(self._backend.runtime.wall_s() * 1000)
-        claim = ops.Claim(self._backend.fresh_bytes(16), step.source_id, step.source, step.mirror, now_ms)
+        claim = ops.ClaimEpoch(
+            self._backend.fresh_bytes(16), step.source_id, step.source, step.mirror, now_ms
+        )
         ledger = _granted(await shards.write_ledger(claim), step)
         if any(standby_of(each.standby).phase == OFF for each in before.values()):
             await shards.join(ledger)
@@ -179,7 +181,7 @@ class Standbys:
 
     def _shards(self, context: Context) -> _AllShards:
         context.caller.use(ADMIN)
-        self._backend.guard.check_level(ops.Claim.SPEC.level, "a standby")
+        self._backend.guard.check_level(ops.ClaimEpoch.SPEC.level, "a standby")
         return _AllShards(self._backend, context.deadline)
 
 
@@ -209,7 +211,7 @@ class _AllShards:
     async def states(self) -> dict[ShardId, StandbyAnswer]:
         return await self._read_all(FindStandby())
 
-    async def join(self, ledger: Ledger) -> None:
+    async def join(self, ledger: StandbyLedger) -> None:
         """Make all shards standbys. If a client has meanwhile written to one, make the others ordinary shards
         again, and raise StandbyRefused."""
         found = await self.repeat(ops.BeginStandby(ledger.id, ledger.source))
@@ -253,7 +255,7 @@ class _AllShards:
 
         return all(done for _, done in await ask_by_key(self._router, [row.home for row in rows], stage_part))
 
-    async def finish(self, ledger: Ledger) -> list[Standby] | None:
+    async def finish(self, ledger: StandbyLedger) -> list[Standby] | None:
         """Apply the last committed cut to all shards. Returns the shards' states, or None if time is up.
 
         The users come first, so that keys are never open to all if the source requires authentication."""
@@ -331,7 +333,7 @@ class _AllShards:
                 states.append(each)
         return states
 
-    async def write_ledger(self, op: BaseOp[LedgerResult]) -> Ledger | None:
+    async def write_ledger(self, op: BaseOp[LedgerResult]) -> StandbyLedger | None:
         result = await self._write(self._router.shard_of(HOME_KEY), op, HOME_KEY)
         return ledger_of(result.ledger)
 
@@ -355,7 +357,7 @@ def _check_target(states: dict[ShardId, StandbyAnswer]) -> None:
             raise _not_empty(f"shard {shard} holds {each.key_count} keys")
 
 
-def _granted(ledger: Ledger | None, step: MirrorClaim) -> Ledger:
+def _granted(ledger: StandbyLedger | None, step: MirrorClaim) -> StandbyLedger:
     if ledger is None:
         raise _not_empty("a client has written to it")
     if ledger.is_promoted:
@@ -381,7 +383,7 @@ def _not_empty(why: str) -> StandbyRefused:
     return StandbyRefused(f"the target is not empty: {why}", reason="not-empty")
 
 
-def are_whole(shards: Sequence[Standby], ledger: Ledger) -> bool:
+def are_whole(shards: Sequence[Standby], ledger: StandbyLedger) -> bool:
     """Whether every shard has all data of exactly the ledger's cut. A shard can be ahead of that cut if the
     ledger's own shard was set back to a snapshot of its disks."""
     cut_ms = ledger.cut and ledger.cut.facts.time_ms

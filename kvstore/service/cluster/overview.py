@@ -14,7 +14,7 @@ from kvstore.service.diagnosis import checks, links
 from kvstore.service.diagnosis.load import ClusterLoad, cluster_load
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, single_nodes
 from kvstore.service.view.cluster_state import ClusterRow, NodeRow, ShardRow
-from kvstore.service.view.node_view import Survey
+from kvstore.service.view.node_view import ClusterSurvey
 
 FRESH_S: Final = 1.0
 """Callers share an overview for this long, so that the cost does not grow with their number."""
@@ -87,7 +87,7 @@ class Overviews:
         )
 
 
-def _sample_of(survey: Survey, at_s: float) -> ClusterSample:
+def _sample_of(survey: ClusterSurvey, at_s: float) -> ClusterSample:
     cluster, nodes, (*shards, meta) = msgspec.to_builtins([survey.cluster, survey.nodes, survey.shards])
     scrapes: dict[str, NodeScrape] = {node["id"]: _UNMEASURED for node in single_nodes(nodes)}
     for node, measures in survey.measures.items():

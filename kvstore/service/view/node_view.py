@@ -41,7 +41,7 @@ TERMS_S: Final = 5.0
 """For how long the terms of other nodes' shards are trusted while the leader stays the same."""
 
 
-class Survey(NamedTuple):
+class ClusterSurvey(NamedTuple):
     """All that one round of questions to the nodes reveals. The meta shard is the last of `shards`."""
 
     cluster: ClusterRow
@@ -218,10 +218,12 @@ class NodeView:
                 return statuses
             await sleep(runtime, BIRTH_POLL_S)
 
-    async def survey(self) -> Survey:
+    async def survey(self) -> ClusterSurvey:
         statuses = await self._statuses(with_measures=True)
         measures = {node: each.measures for node, each in statuses.items() if each.measures is not None}
-        return Survey(self._cluster(statuses), self._nodes(statuses), self._shard_rows(statuses), measures)
+        return ClusterSurvey(
+            self._cluster(statuses), self._nodes(statuses), self._shard_rows(statuses), measures
+        )
 
     async def nodes(self) -> list[NodeRow]:
         return self._nodes(await self._statuses())

@@ -34,7 +34,7 @@ WAIT_MS_MAX: Final = 590_000
 that a request may have."""
 
 Name = Annotated[bytes, Meta(min_length=1, max_length=(1 << 16) - 1)]
-Claim = Annotated[bytes, Meta(min_length=CLAIM_BYTES_MIN, max_length=CLAIM_BYTES_MAX)]
+ClaimId = Annotated[bytes, Meta(min_length=CLAIM_BYTES_MIN, max_length=CLAIM_BYTES_MAX)]
 
 
 class LockResult(Ok):
@@ -60,7 +60,7 @@ class Enter(BaseOp[LockResult], frozen=True, tag=ENTER):
 
     SPEC = Spec(level=0)
     name: Name
-    claim: Claim
+    claim: ClaimId
     attempt: Count
     ttl_ms: Annotated[int, Meta(ge=TTL_MS_MIN, le=TTL_MS_MAX)]
     wait_ms: Annotated[int, Meta(ge=0, le=WAIT_MS_MAX)]
@@ -89,7 +89,7 @@ class Leave(BaseOp[LeaveResult], frozen=True, tag=LEAVE):
 
     SPEC = Spec(level=0, runs=Runs.ALWAYS)
     name: Name
-    claim: Claim
+    claim: ClaimId
     attempt: Count
     not_after_ms: Count | None
     keeps_lock: bool
@@ -101,7 +101,7 @@ class Leave(BaseOp[LeaveResult], frozen=True, tag=LEAVE):
 class Renew(BaseOp[LockResult], frozen=True, tag=RENEW):
     SPEC = Spec(level=0, runs=Runs.ALWAYS)
     name: Name
-    claim: Claim
+    claim: ClaimId
 
 
 def give_up(name: bytes, claim: bytes, attempt: int, *, not_after_ms: int, keeps_lock: bool) -> Leave:

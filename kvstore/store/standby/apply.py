@@ -37,7 +37,7 @@ from kvstore.store.standby import revisions, state
 from kvstore.store.standby.ops import (
     Adopt,
     BeginStandby,
-    Claim,
+    ClaimEpoch,
     Commit,
     CutFacts,
     Drain,
@@ -51,7 +51,7 @@ from kvstore.store.standby.ops import (
     StageNext,
     mark_of,
 )
-from kvstore.store.standby.state import FOLLOWING, Ledger, Standby, StoredCut, generation_of, ledger_of
+from kvstore.store.standby.state import FOLLOWING, Standby, StandbyLedger, StoredCut, generation_of, ledger_of
 from kvstore.store.write_batch import WriteBatch
 
 HOLD_MS: Final = 5_000
@@ -70,18 +70,18 @@ _decode_row = msgspec.msgpack.Decoder(Row).decode
 # ---- the ledger ----------------------------------------------------------------------------------
 
 
-@applies(Claim)
-def _apply_claim(batch: WriteBatch, op: Claim) -> Result:
+@applies(ClaimEpoch)
+def _apply_claim(batch: WriteBatch, op: ClaimEpoch) -> Result:
     ledger = ledger_of(batch.get(keys.LEDGER))
     if ledger is None and _begin(batch, op.id, op.source):
-        ledger = Ledger(batch.restoring.standby.id, op.source_id, op.source, op.mirror)
+        ledger = StandbyLedger(batch.restoring.standby.id, op.source_id, op.source, op.mirror)
     if ledger is not None and may_claim(ledger, op, batch.clock_ms):
         epoch = max(ledger.epoch + 1, op.epoch_min)
         _write_ledger(batch, replace(ledger, mirror=op.mirror, epoch=epoch, seen_ms=batch.clock_ms))
     return [OK, batch.get(keys.LEDGER)]
 
 
-def may_claim(ledger: Ledger, op: Claim, clock_ms: int) -> bool:
+def may_claim(ledger: StandbyLedger, op: ClaimEpoch, clock_ms: int) -> bool:
     is_free = ledger.mirror == op.mirror or ledger.seen_ms + HOLD_MS <= clock_ms
     return is_free and not ledger.is_promoted and ledger.source_id == op.source_id
 
@@ -98,7 +98,7 @@ def _apply_commit(batch: WriteBatch, op: Commit) -> Result:
     return [OK, batch.get(keys.LEDGER)]
 
 
-def may_commit(ledger: Ledger, epoch: int) -> bool:
+def may_commit(ledger: StandbyLedger, epoch: int) -> bool:
     return ledger.epoch == epoch and not ledger.is_promoted
 
 
@@ -110,7 +110,7 @@ def _apply_promote(batch: WriteBatch, op: Promote) -> Result:
     return [OK, batch.get(keys.LEDGER)]
 
 
-def _write_ledger(batch: WriteBatch, ledger: Ledger) -> None:
+def _write_ledger(batch: WriteBatch, ledger: StandbyLedger) -> None:
     batch.writes[keys.LEDGER] = state.pack(ledger)
 
 

@@ -101,7 +101,7 @@ class StandbyResult(Ok):
 
 class LedgerResult(Ok):
     ledger: bytes | None
-    """The packed `Ledger` after the op, which shows whether the op took effect."""
+    """The packed `StandbyLedger` after the op, which shows whether the op took effect."""
 
 
 class BeginStandby(BaseOp[StandbyResult], frozen=True, tag=BEGIN_STANDBY):
@@ -112,7 +112,7 @@ class BeginStandby(BaseOp[StandbyResult], frozen=True, tag=BEGIN_STANDBY):
     source: Label
 
 
-class Claim(BaseOp[LedgerResult], frozen=True, tag=CLAIM):
+class ClaimEpoch(BaseOp[LedgerResult], frozen=True, tag=CLAIM):
     """Gives a mirror a new epoch, and so the sole right to commit cuts, unless another mirror is active. The
     first claim creates the ledger."""
 

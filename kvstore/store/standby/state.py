@@ -77,7 +77,7 @@ class StoredCut(msgspec.Struct, frozen=True, array_like=True):
         return [(0, self.facts.clock_ms)]
 
 
-class Ledger(msgspec.Struct, frozen=True, array_like=True):
+class StandbyLedger(msgspec.Struct, frozen=True, array_like=True):
     """The progress of the whole standby: which mirror feeds it, and its last committed cut. One shard stores
     it, in the record `keys.LEDGER`."""
 
@@ -96,14 +96,14 @@ class Ledger(msgspec.Struct, frozen=True, array_like=True):
 
 pack = msgspec.msgpack.Encoder().encode
 _decode_standby = msgspec.msgpack.Decoder(Standby).decode
-_decode_ledger = msgspec.msgpack.Decoder(Ledger).decode
+_decode_ledger = msgspec.msgpack.Decoder(StandbyLedger).decode
 
 
 def standby_of(record: bytes | None) -> Standby:
     return Standby() if record is None else _decode_standby(record)
 
 
-def ledger_of(record: bytes | None) -> Ledger | None:
+def ledger_of(record: bytes | None) -> StandbyLedger | None:
     return None if record is None else _decode_ledger(record)
 
 

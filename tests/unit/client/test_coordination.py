@@ -12,10 +12,10 @@ from kvstore.client import LeaseNotFound, Locked, LockLost, Unavailable
 from kvstore.client.coordination import (
     RELEASE_S_MAX,
     Acquisition,
-    Claim,
     Claimed,
     ClaimOptions,
     ClaimQueue,
+    HeldClaim,
     keep_lease,
     revoke,
 )
@@ -81,11 +81,11 @@ class Stage:
             self.result, self.is_over = end.value, True
 
 
-def keeping(ttl_s: float = 9.0) -> tuple[Stage, Claim]:
-    made: list[Claim] = []
+def keeping(ttl_s: float = 9.0) -> tuple[Stage, HeldClaim]:
+    made: list[HeldClaim] = []
 
     def make(stage: Stage) -> Generator[Any, Event, Any]:
-        made.append(Claim(keep_lease("L"), ttl_s, 0.0, stage.clock))
+        made.append(HeldClaim(keep_lease("L"), ttl_s, 0.0, stage.clock))
         return made[0].keep(plain_core(is_routing=False))
 
     return Stage(make), made[0]
@@ -95,7 +95,7 @@ def giving_back(late_s: float, *, has_token: bool) -> Stage:
     """Release a claim with a TTL of 9 s, the given time after it was made."""
 
     def make(stage: Stage) -> Generator[Any, Event, None]:
-        claim = Claim(keep_lease("L"), 9.0, 0.0, lambda: late_s, has_token=has_token)
+        claim = HeldClaim(keep_lease("L"), 9.0, 0.0, lambda: late_s, has_token=has_token)
         return claim.release(plain_core(is_routing=False), revoke("L"), 5.0, Event(late_s, 0.5))
 
     return Stage(make)
@@ -108,7 +108,7 @@ def acquiring(ttl_s: float = 9.0, wait_s: float = 5.0, timeout_s: float = 5.0) -
 def taking(ttl_s: float = 9.0, wait_s: float = 5.0, timeout_s: float = 5.0) -> tuple[Stage, Acquisition]:
     made: list[Acquisition] = []
 
-    def make(stage: Stage) -> Generator[Any, Event, tuple[Claimed, Claim]]:
+    def make(stage: Stage) -> Generator[Any, Event, tuple[Claimed, HeldClaim]]:
         terms = ClaimOptions(ttl_s, wait_s, timeout_s)
         made.append(Acquisition(plain_core(is_routing=False), ClaimQueue.lock("jobs"), terms, stage.clock))
         return made[0].acquire(Event(0.0, 0.5))

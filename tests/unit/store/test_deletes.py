@@ -19,8 +19,8 @@ from tests.support.tablets import Tablet, packed
 
 VALUE = bytes(400_000)
 NEVER_HELD = """
-BoundHistory
-Adopt Ask BeginRecovery BeginTimeline Claim Commit CompactHistory Decide EndRecovery EndRestore EndStandby
+BoundHistory EndStandby
+Adopt Ask BeginRecovery BeginTimeline ClaimEpoch Commit CompactHistory Decide EndRecovery EndRestore
 EtcdCompact EtcdOpen EtcdRenew EtcdRenewGeneration Extend Finish GiveBack Leave Own Pause PinChanges
 PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartStandIns Take
 Fail TakeInTurn SetBarrier LiftBarrier DecideSwitchover

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
-from kvstore.node.majority_loss.plan import Survey
+from kvstore.node.majority_loss.plan import LossSurvey
 from kvstore.node.majority_loss.steps import Canvass, Recovery
 from kvstore.node.majority_loss.superseded import Superseded
 from kvstore.node.meta.cluster_map import ClusterMap
@@ -35,13 +35,13 @@ def recovery_asks_only_its_own_map() -> Iterator[None]:
 
 @planted(0, "a recovery does not use the parent of a lost child", aim=SPLIT, sign="no copy is left")
 def recovery_ignores_the_parent() -> Iterator[None]:
-    losses = Survey.losses
+    losses = LossSurvey.losses
 
-    def own_copies(self: Survey, shards: Any) -> Any:
+    def own_copies(self: LossSurvey, shards: Any) -> Any:
         found = losses(self, shards)
         return [each if each.shard in self.held else each._replace(copy=None) for each in found]
 
-    with patch.object(Survey, "losses", own_copies):
+    with patch.object(LossSurvey, "losses", own_copies):
         yield
 
 

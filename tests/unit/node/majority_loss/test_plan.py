@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from kvstore.core.placement import ShardMap
 from kvstore.core.wire.peer import ReplicaCopy
-from kvstore.node.majority_loss.plan import UNKNOWN_MAX, Loss, Survey, desired_nodes_without
+from kvstore.node.majority_loss.plan import UNKNOWN_MAX, Loss, LossSurvey, desired_nodes_without
 from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term, node_of
 
 N1, N2, N3, N4 = (NodeId(f"n{number}") for number in range(1, 5))
@@ -41,7 +41,7 @@ def held(*copies: ReplicaCopy) -> dict[NodeId, list[ReplicaCopy]]:
 
 
 def losses(shards: list[ShardId], copies: dict[NodeId, list[ReplicaCopy]]) -> list[Loss]:
-    return Survey(copies, ShardMap(4), 0).losses(shards)
+    return LossSurvey(copies, ShardMap(4), 0).losses(shards)
 
 
 def test_a_shard_with_a_majority_is_not_lost() -> None:
@@ -99,27 +99,27 @@ def of(shard: int, replica: str, voters: str = THREE, **state: bool) -> ReplicaC
 
 
 def test_the_highest_seal_that_any_copy_proves_counts() -> None:
-    assert Survey(held(of(0, "n1/1")), ShardMap(1), 0).shards == [0]
-    assert Survey(held(of(0, "n2/1", is_sealed=True)), ShardMap(1), 0).shard_map.sealed == 1
-    assert Survey(held(of(4, "n2/1")), ShardMap(1), 0).shards == [3, 4, 2]
+    assert LossSurvey(held(of(0, "n1/1")), ShardMap(1), 0).shards == [0]
+    assert LossSurvey(held(of(0, "n2/1", is_sealed=True)), ShardMap(1), 0).shard_map.sealed == 1
+    assert LossSurvey(held(of(4, "n2/1")), ShardMap(1), 0).shards == [3, 4, 2]
 
 
 def test_a_parent_stands_in_for_children_of_which_no_copy_is_left() -> None:
-    survey = Survey(held(of(0, "n1/1")), ShardMap(1, 1), 0)
+    survey = LossSurvey(held(of(0, "n1/1")), ShardMap(1, 1), 0)
     assert (survey.shards, survey.childless, survey.giving_birth()) == ([0], [0], [])
-    assert Survey(held(of(0, "n1/1", is_sealed=True)), ShardMap(1, 1), 0).giving_birth() == [0]
+    assert LossSurvey(held(of(0, "n1/1", is_sealed=True)), ShardMap(1, 1), 0).giving_birth() == [0]
 
 
 def test_a_parent_does_not_stand_in_once_it_is_retired_or_spent_or_a_child_is_left() -> None:
     spent = of(0, "n1/1", is_sealed=True, has_had_children=True)
-    assert Survey(held(of(0, "n1/1")), ShardMap(1, 1), 1).shards == [1, 2]
-    assert Survey(held(spent), ShardMap(1, 1), 0).shards == [1, 2]
-    assert Survey(held(of(0, "n1/1"), of(2, "n2/1")), ShardMap(1, 1), 0).shards == [1, 2]
+    assert LossSurvey(held(of(0, "n1/1")), ShardMap(1, 1), 1).shards == [1, 2]
+    assert LossSurvey(held(spent), ShardMap(1, 1), 0).shards == [1, 2]
+    assert LossSurvey(held(of(0, "n1/1"), of(2, "n2/1")), ShardMap(1, 1), 0).shards == [1, 2]
 
 
 def test_a_child_that_a_majority_will_still_make_is_not_lost() -> None:
     """Recovering it from its first copy would leave the later ones to elect a second leader."""
     born = [of(0, "n1/1", is_sealed=True, has_had_children=True), of(1, "n1/1")]
-    assert Survey(held(*born, of(0, "n2/1")), ShardMap(1), 0).losses([ShardId(1)]) == []
+    assert LossSurvey(held(*born, of(0, "n2/1")), ShardMap(1), 0).losses([ShardId(1)]) == []
     spent = of(0, "n2/1", is_sealed=True, has_had_children=True)
-    assert len(Survey(held(*born, spent), ShardMap(1), 0).losses([ShardId(1)])) == 1
+    assert len(LossSurvey(held(*born, spent), ShardMap(1), 0).losses([ShardId(1)])) == 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.node.majority_loss.transactions import Known, Ledger, Settlement, Torn, questions, settle
+from kvstore.node.majority_loss.transactions import Known, Settlement, Torn, TxnLedger, questions, settle
 from kvstore.store.txn.apply import COMMITTED, NO, YES
 from kvstore.store.txn.ops import Ask, Decide
 from kvstore.types import ShardId
@@ -25,9 +25,9 @@ def settled(
     a: Known | None, b: Known | None, *, b_clock: int = 400, a_lives: bool = False, b_lives: bool = False
 ) -> Settlement:
     ledgers = {
-        A: Ledger(400, not a_lives, {} if a is None else {TXID: a}),
-        B: Ledger(b_clock, not b_lives, {} if b is None else {TXID: b}),
-        C: Ledger(400, True, {}),
+        A: TxnLedger(400, not a_lives, {} if a is None else {TXID: a}),
+        B: TxnLedger(b_clock, not b_lives, {} if b is None else {TXID: b}),
+        C: TxnLedger(400, True, {}),
     }
     return settle(ledgers)
 
@@ -86,5 +86,5 @@ def test_shards_that_lost_nothing_find_out_by_themselves() -> None:
 def test_a_living_shard_that_may_still_prepare_it_is_asked_first(
     a: Known, b_clock: int, asked: list[object]
 ) -> None:
-    ledgers = {A: Ledger(400, True, {TXID: a}), B: Ledger(b_clock, False, {})}
+    ledgers = {A: TxnLedger(400, True, {TXID: a}), B: TxnLedger(b_clock, False, {})}
     assert list(questions(ledgers)) == asked
