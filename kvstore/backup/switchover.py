@@ -90,7 +90,7 @@ class Switchover:
         target = self._ask_target()
         if target.source_id != source.id:
             raise CheckFailed(
-                f"the target, {target.name}, is no standby of this cluster, {source.name}",
+                f"the target, {target.name}, is not a standby of this cluster, {source.name}",
                 "check the direction: --endpoints is the cluster that takes writes, and --to is its standby",
             )
         if source.target_id not in ("", target.id):

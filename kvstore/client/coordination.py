@@ -438,7 +438,7 @@ class HeldClaim:
         try:
             ttl_s = yield from execute(core, self._renewal, timeout_s, start)
         except NotFound as error:
-            self.gone(self.why_lost if self._is_over else error)  # the holder's own release is no loss
+            self.gone(self.why_lost if self._is_over else error)  # the holder's own release is not a loss
             raise
         if not self._is_over:
             self.renewed(sent_at, ttl_s)

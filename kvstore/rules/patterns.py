@@ -108,7 +108,7 @@ class Pattern:
 
     def _problems(self) -> Iterator[str]:
         if self.method and self.method not in METHODS:
-            yield f"{self.method:.20} is no HTTP method; write one like GET or POST, or none for all methods"
+            yield f"{self.method:.20} is not an HTTP method; write one like GET or POST, or none for all"
         if not self.path.isprintable():
             yield "it contains an invisible character"
         if "." in self._segments or ".." in self._segments:

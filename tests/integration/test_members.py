@@ -46,7 +46,7 @@ def nodes(cluster: LocalCluster) -> dict[str, dict[str, Any]]:
 def wait_for_member(cluster: LocalCluster, name: str) -> None:
     end = time.monotonic() + WAIT_S
     while nodes(cluster).get(name, {}).get("state") != "member":
-        assert time.monotonic() < end, f"{name} is no member: {nodes(cluster)}"
+        assert time.monotonic() < end, f"{name} is not a member: {nodes(cluster)}"
         time.sleep(0.2)
 
 

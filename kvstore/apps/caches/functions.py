@@ -104,7 +104,7 @@ def spellings(call: FunctionCall) -> Iterator[FunctionCall]:
 
 
 def warn_if_impossible(call: FunctionCall) -> None:
-    """Log that `forget` got arguments which the function does not take. It is no error, because earlier
+    """Log that `forget` got arguments which the function does not take. It is not an error, because earlier
     releases returned False. A wrapper's own signature counts, since it may add arguments."""
     try:
         signature = inspect.signature(call.function, follow_wrapped=False)

@@ -129,7 +129,7 @@ def _untagged(described: Any) -> Any:
         case ["enum", name, value]:
             kind = _class_of(name)
             if not issubclass(kind, Enum):
-                raise LookupError(f"{name} is no enum")
+                raise LookupError(f"{name} is not an enum")
             return kind(_untagged(value))
         case ["record", name, names, *values]:
             return _record(_class_of(name), names, [*map(_untagged, values)])

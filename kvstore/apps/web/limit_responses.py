@@ -13,7 +13,7 @@ _STATE: Final = re.compile(r'"(?P<policy>[^"]+)";r=(?P<remaining>[0-9]{1,20});t=
 
 
 def status_of(status: int, verdict: Verdict) -> int:
-    """Return the status for a response of `on_refused`. Frameworks default to 200, which is no rejection."""
+    """Return the status for a response of `on_refused`. Frameworks default to 200, which means success."""
     return verdict.status if status == 200 else status
 
 

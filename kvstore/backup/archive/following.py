@@ -111,7 +111,7 @@ class Archiver:
         directory = self._directory
         all_series = layout.series_in(directory)
         if not all_series and {each.name for each in directory.iterdir()} - {LOCK, FOUND_BY_FSCK}:
-            raise Misuse(f"{directory} is not empty, and no archive", "name another directory")
+            raise Misuse(f"{directory} is neither empty nor an archive", "name another directory")
         cluster = cluster_of(driver)
         place = f"{socket.gethostname()}:{directory.resolve()}".encode(errors="replace")
         name = f"archive-{sha256(place).hexdigest()[:8]}"

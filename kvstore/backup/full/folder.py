@@ -104,6 +104,6 @@ def _remove(directory: Path, manifest: Manifest | None, report: OnEvent) -> None
     if manifest is not None:
         files.remove(directory, manifest)
     if any(directory.iterdir()):
-        report(Trouble(f"{directory} stays, because it has files that are no part of its backup"))
+        report(Trouble(f"{directory} stays, because it has files that are not part of its backup"))
     else:
         directory.rmdir()

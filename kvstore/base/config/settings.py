@@ -169,7 +169,7 @@ class History(SettingsGroup, frozen=True):
         float, Meta(ge=0, le=525_600), "minutes of the shard clock that old versions stay readable"
     ] = 10.0
     bytes: Annotated[
-        int, Meta(ge=0, le=1 << 50), "bytes of old versions per shard, etcd's too; 0 is no bound"
+        int, Meta(ge=0, le=1 << 50), "bytes of old versions per shard, etcd's too; 0 means no bound"
     ] = 0
 
 

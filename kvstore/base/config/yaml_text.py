@@ -239,7 +239,9 @@ class _Builder:
                 text, value, expected, self._words, is_among_text=is_among_text
             )
         except (ValueError, LookupError, OverflowError):
-            self._refuse(node, f"{shown(text)} is no {node.tag.removeprefix(_TAG)}: put text in quotes")
+            self._refuse(
+                node, f"{shown(text)} is not a valid {node.tag.removeprefix(_TAG)}: put text in quotes"
+            )
         if isinstance(meant, float) and not math.isfinite(meant):
             line = node.start_mark.line + 1
             raise ConfigError(self._file, path, f"expected a finite number, found {value} in line {line}")

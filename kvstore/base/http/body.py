@@ -125,7 +125,7 @@ class ChunkedBody:
         elif line == b"\r\n":
             self.is_complete = True
         elif not _FIELD_LINE.fullmatch(line):
-            raise _malformed("its trailer has a line that is no field")
+            raise _malformed("its trailer has a line that is not a field")
 
     @property
     def taken_bytes(self) -> int:

@@ -263,5 +263,5 @@ def _described(certificate: str, key: str, *, is_server: bool) -> dict[str, Any]
             getattr(error, "verify_message", "") or error.reason,
             "server" if is_server else "client",
         )
-        raise CertificateError(f"{certificate} is no certificate for a {role}: {reason}") from error
+        raise CertificateError(f"{certificate} is not a certificate for a {role}: {reason}") from error
     return (asking if is_server else answering).getpeercert() or {}

@@ -142,7 +142,7 @@ def _nothing_found(choices: Choices, moment: str) -> Failure:
         "check the prefix and the moment",
     )
     if choices.space != "http":
-        return Failure(f"there are {problem}", exit_codes.NOT_FOUND, f"{step}; a prefix is no pattern")
+        return Failure(f"there are {problem}", exit_codes.NOT_FOUND, f"{step}; a prefix is not a pattern")
     step += f". For the keys of the etcd and Redis ports, {_OF_PORTS}"
     return Failure(f"the HTTP API has {problem}", exit_codes.NOT_FOUND, step)
 

@@ -29,8 +29,8 @@ def promote(settings: Settings) -> None:
     can write to it again. This cannot be undone, and it does not stop the source: keep clients away from it.
     While the source runs, use `kvctl cluster switchover`.
 
-    If the command is interrupted, repeat it. The exit code is 7 if the cluster is no standby, or has no whole
-    cut.
+    If the command is interrupted, repeat it. The exit code is 7 if the cluster is not a standby, or has no
+    whole cut.
 
     \b
     Examples:

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 SIGNAL_CHECK_S = 0.5
 """How often the main thread wakes up. Python handles signals only there, even one that the kernel gave to
 another thread."""
-_NOT_PLAIN = "the handler must be a plain function and no generator; for an async def, use AsyncClient"
+_NOT_PLAIN = "the handler must be a plain function, not a generator; for an async def, use AsyncClient"
 
 
 class JobRenewer(Renewer):

@@ -52,7 +52,7 @@ class Response:
             head, end, data = (self._rest + data).partition(b"\r\n\r\n")
             if not end:
                 if not head.startswith(b"HTTP/"[: len(head)]):
-                    raise ValueError("this is no HTTP/1.1")
+                    raise ValueError("this is not HTTP/1.1")
                 if len(head) > HEAD_BYTES_MAX:
                     raise ValueError("the head of the answer has no end")
                 self._rest = head
@@ -74,7 +74,7 @@ class Response:
         first, *lines = head.decode("latin-1").split("\r\n")
         version, _, status = first.partition(" ")
         if not version.startswith("HTTP/1.") or not status[:3].isdigit():
-            raise ValueError("this is no HTTP/1.1")
+            raise ValueError("this is not HTTP/1.1")
         if status[0] == "1":  # an informational response, which precedes the real one
             return
         headers = self.headers

@@ -644,7 +644,7 @@ class _Again(Exception):
 
 
 def suspicion(routes: Routes, failure: Failure) -> str:
-    """Advice to append to a failure, if no endpoint has ever answered and this one hangs up or is no HTTP."""
+    """Advice to add to a failure, if no endpoint has ever answered and this one hangs up or is not HTTP."""
     if routes.has_answer or failure.fault not in (Fault.LOST, Fault.GARBLED):
         return ""
     return f"; a Redis port does that, and a peer port with TLS: {codec.USE_CLIENT_PORT}"

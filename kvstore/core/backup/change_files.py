@@ -104,7 +104,7 @@ class Reader:
                 if [each.rows for each in self._blocks] != [[]]:
                     raise Corrupt(f"{self._name}: something follows its trailer")
                 return
-            item: Item = self._content(block, index, Item)  # type: ignore[arg-type] # a union is no `type`
+            item: Item = self._content(block, index, Item)  # type: ignore[arg-type] # a union is not a `type`
             self.at += len(block.packed)
             if isinstance(item, Cut):
                 self.last, self.cut_end = item, self.at

@@ -38,7 +38,7 @@ class Reader:
         self._read: list[BackupFile] = []
         found = stream.read(len(MAGIC))
         if found != MAGIC:
-            what = "is no backup stream; if it is encrypted or compressed, undo that first"
+            what = "is not a backup stream; if it is encrypted or compressed, undo that first"
             raise Corrupt(f"the input {what if found else 'is empty'}")
         self.manifest = _manifest_in(blocks.read_part(stream, "first manifest"), "first manifest")
         """The stream's first manifest, which has no sizes or checksums yet."""
@@ -64,4 +64,4 @@ def _manifest_in(found: Iterator[Block], name: str) -> Manifest:
     match [block.rows for block in islice(found, 3)]:
         case [[[bytes(text)]], []]:
             return manifest.decode(text, name)
-    raise Corrupt(f"{name}: intact, but no manifest")
+    raise Corrupt(f"{name}: intact, but not a manifest")

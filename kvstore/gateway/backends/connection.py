@@ -194,7 +194,7 @@ class BackendConnection(asyncio.Protocol):
     # --- events of the transport ------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are no subclass of asyncio's.
+        # uvloop's transports are not subclasses of asyncio's.
         self._transport = cast("asyncio.Transport", transport)
 
     def pause_writing(self) -> None:

@@ -15,7 +15,7 @@ _METHOD: Final = re.compile(r"[A-Za-z-]{1,32}")
 def asked_method(call: GatewayCall) -> str | None:
     """The method that a preflight asks about; None for any other request. Raises: InvalidArgument.
 
-    A request with a body is no preflight: a backend that ignores the method would act on that body."""
+    A request with a body is not a preflight: a backend that ignores the method would act on that body."""
     request = call.request
     if call.method != "OPTIONS" or request.body or request.upload is not None:
         return None

@@ -28,7 +28,7 @@ def in_force(config: Config, identity: DirectoryIdentity) -> tuple[Config, list[
     proposal = identity.accepted
     if not identity.is_member or proposal is None:
         if is_extra(identity.node):
-            raise DirectoryRefused(f"node {identity.node} is no member, and only its main node can add it")
+            raise DirectoryRefused(f"node {identity.node} is not a member, and only its main node can add it")
         return config, []
     effective = replace(
         config,

@@ -153,7 +153,7 @@ class Membership:
         def wanted(stored: bytes | None) -> bytes | None:
             record = self._held(node, stored)
             if record is None:
-                raise NotFound(f"there is no node {node}: {', '.join(self._map.present())} are")
+                raise NotFound(f"there is no node {node}; the members are: {', '.join(self._map.present())}")
             if record.state == REMOVED:
                 return None
             if is_expected(record):

@@ -110,5 +110,5 @@ def initial_map(
         cluster_map.nodes.setdefault(identity.node, record_of(written, identity, features))
         for node in sorted({*written.node_ids()} - {*cluster_map.nodes}):
             advice = f"`kvctl node add {node}` says how to add it"
-            log.warning("%s: nodes: %s is no member: %s", config.file, node, advice)
+            log.warning("%s: nodes: %s is not a member: %s", config.file, node, advice)
     return cluster_map

@@ -158,7 +158,9 @@ def replacement(
     node = node_of(lost)
     mine = incarnations(configuration, node)
     if not mine or incarnation_of(mine[-1]) < incarnation_of(lost):
-        raise InvalidArgument(f"{lost} is no member of the shard: {', '.join(configuration.members())} are")
+        raise InvalidArgument(
+            f"{lost} is not among the shard's members: {', '.join(configuration.members())}"
+        )
     if mine[-1] != lost:
         return mine[-1], None
     if configuration.is_joint:

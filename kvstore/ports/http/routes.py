@@ -66,7 +66,7 @@ class Route(NamedTuple):
     body_limit: str = ""
     """The setting in `config.Limits` that bounds the body. Without one, the body may have 64 KiB."""
     answers: Mapping[int, tuple[str, Any]] = {200: ("Done.", None)}
-    """For each status that is no error: its meaning, and the body."""
+    """For each status that is not an error: its meaning, and the body."""
     errors: tuple[int, ...] = (503, 504)
     """The statuses of errors, beside 400, 401 and 403."""
     is_nestable: bool = False

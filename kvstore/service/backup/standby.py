@@ -154,7 +154,7 @@ class Standbys:
     async def promote(self, context: Context, after: bytes = b"") -> Promotion:
         """Make the standby writable at its last whole cut. `after` comes from the previous answer.
 
-        Raises: StandbyRefused, if this is no standby or it has no whole cut."""
+        Raises: StandbyRefused, if this is not a standby or it has no whole cut."""
         shards = self._shards(context)
         ledger = await shards.write_ledger(ops.Promote())
         if ledger is None:

@@ -92,7 +92,7 @@ class Activities:
 
 
 def _slow_requests(caller: Caller, replies: dict[NodeId, ActivityReply]) -> list[SlowRequestRow]:
-    """A caller who is no administrator sees its own requests without a key, and no other user's name."""
+    """A caller who is not an administrator sees its own requests without a key, and no other user's name."""
     sees_all = caller.is_observed or caller.rights.is_admin
     rows = []
     for node, reply in sorted(replies.items()):

@@ -151,7 +151,7 @@ class ClusterControl:
         self._require_member()
         cluster_map, router = self._node.cluster_map, self._node.router
         if node not in (present := cluster_map.present()):
-            raise NotFound(f"there is no node {node}: {', '.join(present)} are", node=node)
+            raise NotFound(f"there is no node {node}; the members are: {', '.join(present)}", node=node)
         before = await self._node.status.ask_all()
         until = min(self._runtime.now() + LAG_S, deadline - LAG_S)
         while True:

@@ -54,7 +54,7 @@ class KeyRange(msgspec.Struct, frozen=True):
     def of(
         prefix: bytes = b"", start: bytes = b"", end: bytes = b"", is_descending: bool = False
     ) -> KeyRange:
-        """Return the keys that have the prefix and also lie in [start, end). An empty `end` is no bound."""
+        """Return the keys that have the prefix and lie in [start, end). An empty `end` means no bound."""
         low, high = max(prefix, start), min(filter(None, (prefix_end(prefix), end)), default=None)
         if high is not None and high <= low:
             # This range holds only the empty key, which cannot exist.
@@ -78,7 +78,7 @@ class Cursor(msgspec.Struct, frozen=True):
 
     @staticmethod
     def unsealed(text: str) -> Cursor:
-        """Decode a cursor that `sealed` returned. Raises: InvalidArgument if `text` is no cursor."""
+        """Decode a cursor that `sealed` returned. Raises: InvalidArgument if `text` is not a cursor."""
         match api.unseal("cursor", text):
             case [bytes(start), bytes() | None as end, bool(descending), bytes(after), [*revisions]]:
                 is_range = end is None or start < end

@@ -76,7 +76,7 @@ class RangeOptions(TypedDict, total=False):
     limit: Count
     """Delete at most this many keys, in key order."""
     shard: Count
-    """The shard that the op is sent to, if that is no founding shard. The result repeats it."""
+    """The shard that the op is sent to, if that is not a founding shard. The result repeats it."""
 
 
 OPTION_LEVELS: Final = {

@@ -65,7 +65,7 @@ def test_a_good_file_passes_without_a_word(check, changed):
     few_rows(
         [
             (routes("/users/:id"), "routes[0].match: '/users/:id' cannot match"),
-            (routes("PSOT /a"), "PSOT is no HTTP method"),
+            (routes("PSOT /a"), "PSOT is not an HTTP method"),
             (routes("TRACE /a"), "the gateway refuses TRACE"),
             (routes("/a%2Fb"), "the gateway refuses such requests"),
             (routes("/a;v=1"), "the gateway refuses such requests"),

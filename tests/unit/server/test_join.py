@@ -53,7 +53,7 @@ def wait_for_member(cluster: Process) -> dict[str, object]:
         if len(rows) == 2 and rows[1]["state"] == "member" and rows[1]["up"]:
             return dict(rows[1])
         time.sleep(0.05)
-    raise AssertionError("n2 is no member")
+    raise AssertionError("n2 is not a member")
 
 
 def test_a_node_joins_without_a_file_and_goes_on_when_started_again(cluster: Process) -> None:

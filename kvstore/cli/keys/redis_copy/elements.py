@@ -143,7 +143,7 @@ def fingerprint(kind: bytes, index: int, element: Element) -> int:
 
 def reader(source: Readable, kind: bytes, name: bytes) -> Callable[[], Iterator[Element]]:
     """Returns a function that yields the elements of a key of any size, or raises Changed or LeftOut.
-    Every reading of a stream ends where the first did, so that appending to it is no change."""
+    Every reading of a stream ends where the first did, so that appending to it is not a change."""
     if kind == b"stream":
         first_facts = cache(lambda: fields_of(ask(source, b"XINFO", b"STREAM", name)))
         return partial(_stream, source, name, first_facts)

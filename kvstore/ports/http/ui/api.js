@@ -11,7 +11,7 @@ const TOKEN = "kvstore.token";
 /** Dispatches "up" and "down" as the node answers or not, and "unauthenticated". */
 export const node = new EventTarget();
 
-/** The token lasts as long as the tab. It is no cookie, so the browser never sends it for another site. */
+/** The token lasts as long as the tab. It is not a cookie, so the browser never sends it for another site. */
 export const token = {
   get: () => sessionStorage.getItem(TOKEN),
   set: (text) => sessionStorage.setItem(TOKEN, text),

@@ -12,7 +12,7 @@ local KINDS = {
 }
 
 -- Returns a function that reads the next option of a format. Given the offset in the record, it returns the
--- option, its size, the padding before it, and whether it is big-endian. An option that is no field has size 0.
+-- option, its size, the padding before it, and whether it is big-endian. An option that is not a field has size 0.
 local function options_of(format)
   format = match(format, "^%Z*")
   local at, alignment, is_big = 1, 1, false

@@ -56,7 +56,7 @@ class Master:
         self._replaced_at = math.inf
         """Without another check by then, this process was frozen for so long that its clients have moved."""
         self._patience_checks = 1.5 * self._silence_s / CHECK_S
-        """Outlasts an election. Checks are counted, so that a pause of this process is no long trouble."""
+        """Outlasts an election. Checks are counted, so that a pause of this process is not an outage."""
         self._unready_checks = self._patience_checks
         self._check_count = self._cut_off_checks = 0
         self._own = Fitness.CUT_OFF

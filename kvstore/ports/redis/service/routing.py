@@ -58,7 +58,7 @@ class Routing:
             message = unpack_request(forward.parcel)
             if isinstance(message, Request):
                 if not math.isfinite(message.began_s + message.held_until_s):
-                    raise msgspec.ValidationError("its time is no number")
+                    raise msgspec.ValidationError("its time is not a number")
                 message = _shifted(message, self._now())
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             done(None, InvalidArgument(f"{self._backend.view.me} cannot read the commands: {error}"))

@@ -162,7 +162,7 @@ def test_a_node_is_not_given_up_where_a_shard_would_lose_its_majority(script: Sc
 
 def test_an_unknown_node_is_named(script: Script) -> None:
     status, problem = ask(script, "POST", "/v1/nodes/n9/drain")
-    assert (status, problem["detail"]) == (404, "there is no node n9: n1, n2, n3, n4 are")
+    assert (status, problem["detail"]) == (404, "there is no node n9; the members are: n1, n2, n3, n4")
 
 
 def test_an_id_that_was_reserved_by_mistake_is_given_back_at_once(script: Script) -> None:

@@ -49,7 +49,7 @@ def test_a_section_with_all_its_lines_commented_out_is_empty() -> None:
         ("[1, 2]", "cluster.yaml: expected a mapping with cluster and nodes, found a list"),
         ("a: [", "cluster.yaml: expected YAML: line 1, column 5: "),
         ("a: &a [*a]", "cluster.yaml: expected YAML: line 1, column 4: "),
-        ("a: !!bool maybe", "cluster.yaml: expected YAML: line 1, column 4: 'maybe' is no bool"),
+        ("a: !!bool maybe", "cluster.yaml: expected YAML: line 1, column 4: 'maybe' is not a valid bool"),
         ("? [a]\n: b", "cluster.yaml: expected YAML: "),
         ("a: !!python/object:os.system x", "cluster.yaml: expected YAML: "),
         ("cluster: demo", "cluster.yaml: expected 'nodes', which is missing"),

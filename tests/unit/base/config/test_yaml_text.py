@@ -107,7 +107,7 @@ def repeated(first, template, times):
             marks=pytest.mark.slow,
         ),
         ("a: 1\nb: !!set {x}", "line 2, column 4: the tag"),
-        ("a: !!int ''", "line 1, column 4: '' is no int"),
+        ("a: !!int ''", "line 1, column 4: '' is not a valid int"),
         ("a: 0x" + "f" * 5000, "line 1, column 4: "),
         ('a: "\\ud800"', "line 1, column 4: '\\ud800' has half of a surrogate pair"),
         ("a: {<<: 1}", "<< takes mappings, found 1"),

@@ -44,7 +44,7 @@ def test_what_cannot_be_used_is_refused_by_name(made: Certificates, tmp_path: Pa
         (one._replace(certificate=str(tmp_path / "none")), "none: No such file"),
         (one._replace(certificate=str(nonsense)), "expected a PEM certificate in "),
         (one._replace(ca=str(nonsense)), "nonsense: expected PEM certificates of authorities"),
-        (made.client("ann"), "ann.crt is no certificate for a server"),
+        (made.client("ann"), "ann.crt is not a certificate for a server"),
     ):
         with pytest.raises(CertificateError, match=message):
             Certificate(files)

@@ -411,7 +411,7 @@ def test_wrong_directories_are_refused_unchanged(script, followed, tmp_path):
     before, script.id = contents(tmp_path), "c2"
     with pytest.raises(BackupError, match="archive of another cluster: shop with the id c1"):
         script.follow(followed.parent, until=20, keep=1)
-    with pytest.raises(BackupError, match="not empty, and no archive"):
+    with pytest.raises(BackupError, match="neither empty nor an archive"):
         script.follow(tmp_path, until=20)
     assert contents(tmp_path) == before
     with folder.locked(followed.parent):

@@ -149,7 +149,7 @@ def test_a_lost_learner_makes_room_for_the_next() -> None:
 
 def test_a_replica_that_never_was_a_member_cannot_be_lost() -> None:
     for stranger in ("n4/1", "n1/7"):
-        with pytest.raises(InvalidArgument, match="is no member"):
+        with pytest.raises(InvalidArgument, match="is not among the shard's members"):
             replacement(THREE, ReplicaId(stranger), WELL)
 
 

@@ -185,7 +185,7 @@ def _needs_store(command: CommandOrMulti) -> bool:
 
 
 def _is_eval(words: list[bytes] | bytes) -> TypeGuard[list[bytes]]:
-    """Whether this is EVAL or a variant. `bytes` is no command, but a ready-made reply inside a MULTI."""
+    """Whether this is EVAL or a variant. `bytes` is not a command, but a ready-made reply inside a MULTI."""
     return isinstance(words, list) and len(words) > 2 and words[0].lower() in _EVALS
 
 
