@@ -20,7 +20,7 @@ def history_of(text):
 
 
 @pytest.mark.parametrize("text", ["- +a +b |ab -a a|b", "+a? +b |b", "+a? +b |ba", "+a +b -? -b - ab|"])
-def test_a_queue_may_do_this(text):
+def test_the_checker_accepts_a_valid_queue_history(text):
     assert check(list(history_of(text))) == []
 
 
@@ -41,6 +41,6 @@ def test_a_queue_may_do_this(text):
         ("+a? |a |", "later gone"),
     ],
 )
-def test_a_queue_may_not_do_this(text, complaint):
+def test_the_checker_rejects_an_invalid_queue_history(text, complaint):
     [violation] = check(list(history_of(text)))
     assert complaint in violation

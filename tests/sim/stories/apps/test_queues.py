@@ -139,7 +139,7 @@ def test_a_take_whose_caller_has_left_loses_nothing() -> None:
     assert job["deliveries"] == 1
 
 
-def test_the_node_that_a_caller_has_left_does_not_give_back_what_the_retry_holds() -> None:
+def test_an_abandoned_take_does_not_release_the_item_that_its_retry_holds() -> None:
     script = started()
     put(script, "a")
     script.cut(N1, N2)

@@ -101,7 +101,7 @@ def test_its_pin_keeps_a_slow_backup_readable_under_the_next_leader() -> None:
 
 
 @pytest.mark.slow
-def test_what_is_carried_out_in_one_shard_only_is_waited_for() -> None:
+def test_a_backup_waits_for_a_transaction_that_only_one_shard_has_applied() -> None:
     bank = Bank()
 
     def lose_a_decision(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
@@ -182,7 +182,7 @@ def restore_step(script: Script, at: NodeId, step: str, **fields: Any) -> Any:
     return _decode(response.body)
 
 
-def test_users_and_roles_come_along() -> None:
+def test_users_and_roles_are_restored() -> None:
     def users(script: Script, at: NodeId) -> list[Any]:
         response = script.ask(at, "GET", "/v1/backup/meta", b"", ACCEPT)
         assert response.status == 200, response
@@ -203,7 +203,7 @@ def test_users_and_roles_come_along() -> None:
     assert target.process(N1).node.cluster_map.nodes[N1].host
 
 
-def test_a_restored_lease_is_still_its_owners() -> None:
+def test_a_restored_lease_keeps_its_owner() -> None:
     script = secured()
     begun = restore_step(script, N1, "begin", id=b"backup", revision=1 << 50)["id"]
     rows = [[b"anns", 60_000, b"ann"], [b"eves", 60_000, b"eve"], [b"free", 60_000]]

@@ -220,7 +220,7 @@ def pruned(directory, keep):
     return [read_manifest(full.path).shards[0].revision for full in fulls]
 
 
-def test_a_young_or_incomplete_backup_displaces_none(followed, monkeypatch):
+def test_no_backup_is_pruned_for_a_young_or_incomplete_one(followed, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(retention, "GRACE_S", 3600)
         assert pruned(followed.parent, 1) == [0, 5]
@@ -262,7 +262,7 @@ def test_a_running_restore_keeps_its_files_and_writes_none(followed):
 
 
 @pytest.mark.slow
-def test_a_killed_restore_holds_nothing(followed):
+def test_a_killed_restore_does_not_keep_its_backup_from_pruning(followed):
     program = f"""
 import pathlib
 from kvstore.backup.archive import folding

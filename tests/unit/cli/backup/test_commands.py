@@ -159,7 +159,7 @@ def test_a_backup_is_restored_step_by_step(
     )
 
 
-def test_a_restore_that_fails_opens_nothing(
+def test_a_failed_restore_leaves_the_store_closed(
     run: Run, filled: LiveCluster, new: LiveCluster, tmp_path: Path
 ) -> None:
     run("backup", "create", str(tmp_path))
@@ -297,7 +297,7 @@ def test_a_node_that_would_drop_the_users_is_not_opened(run: Run, new: LiveClust
 @pytest.mark.parametrize(
     "place", few(["s3://bucket/monday", "file:///b", "ann@vault:b", "vault:/b", "~/b", ""], 2)
 )
-def test_what_is_no_local_directory_does_not_become_one(
+def test_a_destination_that_is_not_a_local_path_is_refused(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, place: str
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -330,7 +330,9 @@ def test_a_backup_in_a_directory_with_an_odd_name_can_be_read(
     ],
     ids=["deep", "no text", "no time", "no zone", "outside", "no shards"],
 )
-def test_an_odd_manifest_is_named(run: Run, tmp_path: Path, pattern: bytes, odd: bytes) -> None:
+def test_an_invalid_manifest_is_reported_with_exit_code_7(
+    run: Run, tmp_path: Path, pattern: bytes, odd: bytes
+) -> None:
     run("backup", "create", str(tmp_path))
     path = tmp_path / "manifest.json"
     text = re.sub(pattern, lambda _: odd, path.read_bytes().rsplit(b"\n", 2)[0])

@@ -33,7 +33,7 @@ def backups(where: Path) -> set[Path]:
     return {each for each in where.iterdir() if each.is_dir()}
 
 
-def test_the_newest_stay(run: Run, filled: LiveCluster, tmp_path: Path) -> None:
+def test_keep_deletes_all_but_the_newest_backups(run: Run, filled: LiveCluster, tmp_path: Path) -> None:
     _, second = dated(run, tmp_path, 2001), dated(run, tmp_path, 2002)
     made = create(run, tmp_path, 2)
     assert backups(tmp_path) == {second, made}
@@ -75,7 +75,7 @@ def test_a_failed_run_deletes_no_backup_and_leaves_no_files(
     assert backups(tmp_path) == {old}
 
 
-def test_wrong_places_are_refused(run: Run, tmp_path: Path) -> None:
+def test_keep_refuses_a_backup_stdout_and_a_locked_folder(run: Run, tmp_path: Path) -> None:
     assert run("backup", "create", str(dated(run, tmp_path, 2001)), "--keep", "1").exit_code == 2
     assert run("backup", "create", "-", "--keep", "1").exit_code == 2
     with folder.new_directory(tmp_path, print):
@@ -121,7 +121,7 @@ def test_a_backup_stays_while_it_is_read(run: Run, tmp_path: Path) -> None:
     assert {create(run, tmp_path, 1)} == backups(tmp_path)
 
 
-def test_a_backup_stays_if_its_successor_has_rotted(run: Run, tmp_path: Path) -> None:
+def test_a_backup_is_kept_if_the_next_one_is_damaged(run: Run, tmp_path: Path) -> None:
     old, rotten = dated(run, tmp_path, 2001), dated(run, tmp_path, 2002)
     (rotten / "shard-0").write_bytes((rotten / "shard-0").read_bytes()[::-1])
     assert {old, rotten, create(run, tmp_path, 2)} == backups(tmp_path)

@@ -23,7 +23,7 @@ from tests.support.kvctl import run_kvctl
 from tests.support.scripted_stream import Script
 
 
-def test_it_never_copies_a_cluster_that_has_taken_the_place_of_the_source() -> None:
+def test_the_mirror_never_copies_a_cluster_that_has_replaced_its_source() -> None:
     ids, steps = iter(("aa", "bb")), []
 
     def target(call, _):

@@ -49,7 +49,7 @@ def test_times_are_read(text, expected):
         "0001-01-01T00:00+09:00",
     ],
 )
-def test_other_texts_are_refused(text):
+def test_malformed_times_are_refused(text):
     with pytest.raises(InvalidArgument):
         parse(text, NOW)
 

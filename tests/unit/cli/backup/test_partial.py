@@ -15,7 +15,7 @@ from tests.unit.cli.conftest import Run, cluster_of
 @pytest.mark.slow
 @cluster_of(3, replication=1)
 @pytest.mark.parametrize("has_meta", [True, False])
-def test_it_holds_the_serving_shards_and_names_the_others(
+def test_a_partial_backup_has_the_serving_shards_and_names_the_others(
     run: Run,
     cluster: LiveCluster,
     new: LiveCluster,
@@ -47,7 +47,7 @@ def test_it_holds_the_serving_shards_and_names_the_others(
     assert set(new.keys) == {cluster.key_of_shard(shard) for shard in kept}
 
 
-def test_it_is_an_ordinary_backup_while_all_shards_serve(
+def test_partial_makes_an_ordinary_backup_while_all_shards_serve(
     run: Run, filled: LiveCluster, tmp_path: Path
 ) -> None:
     made = run("backup", "create", str(tmp_path), "--partial", "-o", "json")

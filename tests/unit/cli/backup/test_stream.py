@@ -88,7 +88,7 @@ def test_a_whole_block_that_is_lost_is_noticed(stream: bytes) -> None:
 
 
 @pytest.mark.parametrize(("content", "text"), [(b"", "is empty"), (b"\x1f\x8b" * 20, "compressed")])
-def test_other_input_is_named(run: Run, content: bytes, text: str) -> None:
+def test_input_that_is_not_a_backup_stream_is_reported(run: Run, content: bytes, text: str) -> None:
     found = run("backup", "verify", "-", stdin=content)
     assert (found.exit_code, text in found.stderr) == (7, True)
 

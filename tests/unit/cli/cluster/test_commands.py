@@ -89,7 +89,7 @@ def test_a_node_is_removed_when_it_is_listed_no_more(run: Run, cluster: LiveClus
 
 @pytest.mark.slow
 @cluster_of(4, replication=3)
-def test_nobody_has_to_wait_for_it(run: Run, cluster: LiveCluster) -> None:
+def test_node_rm_no_wait_prints_the_pending_moves(run: Run, cluster: LiveCluster) -> None:
     expected = {"node": "n3", "moves": replicas_by_node(cluster)["n3"]}
     assert json.loads(run("node", "rm", "n3", "--no-wait", "-o", "json").stdout) == expected
 

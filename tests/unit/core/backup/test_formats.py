@@ -63,12 +63,12 @@ def test_a_later_format_is_named() -> None:
         manifest.decode(manifest.encode(msgspec.structs.replace(WHOLE, format=4)), "m")
 
 
-def test_nobody_rests_while_answers_are_quick() -> None:
+def test_a_backup_does_not_pause_while_reads_are_quick() -> None:
     pace = Pace()
     assert [pace.rest_s(took_s, 1000, 100_000) for took_s in (0.01, 0.015, 0.02, 0.01)] == [0.0] * 4
 
 
-def test_the_rest_grows_with_what_others_take() -> None:
+def test_the_pause_grows_with_the_delay_of_a_read() -> None:
     pace = Pace()
     pace.rest_s(0.01, 1000, 100_000)
     assert 0 < pace.rest_s(0.03, 1000, 100_000) < pace.rest_s(0.06, 1000, 100_000) < REST_S_MAX
@@ -82,7 +82,7 @@ def test_many_small_shards_of_a_busy_store_rest_no_longer_than_one_with_all_thei
     assert 0 < sum(pace.rest_s(0.5, 1, 20) for _ in range(200)) <= REST_S_MAX
 
 
-def test_a_rate_is_kept() -> None:
+def test_pauses_keep_a_backup_within_its_rate_limit() -> None:
     assert Pace(1e6).rest_s(0.1, 10, 500_000) == pytest.approx(0.4)
 
 

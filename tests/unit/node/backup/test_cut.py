@@ -57,7 +57,7 @@ def test_open_transactions_are_waited_for() -> None:
     assert found.is_done
 
 
-def test_what_stays_open_is_let_go_on_and_tried_again_later() -> None:
+def test_a_transaction_that_stays_open_ends_the_pause_and_the_cut_is_retried() -> None:
     desk = Desk()
     desk.open[Y] = 1
     found = desk.cut()
@@ -82,7 +82,7 @@ def test_revisions_do_not_count_where_a_pause_was_over_before_all_were_named() -
     assert found.is_done
 
 
-def test_it_gives_up_at_the_deadline() -> None:
+def test_the_cut_fails_at_its_deadline() -> None:
     desk = Desk()
     desk.lost.add(Z)
     found = desk.cut(deadline_s=5.0)
@@ -91,7 +91,7 @@ def test_it_gives_up_at_the_deadline() -> None:
         found.result()
 
 
-def test_a_shard_without_a_leader_ends_it() -> None:
+def test_the_cut_fails_if_a_shard_has_no_leader() -> None:
     desk = Desk()
     desk.shards.script = lambda shard, op: NoLeader("nobody") if shard == Y else desk.say(shard, op)
     with pytest.raises(NoLeader):

@@ -88,7 +88,7 @@ def test_the_holder_of_a_lock_is_left_out() -> None:
     assert [key for key, *_ in pages(node)] == [b"a"]
 
 
-def test_what_can_not_be_read_is_refused() -> None:
+def test_a_missing_or_future_revision_and_an_unknown_shard_are_refused() -> None:
     node = ApiNode()
     node.problem(node.ask("GET", "/v1/backup/0"), 400, "invalid-argument")
     node.problem(node.ask("GET", "/v1/backup/0?revision=7"), 400, "revision-in-future")

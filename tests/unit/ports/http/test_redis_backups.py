@@ -70,6 +70,6 @@ def test_a_collection_that_expired_during_an_earlier_attempt_does_not_return():
         2,
     ),
 )
-def test_a_row_that_is_no_record_of_a_database_is_refused(name, row):
+def test_a_row_outside_the_redis_databases_is_refused(name, row):
     node = ApiNode()
     assert step(node, name, done(node, "begin", revision=REVISION)["id"], rows=[row]).status == 400

@@ -65,7 +65,7 @@ def test_a_store_is_filled_and_then_opened() -> None:
         4,
     ),
 )
-def test_nobody_else_is_served_meanwhile(method: str, target: str, body: Any) -> None:
+def test_clients_are_refused_during_a_restore(method: str, target: str, body: Any) -> None:
     node = ApiNode()
     filled(node)
     reply = node.ask(method, target) if body is None else node.ask_json(method, target, body)
@@ -86,7 +86,7 @@ def test_steps_may_be_repeated() -> None:
     assert node.value("plain") == b"newer"
 
 
-def test_a_store_that_holds_something_is_left_alone() -> None:
+def test_a_restore_refuses_a_store_that_is_not_empty() -> None:
     node = ApiNode()
     node.put("mine")
     assert "holds 1 keys" in node.problem(step(node, "begin"), 400, "invalid-argument")["detail"]
@@ -121,7 +121,7 @@ def test_a_restore_that_is_given_up_leaves_an_empty_store() -> None:
     assert (node.value("plain"), node.value("late")) == (b"1", None)
 
 
-def test_what_is_no_step_is_refused() -> None:
+def test_a_malformed_restore_step_is_refused() -> None:
     node = ApiNode()
     node.problem(step(node, "nonsense"), 400, "invalid-argument")
     node.problem(step(node, "keys", rows=[[b"a"]]), 400, "invalid-argument")

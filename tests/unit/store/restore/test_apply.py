@@ -63,7 +63,7 @@ def test_no_command_of_a_client_does_anything_meanwhile(tablet: Tablet) -> None:
     assert tablet.run_as(identity, put).results[0][0] == OK, "no session has kept the refusal"
 
 
-def test_it_is_closed_after_a_restart_too(make_tablet: MakeTablet) -> None:
+def test_a_shard_under_restore_stays_closed_after_a_restart(make_tablet: MakeTablet) -> None:
     for kind in ("memory", "rocks"):
         tablet = begun(make_tablet(kind))
         tablet.reopen()
@@ -103,7 +103,7 @@ def test_a_tablet_with_keys_is_not_closed(tablet: Tablet) -> None:
     assert tablet.value(b"a") == b"1"
 
 
-def test_what_is_given_up_stays_closed_until_it_is_empty(
+def test_an_aborted_restore_keeps_the_shard_closed_until_it_is_empty(
     tablet: Tablet, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     begun(tablet)
@@ -116,7 +116,7 @@ def test_what_is_given_up_stays_closed_until_it_is_empty(
 
 
 @pytest.mark.parametrize("op", [commands.delete(b"a"), [99, b"a"], "text", lease_commands.Revoke(b"w", 0)])
-def test_a_restore_takes_nothing_but_what_fills(op: Any) -> None:
+def test_a_restore_op_holds_only_puts_grants_and_renewals(op: Any) -> None:
     with pytest.raises(InvalidArgument):
         commands.check(commands.encode(None, [Restore(ID, [op])]))
 
