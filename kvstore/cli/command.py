@@ -30,7 +30,8 @@ Table = dict[str, tuple[str, str]]
 """Maps a command's name to ("module:attribute", one-line help)."""
 
 _SYNONYMS = (("del", "rm", "delete", "remove"), ("ls", "list"), ("put", "set"))
-"""Each word runs the command of its row that the group has."""
+"""The words of a row are interchangeable: any of them runs the group's command that has one of these
+names."""
 _SUGGESTIONS = {
     **dict.fromkeys(("del", "rm", "delete", "remove"), ("revoke", "drop")),
     **dict.fromkeys(("put", "set", "add", "create"), ("apply", "add", "create", "set", "grant", "put")),
@@ -41,7 +42,8 @@ _SUGGESTIONS = {
     "restore": ("backup restore",),
     "expire": ("touch",),
 }
-"""Words from other tools, with the commands that come closest. These differ too much to be run unasked."""
+"""Commands of other tools, with our closest commands. Those are only suggested, because they differ too much
+to be run instead."""
 
 
 def global_options(*, is_hidden: bool = False) -> list[click.Parameter]:

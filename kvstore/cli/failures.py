@@ -83,7 +83,8 @@ def of_error(error: errors.KvError, *, is_write: bool = False) -> Failure:
     A write that failed and a write with an unknown outcome share exit code 6. Scripts tell them apart by
     searching the message for the texts of `_CERTAIN` and `_UNKNOWN`, so do not reword those texts."""
     if hasattr(error, "next_step"):
-        # Only the errors of backups have it, and other commands must start without that package.
+        # Only the errors of backups have `next_step`. Importing them here keeps other commands from loading
+        # that package.
         from kvstore.backup.errors import CheckFailed, Misuse
 
         codes = {Misuse: exit_codes.USAGE, CheckFailed: exit_codes.CHECK_FAILED}

@@ -80,7 +80,8 @@ def warn(text: str) -> None:
 
 
 def for_stderr(text: str, level: str) -> str:
-    """Escapes a message, and marks its level for systemd's journal. Elsewhere, the import is saved."""
+    """Escapes a message. Under systemd it also marks the level for the journal, and only then imports the
+    module for that."""
     if not os.environ.get("JOURNAL_STREAM"):
         return escaped(text)
     from kvstore.base.runtime.systemd import with_priority

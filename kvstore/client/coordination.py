@@ -467,7 +467,9 @@ class HeldClaim:
                     break
                 except NotFound:
                     while self.ending is not None and self.ending.is_open:
-                        yield Sleep(RENEWAL_S_MIN)  # its response tells whether this is a loss
+                        # Our own transaction may have ended the claim, so wait for its response before
+                        # calling this a loss.
+                        yield Sleep(RENEWAL_S_MIN)
                     return
                 except KvError:
                     # After any other error, a later renewal may still succeed in time.

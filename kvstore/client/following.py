@@ -28,11 +28,11 @@ _WATCH_MODULES: Final = (
     ),
     *("kvstore.base.encoding.api", "kvstore.core.placement", "msgpack"),
 )
-"""What a watch imports late. If its thread were importing one during a fork, the child would wait forever for
-that module's lock."""
+"""The modules that a watch imports lazily. They are loaded before its thread starts: if that were importing
+one during a fork, the child would wait forever for the module's lock."""
 
 log = logging.getLogger("kvstore.apps.following")
-"""Released programs configure the logger by this name."""
+"""The logger keeps this old name, because existing programs configure it."""
 
 
 class WatchCallbacks(NamedTuple):
@@ -155,7 +155,8 @@ class BackgroundWatch(_BaseWatch):
             count = self._restart_count
             try:
                 self._watch = watch = self._kv.watch(**self._options)
-                if self._end.is_set() or count != self._restart_count:  # that came before `_watch` was set
+                # A `close` or `restart` that came before `_watch` was set could not close this watch.
+                if self._end.is_set() or count != self._restart_count:
                     continue
                 with watch:
                     forks.check_call(process)

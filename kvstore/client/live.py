@@ -89,7 +89,8 @@ class _Copy(Generic[T]):
             self.error = error
             log.warning("%s; the last good value stays in use", error)
             return
-        self.answered.set()  # `on_change` may read the live value
+        # Set this first, because `on_change` may read the live value, and would wait for it.
+        self.answered.set()
         if self.on_change is not None:
             try:
                 self.on_change(self.value)
@@ -157,7 +158,8 @@ class Live(BaseLive[T]):
         self._copy.begin(self._kv.get(self._key))
         self._watch = BackgroundWatch(self._kv, self._copy.callbacks(), key=self._key, snapshot=True)
         self._watch.start()
-        # A finalizer may run in the watch's own thread, while that holds a lock which `close` needs.
+        # Close in a new thread, because the finalizer may run in the watch's own thread while that holds a
+        # lock which `close` needs.
         self._stop_when_dropped(partial(_thread.start_new_thread, self._watch.close, ()))
 
     def __enter__(self) -> Self:
@@ -223,5 +225,6 @@ class AsyncLive(BaseLive[T]):
         if self._watch is None:
             raise RuntimeError("a live value of an AsyncClient begins with `await` or `async with`")
         self._watch.check()
-        with suppress(RuntimeError):  # in a thread without the client's loop, which follows the key
+        # This fails in a thread without the client's event loop. That loop keeps following the key anyway.
+        with suppress(RuntimeError):
             self._watch.start()

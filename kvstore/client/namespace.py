@@ -35,7 +35,8 @@ FORWARDED = frozenset(
         *("lock", "semaphore", "elect", "leader", "observe", "close"),
     }
 )
-"""`Namespace.move` finds their keys and names by the names of their parameters."""
+"""The methods that a namespace forwards to its client. `Namespace.move` recognizes their keys by the
+parameters' names."""
 
 _SHOWING = tuple(prefix for prefix, reservation in RESERVED.items() if reservation.grant == "lock")
 """The prefixes of the keys that show a lock or the like under its name."""
@@ -82,20 +83,21 @@ class Namespace:
         return self._stored(codec.key_bytes(key))
 
     def _stored(self, key: bytes) -> bytes:
-        """The lock `jobs` is stored as `shop/jobs`, so its key `_locks/jobs` is `_locks/shop/jobs`."""
+        """Add the prefix to a key. In a lock's key it goes before the lock's name: `_locks/jobs` becomes
+        `_locks/shop/jobs`."""
         head = _head_of(key)
         return head + self.prefix + key[len(head) :]
 
     def _name(self, name: str | bytes) -> str | bytes:
         if not arguments.octets(name, "a name"):
-            return name  # the method refuses it
+            return name  # Leave an empty name as it is, so that the method still refuses it.
         if isinstance(name, str) and self.prefix.isascii():
             return self.prefix.decode() + name
         return self.prefix + arguments.octets(name, "a name")
 
     def _compare(self, compare: object) -> object:
         if not isinstance(compare, Compare):
-            return compare  # `commit` refuses it
+            return compare  # Pass it on unchanged, so that `commit` reports the mistake.
         return compare._replace(key=self.key(compare.key))
 
     def operation(self, operation: Operation[T]) -> Operation[T]:
@@ -182,7 +184,7 @@ def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
     is_range = "start" in signature.parameters
 
     def shown(view: Any, result: Any) -> Any:
-        # The result of `transact` is that of the caller's own function.
+        # `transact` returns whatever the caller's function did, which must not be changed.
         return result if name == "transact" else view._kvstore_namespace.shown(result)
 
     def call(view: Any, *args: Any, **keywords: Any) -> Any:

@@ -183,7 +183,8 @@ class QueueOperation(Operation[int]):
         super().__init__(name, queue_tag(queue), fields)
         self.fields = {**fields, "op": name, "queue": text}
         self.is_relative = is_relative
-        """Whether a namespace adds its prefix. A `Queue` or a `Job` has that of its own namespace already."""
+        """Whether a namespace must add its prefix to the queue's name. The name from a `Queue` or a `Job` has
+        its prefix already."""
         self.job = job
 
     def result(self, fields: dict[str, Any], *, replayed: bool = False) -> int:

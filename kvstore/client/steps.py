@@ -30,7 +30,7 @@ def run(steps: Steps[R]) -> R:
         result: R = end.value
         return result
     finally:
-        steps.close()  # runs their `finally` blocks if a Ctrl-C came between two steps
+        steps.close()  # This runs the generator's `finally` blocks if a Ctrl-C came between two steps.
 
 
 async def run_async(steps: Steps[R]) -> R:
@@ -64,7 +64,7 @@ ASYNC: Final = Runner(run_async, asyncio.sleep, asyncio.wrap_future)
 def stepwise(steps: Callable[P, Steps[R]]) -> Callable[P, R]:
     """Turn steps into a method that runs them with its object's `_runner`. The return type is that of the
     blocking class. The asyncio class wraps a public method with `awaited`, as in `base/__init__.py`."""
-    # `help` and `inspect.signature` show what the caller gets.
+    # Replace `Steps[X]` by `X`, so that `help` and `inspect.signature` show what the caller gets.
     steps.__annotations__["return"] = steps.__annotations__["return"].removeprefix("Steps[")[:-1]
 
     @wraps(steps)

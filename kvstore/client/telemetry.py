@@ -1,6 +1,7 @@
 """Debug logs of retries, and OpenTelemetry spans of calls. Neither has keys, values or tokens.
 
-This module imports neither library first. A program that has not imported one cannot have configured it.
+This module uses logging and OpenTelemetry only if the program has imported them, since it cannot otherwise
+have configured them.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ def with_spans(commands: type, **others: str) -> Callable[[T], T]:
 
 
 def _traced(method: Callable[..., Any], operation: str) -> Callable[..., Any]:
-    command = getattr(method, "__wrapped__", method)  # takes the place of `awaited`, to save a coroutine
+    # Bypass the wrapper of `awaited`, which saves one coroutine for each call.
+    command = getattr(method, "__wrapped__", method)
 
     def blocking(*args: Any, **keywords: Any) -> Any:
         if _TRACING not in modules:
@@ -63,16 +65,17 @@ def _tracer_of(provider: Any) -> Any:
 
 @contextmanager
 def _span(operation: str) -> Iterator[None]:
-    trace = __import__(_TRACING, fromlist=["*"])  # waits if another thread is still importing it
+    # Unlike `sys.modules`, this waits if another thread is still importing the module.
+    trace = __import__(_TRACING, fromlist=["*"])
     provider = trace.get_tracer_provider()
-    if isinstance(provider, trace.ProxyTracerProvider):  # none is configured
+    if isinstance(provider, trace.ProxyTracerProvider):  # No tracer is configured.
         yield
         return
     with _tracer_of(provider).start_as_current_span(
         f"kvstore {operation}",
         kind=trace.SpanKind.CLIENT,
         attributes={"db.system.name": "kvstore", "db.operation.name": operation},
-        # The text of an error may quote a key or a value.
+        # Do not record errors, because their text may quote a key or a value.
         record_exception=False,
         set_status_on_exception=False,
     ) as span:

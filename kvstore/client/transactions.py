@@ -140,7 +140,8 @@ class Committed:
 def commit(
     compares: Sequence[Compare], then: Sequence[Operation[Any]], otherwise: Sequence[Operation[Any]]
 ) -> ApiCall[Committed]:
-    compares, then, otherwise = list(compares), list(then), list(otherwise)  # a generator can be read once
+    # Make lists, because the caller may pass generators, which can be read only once.
+    compares, then, otherwise = list(compares), list(then), list(otherwise)
     if not compares and not then:
         raise InvalidArgument("a transaction needs a compare or an operation")
     for compare in compares:

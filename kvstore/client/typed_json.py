@@ -78,7 +78,8 @@ class JsonCodec(Generic[T]):
             plain = self.encode(new)
             if type(new) is not type(old):
                 return plain
-            # A validator that renames an old field could let that field undo the change.
+            # Keep the unknown fields only if the result still decodes to the new value. A validator that
+            # renames an old field could otherwise undo the change.
             with suppress(ValueError, RecursionError, msgspec.MsgspecError):
                 merged = _with_unknown(stored.removeprefix(BOM_UTF8).strip(), known, plain)
                 if merged == plain or _difference(new, self.decode(merged), False) is None:
@@ -137,8 +138,8 @@ def _with_unknown(stored: bytes, known: bytes, new: bytes) -> bytes:
 
 
 def _items_with_unknown(stored: list[bytes], known: list[bytes], new: list[bytes]) -> list[bytes]:
-    """An unchanged item is found wherever it has moved. A changed one is found by its index, if no item has
-    moved."""
+    """Like `_with_unknown`, for lists. An unchanged item is matched wherever it has moved. A changed one is
+    matched by its index, if no item has moved."""
     if len(stored) != len(known):
         return new
     stored = _in_order_of(known, stored)
@@ -158,8 +159,8 @@ def _items_with_unknown(stored: list[bytes], known: list[bytes], new: list[bytes
 
 
 def _in_order_of(known: list[bytes], stored: list[bytes]) -> list[bytes]:
-    """A set or a validator may have reordered the objects. They are paired by the fields that decoding has
-    left as they were."""
+    """Sort the stored objects like the decoded ones, which a set or a validator may have reordered. They are
+    paired by the fields that decoding has not changed."""
     if not known or not all(each.startswith(b"{") for each in (*known, *stored)):
         return stored
     sides = [[*map(msgspec.json.decode, side)] for side in (known, stored)]
@@ -203,7 +204,8 @@ def _is_same(written: Any, read: Any) -> bool:
     if isinstance(written, datetime) and isinstance(read, datetime):
         # `==` is false across zones in the hour that repeats when summer time ends.
         return written.isoformat() == read.isoformat() or written == read
-    if isinstance(written, str) and written == str(read):  # pydantic does not convert defaults
+    # pydantic leaves a default that is text as it is, but converts the same text when it reads it.
+    if isinstance(written, str) and written == str(read):
         return True
     has_no_equality = type(written) is type(read) and getattr(type(read), "__eq__", None) is _BY_IDENTITY
     return has_no_equality or (written == read) is not False
@@ -223,12 +225,12 @@ def _fields(value: Any, with_private: bool) -> dict[str, Any] | None:
 
 
 def _unparametrized(kind: type) -> type:
-    """pydantic makes a class of its own for `Page[Item]`."""
+    """Return `Page` for `Page[Item]`, for which pydantic makes a separate class."""
     return getattr(kind, "__pydantic_generic_metadata__", {}).get("origin") or kind
 
 
 def _reason(error: Exception) -> str:
-    """Leaves out the input that pydantic quotes, which may be a secret."""
+    """Describe a validation error without the input that pydantic would quote, which may be a secret."""
     if not hasattr(error, "errors"):
         return str(error) or type(error).__name__
     return "; ".join(

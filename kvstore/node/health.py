@@ -113,7 +113,7 @@ class Health:
         ]
 
     def readiness(self) -> list[Check]:
-        """The checks for all nodes that share this node's ports."""
+        """Return the readiness checks of the whole machine, whose nodes all share this node's ports."""
         checks = self._own_readiness()
         if self._config.is_supervised:
             problems = "; ".join(self._siblings.problems())
@@ -216,8 +216,9 @@ class Health:
         return sealed is None or sealed.core.leader is None
 
     def _caught_up(self) -> Check:
-        """Fails after a start until the voters have applied the first commit index that they heard. A shard
-        that has long had no leader does not count: it may need the node that is to be started next."""
+        """After a start, this check fails until each local voter has applied the first commit index that it
+        heard. A shard that has long had no leader is ignored, because it may be waiting for the node that an
+        operator starts next."""
         now, behind, is_ok = self._host.runtime.now(), [], True
         for shard, replica in self._host.replicas.items():
             lag, core = replica.lag, replica.core
@@ -226,7 +227,9 @@ class Health:
             if replica.has_applied_all:
                 self._opening.first_replicas.discard(
                     (shard, replica.me)
-                )  # It leads. `lag` learns that only at the next tick.
+                    # This replica leads, so it has caught up. `lag` notices that only at the next
+                    # tick.
+                )
             has_leader = now - lag.heard_at < JOIN_S or (core.is_leader and self._is_joining())
             if (
                 replica.machine.applied < lag.first_commit
@@ -262,7 +265,8 @@ class Health:
         return [node for node, checks in self._host.lanes.broken.items() if checks >= LASTING_CHECKS]
 
     def broken_links(self) -> str:
-        """Explain that no link to another machine works although other nodes' links do, or return ""."""
+        """Return a message if all of this node's links to other machines fail while other nodes' links work,
+        or else ""."""
         lanes, mine = self._host.lanes, machine_of(self._host.me)
         lasting = self._lastingly_broken()
         others = {node for node in self._host.peers if machine_of(node) != mine} if lasting else set()

@@ -40,7 +40,8 @@ QUIET_HEARTBEATS = 5
 """The per-node heartbeats for idle shards are sent at half the rate of `timeouts.heartbeat_ms`, but at least
 this many times per election timeout."""
 LINK_CHECK_MS_MIN = 500
-"""However short the election timeout is, TCP gets time to repeat a lost packet."""
+"""The shortest time between two checks of a link, so that TCP can resend a lost packet even with a short
+election timeout."""
 DISTANT_HEARTBEATS = 3
 """Nodes that share no shard exchange this many heartbeats per `timeouts.election_ms_max`, which is the
 silence after which a node is shown as down."""

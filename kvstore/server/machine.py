@@ -24,7 +24,8 @@ log = logging.getLogger(__name__)
 
 
 def core_count(config: Config, me: NodeId, option: int | Literal["auto"] | None) -> int:
-    """`option` overrides the node's row. Raises `ConfigError` if the machine cannot have that many."""
+    """Return how many cores to use: `option` if given, else the number in cluster.yaml. Raises `ConfigError`
+    if the machine cannot have that many."""
     row, is_linux = config.node(me), sys.platform == "linux"
     count = option or row.cores or 1
     if count == "auto":
@@ -54,7 +55,8 @@ def run(config: Config, me: NodeId, data: str, count: int) -> int:
     """Run the machine's nodes, and return the exit code."""
     config = with_cores(config, me, count)
     try:
-        # The nodes of surplus cores run until they are drained.
+        # If the number of cores was lowered, the nodes of the other cores must still run until they are
+        # drained.
         cores = sorted({*range(1, count + 1), *extra_cores(OsFiles(), data)})
         if cores != [1]:
             _check_start(config, me, data, cores)

@@ -61,8 +61,8 @@ PLAIN_PATHS = frozenset({"/livez", "/readyz"})
 HAND_OVER_S = 0.5
 """The time that a clean stop waits for peers to take over the leaderships."""
 HURRY = signal.SIGUSR1
-"""How a supervisor passes on a second stop signal. A repeated SIGTERM would not do, because systemd and
-terminals signal all of its children too."""
+"""The signal by which a supervisor tells its nodes of a second request to stop. A second SIGTERM cannot mean
+that, because systemd and terminals already send the first to all children too."""
 PING_S = 1.0
 SHARE_WAIT_S = 10.0
 SHARE_POLL_S = 0.05
@@ -272,7 +272,8 @@ class Server:
         return code
 
     async def _share_ports(self) -> None:
-        """An extra node takes no connections until it is ready, or `SHARE_WAIT_S` is over."""
+        """Start accepting connections on the machine's shared ports. An extra node first waits until it is
+        ready, for at most `SHARE_WAIT_S`."""
         until = self._runtime.now() + (SHARE_WAIT_S if is_extra(self._me) else 0)
         while not (
             self._node.health.is_ready_itself() or self._stopping.is_set() or self._runtime.now() >= until

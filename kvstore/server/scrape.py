@@ -95,7 +95,8 @@ def _fill_shards(metrics: NodeMetrics, node: Node) -> None:
 
 
 def fill_peers(metrics: NodeMetrics, node: Node) -> None:
-    """What this node sees of the others, so that alerts need no scrape of a node that is gone."""
+    """Set the metrics of what this node sees of its peers, so that alerts can report a node that can no
+    longer be scraped."""
     host, round_trips_s = node.host, node.status.round_trips_s()
     linked = {*filter(host.transport.is_connected, round_trips_s)}.difference(host.lanes.broken)
     for family in (metrics.peer_up, metrics.link_up, metrics.round_trip_min_seconds, metrics.leaders_avoid):

@@ -17,7 +17,7 @@ PATIENCE_S: Final = {"caught_up": math.inf, "other_cores": 120.0}
 
 
 async def report_start(node: Node) -> None:
-    """Returns when the node serves or stops."""
+    """Keeps systemd informed of the start, and returns when the node serves or stops."""
     runtime, reported = node.host.runtime, None
     failing_since: dict[str, float] = {}
     while reported != ("serving", True) and not node.health.is_leaving:

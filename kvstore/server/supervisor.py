@@ -39,12 +39,14 @@ RESTART_S_MIN: Final = 0.1
 RESTART_S_MAX: Final = 10.0
 """The longest pause before a restart. The pause doubles whenever a process lived for less than this."""
 FROZEN_S_MAX: Final = 5.0
-"""A process whose event loop stands still is killed, because it still gets connections. This limit is for the
-time in which none of its threads works, while a sibling runs normally."""
+"""A node is killed once its event loop has stood still this long, because it would still get connections.
+Only time counts in which none of its threads works, while a sibling runs normally."""
 HUNG_S_MAX: Final = 60.0
-"""The limit in any case, also for a process that is busy, or waits for a processor or its disk."""
+"""A node whose event loop has stood still this long is killed even if it is busy, or waits for a processor or
+its disk."""
 CLOSE_S: Final = 10.0
-"""During a stop, that limit is this much more than `timeouts.stop_s`, so that it comes before systemd's."""
+"""During a stop, a silent node is killed after `timeouts.stop_s` plus this, which is before systemd would do
+it."""
 FAILED_S: Final = 30.0
 """If every node has exited with an error within this time, the supervisor does so too."""
 
@@ -81,7 +83,7 @@ class Supervisor:
         self._run_node = run_node
         self._files = OsFiles()
         self._children = {1: Child(machine)}
-        """By their cores."""
+        """The nodes' processes, by the number of their core."""
         self._is_stopping = False
         self._exit_code = 0
 
@@ -91,10 +93,11 @@ class Supervisor:
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
         signal.setitimer(signal.ITIMER_REAL, CHECK_S, CHECK_S)
-        gc.freeze()  # or else each child's collector would write to the memory that they share
+        # Without this, each child's garbage collector would write to the shared pages, and so copy them.
+        gc.freeze()
         while not self._is_stopping or any(child.pid for child in self._children.values()):
             if not self._is_stopping:
-                with suppress(OSError):  # the main node reports it
+                with suppress(OSError):  # The main node reads the same directories, and reports any error.
                     self._follow_directories()
                 self._start_due()
             received = signal.sigwait(_SIGNALS)
@@ -130,7 +133,7 @@ class Supervisor:
                 self._children[core] = Child(identity.node)
 
     def _is_locked(self, core: int) -> bool:
-        """The main node holds the lock until it has finished adding the node."""
+        """Whether the core's directory is locked, as it is while the main node is still adding that node."""
         try:
             self._files.lock(join(directory_of(self._data, core), LOCK)).release()
         except OSError as error:
@@ -141,7 +144,7 @@ class Supervisor:
         try:
             return identity_of(self._files, self._data, core, self._machine)
         except (Fatal, OSError):
-            return None  # the main node reports it
+            return None  # The main node reads the same file, and reports the error.
 
     def _start_due(self) -> None:
         parent = os.getpid()
@@ -175,7 +178,8 @@ class Supervisor:
     # ---- ending ----------------------------------------------------------------------------------
 
     def _kill_hung(self) -> None:
-        """Counts checks instead of reading the clock, so that suspending the whole machine kills no node."""
+        """Kill the nodes that have stopped pinging. Time is counted in checks, so that suspending the whole
+        machine kills no node."""
         limit_s = self._config.timeouts.stop_s + CLOSE_S if self._is_stopping else HUNG_S_MAX
         has_live_child = not self._is_stopping and any(
             each.pid and each.silent_s is not None and each.silent_s < FROZEN_S_MAX / 2
@@ -195,7 +199,8 @@ class Supervisor:
                     child.silent_s = None
 
     def _reap(self) -> None:
-        """Waits for any process, because as a container's first process this one also inherits orphans."""
+        """Collect the processes that have ended. They need not be nodes: the first process of a container
+        also inherits orphans."""
         while any(child.pid for child in self._children.values()):
             pid, status = os.waitpid(-1, os.WNOHANG)
             if not pid:
@@ -231,5 +236,5 @@ class Supervisor:
         child.start_at = now + child.pause_s
         log.error("node %s %s, and is restarted in %g s", child.node, ending, child.pause_s)
         if child.node == self._machine and child.pause_s == RESTART_S_MAX:
-            # It is this node that reports the start, and it may never get that far.
+            # The main node normally reports to systemd, but it keeps failing before it gets that far.
             systemd.report(f"waiting: {child.node} {ending}")

@@ -17,7 +17,8 @@ ASK_S: Final = 2.0
 
 
 class AuditRow(msgspec.Struct, frozen=True):
-    """`time` is just before the act, by the clock of `node`. `outcome` is `ok` or the code of an error."""
+    """One line of the audit log. `time` is just before the act, by the clock of `node`. `outcome` is `ok` or
+    the code of an error."""
 
     time: str
     node: str
@@ -29,8 +30,8 @@ class AuditRow(msgspec.Struct, frozen=True):
 
 
 class RecentAudit(msgspec.Struct, frozen=True):
-    """The newest line is last. The nodes in `missing` have not reported, and the others remember only their
-    last `uptime_s`."""
+    """The recent audit lines, newest last. The nodes in `missing` have not reported, and the others have only
+    the lines since their start (`uptime_s`)."""
 
     lines: list[AuditRow]
     missing: list[str]
@@ -51,7 +52,8 @@ async def recent_lines(backend: Backend, context: Context, limit: int, match: st
 
 
 def token_act(backend: Backend, context: Context, key: bytes, is_delete: bool) -> Act:
-    """Begin the act for a write below `GATEWAY_TOKENS`. Tokens are ordinary keys, which have no route."""
+    """Begin the audit line for a write of a gateway token. Tokens are ordinary keys, so no route of their own
+    does that."""
     act = backend.begin_act(context, "gateway token remove" if is_delete else "gateway token set")
     act.is_itemized = True
     return act.note(subject=key.removeprefix(GATEWAY_TOKENS)[:GATEWAY_TOKEN_ID_CHARS])

@@ -68,7 +68,7 @@ class Backend:
         self.turns = Turns(runtime)
         self.answers = AnswerBudget(config.limits)
         self.id_prefix = f"{view.me}-{runtime.rng.getrandbits(40):x}"
-        """Begins the ids that this process gives to requests that have none."""
+        """The prefix of the request ids that this process makes up for requests that have none."""
         self._secret = runtime.rng.getrandbits(256).to_bytes(32, "big")
         self._fresh_count = 0
 

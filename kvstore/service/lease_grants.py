@@ -63,7 +63,8 @@ class LeaseGrants:
             uses = await uses_of(router, lease_ids, deadline)
             generations = {lease_id: use.generation for lease_id, use in uses.items()}
             owners = {lease_id: use.owner for lease_id, use in uses.items() if use.owner}
-            # The first user of a lease without an owner gets it, but not together with keys of others.
+            # A lease without an owner goes to its first user, unless it has keys that this user may not
+            # write.
             checked = {
                 lease_id: use
                 for lease_id, use in uses.items()
@@ -120,7 +121,7 @@ def _is_restricted(caller: Caller) -> bool:
 
 
 def _denial(caller: Caller, fault: str) -> Denied | None:
-    """Log the refusal, and return its error. In the mode `observe` there is none."""
+    """Log the refusal, and return its error. Returns None in the mode `observe`, which refuses nothing."""
     try:
         caller.use(ADMIN)
     except Denied:

@@ -141,7 +141,8 @@ def _of_etcd_lease(machine: Machine, lease_id: bytes) -> Iterator[int]:
 
 
 def _of_drain(machine: Machine, op: Drain, facts: CutFacts) -> Iterator[int]:
-    """A drain also copies each staged value into its key. That of a full copy first deletes all keys."""
+    """Yields the bytes that a standby's `Drain` copies: the staged values and, for a full copy, the old keys
+    that it deletes first."""
     own = machine.standby
     start = keys.HEAD if facts.is_full and op.mark > own.mark else own.sweep_from
     if start is not None and start < keys.HEAD_END and machine.key_count:
@@ -160,7 +161,7 @@ def _of_drain(machine: Machine, op: Drain, facts: CutFacts) -> Iterator[int]:
 
 
 def _first(sizes: Iterable[int], count_max: int, bytes_max: int) -> Iterator[int]:
-    """The sizes up to the one that reaches either bound."""
+    """Yields sizes until their number reaches `count_max` or their sum reaches `bytes_max`."""
     for size in islice(sizes, count_max):
         yield size
         bytes_max -= size

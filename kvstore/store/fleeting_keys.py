@@ -13,7 +13,7 @@ class FleetingKeys:
     def __init__(self, revision: int) -> None:
         self._known_after = revision
         self._revisions: dict[bytes, int] = {}
-        """The oldest comes first."""
+        """The revision at which each key was created and deleted, oldest first."""
 
     def add(self, key: bytes, revision: int) -> None:
         self._revisions.pop(key, None)

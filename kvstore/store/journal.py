@@ -1,7 +1,8 @@
 """A replica's latest commits of transactions across shards, and its latest changes of leases.
 
-The change log has neither. The journal is only in memory, and begins anew when the replica is opened. So it
-says from where on it is complete, and a reader that needs more takes another way.
+The change stream needs both, and the change log has neither. The journal is only in memory, and starts empty
+when the replica is opened. It tells a reader if it does not reach back far enough; the reader then takes a
+new cut, or lists all leases.
 """
 
 from __future__ import annotations
@@ -15,9 +16,9 @@ from kvstore.core.backup.rows import LeaseRow
 from kvstore.store.format.records import Meta
 
 COMMITS_MAX: Final = 1024
-"""Enough for the few round trips of one cut."""
+"""The journal keeps this many commits, enough to cover the few round trips in which a cut is taken."""
 LEASES_MAX: Final = 2048
-"""Enough for the time between two cuts."""
+"""The journal keeps this many changes of leases, enough to cover the time between two cuts."""
 
 
 class Voted(NamedTuple):
@@ -40,7 +41,7 @@ class LeaseChanged(NamedTuple):
     entry_index: int
     lease_id: bytes
     before: LeaseRow | None
-    """None if the change is the grant."""
+    """The lease before the change, or None if the change created it."""
 
 
 Event = Voted | Applied | Aborted | LeaseChanged
@@ -102,5 +103,5 @@ class Journal:
         return {each.lease_id: each.before for each in self._changes_after(index)}
 
     def _changes_after(self, index: int) -> Iterable[LeaseChanged]:
-        """The newest comes first."""
+        """Yields the changes of leases above the log index, newest first."""
         return takewhile(lambda each: each.entry_index > index, reversed(self._leases))

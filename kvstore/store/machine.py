@@ -83,7 +83,7 @@ class _Run(msgspec.Struct):
     batch: WriteBatch
     steps: Steps[None]
     results: list[list[CommandResult]]
-    """Grows with each finished entry."""
+    """The results of the entries that are finished so far."""
 
 
 class Machine:
@@ -106,7 +106,7 @@ class Machine:
         self.meters = Meters(engine)
         self._restoring = Restoring(engine)
         self._applied_restoring = Restoring(engine)
-        """What readers see. `_restoring` is ahead of it between two slices."""
+        """The restore state that readers see. `_restoring` also has the changes of a partly applied entry."""
         self._paused: _Run | None = None
         self._failure: str | None = None
         meta, members, stored_limits, seal = engine.get_many(
@@ -116,7 +116,8 @@ class Machine:
         self._may_need_separation = True
         self._moved_bytes = 0
         self.outdated_bytes = 0
-        """Once all large values have left their heads: the size of the old copies left in the files."""
+        """The bytes of obsolete heads that moving large values out has left in the files. It is set once all
+        values are moved."""
         self.is_empty = meta is None
         self._meta = Meta() if meta is None else Meta.unpack(meta)
         self.fleeting = FleetingKeys(self._meta.revision)
@@ -175,7 +176,7 @@ class Machine:
 
     @property
     def history_bytes_max(self) -> int:
-        """0 means no bound."""
+        """The most bytes of history that the shard keeps. 0 means no bound."""
         return 0 if self._history_size is None else self._history_size.bytes_max
 
     @property
@@ -347,7 +348,7 @@ class Machine:
             self._engine.write(batch.pending)
 
     def _take_effect(self, batch: WriteBatch) -> None:
-        """Shows readers the state after the batch, which the engine has now."""
+        """Makes the batch's changes visible to readers. The engine has already written them."""
         pending = batch.pending
         self._meta = batch.meta
         self._hashes += batch.hashes
@@ -432,7 +433,7 @@ class Machine:
                 answers.append(answer)
         if batch.created or batch.deleted:
             yield from settle_key_index(batch)
-        # Packing and hashing many changes is the work of a slice too.
+        # Count packing and hashing the changes as work too, since many of them can fill a slice.
         if batch.spend(len(batch.changes) // records.CHANGE_FIELDS):
             yield
         logged = batch.close_changes()
@@ -466,13 +467,14 @@ class Machine:
         unpacked = queries.unpack(query)
         if isinstance(unpacked, JournalQuery):
             if self.is_standby:
-                # Its shards take a cut at different times, and not by transactions.
+                # A standby's shards apply a cut at different times and without transactions, so no consistent
+                # cut can be found here.
                 raise Unsupported("a standby has no change stream: follow its source")
             return unpacked.answer_with(self._engine, self._meta, self._journal, self.intents)
         return unpacked.answer(self._engine, self._meta)
 
     def use_of(self, prefix: bytes) -> Use | None:
-        """See `Meters.use_of`."""
+        """The bytes and keys under a quota's prefix, or None until they are counted."""
         return self.meters.use_of(prefix, self.intents)
 
     def head(self, record_key: bytes) -> bytes | None:
@@ -505,7 +507,7 @@ class Machine:
         return None if results is None else CommandResult(False, results)
 
     def has_overdue(self, clock_ms: int) -> bool:
-        """Whether history or sessions have ended by this time. Only an entry can delete them.
+        """Whether some history or session has expired by `clock_ms`, and waits for a log entry to delete it.
 
         Raises: Fatal or Corrupt if the tablet fails."""
         if self.seal is not None or self.is_closed or self.is_paused:
@@ -516,13 +518,15 @@ class Machine:
         return self._compaction.is_overdue(self._engine, self._meta._replace(clock_ms=clock_ms), self.limits)
 
     def needs_separation(self) -> bool:
-        """See `large_values.needs_separation`. Raises: Fatal or Corrupt if the tablet fails."""
+        """Whether the leader should have large values moved into records of their own. Raises: Fatal or
+        Corrupt if the tablet fails."""
         if self._may_need_separation:
             self._may_need_separation = large_values.needs_separation(self._engine)
         return self._may_need_separation
 
     def has_change_reader_pins(self) -> bool:
-        """Raises: Fatal or Corrupt if the tablet fails."""
+        """Whether any change reader has pinned this shard's history. Raises: Fatal or Corrupt if the tablet
+        fails."""
         return self.seal is None and self._engine.get(keys.CHANGE_READER_PINS) is not None
 
     def limits_to_propose(self) -> bytes | None:

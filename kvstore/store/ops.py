@@ -57,9 +57,10 @@ class Runs(enum.Flag):
     WHILE_CLOSED = IN_RESTORE | IN_RECOVERY
     ALWAYS = ON_FULL_DISK | WHILE_CLOSED
     ON_STANDBY = 8
-    """Not part of `ALWAYS`. Only for a mirror's ops, and for those that cannot change a mirrored key."""
+    """The op runs on a standby. `ALWAYS` does not include this: it is only for a mirror's ops, and for those
+    that cannot change a mirrored key."""
     BEHIND_BARRIER = 16
-    """While a switchover has closed the shard to writes. The ops of `ON_STANDBY` run then too."""
+    """The op runs while a switchover has closed the shard to writes. Ops with `ON_STANDBY` do so too."""
 
 
 class Spec(NamedTuple):
@@ -87,11 +88,12 @@ def type_argument(shape: Any) -> Any:
 class BaseOp(Shape, Generic[R], frozen=True):
     SPEC: ClassVar[Spec]
     RESULT: ClassVar[Any]
-    """The class `R`. Set by `applies`."""
+    """The struct of the op's result. The decorator `applies` sets it."""
 
     @classmethod
     def result_of(cls, result: Result) -> R:
-        """Names the fields of this op's result. Raises: the error that a failed result stands for."""
+        """Converts the op's result from a list into its struct. Raises: the error that a failed result stands
+        for."""
         named: R = cls.RESULT(*require_ok(result))
         return named
 

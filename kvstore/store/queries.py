@@ -35,7 +35,8 @@ class Query(Shape, Generic[A], frozen=True):
     """The answer reveals the state of keys, so a shard that is closed for a restore refuses the query."""
 
     def packed(self) -> list[Any]:
-        """Has every field, so a field that older releases do not know needs a new query or an option."""
+        """Returns the query as a list with every field. So a field that older releases do not know needs a
+        new query or an option."""
         return [self.NAME, *astuple(self)]
 
     def named(self, answer: Any) -> A:

@@ -73,9 +73,10 @@ WRITTEN_TWICE: Final = 24
 TOO_MUCH: Final = 25
 """Followed by the things of which a request has too many, and their limit."""
 OTHER_PERMITS: Final = 62
-"""Followed by the number of permits that the lock's queue has, and the number that the op names."""
+"""In a result, this code is followed by the permits that the semaphore has, and the number that the op asked
+for."""
 OVER_QUOTA: Final = 40
-"""Followed by the fields of the op `Refuse`."""
+"""In a result, this code is followed by the fields of the op `Refuse`."""
 ITEM_LOST: Final = 30
 READ_ONLY: Final = 89
 """No op was applied, because the shard is a standby, or has a write barrier. In that case the name of the

@@ -25,7 +25,8 @@ Steps = Generator[None, None, _T]
 
 
 def steps_of(outcome: _T | Steps[_T]) -> Steps[_T]:
-    """Takes what a function has returned that may or may not be a generator."""
+    """Runs `outcome` if it is a generator, and else returns it. So a caller can treat functions alike whether
+    or not they pause."""
     if type(outcome) is GeneratorType:
         return cast("_T", (yield from outcome))
     return cast("_T", outcome)

@@ -53,11 +53,12 @@ FETCHED_KEYS_MAX: Final = 16
 FETCHED_BYTES_MAX: Final = 2 << 20
 PAGE_RECORDS_MAX: Final = 256
 PAGE_BYTES_MAX: Final = 256 << 10
-"""What `WriteBatch.stored_in_pages` reads ahead."""
+"""The most records and bytes that `WriteBatch.stored_in_pages` reads at once."""
 
 _SCANNED_PER_WORK: Final = 32
 _WRITTEN_AHEAD: Final = b"\x00written ahead"
-"""Stands in `WriteBatch.writes` for a record that the engine has already. It is compared by identity."""
+"""A placeholder in `WriteBatch.writes` for a large record that a pause has already written to the engine. It
+is compared by identity."""
 _COUNTERS: Final = struct.Struct(">8Q")
 _REMOVED: Final = b"\x00removed"
 _NO_MEMBERS: Final = Configuration()
@@ -117,7 +118,7 @@ class WriteBatch:
     compaction: Compaction
     fleeting: FleetingKeys
     history_size: HistorySize | None
-    """The machine sets these three."""
+    """`Machine` sets `compaction`, `fleeting` and `history_size` after it has created the batch."""
 
     def __init__(
         self,
@@ -184,7 +185,7 @@ class WriteBatch:
         self.others: list[bytes] = []
         """The record keys of the version markers, large old versions and values that belong to `changes`."""
         self.others_bytes = 0
-        """The size of those versions and values."""
+        """The size of the old versions and values in `others`."""
         self.wants_separation = False
         """Set if a `SeparateValues` may have work to do after this batch."""
         self._first_revision = meta.revision + 1
@@ -377,7 +378,7 @@ class WriteBatch:
         self.history_size, self.writes[keys.HISTORY_SIZE] = size, size.pack()
 
     def later_parts(self, revision: int) -> Iterator[tuple[bytes, bytes]]:
-        """Scans the parts of a revision but the first."""
+        """Yields all parts but the first of a revision whose changes are logged in parts."""
         for key, record in self.scan(keys.change_part(revision, 1), keys.change(revision + 1)):
             yield key, (self.engine.get(key) or b"") if record is _WRITTEN_AHEAD else record
 
@@ -411,8 +412,8 @@ class WriteBatch:
         self.writes = {}
 
     def _hash_in_slices(self, index: int, term: int) -> Steps[None]:
-        """Gives the same hash, but reads the records that were written ahead back one by one. They then leave
-        `writes`."""
+        """Computes the state hash of an entry that wrote records to the engine early. It reads those back one
+        by one, and then removes them from `writes`."""
         writes, ahead_bytes = self.writes, self._ahead_bytes
         byte_count = sum(
             ahead_bytes[key] if value is _WRITTEN_AHEAD else len(_REMOVED if value is None else value)

@@ -1,7 +1,7 @@
 """Rejects YAML fields that have no value, as `target:` has once its lines are commented out.
 
-Such a field must not count as left out, because its default often means "all" or "any". A `null` that is
-spelled out is meant, and passes.
+Such a field must not count as left out, because its default often means "all" or "any". An explicit `null` is
+intended, and is accepted.
 """
 
 from collections.abc import Iterator, Sequence
@@ -31,7 +31,7 @@ def find_blanks(
 ) -> Iterator[Path]:
     """The fields that have no value. The arguments are those of `check_blanks`."""
     patterns = [each.split(".") for each in may_be_empty]
-    # Only a file that has a null at all is read again, to tell blanks from the word.
+    # If the file has any null, read it again to tell blank values from the word `null`.
     if any(_nulls(tree, patterns, ())):
         yield from _nulls(read_yaml(content, file, schema, null=""), patterns, ())
 

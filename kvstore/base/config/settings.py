@@ -26,7 +26,8 @@ Address = Annotated[str, Meta(max_length=300)]
 
 CORES_MAX = 64
 AUTO_CORES_MAX = 16
-"""Every node has links to all others, so a cluster should stay at about a hundred nodes."""
+"""`auto` uses at most this many cores. Every node has links to all others, so a cluster should stay at about
+a hundred nodes."""
 Cores = Annotated[int, Meta(ge=1, le=CORES_MAX)] | Literal["auto"]
 
 
@@ -351,9 +352,9 @@ class Config(SettingsGroup, frozen=True):
     has_auto_shards: bool = False
     """The file says `shards: auto`. The field `shards` then holds the founding number."""
     has_script_ms_max: bool = False
-    """The file or a variable sets `redis.script_ms_max`, which then bounds a script's whole time."""
+    """Whether the file or a variable sets `redis.script_ms_max`, which then bounds a script's whole time."""
     has_lease_ms: bool = False
-    """The file or a variable sets `timeouts.lease_ms`, which then fixes the length of every lease."""
+    """Whether the file or a variable sets `timeouts.lease_ms`, which then fixes the length of every lease."""
     file: str = "cluster.yaml"
     """The name of the configuration file, for messages."""
     variables: dict[str, str] = {}
@@ -363,9 +364,10 @@ class Config(SettingsGroup, frozen=True):
     own_client: str = ""
     """If this node shares its client ports with others on its machine: the address that only it has."""
     own_host: str = ""
-    """The label of `--host`. The node announces it instead of its row's, on which the seeds must agree."""
+    """The value of `--host`, which the node announces. It is kept apart from the node's row in the file, on
+    which the seeds must agree."""
     own_zone: str = ""
-    """The same for `--zone`."""
+    """The value of `--zone`, which is used like `own_host`."""
 
     @property
     def is_supervised(self) -> bool:

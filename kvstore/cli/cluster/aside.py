@@ -104,7 +104,7 @@ def _explaining_errors() -> Iterator[None]:
         yield
     except OSError as error:
         if error.filename is None:
-            raise  # from stdout, as in every other command
+            raise  # An error without a file name comes from stdout, and is handled as in every other command.
         raise Failure(explained(error)) from error
     except (Fatal, DiskFull) as error:
         raise Failure(str(error)) from error

@@ -1,4 +1,4 @@
-"""`kvctl node can-stop`."""
+"""`kvctl node can-stop`, which checks whether all shards would keep serving without a node."""
 
 from __future__ import annotations
 

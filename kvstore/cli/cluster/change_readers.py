@@ -1,4 +1,4 @@
-"""`kvctl cluster change-readers`."""
+"""`kvctl cluster change-readers`, which lists and retires continuous backups and mirrors."""
 
 from __future__ import annotations
 

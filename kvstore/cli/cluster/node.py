@@ -139,7 +139,8 @@ def _drain_or_remove(
         reported = explained = None
         while not no_wait:
             rows = rows_of(client.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes")
-            # A main node's id means its machine, so the machines come first.
+            # A machine has the same id as its main node. The user means the machine, so search the machines
+            # first.
             row = next((each for each in (*rows, *single_nodes(rows)) if each.get("id") == node_id), None)
             left = 0 if row is None else row.get("replicas")
             if row is None or (is_drained and not left):

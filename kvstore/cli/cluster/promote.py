@@ -1,4 +1,4 @@
-"""`kvctl cluster promote`."""
+"""`kvctl cluster promote`, which makes a standby writable."""
 
 from __future__ import annotations
 
@@ -61,7 +61,8 @@ def promote(settings: Settings) -> None:
 
 
 def _gets_cuts(ask: switchover.Site) -> bool:
-    """Waits a moment for a new cut, unless the last one is old."""
+    """Whether a mirror still feeds the standby. It waits a moment for a new cut, unless the last one is
+    already old."""
     first = ask("GET", "/v1/info", None).get("standby", {})
     if first.get("lag_s") is None or first["lag_s"] > OLD_CUT_S:
         return False

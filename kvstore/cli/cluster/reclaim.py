@@ -1,4 +1,4 @@
-"""`kvctl cluster reclaim`."""
+"""`kvctl cluster reclaim`, which frees the disk space of deleted and overwritten keys."""
 
 from __future__ import annotations
 

@@ -26,7 +26,8 @@ from kvstore.store.kv import ops
 
 
 def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *, has_log: bool) -> None:
-    """With `has_log`, the newest writes are in the log of `replica`, which is None if that is lost.
+    """Writes the tablet's readable keys to stdout. With `has_log`, the log of `replica` is applied first;
+    None means that this log is lost.
 
     Raises: Failure after the last readable key, if anything is missing; Fatal, DiskFull, OSError."""
     problems: list[str] = []
@@ -88,7 +89,8 @@ def _open(path: Path, replica: RecoveredReplica | None, scratch: str, warn: Call
 
 
 def _fields(key: bytes, found: ops.Item, clock_ms: int) -> dict[str, Any]:
-    """A key's lease may be in another shard, so its time to live is not known."""
+    """Returns a key's fields for the export. The TTL of its lease is not known, because the lease may be in
+    another shard."""
     item = Item(
         key=key,
         value=found.value or b"",

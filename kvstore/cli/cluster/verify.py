@@ -1,4 +1,4 @@
-"""`kvctl cluster verify`."""
+"""`kvctl cluster verify`, which checks the replicas' checksums and compares their records."""
 
 from __future__ import annotations
 

@@ -14,7 +14,8 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure
 
 NAMED_MAX = 20
-"""Keys of each kind that are named. The preview of `--prune` names all that it would delete."""
+"""At most this many differing keys of each kind are listed. The preview of `--prune` lists all that it would
+delete."""
 DELETES_AT_ONCE = 250
 _SPOOL_BYTES = 1 << 20
 
@@ -30,7 +31,8 @@ class Differences:
     def __init__(self) -> None:
         self._missed: list[str] = []
         self._missed_count = self._surplus_count = self._pruned_count = 0
-        # There may be millions of names, and only those that the preview has shown may be deleted.
+        # Keep the names, so that only keys that the preview has shown are deleted. They go into a file, as
+        # there may be millions.
         self._surplus = tempfile.SpooledTemporaryFile(_SPOOL_BYTES)  # noqa: SIM115
 
     def close(self) -> None:

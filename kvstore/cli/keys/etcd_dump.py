@@ -44,7 +44,8 @@ class Dump(msgspec.Struct, frozen=True):
     is_cut_short: bool
     """The last answer says that `--limit` has left keys out."""
     may_have_gaps: bool
-    """Any answer says so. The next one may be its next page, or belong to another prefix."""
+    """Whether any answer was cut short by `--limit`. The next answer may be its next page, but may also
+    belong to another prefix."""
     revision: int
     """The highest revision that the input names."""
 

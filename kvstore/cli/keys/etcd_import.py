@@ -65,7 +65,8 @@ def _require_deletes(driver: Driver) -> None:
 
 
 def _pass_revision(revision: int, driver: Driver) -> None:
-    """An older cluster, and a user with the grant for a prefix, can still import keys."""
+    """Raises the store's revision above the source's, if it can. An older cluster or a user without that
+    right can still import keys."""
     try:
         _post(driver, items=[], source_revision=min(revision, (1 << 63) - 1))
     except TooLarge as error:
@@ -109,7 +110,8 @@ def _batches(dump: Dump) -> Iterator[list[DumpedKey]]:
 
 
 def _send(keys: list[DumpedKey], driver: Driver, progress: Progress) -> list[bytes]:
-    """Returns the refused keys. The store refuses a batch as a whole, so it is then halved."""
+    """Stores the keys, and returns those that the store refuses. It refuses a batch as a whole, so a refused
+    batch is retried in halves."""
     try:
         _post(driver, items=[(each.key, each.value or b"") for each in keys])
     except (InvalidArgument, TooLarge) as error:

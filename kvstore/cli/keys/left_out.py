@@ -33,7 +33,7 @@ def _overlap(prefix: bytes, other: bytes) -> bool:
 
 
 def _lists_any(client: Client, path: str, field: str = "items") -> bool:
-    """False if the user may not list this, or the cluster cannot."""
+    """Whether the listing at `path` has any entry. A listing that is denied or fails counts as empty."""
     try:
         page = client.fetch("GET", path)
     except KvError:

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client
     from kvstore.client.blocking.coordination import Held
 
-# kvctl reports a lost lock in its own words.
+# Silence the client's warning, because kvctl reports a lost lock in its own words.
 logging.getLogger("kvstore.client.locks").addHandler(logging.NullHandler())
 
 _TTL = click.option(

@@ -1,4 +1,4 @@
-"""`kvctl audit`."""
+"""`kvctl audit`, which shows the recent lines of all nodes' audit logs."""
 
 from __future__ import annotations
 
@@ -59,7 +59,8 @@ def audit(settings: Settings, text: str | None, limit: int) -> None:
 
 
 def _what(action: str, facts: dict[str, str]) -> str:
-    """A fact is quoted if it could be mistaken for several, or has control characters."""
+    """Formats an action with its details. A detail is quoted if it could be mistaken for several, or has
+    control characters."""
     words = [action]
     for name, fact in facts.items():
         is_plain = fact.isprintable() and re.fullmatch(r"\S+|\[[^=]*\]", fact)

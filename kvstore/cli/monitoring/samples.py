@@ -37,7 +37,8 @@ def take(client: Client, settings: Settings) -> ClusterSample:
 
 
 def _address_of(machine: Mapping[str, Any]) -> str:
-    """A core that hangs still gets connections to the shared address, so another core is then asked."""
+    """Returns the address to scrape. If some core is down, that is a live core's own address, because a
+    hanging core still gets connections to the shared one."""
     cores = machine.get("cores", ())
     up = [each for each in cores if each["up"]]
     return str((up[0] if 0 < len(up) < len(cores) else machine)["client"])

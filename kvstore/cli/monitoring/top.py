@@ -80,7 +80,7 @@ def top(settings: Settings, every_s: float, count: int | None, only_keys: bool, 
 
 
 def _activity(client: Client) -> Row:
-    """Empty for a node of a release before 0.4."""
+    """Fetches the hot keys and slow requests. The result is empty if the node's release is before 0.4."""
     try:
         found: Row = client.fetch("GET", "/v1/activity")
     except NotFound:

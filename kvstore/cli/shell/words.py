@@ -24,7 +24,7 @@ class Word(NamedTuple):
     """The word with its quotes and escapes resolved."""
     typed: str
     lacks: str
-    """What is missing at the end of the line, or an empty string."""
+    """What the line lacks to complete this word, such as a closing quote. Empty if the word is complete."""
 
 
 def split(line: str) -> Iterator[Word]:

@@ -102,7 +102,7 @@ class Granting(Coroutine[Any, Any, Lease]):
         self._granting = granting
 
     def __getattr__(self, name: str) -> Any:
-        """Libraries read attributes like `cr_frame` of the coroutine that a task runs."""
+        """Forward attributes like `cr_frame`, which some libraries read from the coroutine of a task."""
         return getattr(self._granting, name)
 
     def __await__(self) -> Generator[Any, None, Lease]:

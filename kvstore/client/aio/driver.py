@@ -66,7 +66,7 @@ class Driver(BaseDriver):
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
-        """The loop of the first call."""
+        """The event loop in which the client was first used."""
         return self._loop
 
     def check_loop(self) -> asyncio.AbstractEventLoop:
@@ -191,7 +191,8 @@ class Driver(BaseDriver):
     async def drive(self, plan: Plan[T], effect: Send | Sleep | None = None) -> T:
         """Run a plan and return its result. `effect` is the pending effect of a plan that has already
         started."""
-        if self.connections.is_closed and effect is None:  # a plan that has started must tell its callers
+        # Refuse only a new plan. One that has started must run on, to tell its callers the outcome.
+        if self.connections.is_closed and effect is None:
             plan.close()
             raise Unavailable(CLOSED.detail)
         self.check_loop()

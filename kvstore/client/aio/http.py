@@ -86,7 +86,8 @@ class Connections:
                 return CLOSED
             connection.ask(encoded)
         if pending and (quiet_at := asyncio.get_running_loop().time() + pending.quiet_s) < until:
-            pending.connection = connection  # before the wait, so that the plan closes it if cancelled
+            # Set this before waiting, so that the plan closes the connection if the wait is cancelled.
+            pending.connection = connection
             failure = await connection.wait(_Until.SOME, quiet_at)
             if failure is not None and failure.fault is Fault.TIMED_OUT:
                 return QUIET

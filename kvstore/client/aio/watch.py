@@ -32,7 +32,8 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
     _driver: Driver
     _is_over = False
     _probe: asyncio.Task[Event] | None = None
-    """Outlives a cancelled wait, or a caller with timeouts below a round trip would never get past it."""
+    """The running probe of the node. It survives a cancelled wait, because with timeouts shorter than a round
+    trip it would otherwise never finish."""
 
     async def __aenter__(self) -> Watch:
         try:

@@ -1,8 +1,8 @@
-"""Tells which hold the end of a `with` block gives up, when several blocks share one lock object.
+"""Decides which acquisition to release when a `with` block ends, if several blocks share one lock object.
 
-Threads and tasks cannot tell: one thread interleaves generators, and frameworks leave a block in another
-thread than they entered it in. But a `with` statement enters and leaves from the same frame, and an
-`ExitStack` with the same list of callbacks.
+The current thread or task does not identify the block: one thread interleaves generators, and frameworks may
+leave a block in another thread than they entered it in. But a `with` statement enters and leaves from the
+same frame, and an `ExitStack` with the same list of callbacks.
 """
 
 from __future__ import annotations
@@ -25,19 +25,20 @@ class _Place(NamedTuple):
         if frame is None:
             return cls(object())
         if frame.f_globals is vars(contextlib):
-            # Not the stack itself, because `pop_all` moves the callbacks to another one.
+            # Identify an `ExitStack` by its list of callbacks, which `pop_all` may move to another stack.
             return cls(getattr(frame.f_locals.get("self"), "_exit_callbacks", frame))
         return cls(frame, frame.f_lasti)
 
     def ends(self, entry: _Place) -> bool:
-        """One instruction that calls both methods is the loop of a worker, which serves many blocks."""
+        """Whether this exit matches `entry`. It does not if the same instruction made both calls: that is a
+        worker's loop, which serves many blocks."""
         is_loop = self.instruction is not None and self.instruction == entry.instruction
         return self.scope is entry.scope and not is_loop
 
 
 class Ending(NamedTuple, Generic[Held]):
     possible: list[Held]
-    """The holds of which one is the block's own."""
+    """The holds that may belong to the block that has ended."""
     over: list[Held]
     """The holds whose blocks have certainly ended."""
 
@@ -48,7 +49,7 @@ class Blocks(Generic[Held]):
     def __init__(self) -> None:
         self._open: dict[Held, _Place] = {}
         self._doubtful: set[Held] = set()
-        """The holds that were open at an end that matched no entry."""
+        """The holds that were open when a block ended that could not be identified."""
         self._unmatched_count = 0
         """How many of the doubtful holds' blocks have ended."""
 
@@ -57,8 +58,8 @@ class Blocks(Generic[Held]):
         return held
 
     def leave(self, caller: FrameType | None) -> Ending[Held]:
-        """An end that matches no entry, like that of a wrapper's `__exit__`, may belong to any open block. So
-        their holds are kept until all of them have ended."""
+        """Find the hold of the block that ends. An exit that matches no entry, like a wrapper's `__exit__`,
+        may belong to any open block, so their holds are kept until all of them have ended."""
         place, entries = _Place.of(caller), list(self._open.items())
         over = [held for held, entry in entries if place.ends(entry)][-1:]
         possible = over.copy() or [held for held, _ in entries]

@@ -68,7 +68,8 @@ class BaseClient(Generic[Scan, Watch, Lock]):
     _driver_type: type[BaseDriver]
     _scan_type: type[Scan]
     _kvstore_namespace: Namespace | None = None
-    """The long name leaves `_namespace` and `_prefix` to subclasses."""
+    """The namespace, if this is a view. Its name is long so as not to clash with `_namespace` or `_prefix` in
+    a user's subclass."""
 
     def __init__(
         self,
@@ -232,7 +233,7 @@ class BaseClient(Generic[Scan, Watch, Lock]):
             Locked: the lock was not acquired within `wait`.
             LockLost: at the end of the block, if the lock was not held throughout.
         """
-        # A subclass may have its own `semaphore`.
+        # Call our own method, because a user's subclass may define `semaphore` differently.
         return BaseClient.semaphore(self, name, 1, ttl=ttl, wait=wait, value=value, timeout=timeout)
 
     def semaphore(

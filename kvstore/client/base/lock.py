@@ -44,7 +44,8 @@ class BaseLock(Generic[Held]):
         return f"<{self._queue.what} {self._name!r}>"
 
     def _named_queue(self) -> ClaimQueue:
-        """The default name of the holder is found for each claim, because the process may have forked."""
+        """Return the queue with the holder's name. The default name is computed each time, because a fork
+        changes the process id."""
         if self._queue.value is not None:
             return self._queue
         return self._queue._replace(value=holder_name())

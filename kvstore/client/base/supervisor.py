@@ -1,6 +1,6 @@
-"""What keeps `kv.lead`, `queue.work` and the loop over a queue running through outages, and what stops them.
+"""Keeps `kv.lead`, `queue.work` and the loop over a queue running through outages, and stops them on request.
 
-Each of them wins a claim, runs the user's code while it holds that, and begins again."""
+Each of them acquires a leadership or an item, runs the user's code while it holds that, and begins again."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ PAUSE_S: Final = 0.5
 
 
 class Supervisor:
-    """Its methods are steps (`client/steps.py`), so it serves both clients."""
+    """Retries through outages. Its methods are generators (`client/steps.py`), so both clients can run
+    them."""
 
     def __init__(
         self, what: str, log: logging.Logger, is_over: Callable[[], bool], pause: Callable[[float], object]
@@ -30,7 +31,8 @@ class Supervisor:
         self._what, self._log, self._is_over, self._pause = what, log, is_over, pause
 
     def win(self, attempt: Callable[[], Any]) -> Steps[Any]:
-        """Repeat `attempt` until it returns. Raises an error that will not pass, and any once `is_over`."""
+        """Repeat `attempt` through outages, and return its result. Other errors are raised, and so is any
+        error once `is_over`."""
         has_failed = False
         while True:
             try:
@@ -74,7 +76,7 @@ class Stop:
 
     @contextmanager
     def calling(self, callback: Callable[[], object]) -> Iterator[None]:
-        """Call `callback` at least once if the request comes before the end of the block."""
+        """Call `callback` at least once if the stop is requested before the end of the block."""
         self._callbacks.add(callback)
         try:
             if self.is_set:
@@ -93,7 +95,8 @@ class _Sigterm:
         self.pid = os.getpid()
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        stops = self.stops.copy() if self.pid == os.getpid() else ()  # a job may have forked this process
+        # In a child that a job has forked, there are no workers to stop.
+        stops = self.stops.copy() if self.pid == os.getpid() else ()
         for stop in stops:
             stop.set()
         if callable(self.previous):
@@ -105,7 +108,8 @@ class _Sigterm:
 
 @contextmanager
 def set_at_sigterm(stop: Stop) -> Iterator[None]:
-    """Python lets only the main thread handle signals, and cannot restore a handler that C code has set."""
+    """Set `stop` on SIGTERM during the block. This does nothing outside the main thread, where Python allows
+    no handlers, or if C code has set the handler, which Python could not restore."""
     found = signal.getsignal(signal.SIGTERM)
     if found is None or threading.current_thread() is not threading.main_thread():
         yield

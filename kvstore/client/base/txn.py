@@ -55,7 +55,8 @@ class BaseTransaction(OptimisticTxn):
 
     @contextmanager
     def _one_run(self) -> Iterator[None]:
-        """Surrounds a run of `transact`. It replaces an error that would make a caller repeat a commit."""
+        """Wrap one run of the function given to `transact`. An error after a commit is replaced, so that no
+        caller takes the run for safe to repeat."""
         token = _running.set(self)
         try:
             yield
@@ -67,7 +68,9 @@ class BaseTransaction(OptimisticTxn):
             raise
         finally:
             self._leave()
-            with suppress(ValueError):  # a coroutine that is garbage ends in another context
+            # The reset fails if the garbage collector closes this coroutine, because that runs in another
+            # context.
+            with suppress(ValueError):
                 _running.reset(token)
 
     def _committing(self, call: ApiCall[Committed] | None) -> Plan[None]:

@@ -35,7 +35,8 @@ class Renewer(BaseRenewer[threading.Event]):
     ) -> None:
         super().__init__(driver, claim, release, name, what)
         self.holder: Held | None = None
-        """Set by `Lock.acquire`, whose caller need not keep the result: its finalizer would free the lock."""
+        """Keeps the result of `Lock.acquire` alive. Its caller may drop it, and its finalizer would then free
+        the lock."""
         self._end = Latch()
         self._thread: threading.Thread | None = None
 

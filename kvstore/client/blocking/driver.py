@@ -37,7 +37,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 SOON_S = 0.1
-"""Well below the time until the first renewal of the shortest claim."""
+"""The delay of `soon`. It must be well below the time until the first renewal of the shortest lock or
+hold."""
 GRACE_S = 0.002
 """A thread that reads a response shared by several calls may get its own result first. It then waits this
 long for the remaining results, before it leaves the reading to a background thread."""
@@ -149,7 +150,8 @@ class Driver(BaseDriver):
                 bell.release()
 
     def _pool_for_claims(self, own: Pool | None) -> Pool:
-        """A forked child must not use a pool of its parent."""
+        """Return `own` if this process has opened it, and else the shared pool. A forked child must not use
+        its parent's connections."""
         self._notice_fork()
         return own if own in self._own_pools else self._claims_pool
 
@@ -299,7 +301,8 @@ class Driver(BaseDriver):
         """
         self._notice_fork()
         pool = pool or self._pool
-        if pool.is_closed and effect is None:  # a plan that has started must tell its callers the outcome
+        # Refuse only a new plan. One that has started must run on, to tell its callers the outcome.
+        if pool.is_closed and effect is None:
             plan.close()
             raise Unavailable(CLOSED.detail)
         began_in, happened, has_paused = self._process, None, False

@@ -56,7 +56,8 @@ class Pool:
             streams = list(self._streams)
         for each in sockets:
             with suppress(OSError):
-                # An SSLSocket's own `shutdown` first drops its encryption, while a thread may be sending.
+                # Use the plain socket's `shutdown`. That of an SSLSocket first turns encryption off, while
+                # another thread may still be sending.
                 plain: Any = each if self._tls is None else super(type(each), each)
                 plain.shutdown(socket.SHUT_RDWR)
         for stream in streams:

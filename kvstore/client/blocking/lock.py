@@ -1,4 +1,4 @@
-"""The lock object of the blocking client, and the loop of a lasting leader."""
+"""The lock object of the blocking client, and the loop by which `lead` campaigns again after a loss."""
 
 from __future__ import annotations
 

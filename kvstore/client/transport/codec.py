@@ -181,7 +181,8 @@ def problem(reply: Reply, *, is_write: bool, address: str = "the endpoint") -> K
 
 
 def _stranger(reply: Reply, fields: Mapping[str, Any]) -> str | None:
-    """Say what has refused a request, unless that was the HTTP API of a node."""
+    """If a refusal does not come from a node's HTTP API, describe the server that sent it. Otherwise return
+    None."""
     if "kv-request-id" in reply.headers:
         return None
     code = fields.get("code")

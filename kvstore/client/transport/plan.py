@@ -333,7 +333,8 @@ class _Execution(Generic[T]):
             probe = self.call.place_probe
             return probes.Probing(self.routes, probe or probes.READY, has_place=probe is not None)
         if len(self.routes.addresses) == 1:
-            return None  # long work would only start again at the same node
+            # With a single node, giving up on long work would only start it again at the same node.
+            return None
         return probes.Probing(self.routes, probes.ALIVE, has_place=False)
 
     def fetch_routes(self) -> Plan[None]:
@@ -343,7 +344,8 @@ class _Execution(Generic[T]):
             self.tried.setdefault(address, what)
 
     def log_retry(self, failed_at: str, address: str) -> None:
-        # The rest of the path has keys and tokens, and the rest of a reason may quote a response.
+        # Log only the start of the path and of the reason. The rest may have keys and tokens, or quote a
+        # response.
         route = "/".join(self.call.target.partition("?")[0].split("/")[:3])
         why = self.tried.get(failed_at, "session-unknown").partition(":")[0]
         step = "retrying there" if address == failed_at else f"failing over to {address}"
@@ -421,7 +423,7 @@ class _Execution(Generic[T]):
             if event.failure is CLOSED:
                 self.tried[address], self.deadline = CLOSED.detail, self.now
                 raise _Again(0.0)
-            if event.failure is OVERDUE:  # no fault of the node
+            if event.failure is OVERDUE:  # The node still answers probes, so do not mark it as failed.
                 self.is_maybe_applied |= self.call.is_write
                 raise _Again(0.0)
             self.note_failure(address, event.failure)

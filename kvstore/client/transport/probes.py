@@ -1,7 +1,7 @@
-"""Tells a node that has nothing to say yet from one that hangs or is cut off.
+"""Detects whether a silent node is still working on a request, or hangs or is cut off.
 
-Both are silent, and neither closes the connection. So while a long request or a stream is silent, the client
-sends a short request, a *probe*, to the same node on another connection. Nodes of every release answer it.
+In all these cases the connection stays open. So while a long request or a stream is silent, the client sends
+a short request, a *probe*, to the same node on another connection. Nodes of every release answer it.
 """
 
 from __future__ import annotations
@@ -14,13 +14,15 @@ from kvstore.client.transport.exchange import OVERDUE, QUIET, Event, Failure, Fa
 from kvstore.client.transport.routes import Routes
 
 LAST_LOOK_S = 0.25
-"""The wait after a failed probe. The response may have arrived meanwhile, or be on its way."""
+"""How long to keep waiting after a failed probe, because the response may have arrived meanwhile, or be on
+its way."""
 SILENCE_S_MAX = 30.0
 """A long poll is sent again after this time even if its probes pass. Its connection alone may be dead, or a
 load balancer may pass the probes to other nodes."""
 UNAVAILABLE = (502, 503, 504)
 MANY_PERMITS = 16
-"""A larger semaphore is too costly to read as a probe, because the answer lists its holders."""
+"""A semaphore with more permits than this is too costly to read as a probe, because the answer lists its
+holders."""
 
 
 class Probe(NamedTuple):
@@ -31,14 +33,16 @@ class Probe(NamedTuple):
 
 
 READY = Probe("/readyz", UNAVAILABLE, interval_s=4.0, timeout_s=1.0)
-"""For long polls and watches, which are cheap to move."""
+"""The probe for long polls and watches. They are cheap to move, so they leave any node that is not ready."""
 ALIVE = Probe("/livez", (), interval_s=2.0, timeout_s=3.0)
-"""For long work, which is costly to repeat, keeps a node busy, and may be what makes it ready."""
+"""The probe for long work. It asks only whether the node is alive, because such work is costly to repeat,
+keeps the node busy, and may be what makes it ready."""
 
 
 def of_lock(path: str, permits: int) -> Probe:
-    """Reads the lock, which shows that the node reaches the shard. If it is free, the waiter has missed its
-    turn. The interval is short, because a lock is kept for its next holder for one TTL at most."""
+    """The probe for a lock's waiter reads the lock, which shows that the node reaches the shard. If it is
+    free, the waiter has missed its turn. The interval is short, because a lock is kept for its next holder
+    for one TTL at most."""
     if permits > MANY_PERMITS:
         return READY._replace(interval_s=2.0)
     return Probe(path, (404, *UNAVAILABLE), interval_s=2.0, timeout_s=1.0)

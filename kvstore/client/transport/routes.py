@@ -72,7 +72,7 @@ def address_of(endpoint: str) -> str:
 
 
 def _is_sendable(host: str) -> bool:
-    """Whether both the `Host` header and the resolver can encode it."""
+    """Whether the host name can be encoded both for the `Host` header and for the resolver."""
     if not host.isascii():
         try:
             host.encode("latin-1")
@@ -277,7 +277,7 @@ class Routes:
                 self.learn_clock(int(each["id"]), clock_ms, now)
 
     def _guess(self, shard: Shard) -> str | None:
-        """Any replica will do as the leader, because it corrects the route with a 421."""
+        """Pick any node with a replica. If that is not the leader, it corrects the route with a 421."""
         nodes = [node for node in shard.candidates if self._nodes.get(node) not in self._suspects]
         return nodes[self._turn % len(nodes)] if nodes else None
 

@@ -90,7 +90,7 @@ class Ticket:
 
     @property
     def headers(self) -> tuple[tuple[str, str], ...]:
-        """What a later request sends to refer to this write."""
+        """The headers by which a later request refers to this write."""
         return ("KV-Session", self.session), ("KV-Sequence", str(self.sequence))
 
     def note_answer(self, address: str, shard: int) -> None:

@@ -33,7 +33,7 @@ class ObservedShard(msgspec.Struct, frozen=True):
     byte_count: int = 0
     """The size of the leader's tablet."""
     unfit: frozenset[NodeId] = frozenset()
-    """The live voters that cannot take over now."""
+    """The live voters that cannot take over the leadership now."""
 
     @property
     def lost(self) -> list[NodeId]:
@@ -174,7 +174,8 @@ def next_transfer(
     if len(plan.keys() - {META_SHARD}) == 1:
         # With one data shard, balancing gains nothing, and clients may have been placed near its leader.
         return None
-    # A core leads so few shards that the idle meta shard would distort the counts.
+    # With several cores, ignore the idle meta shard: each core leads so few shards that it would distort the
+    # counts.
     idle = {META_SHARD} if any(is_extra(member.node) for member in observed.members) else set()
     pinned = {*pinned, *idle}
     led = Counter(group.leader for shard, group in observed.groups.items() if shard not in idle)

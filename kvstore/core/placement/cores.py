@@ -25,7 +25,7 @@ class Machines:
         self._current = {shard: [each for each in nodes if each in known] for shard, nodes in current.items()}
         staying = {machine_of(member.node) for member in members if not member.is_leaving}
         self._cores: dict[NodeId, list[Member]] = {}
-        """The nodes of each machine that stay, or all its nodes if none does."""
+        """For each machine, its nodes that are not leaving, or all its nodes if all are leaving."""
         for member in sorted(members, key=lambda each: each.node):
             if not member.is_leaving or machine_of(member.node) not in staying:
                 self._cores.setdefault(machine_of(member.node), []).append(member)
@@ -82,8 +82,9 @@ class Machines:
 
 
 class _Leaders:
-    """Makes the rule of `spread_leaders` hold for machines too, and keeps it for nodes. The share of a core
-    is often below one, so rounding alone could leave all leaders on one machine."""
+    """Gives each machine its fair share of leaders, while each node keeps the fair share that
+    `spread_leaders` gave it. A core's share is often below one, so rounding for each node alone could leave
+    all leaders on one machine."""
 
     def __init__(self, holders: Holders, leaders: Mapping[ShardId, NodeId]) -> None:
         self._holders = holders

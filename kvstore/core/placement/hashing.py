@@ -18,7 +18,7 @@ TOKEN_BITS = 64
 SHARDS_MAX = 4096
 """The most data shards that a cluster can have at one time."""
 _BRACE = ord("{")
-"""Python finds a number in bytes ten times as fast as other bytes."""
+"""The brace as an integer, because `in` finds an integer in bytes ten times as fast as a one-byte string."""
 
 
 def hash_tag(key: bytes) -> bytes:

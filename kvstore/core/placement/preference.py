@@ -10,7 +10,7 @@ from kvstore.types import META_SHARD, NodeId, ShardId
 
 
 class Rank(NamedTuple):
-    """What speaks against a voter as the leader, the gravest first. The lowest rank should lead."""
+    """A voter's drawbacks as a leader, the gravest first. The voter with the lowest rank should lead."""
 
     is_flapping: bool
     has_slow_disk: bool
@@ -23,7 +23,8 @@ def ranks(group: ObservedShard, found: Container[Symptom], in_zones: Container[N
     live = sorted({*group.live, group.leader})
 
     def having(kind: str) -> Collection[NodeId]:
-        """If every majority includes such a node, commits wait for it wherever the leader is."""
+        """Return the voters with this symptom, or none if every majority includes one: then commits wait for
+        it wherever the leader is."""
         nodes = [node for node in live if Symptom(kind, (node,)) in found]
         return nodes if 2 * len(nodes) < len(group.voters) else ()
 
@@ -60,9 +61,9 @@ def transfers(
     in_zones: Container[NodeId],
     pinned: Container[ShardId],
 ) -> Iterator[tuple[ShardId, NodeId]]:
-    """Yield transfers to voters of a better rank, and those that spread the leaders over the best voters by
-    weight. `pinned` shards get only the first kind. A suspicion takes no leadership away, but counts against
-    a successor. The meta shard comes last."""
+    """Yield transfers of leadership to voters of a better rank, and those that spread the leaders over the
+    best voters by weight. `pinned` shards get only the first kind. A symptom that is only `suspected` costs a
+    leader nothing, but counts against a candidate. The meta shard comes last."""
     weights = {member.node: member.weight for member in observed.members if not member.is_leaving}
     led = Counter(group.leader for shard, group in observed.groups.items() if shard != META_SHARD)
     doubts = {*penalized, *suspected}

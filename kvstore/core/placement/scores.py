@@ -18,15 +18,16 @@ FACTOR: Final = 3
 FLOOR_US: Final = 20_000
 """A node is slow or far if it takes `FACTOR` times as long as the median of its peers, and this much more."""
 LAGS_EXCUSED: Final = 4
-"""A sync or a round trip waits for a few turns of the event loop. That time is load, which would follow the
-leaders to any other node."""
+"""This many delays of the event loop are not counted against a sync or a round trip. They come from load,
+which would follow the leaders to any other node."""
 CONFIRM_S: Final = 8.0
-"""How long a symptom must last. This is longer than one hiccup stays in a node's vitals."""
+"""How long a symptom must last to earn a penalty. This is longer than one hiccup stays in a node's
+measurements."""
 DELAY_S: Final = 30.0
 DELAY_S_MAX: Final = 960.0
 """The longest time for which leaders avoid a node that has recovered."""
 FORGET_S: Final = 3600.0
-"""A relapse after this long gets the first delay again."""
+"""If a symptom returns after this long, its penalty starts at `DELAY_S` again instead of doubling."""
 
 
 class Symptom(NamedTuple):
@@ -36,7 +37,8 @@ class Symptom(NamedTuple):
 
 
 def symptoms(vitals: Mapping[NodeId, Vitals], may_lead: Container[NodeId]) -> set[Symptom]:
-    """Compare the nodes that have reported. Those outside `may_lead` may be as far away as they like."""
+    """Compare the nodes' reports, and return their symptoms. Only nodes in `may_lead` can count as too far
+    away."""
     syncs = {node: own.sync_us for node, own in vitals.items() if own.sync_us is not None}
     distances = {
         node: own.distance_us
@@ -51,7 +53,7 @@ def symptoms(vitals: Mapping[NodeId, Vitals], may_lead: Container[NodeId]) -> se
     steady = vitals.keys() - flapping
     for node in steady:
         own = vitals[node]
-        # If only one end has seen lapses, they may have been restarts of the other.
+        # A link is unsteady only if both ends say so. If only one does, the other may just have restarted.
         mutual = [peer for peer in own.unsteady if peer in vitals and node in vitals[peer].unsteady]
         bad = steady.intersection((*own.unlinked, *mutual))
         found |= {Symptom(BAD_LINK, tuple(sorted((node, peer)))) for peer in bad}
@@ -69,7 +71,8 @@ def _outliers(times_us: Mapping[NodeId, int], vitals: Mapping[NodeId, Vitals]) -
 
 
 def _flapping(vitals: Mapping[NodeId, Vitals]) -> set[NodeId]:
-    """The nodes that most other machines keep losing. One witness may be the one that flaps."""
+    """Return the nodes that most other machines repeatedly lose contact with. One report is not enough, since
+    the reporter may be at fault."""
     machines = {*map(machine_of, vitals)}
     reports = {(machine_of(node), peer) for node, own in vitals.items() for peer in own.unsteady}
     counts = Counter(peer for machine, peer in reports if machine != machine_of(peer))
@@ -111,7 +114,7 @@ class Penalties:
         )
 
     def adopt(self, reported: Iterable[Penalty], now: float) -> None:
-        """Merge the reports of nodes that kept the penalties before this one."""
+        """Merge in the penalties reported by nodes that ran the balancer before this one."""
         for each in reported:
             symptom, theirs = Symptom(each.kind, each.nodes), _Record(each.delay_s, now - each.age_s)
             ours = self._records.get(symptom, theirs)

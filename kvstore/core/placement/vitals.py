@@ -11,9 +11,9 @@ class Vitals(msgspec.Struct, frozen=True, array_like=True):
     sync_us: int | None
     """The median time of a log sync, or None if the node has written too little."""
     lag_us: int
-    """The median delay of its event loop."""
+    """The median delay of the node's event loop."""
     distance_us: int | None
-    """The round trip within which it reaches most machines, or None if it reaches no other."""
+    """The round-trip time within which the node reaches most machines, or None if it reaches no other."""
     unlinked: tuple[NodeId, ...] = ()
     """The peers that answer no heartbeats, or whose link loses data."""
     unsteady: tuple[NodeId, ...] = ()

@@ -299,8 +299,8 @@ class Core:
         return self.is_leader and not self.has_ready() and leader.can_be_quiet(self)
 
     def keeps_up(self, member: ReplicaId) -> bool:
-        """Leader: whether the member has what was committed one or two election timeouts ago. A transfer to
-        one that has not would stop the writes, and probably fail."""
+        """Leader: whether the member has the entries that were committed one or two election timeouts ago.
+        Transferring the leadership to a member that lacks them would stop the writes, and probably fail."""
         peer, (older, newer) = self.progress[member], self.checked_commits
         return peer.match >= older and max(peer.match, peer.next - 1) >= newer
 

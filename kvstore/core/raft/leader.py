@@ -174,7 +174,8 @@ def on_append_reply(core: Core, message: AppendReply) -> None:
     if index > core.log.last_index:
         return  # no correct follower of this term sends this
     if index > peer.match:
-        # A far peer or a slow disk delays heartbeats too. Only a queue lets them overtake an append.
+        # The link counts as congested only if a heartbeat has overtaken this append. Distance or a slow disk
+        # would delay both alike.
         is_overtaken = message.round < peer.round
         peer.acknowledged(index, core.ticks - core.settings.queue_ticks if is_overtaken else 0)
     elif index < peer.match or peer.state is not ProgressState.PROBE:

@@ -117,7 +117,9 @@ class Progress:
             _, bytes_count, tick = inflight.popleft()
             if tick < queued_before_tick:
                 self.window_bytes = max(WINDOW_BYTES_MIN, self.window_bytes - bytes_count // 2)
-            elif self.window_bytes < 2 * self.inflight_bytes:  # an unused window says nothing of the link
+            elif self.window_bytes < 2 * self.inflight_bytes:
+                # Grow the window only while it is in use, since an unused one does not show what the link can
+                # carry.
                 self.window_bytes += bytes_count
             self.inflight_bytes -= bytes_count
 

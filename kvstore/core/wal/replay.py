@@ -69,7 +69,8 @@ class Recovered:
     oldest_segment: int = 0
     """Segments with lower numbers are garbage left by a crash."""
     has_just_lost_track: bool = False
-    """That damage is new: the log has not been opened for writing since."""
+    """Whether the damage that may have erased replicas is new: the log has not been opened for writing
+    since."""
 
 
 @dataclass(slots=True)

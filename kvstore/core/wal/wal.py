@@ -44,7 +44,8 @@ class Wal:
         self._checksum = tail.checksum or 0
         self._last_segment = tail.segment
         self._copies_from = tail.segment + 1
-        """The newest segment that an append has begun. From here on, segments may be full of copies."""
+        """The newest segment that an ordinary append has begun. It and later segments may hold mostly entries
+        that `reclaim` has copied."""
         self._since_inventory = 0
         self._poisoned: str | None = None
         self.sync_count = 0

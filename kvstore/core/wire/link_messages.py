@@ -16,12 +16,13 @@ class LaneProbe(msgspec.Struct, frozen=True, array_like=True, tag=130):
     number: int
     lane: Annotated[int, Meta(ge=0, le=2)]
     is_broken: bool
-    """The sender's link to the receiver is down or has stalled."""
+    """Whether the sender's link to the receiver is down or has stalled."""
     padding: bytes = b""
 
 
 class LaneReport(msgspec.Struct, frozen=True, array_like=True, tag=131):
-    """What has arrived from the receiver. It is relayed by the node that relayed the probe, if any."""
+    """Answers a LaneProbe with what has arrived from the probing node. If the probe was relayed, the report
+    takes the same way back."""
 
     number: int
     """The number of the probe that this answers."""

@@ -76,7 +76,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     speaks_tls: bool = False
     """The sender's client address uses TLS."""
     member_at: int = 0
-    """The revision of the meta shard at which the sender knows that it is not removed."""
+    """The revision of the sender's copy of the meta shard, if that does not show the sender as removed.
+    Otherwise 0."""
 
 
 class ReplicaHashes(msgspec.Struct, frozen=True, array_like=True):
@@ -263,7 +264,8 @@ class StatusReply(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """The shards whose replica is in `hosted` although its tablet is damaged."""
     vitals: Vitals | None = None
     penalties: tuple[Penalty, ...] = ()
-    """From a node that runs the balancer, or did in the last hour."""
+    """The nodes and links that leaders avoid. Only a node that has run the balancer in the last hour sends
+    any."""
 
 
 class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag=21):
@@ -312,7 +314,8 @@ class DestroyReplica(msgspec.Struct, frozen=True, array_like=True, tag=26):
     shard: ShardId
     replica: ReplicaId
     is_superseded: bool = False
-    """The shard was recovered without the replica, which must be put aside first."""
+    """Whether the shard was recovered without this replica. Its data must then be put aside before it is
+    destroyed."""
 
 
 class MembershipQuestion(msgspec.Struct, frozen=True, array_like=True, tag=31):
@@ -371,11 +374,12 @@ class ReplicaCopy(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
     """Its node has or once had replicas of both children, and will never make them again."""
     stored_bytes: int = 0
     unflushed_bytes: int = 0
-    """The size of its tablet's files, and of the log entries that these lack."""
+    """The size of the log entries that the tablet's files lack. `stored_bytes` is the size of those files."""
 
 
 class CopiesReply(msgspec.Struct, frozen=True, array_like=True, tag=41):
-    """Releases before 0.4 send only the copies."""
+    """What a surviving node has and knows, for the recovery from a lost majority. Releases before 0.4 send
+    only `copies`."""
 
     id: RequestId
     copies: tuple[ReplicaCopy, ...]
@@ -432,7 +436,7 @@ class ForwardRedis(msgspec.Struct, frozen=True, array_like=True, tag=35):
     id: RequestId
     shard: ShardId
     parcel: bytes
-    """See `ports/redis/service/wire.py`."""
+    """The encoded Redis requests. `ports/redis/service/wire.py` has their format."""
     timeout_ms: Annotated[int, Meta(ge=0)]
 
 
@@ -440,7 +444,7 @@ class DiskNearlyFull(msgspec.Struct, frozen=True, array_like=True, tag=60):
     """Sent every second while the sender's disk has less than `storage.free_bytes_min` free."""
 
     is_over: bool = False
-    """Sent once when the disk has room again."""
+    """True in one last message, when the disk has room again."""
 
 
 class ReclaimRequest(msgspec.Struct, frozen=True, array_like=True, tag=61):
@@ -453,7 +457,7 @@ class ReclaimRequest(msgspec.Struct, frozen=True, array_like=True, tag=61):
 
 
 class ReclaimReply(msgspec.Struct, frozen=True, array_like=True, tag=62):
-    """Sent once the work is done."""
+    """Answers a ReclaimRequest, once any rewriting that it asked for is done."""
 
     id: RequestId
     used_bytes: int
@@ -465,16 +469,17 @@ class ReclaimReply(msgspec.Struct, frozen=True, array_like=True, tag=62):
 
 
 class DeleteAllowance(msgspec.Struct, frozen=True, array_like=True, tag=63):
-    """Sent every second while the sender's disk is short of space (`node/disk/allowances.py`)."""
+    """Limits the deletes that a leader may propose. A node sends it every second while its disk is short of
+    space (`node/disk/allowances.py`)."""
 
     byte_count: int
     """How much the receiver may delete in the sender's shards until the next such message."""
     delete_bytes_max: int
-    """A single command that deletes more is refused."""
+    """A single command that deletes more bytes than this is refused."""
     is_busy: bool
-    """No command may exceed what is left of `byte_count`."""
+    """If set, no command may exceed what is left of `byte_count`. Otherwise the last one may overdraw it."""
     is_optional: bool
-    """A shard whose majority has room ignores this allowance."""
+    """If set, a shard whose majority has room ignores this allowance."""
 
 
 class ActivityRequest(msgspec.Struct, frozen=True, array_like=True, tag=70):
@@ -502,11 +507,11 @@ class ActivityReply(msgspec.Struct, frozen=True, array_like=True, tag=71):
     id: RequestId
     hot_keys: tuple[HotKey, ...]
     slow_requests: tuple[tuple[float, SlowRequest], ...]
-    """Each with the seconds since its end."""
+    """Each slow request, after the number of seconds since it ended."""
 
 
 class ChangeReaderSeen(msgspec.Struct, frozen=True, array_like=True, tag=80):
-    """A change reader has told the sender how old its newest stored cut is."""
+    """Passes on the lag that an archiver or a mirror has reported to the sender."""
 
     name: Text
     lag_ms: Annotated[int, Meta(ge=0)]
@@ -529,14 +534,16 @@ class SubscribersRequest(msgspec.Struct, frozen=True, array_like=True, tag=91):
 class SubscribersReply(msgspec.Struct, frozen=True, array_like=True, tag=92):
     id: RequestId
     process: int
-    """A random number. Positions count within one process."""
+    """A random number that identifies the sender's process. Positions from different processes cannot be
+    compared."""
     floor: int
     """The sender has forgotten the removals up to this position."""
     after: int
     """The rows are the changes after this position, up to `position`. With 0 they replace the whole copy."""
     position: int
     is_complete: bool
-    """The reply is a lease on the copy. If not, the receiver asks again."""
+    """Whether the receiver's copy of the counts is now complete, and may be trusted for a while. If not, it
+    asks again."""
     rows: tuple[tuple[Annotated[int, Meta(ge=0, le=2)], bytes, Annotated[int, Meta(ge=0)]], ...]
     """Each has the kind of subscription, the channel or pattern, and its number of subscribers."""
 
@@ -556,14 +563,15 @@ class MetricsRequest(msgspec.Struct, frozen=True, array_like=True, tag=101):
 class MetricsReply(msgspec.Struct, frozen=True, array_like=True, tag=102):
     id: RequestId
     text: bytes
-    """In the text format of Prometheus, with the label `node`."""
+    """The metrics in the text format of Prometheus, with the label `node`."""
 
 
 class MasterChoice(msgspec.Struct, frozen=True, array_like=True, tag=150):
-    """The machine that the sender names to Sentinel's clients (`ports/redis/service/master.py`)."""
+    """Says which machine the sender reports as the master to Sentinel's clients
+    (`ports/redis/service/master.py`)."""
 
     fitness: Annotated[int, msgspec.Meta(ge=0, le=4)]
-    """The sender's own."""
+    """How fit the sender itself is to be the master."""
     epoch: int
     machine: Name | None
     hears_it: bool
@@ -579,7 +587,7 @@ class PublishedRequest(msgspec.Struct, frozen=True, array_like=True, tag=151):
 class PublishedReply(msgspec.Struct, frozen=True, array_like=True, tag=152):
     id: RequestId
     commits: tuple[tuple[Annotated[int, msgspec.Meta(ge=0, le=15)], int, int], ...]
-    """The database, the microseconds since the proposal, and the revision."""
+    """For each proposal of messages: its database, its age in microseconds, and its revision."""
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=18):

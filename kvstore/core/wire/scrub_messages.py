@@ -20,7 +20,8 @@ class ScrubRequest(msgspec.Struct, frozen=True, array_like=True, tag=120):
     run: int
     """A random number that is the same in all requests for one scrub."""
     compares: bool = False
-    """The sender wants a digest. The scrub then waits for a request with an `index`."""
+    """Whether the sender wants a digest of the records. The scrub then waits for a request that names the log
+    `index` to compare at."""
     index: LogIndex | None = None
     differs: bool | None = None
     """The result of the comparison, for the receiver's health report."""
@@ -29,9 +30,11 @@ class ScrubRequest(msgspec.Struct, frozen=True, array_like=True, tag=120):
 class ScrubReply(msgspec.Struct, frozen=True, array_like=True, tag=121):
     id: int
     index: LogIndex | None = None
-    """The lowest index for which the sender can make a digest. Once it was given an index, that one."""
+    """The log index of the comparison. Until a request has named it, the lowest index for which the sender
+    can make a digest."""
     digest: Annotated[bytes, Meta(max_length=64)] | None = None
-    """None until the scrub has ended. Empty without `compares`."""
+    """The hash of the replica's records. It is None until the scrub has ended, and empty if no comparison was
+    asked for."""
     damage: Detail = ""
     problem: Detail = ""
     """Why the scrub has ended without a result."""

@@ -65,6 +65,7 @@ class SnapshotGone(msgspec.Struct, frozen=True, array_like=True, tag=17):
 
 
 class SnapshotDamaged(msgspec.Struct, frozen=True, array_like=True, tag=122):
-    """A checksum of the fetched snapshot is wrong. Its sender drops it, and scrubs its own tablet."""
+    """Tells the node that served a snapshot that one of its checksums is wrong. That node drops the snapshot,
+    and scrubs its own tablet."""
 
     shard: ShardId

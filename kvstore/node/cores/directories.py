@@ -66,8 +66,8 @@ def vacate(files: Files, data: str, core: int, node: NodeId | None) -> None:
 
 
 def delete_vacated(files: Files, data: str, replaced: Collection[NodeId]) -> None:
-    """Delete the directories without replicas. A log may have the last copy of some writes, unless its node
-    is among those that were `replaced` without a recovery."""
+    """Delete the directories of removed nodes that hold no replicas. One with a log is kept, since that may
+    have the last copy of some writes, unless its node was `replaced` without a recovery."""
     for name in _names_in(files, join(data, CORES)):
         path, node = join(data, CORES, name), name.removeprefix(REMOVED_PREFIX)
         if node == name or _has_replicas(files, path):

@@ -106,7 +106,8 @@ class ExtraNodes:
         await self._drain(
             missing & self._map.never_started(), "it has never run, and has no usable directory"
         )
-        # A damaged directory may be that of any other missing node, and the operator may still repair it.
+        # Keep the missing nodes while any directory is damaged: it may belong to one of them, and the
+        # operator may still repair it.
         if not damaged:
             advice = "if it had a shard's only replica, stop the machine and put it back under a free number"
             await self._drain(missing, f"its directory is missing from {join(self._data, CORES)}; {advice}")
@@ -132,7 +133,8 @@ class ExtraNodes:
             )
 
     def _read_directories(self) -> tuple[dict[int, DirectoryIdentity], list[int], list[int]]:
-        """Return the identities by core, the cores with a damaged one, and the surplus cores without any."""
+        """Return the identity of each core, the cores whose identity is damaged, and the surplus cores that
+        have none."""
         found, damaged, empty = {}, [], []
         for core in extra_cores(self._files, self._data):
             try:
@@ -147,7 +149,8 @@ class ExtraNodes:
     def _is_obsolete(self, core: int, identity: DirectoryIdentity) -> bool:
         if identity.is_unused:
             return core > self._core_count
-        # A node that cannot start never records its removal itself.
+        # Ask the cluster map too, because a node that cannot start never records its removal in its own
+        # directory.
         return identity.stage == boot_messages.REMOVED or self._map.has_removed(identity.node)
 
     async def _drain(self, unwanted: Collection[NodeId], reason: str) -> None:

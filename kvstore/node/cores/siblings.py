@@ -20,7 +20,7 @@ CHECK_S: Final = 0.1
 REPEAT_S: Final = 1.0
 """A node reports its readiness when it changes, and at this interval."""
 SILENT_S: Final = 3.0
-"""The age from which a report no longer counts."""
+"""A sibling whose last report is older than this counts as not answering."""
 SCRAPE_S: Final = 2.0
 
 Expositions = dict[NodeId, MetricsReply | None]
@@ -37,7 +37,7 @@ class Siblings:
         self._questions = Questions[MetricsReply]()
         self._scrape: Promise[Expositions] | None = None
         self.own_metrics: Callable[[], bytes] = bytes
-        """Replaced by the service, which has the metrics."""
+        """Returns this node's metrics. The service layer, which has them, sets this function."""
         host.register(
             {
                 SiblingReadiness: self._on_readiness,
@@ -66,7 +66,8 @@ class Siblings:
         host.runtime.call_later(CHECK_S, self.report_periodically)
 
     def greet(self, node: NodeId) -> None:
-        """Call this when the link to a node has come up, since its process may be a new one."""
+        """Forget the reports to and from a node. Call this when its link comes up, since it may have
+        restarted."""
         self._told.pop(node, None)
         self._heard.pop(node, None)
 
@@ -88,7 +89,8 @@ class Siblings:
     # ---- metrics ---------------------------------------------------------------------------------
 
     def metrics(self) -> Promise[Expositions]:
-        """Ask all siblings. One that does not answer in time has None. Concurrent calls share a round."""
+        """Ask all siblings for their metrics, with None for one that does not answer in time. Concurrent
+        calls share the requests."""
         if self._scrape is None or self._scrape.is_done:
             host = self._host
             replies: Expositions = dict.fromkeys(self._all())

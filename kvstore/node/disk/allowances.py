@@ -1,4 +1,5 @@
-"""Tells the leaders how many bytes their deletes may take of this node's disk, while that is short of space.
+"""While this node's disk is short of space, tells the leaders how many bytes of it their deletes may use. A
+delete needs space at first, because it copies the old value into the history.
 
 Each allowance is a share of what is free at a measurement, and lasts until the next one. So deletes slow down
 as the disk fills, and leave its last bytes alone. `DiskGuard` spends the allowances. Below feature level 4 a
@@ -20,14 +21,15 @@ SHORT_TIMES: Final = 16
 copy between two measurements."""
 SHARE: Final = 16
 BUSY_SHARE: Final = 512
-"""All leaders together get the free space divided by one of these. The second lets small deletes go on while
-the node rewrites its files or catches up."""
+"""The leaders' allowances add up to the free space divided by `SHARE`. While the node rewrites its files or
+catches up, it is divided by `BUSY_SHARE`, so that only small deletes go on."""
 TINY_BYTES: Final = 1024
-"""The least allowance. It frees no disk, but lets keys go that stand for a lock or a leader."""
+"""The smallest allowance. It is too small to free a disk, but lets clients delete the keys of locks and
+elections."""
 BUSY_S: Final = 10.0
 OPTIONAL_SHARE: Final = 4
-"""A majority with room does not wait for a node that has been busy for `BUSY_S`, or has less than
-`free_bytes_min` divided by this. Its puts do not wait for that node either."""
+"""If a majority of a shard has room, deletes ignore the allowance of a node that has been busy for `BUSY_S`,
+or has less free than `free_bytes_min` divided by this. Puts do not wait for such a node either."""
 
 
 class Allowances:
@@ -47,7 +49,8 @@ class Allowances:
             self._committed, self._idle_at = {}, now
             return
         replicas = [each for each in host.replicas.values() if each.shard != META_SHARD]
-        # The measurement does not show the deletes that are still to be applied.
+        # A node that is behind counts as busy, because deletes that it has yet to apply will use some of the
+        # measured space.
         is_behind = any(each.machine.applied < self._committed.get(each.shard, 0) for each in replicas)
         self._committed = {each.shard: each.committed_until for each in replicas}
         if not (is_busy := is_rewriting or is_behind):
@@ -61,7 +64,8 @@ class Allowances:
             is_optional=now - self._idle_at > BUSY_S or free_bytes < self._free_bytes_min // OPTIONAL_SHARE,
         )
         self._guard.on_allowance(host.me, allowance)
-        # A node that has run out is left behind, so that the others can still free their disks.
+        # A node without any space sends no allowance, so that it does not hold up the deletes that free the
+        # other disks.
         has_run_out = not room or host.log.is_disk_full or any(each.is_stuck for each in replicas)
         if not has_run_out and DeleteAllowance not in host.features.messages:
             for node in host.peers:

@@ -1,8 +1,8 @@
 """Tracks which nodes have a nearly full disk, and keeps the leaderships away from them.
 
-A full node goes on following, so it still counts for a majority. But its disk may run out at any moment. That
-stops a leader's shard, and costs a follower's nothing. Below feature level 3 nodes do not hear of other
-disks, so a full node keeps its leaderships and refuses the writes that add data.
+A full node stays a follower, so it still counts for a majority. But its disk may run out at any moment, which
+would stop a shard that it leads, and not one that it follows. Below feature level 3 nodes do not hear of
+other disks, so a full node keeps its leaderships and refuses the writes that add data.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ log = logging.getLogger(__name__)
 NOTICE_S: Final = 2.5
 """A node counts as full for this long after its latest notice."""
 LAG_ENTRIES_MAX: Final = 64
-"""Writes wait while a successor catches up, so it must be nearly up to date."""
+"""A new leader may be at most this many entries behind, because writes wait while it catches up."""
 
 
 class FullNodes:
@@ -78,7 +78,8 @@ class FullNodes:
 
         able = list(filter(is_able, core.configuration.voters))
         if able and core.transfer_target is None:
-            # The shard spreads the leaderships over the others, and the time gives a failed try another one.
+            # Choosing by shard spreads the leaderships over the nodes. Adding the time makes a retry pick
+            # another node.
             successor = able[(replica.shard + int(self._host.runtime.now())) % len(able)]
             log.info("shard=%d leadership is transferred to %s: this disk is full", replica.shard, successor)
             self._host.mark_dirty(replica)

@@ -1,7 +1,7 @@
 """Has the shards that this node leads adopt `history.bytes`, separate large values, and index their keys.
 
-All three need feature level 4, which a cluster may reach at any time of a leader's term. That covers tablets
-of earlier releases, and the children of a split, which inherit no key index.
+All three need feature level 4, which a cluster may reach at any time, so leaders keep checking. The same
+check upgrades tablets of earlier releases, and indexes the children of a split, which inherit no key index.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from kvstore.store.kv.ops import BoundHistory, SeparateValues
 from kvstore.types import META_SHARD
 
 INDEXED_KEYS_MIN: Final = 512
-"""Fewer keys are counted quickly enough by reading them."""
+"""A shard gets a key index only from this many keys on. Fewer are counted quickly enough by reading them."""
 INDEX_STEP_KEYS: Final = 8192
 REST_S: Final = 0.02
 """The pause after each op, in which other writes have the node to themselves."""

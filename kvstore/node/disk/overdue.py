@@ -1,4 +1,4 @@
-"""Has the shards that this node leads delete the history and the sessions that have ended.
+"""Makes the shards that this node leads delete their expired history and sessions.
 
 Every entry does some of that work, so this matters when the writes stop, as they do on a full disk.
 While a disk is full, the change readers lose their pins.
@@ -27,12 +27,14 @@ WRITE_S: Final = 5.0
 
 
 def look_s_of(history_ms: int) -> float:
-    """The time between two looks for space to free: a tenth of the history's length, within bounds."""
+    """Return the time between two checks for space to free: a tenth of the time for which history is kept,
+    within bounds."""
     return min(max(LOOK_S_MIN, history_ms / 10_000), LOOK_S_MAX)
 
 
 class Overdue:
-    """Looks every `look_s`, so that one entry cleans up after many writes, and at once if a disk is full."""
+    """Checks the shards only every `look_s`, so that one entry cleans up after many writes. If a disk is
+    full, it checks at once."""
 
     def __init__(self, host: Host, look_s: float) -> None:
         self._host = host
@@ -52,7 +54,8 @@ class Overdue:
     async def _look(self) -> None:
         runtime = self._host.runtime
         for replica in list(self._host.replicas.values()):
-            # A fixed time, so that a shard in which ever more ends does not keep the others waiting.
+            # Delete only what has expired by now, so that a busy shard cannot keep this loop from reaching
+            # the others.
             clock_ms = replica.stamp_ms(runtime.now())
             while op := self._next_op(replica, clock_ms):
                 try:

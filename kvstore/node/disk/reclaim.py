@@ -30,13 +30,13 @@ from kvstore.types import NodeId, ShardId
 WATCHES_S: Final = 1.0
 """Watches get this long to read the changes that are about to be deleted."""
 CHANGE_READERS_S: Final = 10.0
-"""The longest wait for the change readers to store these changes."""
+"""The longest wait for the change readers to store the changes that are about to be deleted."""
 REPORT_S: Final = 1.0
-"""The time allowed for a change reader's report to arrive, by which its cut seems newer than it is."""
+"""A margin for the time that a change reader's report travels, which makes its cut seem newer than it is."""
 WAIT_S: Final = 5.0
 """The longest wait for one slice of a shard's history, for a node's size, and for a reader to catch up."""
 ANSWER_S: Final = 0.5
-"""The time before the caller's deadline at which it gets what is known by then."""
+"""The caller gets the results so far this long before its deadline."""
 POLL_S: Final = 0.05
 ASK_AGAIN_POLLS: Final = 20
 RUNS_MAX: Final = 16
@@ -47,12 +47,13 @@ Compacted = tuple[tuple[ShardId, int], ...]
 class Reclaimed(NamedTuple):
     before: dict[NodeId, ReclaimReply]
     after: dict[NodeId, ReclaimReply]
-    """Lacks the nodes that are down or have not finished in time."""
+    """Each node's disk use after the work. Nodes that are down or have not finished in time are missing."""
     kept: dict[ShardId, str]
     """The shards that have kept history, and why."""
     spared: list[str]
     cut_off: list[str]
-    """The change readers that were behind: history was kept for them, or deleted nevertheless."""
+    """The change readers that were behind. History was kept for those in `spared`, and deleted for those in
+    `cut_off`."""
 
 
 class Reclaim:
@@ -84,7 +85,8 @@ class Reclaim:
     # ---- the whole cluster -----------------------------------------------------------------------
 
     async def run(self, deadline: float, *, keeps_history: bool, is_forced: bool) -> Reclaimed:
-        """With `keeps_history`, only the history that has ended is deleted. `is_forced` spares no reader.
+        """Free space on all nodes. With `keeps_history`, only expired history is deleted. With `is_forced`,
+        history is deleted even if a change reader still needs it.
 
         Raises: Unsupported below feature level 3."""
         if not self._host.features.may_reclaim:
@@ -176,7 +178,7 @@ class Reclaim:
                 answer(run)
             return
         if len(self._runs) >= RUNS_MAX:
-            # If all are still running, the sender asks again.
+            # Forget the oldest finished run. If none has finished, ignore the request: its sender repeats it.
             oldest = next((number for number, each in self._runs.items() if each.is_done), None)
             if oldest is None:
                 return
@@ -191,7 +193,7 @@ class Reclaim:
         return ReclaimReply(request.id, await used, free or 0, self._maintenance.is_full, error[:1000])
 
     async def _free(self, compacted: Compacted) -> str:
-        """Return the first thing that went wrong, or ""."""
+        """Rewrite this node's tablets and shorten its log. Return the first error, or ""."""
         host, until = self._host, self._runtime.now() + WAIT_S
 
         def behind() -> list[ShardId]:
@@ -205,7 +207,8 @@ class Reclaim:
         try:
             await self._maintenance.shrink_log()
             await self._maintenance.measure()
-            # A full disk may have no room for another segment, without which no delete could be logged.
+            # On a full disk keep the spare log segment: there may be no room for a new one, and then no
+            # delete could be logged.
             if not self._maintenance.is_full:
                 dropped: Promise[None] = Promise()
                 host.log.run(self._wal.drop_spare, dropped.settle)
@@ -217,7 +220,7 @@ class Reclaim:
     def _used_bytes(self) -> int:
         files, tablets, count = self._files, join(self._data, "tablets"), 0
         directories = [join(self._data, "wal")]
-        # Files come and go meanwhile.
+        # Errors are ignored, because files may be deleted while they are counted.
         with suppress(OSError):
             directories += [join(tablets, name) for name in files.list(tablets)]
         for directory in directories:

@@ -33,7 +33,7 @@ GROWTH_SHARE: Final = 0.125
 
 
 class _State(NamedTuple):
-    """Deleting keys or history changes at least one of these."""
+    """Shows whether a tablet has changed: deleting keys or history changes at least one of these numbers."""
 
     revision: int
     compacted: int
@@ -50,7 +50,7 @@ class Rewrites:
         self._maintenance = maintenance
         self._look_s = look_s
         self._seen: WeakKeyDictionary[Machine, _State] = WeakKeyDictionary()
-        """The state of each tablet at the latest look."""
+        """The state of each tablet when it was last checked."""
         self._rewritten: WeakKeyDictionary[Machine, _State] = WeakKeyDictionary()
         self._ended_at = host.runtime.now()
         self._rest_s = REST_S_MIN
@@ -58,7 +58,8 @@ class Rewrites:
         self._bytes_max: int | None = None
         """While the disk is filling: the size of the tablets at which deletes begin to wait."""
         self.holds_deletes = False
-        """The tablets have passed that size (see `allowances.py`)."""
+        """Whether the tablets have outgrown `_bytes_max`, so that large deletes wait for a rewrite
+        (`allowances.py`)."""
 
     def sweep(self) -> None:
         """Called on each tick."""
@@ -82,13 +83,15 @@ class Rewrites:
         if is_held:
             self._bytes_max, self.holds_deletes = None, False
             await self._maintenance.measure()
-            # A tick may have set it from the previous measurement.
+            # Clear the bound again, because a tick may meanwhile have computed it from the previous
+            # measurement.
             self._bytes_max = None
         self._is_busy, self._ended_at = False, self._host.runtime.now()
         self._rest_s = max(REST_S_MIN, REST_TIMES * (self._ended_at - began_at))
 
     def _byte_count(self) -> int:
-        """Unlike the free space, this leaves out the files that a rewrite has not finished."""
+        """Return the size of all tablets. Unlike the disk's free space, it is not distorted by a rewrite's
+        unfinished files."""
         return sum(replica.machine.byte_count() for replica in self._host.replicas.values())
 
     def _is_due(self, replica: Replica) -> bool:
@@ -96,7 +99,7 @@ class Rewrites:
         state = _State.of(machine)
         seen, self._seen[machine] = self._seen.get(machine), state
         if machine.outdated_bytes >= TABLET_BYTES_MIN:
-            # Scans of keys would go on reading these copies.
+            # Rewrite at once, because scans of keys have to read past these outdated records until then.
             return True
         if state == self._rewritten.get(machine) or not self._is_open(replica, machine):
             return False
@@ -105,7 +108,7 @@ class Rewrites:
         if state != seen or machine.byte_count() < TABLET_BYTES_MIN:
             return False
         if replica.unflushed_bytes:
-            # Only deletions that are in the files count, at the next look.
+            # `deleted_share` sees only flushed deletions, so flush now and decide at the next check.
             self._maintenance.flush(replica)
             return False
         return machine.engine.deleted_share() >= DELETED_SHARE_MIN
@@ -118,7 +121,7 @@ class Rewrites:
         try:
             if self._is_open(replica, machine):
                 await in_thread(runtime, machine.flush(), lane="store")
-            # In pieces, because the flushes of all tablets wait in the same thread. So does closing one.
+            # Rewrite in pieces, because flushing and closing any tablet need the same thread.
             while self._is_open(replica, machine):
                 following = await in_thread(runtime, partial(machine.engine.rewrite, start), lane="store")
                 if following is None:

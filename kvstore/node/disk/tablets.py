@@ -161,7 +161,7 @@ class Tablets:
 
     def untracked(self, recovered: Recovered) -> list[Key]:
         """Return the replicas that have a tablet with content, although the log does not mention them. The
-        unfinished halves of a split have none yet."""
+        unfinished halves of a split are not included."""
         found = ((_key_of(name), self.path(name)) for name in self._files.list(self.tablets))
         return sorted(
             {
@@ -215,7 +215,8 @@ class Tablets:
         if needs_tablet(replica) and not self._is_present(replica):
             raise Corrupt(f"tablet {directory} is gone")
         if engine is None:
-            # Look before opening: a tablet that has lost its newest state would delete the tables of it.
+            # Check the tablet before opening it for writing: if it has lost its newest state, the engine
+            # would delete the files that belong to that state.
             with _opening(directory):
                 applied = self._stored_index(self.path(directory))
             check_fit(applied, replica)

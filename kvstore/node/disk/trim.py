@@ -3,8 +3,8 @@
 The caches and the in-memory log are bounded, but they stay full of data that may be dead, such as the rate
 limit counters of a million one-time callers. Steady load, high or low, never triggers a trim.
 
-Under a light load they would grow for hours before they meet their bounds, which looks like a leak. So while
-all peers are reachable, they also drop what has not been needed for `age_s`.
+Under a light load the caches and the log would grow for hours before they reach their bounds, which looks
+like a leak. So while all peers are reachable, they also drop what has not been needed for `age_s`.
 """
 
 from __future__ import annotations

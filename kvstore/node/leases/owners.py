@@ -42,7 +42,8 @@ async def owners_of(
 
 
 async def uses_of(router: Router, lease_ids: Sequence[bytes], deadline: float) -> dict[bytes, LeaseUse]:
-    """Describes those of the leases that exist. The shards in the result are living ones. Raises: KvError."""
+    """Returns how each existing lease is used. The result names no shard that has been split. Raises:
+    KvError."""
     distinct = list(dict.fromkeys(lease_ids))
     uses: dict[bytes, LeaseUse] = {}
 

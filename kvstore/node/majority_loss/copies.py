@@ -209,13 +209,14 @@ class Copies:
         self._host.runtime.in_thread(work, done, lane="store")
 
     def _make_way(self, shard: ShardId, old: Replica | None, tail: LogTail) -> bool:
-        """Returns False if the shard has changed here since its successor was begun."""
+        """Checks that the successor may replace this node's replica. Returns False if that has changed since
+        the copy began."""
         hosted = self._host.replicas.get(shard)
         if hosted is None:
             return old is None
         core = hosted.core
         if old is None and not core.configuration.voters:
-            # A learner that has not got far enough to count as a copy.
+            # The hosted replica is a learner that has not got far enough to count as a copy, so put it aside.
             return self._hosting.destroy((shard, hosted.incarnation), puts_aside=True)
         is_unchanged = (core.last_index, core.log.last_term) == (tail.last_index, tail.last_term)
         return hosted is old and is_unchanged and not core.hears_leader

@@ -90,7 +90,8 @@ class LossSurvey:
         """The shards that have the keys. Together they cover each hash token once."""
 
     def giving_birth(self) -> list[ShardId]:
-        """The shards that are about to make a child of which there is no copy yet."""
+        """Returns the shards that are about to create a child by a split, where no copy of that child exists
+        yet."""
         parents = {self.shard_map.parent_of(each) for each in self.shards if self._is_coming(each)}
         sealed = {shard for shard in self.childless if any(copy.is_sealed for copy in self.held[shard])}
         return sorted(sealed.union(each for each in parents if each is not None))

@@ -52,7 +52,8 @@ from kvstore.types import META_SHARD, NodeId, ShardId, machine_of, node_of
 
 LOOK_S: Final = 0.1
 LINK_S: Final = 3.0
-"""Within this time a node that runs has dialled every node that it knows (`LinkSettings.retry_max_s`)."""
+"""How long to wait for survivors. Within this time a running node has dialled every node that it knows
+(`LinkSettings.retry_max_s`)."""
 
 _UNKNOWN_NODE: Final = NodeRecord("", "", "", "", "", 1.0, "", 0)
 
@@ -188,8 +189,8 @@ class Recovery:
         taken: list[Loss] = []
         while plan.losses:
             taken += await self._take_some(plan, plan.dead, revision, deadline)
-            # The recovered meta shard may know of more nodes and splits. And a copy's log may have ended with
-            # a seal or a change of members, after which the dead nodes are voters again.
+            # Plan again: the recovered meta shard may know of more nodes and splits. Also, a copy's log may
+            # have ended with a seal or a change of members, after which the dead nodes are voters again.
             plan = await self.plan(dead, deadline)
         return first._replace(losses=taken)
 

@@ -1,4 +1,5 @@
-"""Takes replicas out of service that a recovery has superseded (`repair/lineage.py`) without knowing of them.
+"""Takes replicas out of service that a recovery has superseded (`repair/lineage.py`), but did not know of at
+the time.
 
 One such replica hears no leader, and is found as an orphan. But several can form a majority, and would serve
 the old data beside the recovered shard. So the leader of a recovered shard shows its replica's id to every
@@ -30,7 +31,7 @@ class Superseded:
         self._hosting = hosting
         self._shard_map = shard_map
         self._left: dict[NodeId, int] = {}
-        """How often each node is still to be told."""
+        """How many more times the message is to be sent to each node."""
 
     def greet(self, node: NodeId) -> None:
         is_under_way = node in self._left

@@ -157,7 +157,7 @@ class Access:
         return found
 
     def rights_of(self, user: str) -> Rights:
-        """A user that does not exist has no rights."""
+        """Return the user's rights, which are empty if there is no such user."""
         if user not in self.directory.users:
             return NOTHING
         return self.directory.rights_of(user, reserved_at(self._features.level))

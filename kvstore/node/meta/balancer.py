@@ -169,7 +169,8 @@ class Balancer:
         shard_map, led = self._router.shard_map, newest_leaders(statuses)
         observed = self._observe(led, statuses)
         for shard in sorted({shard for status in statuses.values() for shard in status.damaged_tablets}):
-            # A damaged replica would give a leadership straight back.
+            # Leave the leader of this shard alone, because a damaged replica would give the leadership
+            # straight back.
             self._handed_over[shard] = self._host.runtime.now()
         auto_shards = self._auto_shards(shard_map, observed)
         if self._map.splits != self._splits_seen[0] or not self._is_splitting():

@@ -86,8 +86,8 @@ class NodeRecord(msgspec.Struct, frozen=True):
     resp: str = ""
     """The address of the node's Redis port, if it has one."""
     is_final: bool = False
-    """A recovery has ordered or confirmed the node's removal, so no other recovery undoes it. It is written
-    from feature level 3 on."""
+    """Whether a recovery has ordered or confirmed the node's removal, so that no later recovery undoes it. It
+    is written from feature level 3 on."""
 
 
 def is_expected(record: NodeRecord) -> bool:
@@ -101,7 +101,8 @@ class DesiredPlacement(msgspec.Struct, frozen=True, omit_defaults=True):
     nodes: tuple[NodeId, ...] = msgspec.field(name="homes")
     """Each of these nodes should have a voter. The first is the preferred leader."""
     is_automatic: bool = False
-    """No operator has chosen any of these nodes. Releases before 0.5 do not record that."""
+    """Whether the balancer chose all these nodes, and not an operator. Releases before 0.5 do not record
+    that."""
 
 
 class ClusterSettings(msgspec.Struct, frozen=True):
@@ -119,7 +120,8 @@ decode_splits = msgspec.json.Decoder(Splits).decode
 
 
 def encode(record: _Record) -> bytes:
-    """A node that does not use the newer fields has the same record as in releases that lack them."""
+    """Encode a record. Newer fields are left out while unused, so that the bytes equal those of older
+    releases."""
     fields = msgspec.to_builtins(record)
     for name in ("etcd", "resp", "is_final") if isinstance(record, NodeRecord) else ():
         if not fields[name]:
@@ -223,17 +225,19 @@ class ClusterMap:
         return node in self.nodes and self.nodes[node].state == REMOVED
 
     def member_at(self, node: NodeId) -> int:
-        """Return the revision at which this map shows that the node is not removed, or 0."""
+        """Return this map's revision if it does not show the node as removed, and else 0."""
         return 0 if self.has_removed(node) else self.revision
 
     def locks_out(self, node: NodeId, member_at: int) -> bool:
-        """Whether the node's removal holds, although its own map shows it as a member at that revision."""
+        """Whether to refuse the node as removed, although its own map showed it as a member at the revision
+        `member_at`."""
         return self.has_removed(node) and (
             member_at <= self.revision or self.nodes[node].is_final or self.level < levels.FINAL_REMOVALS
         )
 
     def hear_member(self, node: NodeId, member_at: int) -> None:
-        """Take note of a peer's `member_at`, which undoes its removal if this map is superseded."""
+        """Note the revision at which a peer's own map shows it as a member. If that is newer than this map, a
+        recovery may have undone the peer's removal."""
         self._member_at[node] = member_at
         if self.has_removed(node):
             self.take((), self.revision)

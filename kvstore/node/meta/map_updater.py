@@ -116,7 +116,8 @@ class MapUpdater:
         self._is_complete = True
         # A desired placement that the scan did not find was deleted while this node was out of contact.
         found: dict[bytes, bytes | None] = dict.fromkeys(map(placement_key, self._map.desired_placements))
-        # A recovery may have lost the order to split, and the quotas.
+        # Reset the quotas and the splits unless the scan finds them, because a recovery may have lost these
+        # records.
         found[QUOTAS_KEY] = b""
         found[SPLITS_KEY] = encode(Splits(is_auto=self._map.splits.is_auto))
         found.update((row.key, row.value) for row in starmap(Row, rows))

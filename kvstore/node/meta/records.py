@@ -103,7 +103,7 @@ class MetaRecords:
             detach(self._write_announcement())
 
     def announce_again(self) -> None:
-        """Call this if the meta shard may have lost what was announced."""
+        """Write this node's record again. Call this if the meta shard may have lost it."""
         announced, self._announced = self._announced, None
         if announced is not None:
             self.announce(*announced)

@@ -99,8 +99,8 @@ class Removals:
                 await self._records.replace(node_key(node), _removed, deadline)
                 log.info("node %s is removed", node)
             elif self._map.effective(node).is_leaving:
-                # The machine's removal may be cancelled at any moment, and the node be given replicas again.
-                # Its own record must rule that out before the next check removes it.
+                # Mark the extra node itself as leaving before the next check removes it. Otherwise the
+                # removal of its machine could be cancelled in between, and the node be given replicas again.
                 await self._records.replace(node_key(node), _leaving, deadline)
 
 

@@ -14,7 +14,7 @@ from kvstore.types import NodeId, ShardId
 log = logging.getLogger(__name__)
 
 TRANSFERS_MAX: Final = 32
-"""The leaderships that one check of the balancer takes off unfit nodes."""
+"""One check of the balancer moves at most this many leaderships away from unfit nodes."""
 RETRY_S: Final = 10.0
 """Pause between the transfers of one shard, because one that fails blocks writes for an election timeout."""
 
@@ -31,7 +31,8 @@ class Steering:
         self.problems: list[str] = []
 
     def reset(self) -> None:
-        """Called when the meta shard changes its leader. The penalties stay, for the next one to adopt."""
+        """Called when the meta shard changes its leader. The penalties are kept, so that the next leader can
+        adopt them."""
         self.penalties.suspected.clear()
         self.penalized.clear()
         self.problems.clear()

@@ -1,7 +1,7 @@
 """Decides whether nodes can stop: whether every shard keeps a majority of voters that are up to date.
 
-It compares two rounds of status reports. A voter is up to date if, by the second, it has synced all that its
-leader had in the first. What is not known counts against stopping.
+It compares two rounds of status reports. A voter is up to date if, by the second round, it has synced all
+that its leader had in the first. If a report is missing, the worst is assumed.
 """
 
 from __future__ import annotations
@@ -20,13 +20,13 @@ from kvstore.types import NodeId, ReplicaId, ShardId, node_of
 Statuses = Mapping[NodeId, StatusReply]
 
 LASTING: Final = ("single_copy", "too_few_copies")
-"""The reasons that would hold even if every node were healthy."""
+"""The reasons against stopping that waiting cannot cure: they would hold even if every node were healthy."""
 
 
 class ShardAtRisk(msgspec.Struct, frozen=True):
     shard: ShardId
     reason: str
-    """single_copy, too_few_copies, no_majority, changing or no_leader."""
+    """One of single_copy, too_few_copies, no_majority, changing and no_leader."""
     detail: str
 
 
@@ -56,7 +56,8 @@ def _risk(
         return None
     changing = "changing", "its voters are being changed"
     is_resizing = len(led.voters) != desired_count
-    # An older leader does not say whether its configuration is joint.
+    # A leader of an older release does not report a joint configuration, so assume one while the number of
+    # voters is changing.
     if led.voters != before.voters or (led.joint is None and is_resizing):
         return changing
     goal = max(before.applied, dict(before.matches).get(before.leader, 0))

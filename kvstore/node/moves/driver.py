@@ -63,7 +63,8 @@ class Moves:
         self._noticed: dict[tuple[ShardId, ReplicaId], float] = {}
         self._handed_over: dict[ShardId, float] = {}
         self.are_intact: Callable[[ShardId, Sequence[ReplicaId]], bool] = lambda shard, staying: True
-        """See `scrub/last_copies.py`."""
+        """Asked before the replication is lowered: whether the replicas that stay are undamaged
+        (`scrub/last_copies.py`)."""
         host.register({peer.CreateRefused: self._on_refused})
 
     def start(self) -> None:

@@ -128,7 +128,8 @@ class Hosting:
         self._quarantine.know(created.shard, created.incarnation)
 
         def durable() -> None:
-            # After damage to the log, a start keeps the halves of an interrupted copy.
+            # Remove the tablets of an interrupted split, which the node kept at its start because its log was
+            # damaged.
             for name in self._tablets.unexplained((created.shard, created.incarnation)):
                 done = warn_on_error(log, f"debris {name} could not be removed")
                 self._host.runtime.in_thread(partial(self._tablets.discard, name), done, lane="store")
@@ -170,8 +171,9 @@ class Hosting:
             return
         is_leader = hosted is not None and hosted.incarnation == key[1] and hosted.led_term is not None
         if is_leader and supersedes(key[1], 0) and not message.is_superseded:
-            # A superseded leader of a release before 0.4 answers so when the recovered leader shows its id
-            # (`majority_loss/superseded.py`). A leader that was really removed steps down, and asks again.
+            # Ignore the order. It may come from a leader that a recovery has superseded, which before release
+            # 0.4 answers the recovered leader in this way (`majority_loss/superseded.py`). If this leader was
+            # really removed, it will step down and ask again.
             return
         if self.destroy(key, puts_aside=message.is_superseded):
             self._on_end(message.shard, node)
@@ -206,7 +208,8 @@ class Hosting:
         return True
 
     def _put_aside(self, key: Key, damaged: QuarantinedReplica | None) -> None:
-        """The tombstone waits for the copy, however long the disk is full."""
+        """Copy the replica into `DIR/aside`, and only then log its tombstone, however long a full disk delays
+        the copy."""
 
         def done(error: str) -> None:
             if error:

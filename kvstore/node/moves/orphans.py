@@ -88,7 +88,7 @@ class Orphans:
             return
         newest, theirs = next_incarnation(configuration), incarnation_of(member)
         if supersedes(theirs, newest):
-            return  # it is this leader that a recovery has left behind
+            return  # A recovery has superseded this leader, so it must not order the newer replica destroyed.
 
         def committed(_answer: Any, error: BaseException | None) -> None:
             self._proving.discard(shard)
@@ -98,5 +98,5 @@ class Orphans:
 
         self._proving.add(shard)
         deadline = self._host.runtime.now() + PROOF_S
-        # The call is pinned: a commit by another leader would not prove that we still lead.
+        # The call must not be forwarded: a commit by another leader would not prove that we still lead.
         self._host.propose(replica, pinned_call(shard, _NO_OP, deadline, committed))

@@ -1,9 +1,10 @@
 """Notices links that deliver nothing, dials them again, and finds a third node that can relay calls.
 
-At each *check*, a probe follows the data that a lane was given since the last one. Heartbeats stand in for
-probes on the control lane, so an idle link costs nothing. Once a probe is overdue, the peer is asked on all
-lanes and through third nodes how many bytes have arrived. A thin link shows progress, and is left alone. A
-lane without progress has *stalled*, and is dialled again.
+A link has one connection for each *lane*, or class of traffic. At each periodic *check*, a probe is sent on
+every lane that has carried data since the previous check. Heartbeats stand in for probes on the control lane,
+so an idle link costs nothing. Once a probe is overdue, the peer is asked on all lanes and through third nodes
+how many bytes have arrived. A thin link shows progress, and is left alone. A lane without progress has
+*stalled*, and is dialled again.
 
 A new connection proves little if large packets are lost. So a link counts as stalled until a large probe has
 passed. That probe takes the snapshot lane, where it blocks neither heartbeats nor calls.
@@ -29,29 +30,30 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 STALL_CHECKS: Final = 2
-"""A lane has stalled if the peer reports no new byte for this long."""
+"""A lane has stalled if the peer reports no new byte for this many checks."""
 SILENCE_CHECKS: Final = 5
-"""If the peer reports nothing at all for this long, it is dialled again too."""
+"""A peer that reports nothing at all for this many checks is dialled again too."""
 DOUBLINGS_MAX: Final = 2
-"""Both times double with each new connection that has delivered no probe."""
+"""`STALL_CHECKS` and `SILENCE_CHECKS` double with each new connection that delivers no probe, at most this
+often."""
 FRESH_CHECKS: Final = 3
-"""How long a probe or a report counts as current."""
+"""A probe or a report counts as current for this many checks."""
 RELAYS_TRIED: Final = 2
 SUSPICIOUS_STALLS: Final = 2
 """With this many stalled links, the fault may be this machine's, so its other links get a large probe.
 Otherwise relayed calls would find the bad ones, one after another."""
 PADDING: Final = bytes(10_000)
-"""More than a jumbo frame holds."""
+"""Makes a probe larger than a jumbo frame, so that it needs packets of the full size."""
 
 
 @dataclass(slots=True)
 class OutLane:
-    """The progress of one lane to one peer. Moments are numbers of checks, and 0 means never."""
+    """The progress of one lane to one peer. Times are given as the number of a check, and 0 means never."""
 
     probed_bytes: int = 0
-    """What the lane had been given when its last probe was sent."""
+    """How many bytes had been sent on the lane before its last probe."""
     waits_since: int = 0
-    """The oldest probe that has not been reported as arrived."""
+    """The check that sent the oldest probe whose arrival the peer has not reported."""
     arrived_bytes: int = 0
     moved_at: int = 0
     redial_count: int = 0
@@ -64,14 +66,14 @@ class Link:
     lanes: dict[Lane, OutLane] = field(default_factory=lambda: {lane: OutLane() for lane in Lane})
     is_stalled: bool = False
     is_broken: bool = False
-    """The direction to the peer is down or has stalled."""
+    """Whether the direction to the peer is down or has stalled."""
     complained_at: int = 0
     """When the peer last said that the direction from it is broken."""
     probes: dict[int, int] = field(default_factory=dict)
     """The number of the peer's last probe on each lane."""
     reported_at: int = 0
     unlinked: tuple[NodeId, ...] = ()
-    """From the peer's last report."""
+    """The nodes to which the peer has no working link, according to its last report."""
     relay: NodeId | None = None
     relayed_at: int = 0
 
@@ -82,9 +84,11 @@ class Lanes:
         self._transport = host.transport
         self._links: dict[NodeId, Link] = {}
         self._number = 1000 + int(host.runtime.wall_s() * 1000) % (1 << 31)
-        """The number of the last check and of its probes. It differs from those of earlier processes."""
+        """The number of the last check and of its probes. It starts from the time, so that it differs from
+        the numbers used before a restart."""
         self.broken: dict[NodeId, int] = {}
-        """The peers that run, but whose link fails in some direction, each with the checks since then."""
+        """The peers that are running but whose link fails in some direction, each with the number of checks
+        that this has lasted."""
         self.unlinked: tuple[NodeId, ...] = ()
         """The peers without a working link, whether they run or not."""
         self.congested: dict[NodeId, int] = {}
@@ -94,7 +98,7 @@ class Lanes:
         host.register({LaneProbe: self.on_probe, LaneReport: self.on_report})
 
     def unlinked_of(self, node: NodeId) -> tuple[NodeId, ...]:
-        """What a peer in `broken` reports as its own `unlinked`."""
+        """Return the nodes to which `node`, which must be in `broken`, says it has no working link."""
         return self._links[node].unlinked
 
     def is_sound(self, node: NodeId) -> bool:
@@ -236,7 +240,8 @@ class Lanes:
         else:
             log.info("calls are relayed: node=%s through=%s", node, relay)
             relays[node] = relay
-        # Also at the end: a relay drops what it gets while its own link is broken.
+        # Do this also when relaying ends, because a relay whose own link broke has dropped the calls that it
+        # got.
         self.on_loss(node)
 
     def _is_fresh(self, moment: int) -> bool:

@@ -116,7 +116,7 @@ class OutLink:
 
     @property
     def room_bytes(self) -> int:
-        """What is left of the first quarter of the outbox. An empty outbox always has room."""
+        """How many more bytes fit before the outbox is a quarter full. An empty outbox always has room."""
         if len(self._outbox) > self._settings.outbox_frames_max // 4:
             return 0
         return self._settings.outbox_bytes_max // 4 + 1 - self._outbox_bytes
@@ -183,7 +183,8 @@ class OutLink:
 
 
 class ByteCounter(asyncio.Protocol):
-    """Stands before a socket's protocol and counts what arrives. On a thin link one frame takes seconds."""
+    """Wraps a socket's protocol and counts the bytes that arrive. That shows progress on a slow link, where
+    one frame takes seconds."""
 
     def __init__(self, protocol: asyncio.Protocol, in_link: InLink) -> None:
         self._protocol = protocol

@@ -33,8 +33,8 @@ CHUNK_BYTES: Final = 1 << 20
 
 
 class Aside:
-    """`then` gets "" once the copy is durable, or else the error. The caller must keep the replica's files
-    until then, and may repeat the call."""
+    """Copies replicas into `DIR/aside`. Each method calls `then` with "" once the copy is durable, or else
+    with the error. The caller must keep the replica's files until then, and may repeat the call."""
 
     def __init__(
         self, runtime: Runtime, files: Files, data: str, tablets: Tablets, writer: TabletWriter
@@ -91,7 +91,8 @@ class Aside:
 
     @contextmanager
     def _afresh(self, path: str) -> Iterator[None]:
-        """Removes what an interrupted or failed attempt leaves. That is safe: the replica still exists."""
+        """Clears `path` before an attempt to copy, and after one that fails. That is safe, because the
+        original still exists."""
         self._files.remove_tree(path)
         try:
             yield
@@ -113,7 +114,7 @@ class Aside:
         files.sync_dir(target)
 
     def _catch_up(self, path: str, entries: Sequence[Entry]) -> bool:
-        """Returns whether the tablet now has all the entries."""
+        """Applies the entries to the tablet at `path`, and returns whether that succeeded."""
         try:
             if entries:
                 self._writer.catch_up(path, entries)

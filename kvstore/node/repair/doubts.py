@@ -1,8 +1,8 @@
-"""The file `doubts`: the replicas that may have had children when damage erased records from the log.
+"""The file `doubts` lists the replicas that may already have split when damage erased records from the log.
 
-The log remembers for ever that it has lost track of replicas, but not when. Only a parent that had its seal
-at that time is in doubt (`splits/births.py`), so the first start after the loss writes these parents down.
-Without the file, a start takes the loss for new.
+The log remembers for ever that it has lost track of replicas, but not when. Only a parent that was sealed at
+that time may have had children that the log forgot (`splits/births.py`), so the first start after the loss
+writes these parents down. Without the file, a start treats the loss as new.
 """
 
 from __future__ import annotations
@@ -29,7 +29,8 @@ _decode = msgspec.msgpack.Decoder(list[tuple[ShardId, Incarnation, LogIndex]]).d
 
 
 def forget_doubts_if_outdated(files: Files, data: str, recovered: Recovered) -> None:
-    """Call this before the log is written to: afterwards a new loss looks like an old one.
+    """Deletes the file if the log is new or has just lost more records. Call this before writing to the log,
+    because afterwards a new loss looks like an old one.
 
     Raises: OSError."""
     if (recovered.has_just_lost_track or recovered.is_new) and files.exists(join(data, FILE)):
@@ -50,7 +51,7 @@ class DoubtsFile:
         self._path = join(data, FILE)
 
     def read(self) -> dict[Key, LogIndex] | None:
-        """None if the file is missing or damaged."""
+        """Returns the replicas in doubt, or None if the file is missing or damaged."""
         body = unseal(MAGIC, read_atomic(self._files, self._path)) if self._files.exists(self._path) else None
         return None if body is None else {(shard, each): index for shard, each, index in _decode(body)}
 

@@ -19,8 +19,9 @@ seen."""
 
 
 def supersedes(incarnation: int, known: int) -> bool:
-    """Whether a recovery lies between `incarnation` and a replica that knows of none above `known`. A
-    replica that has missed hundreds of moves looks the same, and is put aside without need."""
+    """Whether `incarnation` is so far above `known`, the highest that a replica has heard of, that a recovery
+    must lie between them. A replica that has missed hundreds of moves looks the same, and is put aside
+    needlessly."""
     return incarnation - known >= UNKNOWN_MAX // 2
 
 

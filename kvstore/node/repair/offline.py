@@ -43,7 +43,7 @@ _NOT_THERE: Final = re.compile(
 )
 """Quarantine reasons that an unmounted disk can cause, as opposed to real damage."""
 _INCOMPLETE: Final = re.compile(r"it is incomplete: |\.(sst|ldb): No such file")
-"""Those of a tablet that was copied in part."""
+"""Matches the quarantine reasons of a tablet whose files were copied only in part."""
 
 
 class Examination(NamedTuple):

@@ -35,7 +35,8 @@ class QuarantinedReplica(NamedTuple):
     halted: Replica | None
     """The replica object, if this process had opened the replica before it was halted."""
     entries: Sequence[Entry] = ()
-    """Otherwise what the start found of its log, in case a recovery has the replica put aside."""
+    """If there is no `halted` replica: its log entries as read at startup, kept in case a recovery puts it
+    aside."""
 
 
 class Quarantine:

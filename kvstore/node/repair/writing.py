@@ -39,7 +39,8 @@ def tail_of(replica: Replica) -> LogTail:
 
 
 def error_text(error: BaseException | None) -> str:
-    """Describes how a thread has failed, or returns "". Raises the error if it is a bug."""
+    """Describes the error of a thread, or returns "" if there is none. An unexpected error is a bug, and is
+    raised."""
     if error is None:
         return ""
     if not isinstance(error, KvError | DiskFull | Fatal | OSError):
@@ -48,8 +49,8 @@ def error_text(error: BaseException | None) -> str:
 
 
 class TabletWriter:
-    """The methods block, and leave a tablet that is closed and flushed. They raise DiskFull, Fatal or
-    OSError. The machines of `make_machine` must share no state with other tablets."""
+    """Writes new tablets. Its methods block, leave the tablet closed and flushed, and raise DiskFull, Fatal
+    or OSError. The machines of `make_machine` must share no state with other tablets."""
 
     def __init__(
         self, tablets: Tablets, shard_map: ShardMap, make_machine: Callable[[Engine], Machine]
@@ -111,7 +112,8 @@ class TabletWriter:
 
 
 def _abort_prepared(parent: Machine) -> None:
-    """A prepared transaction cannot be divided. Its decision was lost with the entries before the seal."""
+    """Aborts the prepared transactions, because a shard cannot be split with them. Their real decisions were
+    in the entries that are lost."""
     prepared = [txid for txid, each in parent.intents.pending.items() if not each.is_committed]
     payload = commands.payload(0, [commands.encode(None, [Decide(txid, False, False)]) for txid in prepared])
     entry = Entry(LogIndex(parent.applied + 1), parent.applied_term, NORMAL, payload)

@@ -21,12 +21,13 @@ from kvstore.errors import Overloaded
 
 LARGE_BYTES: Final = 16 << 10
 RUNNING_BYTES_MAX: Final = 4 << 20
-"""The queues share this equally. Each may exceed its share by one request."""
+"""The most bytes of large requests that run at once. The shards' queues share it equally, and each may exceed
+its share by one request."""
 WAITING_BYTES_MAX: Final = 64 << 20
 SWEEP_S: Final = 0.05
 _RESERVED_SHARE: Final = 0.25
-"""At most this share of a request's time is kept for running it. The time that its predecessor took may
-include an election, and must not cause refusals afterwards."""
+"""At most this share of a request's timeout is reserved for running it. The estimate comes from the previous
+request, which an election may have slowed, and that must not cause refusals afterwards."""
 
 
 class _Write(Protocol):
@@ -47,7 +48,7 @@ class Ticket:
     start: Callable[[Ticket], None]
     refuse: Callable[[Overloaded], None]
     since_s: float = 0.0
-    """When it began to wait, and later when it began to run."""
+    """When the request began to wait or, once it runs, when it began to run."""
     is_running: bool = False
 
 
@@ -149,7 +150,8 @@ class Admission:
         return queue.running_bytes * len(self._queues) < RUNNING_BYTES_MAX
 
     def _advance(self, shard: Hashable, queue: _Queue) -> None:
-        # A request that fails at its start is released inside this loop.
+        # Avoid recursion: a request that fails at its start is released inside the loop below, which calls
+        # this again.
         if queue.is_advancing:
             return
         queue.is_advancing, now = True, self._runtime.now()

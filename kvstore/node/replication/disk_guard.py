@@ -33,7 +33,8 @@ if TYPE_CHECKING:
     from kvstore.node.replication.routing.router import Router
 
 HELD_ANSWER_S: Final = 0.5
-"""A delete that waits for disk space is told so this long before its deadline."""
+"""A delete that still waits for disk space is refused this long before its deadline, so that its caller
+learns why."""
 HELD_MAX: Final = 10_000
 HELD_BYTES_MAX: Final = 32 << 20
 ALLOWANCE_S: Final = 5.0
@@ -42,7 +43,8 @@ SLICE_BYTES: Final = 4 << 20
 """Expiry and the end of a lease are cut into ops that delete about this much at most."""
 READ_BYTES: Final = 32 << 20
 KEY_BYTES: Final = 4096
-"""Estimates read `READ_BYTES` per tick. For the time that it takes, each key counts `KEY_BYTES` more."""
+"""Estimating the size of deletes may read `READ_BYTES` per tick. Each key counts `KEY_BYTES` extra, for the
+time of its lookup."""
 
 
 class _Credit(msgspec.Struct):
@@ -51,7 +53,8 @@ class _Credit(msgspec.Struct):
     left_bytes: int
 
     def covers(self, byte_count: int) -> bool:
-        """A delete may overdraw the credit, or one that is larger than an allowance would wait for ever."""
+        """Whether a delete of this size may run. It may overdraw the credit, since one that is larger than a
+        whole allowance would otherwise wait for ever."""
         return byte_count <= self.left_bytes or (self.left_bytes > 0 and not self.allowance.is_busy)
 
 
@@ -91,7 +94,8 @@ class DiskGuard:
         host.disk_guard = self if self._credits or host.full_nodes or self._router.is_read_only else None
 
     def on_allowance(self, node: NodeId, allowance: DeleteAllowance) -> None:
-        # The node may have measured before it applied an overdraft, so that counts once more.
+        # Subtract what deletes overdrew of the last allowance, because the node may have measured its disk
+        # before applying them.
         overdraft = min(0, self._credits[node].left_bytes) if node in self._credits else 0
         left_bytes = max(0, allowance.byte_count + overdraft)
         self._credits[node] = _Credit(allowance, self._host.runtime.now(), left_bytes)
@@ -101,7 +105,8 @@ class DiskGuard:
         self._credits.pop(node, None)
 
     def admits(self, replica: Replica, call: Call) -> bool:
-        """If this returns False, the guard has failed the call, or will queue or fail it later."""
+        """Whether the call may be proposed now. If not, the guard has failed it, or will queue or fail it
+        later."""
         is_full = self._router.refuses_growth(replica)
         if not is_full and not (call.may_delete and self._credits_of(replica)):
             return True
@@ -144,12 +149,12 @@ class DiskGuard:
     def _frees(self, replica: Replica, op: BaseOp[Ok]) -> bool:
         if isinstance(op, Stage):
             return self._frees_standby(replica, op)
-        # A shorter history is one of the ways to free a disk.
+        # Let a change of the limits pass, because shortening the history is one way to free a disk.
         return isinstance(op, SetLimits)
 
     def _frees_standby(self, replica: Replica, op: Stage) -> bool:
-        """A standby applies whole cuts, so its deletes come with the source's other writes. These may add
-        half of what the deletes free."""
+        """Whether a full standby accepts these mirrored rows. It applies whole cuts, so it gets deletes only
+        together with the source's other writes. Those may add at most half of what the deletes free."""
         if self._staged.epoch != op.mark[:8]:
             self._staged = _Staged(op.mark[:8])
         staged = self._staged
@@ -158,7 +163,7 @@ class DiskGuard:
         try:
             added, deleted = deletes.staged_bytes(replica.machine, op)
         except Fatal:
-            return True  # See `_estimate`.
+            return True  # The tablet is damaged, which is dealt with when the op is applied.
         room = (each.allowance.delete_bytes_max for each in self._credits_of(replica).values())
         if added and 2 * (staged.added_bytes + added) > min([staged.deleted_bytes + deleted, *room]):
             return False
@@ -183,7 +188,8 @@ class DiskGuard:
         }
 
     def _sizes(self, replica: Replica, call: Call, ops: list[BaseOp[Ok]]) -> Iterator[int]:
-        """Yields the estimate. Lowers the limit of background work, whose sender then asks for the rest."""
+        """Yields the sizes of what the ops would delete. A large expiry or end of a lease gets a lower limit,
+        and its sender asks for the rest later."""
         machine, clock_ms = replica.machine, replica.stamp_ms(self._host.runtime.now())
         sizes = (size for op in ops for size in deletes.copied_bytes(machine, op, clock_ms))
         if len(ops) != 1 or not isinstance(op := ops[0], Expire | Ended):
@@ -220,7 +226,8 @@ class DiskGuard:
         return True
 
     def _estimate(self, delete: _Delete) -> bool:
-        """Returns False if the estimate must go on at the next tick."""
+        """Adds up the size of the delete. Returns False if this tick's budget for reading is used up
+        first."""
         try:
             for size in delete.sizes:
                 delete.byte_count += size

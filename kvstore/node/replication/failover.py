@@ -41,7 +41,7 @@ class Failover:
     def __init__(self, host: Host) -> None:
         self._host = host
         self._down_since: dict[NodeId, int] = {}
-        """The tick at which each peer without a link was first seen so."""
+        """For each peer without a link, the tick at which that was first noticed."""
         self._takeovers: dict[Replica, Takeover] = {}
         """The attempts in progress. Each has one timer, which does nothing once the attempt is removed."""
 
@@ -52,7 +52,8 @@ class Failover:
             until = self._host.ticks.steady_at(now) + promise_s
             replica.promised_until = max(replica.promised_until, until)
         if self._takeovers:
-            # The attempt's timer was set for the earlier promises. The next tick begins another attempt.
+            # Cancel any attempt to replace the leader: its timer does not cover the new promise. The next
+            # tick begins another.
             self._takeovers.pop(replica, None)
 
     def on_tick(self, unlinked: Set[NodeId]) -> None:
@@ -92,7 +93,8 @@ class Failover:
         self._host.runtime.call_later(pause_s, self._campaign, takeover, core.term, RETRY_S)
 
     def _campaign(self, takeover: Takeover, term: Term, pause_s: float) -> None:
-        """Campaign, unless an election has begun since `term` was seen: that gets one more pause to end."""
+        """Start a campaign. If another election has begun since `term`, wait one more pause for it to end
+        instead."""
         if not self._goes_on(takeover):
             return
         host, replica, core = self._host, takeover.replica, takeover.replica.core

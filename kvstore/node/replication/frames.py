@@ -35,7 +35,8 @@ class Frames:
         return self._transport.is_connected(node) or node in self.relays
 
     def room_bytes(self, node: NodeId, lane: Lane) -> int:
-        """The room on the link that calls to `node` take."""
+        """How many more bytes fit on the link that carries calls to `node`, which may be the link to a
+        relay."""
         return self._transport.room_bytes(self.relays.get(node, node), lane)
 
     def register(self, handlers: Handlers) -> None:

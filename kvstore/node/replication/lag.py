@@ -1,4 +1,4 @@
-"""Whether a replica keeps up with what its leader has committed.
+"""Tracks whether a replica keeps up with what its leader has committed.
 
 Under load every follower is always a few entries behind. So lag is measured in time: the replica takes the
 newest commit index as its goal, and lags if it needs more than `LAG_S` to apply it.

@@ -72,8 +72,8 @@ class LeaderLease:
         self._asked_until = max(self._asked_until, now + lease_s / SLOWEST_PACE)
 
     def promise_ms(self, now: float) -> int:
-        """The promise that a message must ask for. It covers all earlier rounds, because an answer to the
-        message confirms them too."""
+        """For how long a message must ask its receiver to elect no other leader. That covers the leases of
+        all earlier rounds, because an answer to the message confirms those too."""
         return math.ceil((self._asked_until - now) * 1000) if now < self._asked_until else 0
 
     def extend(self, core: Core, now: float, vouched: Container[NodeId] | None) -> float | None:

@@ -17,8 +17,8 @@ Reply = TypeVar("Reply", bound=_Reply)
 
 
 class Questions(Generic[Reply]):
-    """The open requests of one kind. The owner sends them. A random `last_id` keeps out late replies to an
-    earlier process."""
+    """The unanswered requests of one kind. This class gives out their ids, and the caller sends them. Pass a
+    random `last_id`, so that late replies from before a restart match no request."""
 
     def __init__(self, last_id: int = 0) -> None:
         self._open: dict[int, Callable[[NodeId, Reply], None]] = {}
@@ -43,8 +43,8 @@ class Questions(Generic[Reply]):
         return self.open(promise, lambda _, reply: promise.resolve(reply)), promise
 
     def collect(self, nodes: Iterable[NodeId], replies: dict[NodeId, Any]) -> tuple[int, Promise[Any]]:
-        """Return the id for a request to `nodes`, and a promise of `replies`, to which theirs are added.
-        The last reply resolves it, or else the owner when time is up."""
+        """Return the id for a request to `nodes`, and a promise of the dict `replies`, which is filled as
+        they answer. The last reply resolves the promise; on a timeout the caller must do that."""
         promise, waited = Promise[Any](), set(nodes)
 
         def on_reply(node: NodeId, reply: Reply) -> None:

@@ -17,7 +17,8 @@ from kvstore.types import NodeId, node_of
 log = logging.getLogger(__name__)
 
 LASTING_CHECKS: Final = 3
-"""A link that a new connection can mend works again before this many checks (`peers/lanes.py`)."""
+"""A link counts as lost after this many checks. If a new connection can fix it, that happens sooner
+(`peers/lanes.py`)."""
 
 
 def step_down_if_stuck(host: Host) -> None:

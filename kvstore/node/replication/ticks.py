@@ -38,8 +38,8 @@ class Ticks:
         return self._due_at - now
 
     def steady_at(self, now: float) -> float:
-        """A moment between two ticks on the clock of `steady_s`. After a jump of the node's clock it may be
-        too late, so it can start a wait but must not end one."""
+        """Convert a time between two ticks to the clock of `steady_s`. After a jump of the node's clock the
+        result may be too high, so use it to start a wait, but never to decide that one is over."""
         return self.steady_s + min(now, self._due_at) - self._began_at
 
     def received_at(self, now: float) -> float:

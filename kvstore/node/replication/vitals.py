@@ -16,9 +16,11 @@ SYNCS_MIN: Final = 5
 LAPSES: Final = 3
 LAPSES_S: Final = 180.0
 UNSTEADY_S: Final = 15.0
-"""A peer that has lapsed `LAPSES` times in `LAPSES_S` is reported for this long after its return."""
+"""A peer that has gone silent `LAPSES` times within `LAPSES_S` is reported as unsteady for this long after
+its return."""
 REORDERED: Final = 10
-"""A heartbeat whose number has fallen by more than this comes from a new process."""
+"""If a heartbeat's number has fallen by more than this, the peer has restarted. A smaller fall is
+reordering."""
 
 
 class VitalsMeter:

@@ -43,7 +43,8 @@ async def compare(
 
 
 def judge(replies: Mapping[ReplicaId, ScrubReply]) -> dict[ReplicaId, VerifiedReplica]:
-    """If no majority of the voters agrees, all replicas with a digest count as differing."""
+    """Give each replica a verdict by comparing the digests. If no majority agrees, all replicas with a digest
+    count as differing."""
     read = [reply for reply in replies.values() if not reply.has_failed]
     index = min((reply.index for reply in read if reply.index is not None), default=None)
     digests = Counter(reply.digest for reply in read if reply.index == index)

@@ -2,8 +2,9 @@
 
 The asking node repeats its request until the reply has a result, so lost messages only cost time.
 
-To compare replicas, each takes a checkpoint wherever it is. The asking node picks an index that none has
-passed, and each applies its log up to there to its checkpoint, in memory. So no write waits for a comparison.
+To compare replicas, each takes a checkpoint at whatever log index it has reached. The asking node then picks
+an index that none has passed, and each replica applies its log up to that index on top of its checkpoint, in
+memory. So no write waits for a comparison.
 """
 
 from __future__ import annotations
@@ -38,7 +39,8 @@ UNASKED_S: Final = 20.0
 CATCH_UP_S: Final = 30.0
 """How long a scrub waits for the index of the comparison, and for the log to reach it."""
 RUNNING_MAX: Final = 4
-"""Further scrubs begin with a later request."""
+"""The most scrubs that a node runs for others at once. A further one starts when its request is repeated
+later."""
 
 
 @dataclass
@@ -54,14 +56,15 @@ class ScrubExchange:
         self._scrubber = scrubber
         self._questions = Questions[ScrubReply]()
         self._jobs: dict[tuple[str, int], _Job] = {}
-        """By the tablet's directory and the run."""
+        """The scrubs that were asked for, by the tablet's directory and the id of the run."""
         self._running_count = 0
         host.register({ScrubRequest: self._on_request, ScrubReply: self._questions.on_reply})
 
     async def ask(
         self, shard: ShardId, replicas: Sequence[ReplicaId], run: int, **fields: Any
     ) -> Mapping[ReplicaId, ScrubReply]:
-        """Return how far the scrubs of replicas on distinct nodes are. `fields` are those of the request."""
+        """Start or poll the scrubs of replicas on distinct nodes, and return their progress. `fields` go into
+        the request."""
         host, replies = self._host, dict[NodeId, ScrubReply]()
         for _ in range(ASK_TRIES):
             asked = {node: each for each in replicas if (node := node_of(each)) not in replies}
@@ -121,7 +124,8 @@ class ScrubExchange:
 
     async def _entries_to_goal(self, job: _Job, replica: Replica, applied: LogIndex) -> Sequence[Entry]:
         core, runtime = replica.core, self._host.runtime
-        # Not `applied`: the checkpoint may have records that an unfinished entry has written ahead.
+        # Report the commit index instead of `applied`: the checkpoint may already have some records of a
+        # later entry that is only partly applied.
         job.reply, deadline = ScrubReply(0, core.commit), runtime.now() + CATCH_UP_S
         while job.goal is None or core.commit < job.goal:
             if runtime.now() > deadline:

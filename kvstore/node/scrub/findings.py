@@ -1,6 +1,7 @@
 """The file `scrubs`: when each tablet was last scrubbed, and what is known to be wrong with it.
 
-It keeps a restart from hiding damage, or from postponing scrubs. Without it every tablet is scrubbed soon.
+With this file, a restart neither forgets known damage nor postpones the next scrub. Without it every tablet
+is scrubbed soon.
 """
 
 from __future__ import annotations
@@ -25,11 +26,12 @@ MAGIC: Final = b"KVSC"
 
 class Finding(msgspec.Struct, array_like=True):
     since_s: float
-    """The Unix time of the last scrub. Before the first, that at which the tablet was first seen."""
+    """The Unix time of the last scrub or, before the first one, the time at which the tablet was first
+    seen."""
     is_scrubbed: bool = False
     damage: str | None = None
     differs: bool = False
-    """In the last comparison, the tablet's records were not those of a majority."""
+    """Whether the tablet's records differed from the majority's in the last comparison."""
 
 
 def packed(by_directory: dict[str, Finding]) -> bytes:
@@ -47,13 +49,14 @@ class Findings:
                 self._by_directory = msgspec.msgpack.decode(body, type=dict[str, Finding])
 
     def of(self, replica: Replica) -> Finding:
-        """The caller may change the result, and then calls `save`."""
+        """Return what is known about the replica's tablet. A caller that changes it must then call `save`."""
         if replica.directory not in self._by_directory:
             self._by_directory[replica.directory] = Finding(self._host.runtime.wall_s())
         return self._by_directory[replica.directory]
 
     def age_s(self, replica: Replica) -> float:
-        """A scrub that is dated in the future counts as old, so that a wrong clock cannot stop the scrubs."""
+        """Return the time since the last scrub. A date in the future counts like one in the past, so that a
+        wrong clock cannot stop the scrubs."""
         return abs(self._host.runtime.wall_s() - self.of(replica).since_s)
 
     def save(self) -> None:

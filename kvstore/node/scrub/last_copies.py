@@ -1,4 +1,5 @@
-"""Holds back a lower replication until the replicas that stay have been scrubbed.
+"""When the replication factor is lowered, delays the removal of a replica until those that stay have been
+scrubbed.
 
 With fewer than three voters a damaged one cannot be rebuilt, and the removed one may be the intact one.
 """

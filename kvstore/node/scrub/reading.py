@@ -1,6 +1,7 @@
 """Reads a checkpoint or a fetched snapshot completely, in short steps with rests between them.
 
-The steps run in a thread, because they wait for the disk. They also hold the GIL, so they must be short.
+The steps run in a thread, because they wait for the disk. They hold the GIL and so stall the event loop,
+which is why they must be short.
 """
 
 from __future__ import annotations
@@ -26,12 +27,13 @@ from kvstore.store.machine import Machine
 
 LANE: Final = "scrub"
 URGENT, BACKGROUND = 2, 100
-"""How many times as long as a step the rest after it is."""
+"""After each step, an urgent or a background scrub pauses for this many times the step's duration."""
 REST_S_MAX: Final = 0.8
-"""On a busy node most of a step's time is spent waiting for the event loop, which needs no rest."""
+"""The longest pause. On a busy node a step seems long because it waits for the event loop, and multiplying
+that time would stall the scrub."""
 
 Reading = Generator[bytes | None, None, None]
-"""Yields None after each step, and its result at the end."""
+"""A generator that reads a tablet. It yields None after each step, and its result at the end."""
 
 
 def is_damage(error: BaseException) -> bool:
@@ -40,7 +42,8 @@ def is_damage(error: BaseException) -> bool:
 
 
 async def paced(runtime: Runtime, reading: Reading, rest_times: int, is_wanted: Callable[[], bool]) -> bytes:
-    """Runs a reading, and returns its result. Raises: its errors; Unavailable, once it is not wanted."""
+    """Runs a reading with pauses, and returns its result. Raises: its errors; Unavailable, once `is_wanted`
+    returns False."""
     while is_wanted():
         began_at = runtime.now()
         result: bytes | None = await in_thread(runtime, partial(next, reading), lane=LANE)
@@ -71,7 +74,8 @@ def digest(tablets: Tablets, path: str, entries: Sequence[Entry]) -> Reading:
             entries = entries[len(machine.apply_slice(entries[:64], wants_results=False)) :]
             yield None
         for page in walks.pages(engine):
-            # Each founder has encoded the first configuration itself, as its release did.
+            # Leave out the configuration: founders of different releases may have encoded the same one
+            # differently.
             compared = (pair for pair in page if pair[0] != keys.CONFIGURATION)
             content.update(b"".join(map(msgspec.msgpack.encode, compared)))
             yield None

@@ -35,7 +35,7 @@ log = logging.getLogger(__name__)
 CHECK_TICKS: Final = 5
 STEP_S: Final = 1.0
 LAG_ENTRIES_MAX: Final = 256
-"""A voter that is further behind its leader does not count as up to date."""
+"""A voter that is more than this many entries behind its leader does not count as up to date."""
 
 Statuses = Mapping[NodeId, StatusReply]
 
@@ -145,8 +145,9 @@ class Repair:
         return "the other voters are being scrubbed" if intact_count < needed else ""
 
     def make_way(self, replica: Replica) -> bool:
-        """Quarantine a replica whose successor is to be created, if it is damaged and its vote is not needed.
-        The order may be old, or an operator's."""
+        """Quarantine a damaged replica so that its successor can be created, and return whether that was
+        done. The majority is checked again here, because the order to rebuild may be old or come from an
+        operator."""
         if replica.damage is None or replica.led_term is not None:
             return False
         configuration, reached = replica.core.configuration, self._status.reached()
@@ -175,7 +176,8 @@ def healthy_voters(led: LedShard, statuses: Statuses) -> list[ReplicaId]:
 
 
 def _first_in_line(led: LedShard, statuses: Statuses) -> NodeId | None:
-    """The node whose voter is being rebuilt, or else the first with a damaged one."""
+    """Return the node whose turn it is to be repaired: one that is already rebuilding its voter, or else the
+    first by id with a damaged one."""
     nodes = [node for node in map(node_of, led.voters) if node in statuses]
     rebuilding = [node for node in map(node_of, led.learners) if node in nodes]
     return min(

@@ -38,12 +38,14 @@ class Scrubber:
         self._interval_s = interval_s
         self.findings = Findings(host, files, data)
         self._running: dict[ShardId, object] = {}
-        """For each shard, the identity of the scrub that this node has started by itself."""
+        """A token for each shard's current scrub, if this node started it. A scrub stops once its token is
+        replaced."""
         self._suspected: set[ShardId] = set()
         self._tried_at: dict[ShardId, float] = {}
 
     def adopt(self, replica: Replica) -> None:
-        """Call this for each replica that was opened. Known damage stands until a scrub finds none."""
+        """Restore the damage that was recorded for a newly opened replica. It counts as damaged until a scrub
+        finds it intact."""
         replica.damage = self.findings.of(replica).damage
         if replica.damage is not None:
             self.suspect(replica)
@@ -78,7 +80,8 @@ class Scrubber:
         this = self._running[shard] = object()
 
         def is_wanted() -> bool:
-            # A checkpoint keeps replaced tables on the disk, and a slow scrub would keep them for long.
+            # Stop a background scrub on a full disk, because its checkpoint keeps obsolete files from being
+            # deleted.
             has_room = rest_times == reading.URGENT or host.me not in host.full_nodes
             return has_room and self._running.get(shard) is this
 

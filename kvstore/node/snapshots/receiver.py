@@ -75,8 +75,9 @@ class Fetch:
         self.leftovers: tuple[SnapshotManifest, set[ChunkId]] | None = None
         """The manifest and the written chunks of an earlier snapshot that was fetched into this directory."""
         self.created: set[str] = set()
-        """Has the directory once this fetch, or one that it continues, has created it. They share the set,
-        because that disk work may still be queued. A directory that existed before must never be removed."""
+        """Contains the directory's path once this fetch, or an earlier one that it continues, has created it.
+        They share the set, because that disk work may still be queued. A directory that existed before must
+        never be removed."""
         self.is_prepared = False
         """The directory exists and holds only the files in the manifest."""
         self.is_gone = False
@@ -179,7 +180,8 @@ class SnapshotReceiver:
         elif current.is_finishing:
             return
         elif (current.source, current.meta) != (source, meta):
-            # An older offer is a late one, unless the sender has restarted from an older state.
+            # Ignore a delayed offer of an older snapshot, unless the sender has lost the current one, as
+            # after a restart.
             if current.source == source and meta.index < current.meta.index and not current.is_gone:
                 return
             log.info("shard=%d snapshot index=%d is superseded by %d", shard, current.meta.index, meta.index)
@@ -274,7 +276,8 @@ class SnapshotReceiver:
         self._flows[node].on_answer(*fetch.asked.pop(chunk_id), now)
         for other in self._fetches.values():
             if other.source == node and (other.asked or other.manifest is None) and not other.is_gone:
-                other.progress_at = now  # its answers queue behind this chunk
+                # That fetch has not stalled: its answers were queued behind this chunk.
+                other.progress_at = now
         if (
             len(chunk.content) != chunk_length(manifest, file, chunk.chunk)
             or int(google_crc32c.value(chunk.content)) != file.chunk_crcs[chunk.chunk]
@@ -462,8 +465,8 @@ class SnapshotReceiver:
                 fetch.missing.appendleft(chunk_id)
 
     def _probe_if_silent(self, source: NodeId, now: float) -> None:
-        """Repeat only the newest request. Its answer shows which others are lost, and if the link is merely
-        slow, just one chunk travels twice."""
+        """If the sender has gone silent, repeat only the newest request. Its answer shows which others are
+        lost, and if the link is merely slow, just one chunk travels twice."""
         fetches = [fetch for fetch in self._fetches.values() if fetch.source == source]
         asked = [(when, fetch.shard, chunk_id) for fetch in fetches for chunk_id, when in fetch.asked.items()]
         if not fetches:

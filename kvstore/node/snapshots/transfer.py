@@ -68,7 +68,8 @@ class Flow:
     def __init__(self, settings: SnapshotSettings) -> None:
         self._settings = settings
         self.window_chunks = 1
-        """For each fetch. It grows while chunks arrive within `retry_s`, and shrinks otherwise."""
+        """How many chunks each fetch may request at once. It grows while chunks arrive within `retry_s`, and
+        shrinks otherwise."""
         self.answered_turn = 0
         """The newest request that was answered. The sender answers in order, so older ones are lost."""
         self._heard_at = self._probed_at = 0.0
@@ -78,7 +79,8 @@ class Flow:
 
     def on_answer(self, turn: int, asked_at: float, now: float) -> None:
         self.answered_turn = max(self.answered_turn, turn)
-        if not self._probe_count:  # otherwise the time may be that of a loss
+        # Measure the link only if no request was repeated, since the time would otherwise include a loss.
+        if not self._probe_count:
             step = 1 if now - asked_at < self._settings.retry_s else -1
             self.window_chunks = min(max(1, self.window_chunks + step), self._settings.window_chunks)
             self._chunk_s = max(now - max(asked_at, self._heard_at), 0.75 * self._chunk_s)
@@ -87,7 +89,8 @@ class Flow:
         self._heard_at, self._probe_count = now, 0
 
     def on_duplicate(self, now: float) -> None:
-        """A request was repeated too early, and its second answer has followed the first."""
+        """Note that a chunk has arrived twice. Its request was repeated too early, so wait longer next
+        time."""
         self._chunk_s = max(now - self._heard_at, self._chunk_s)
         self._heard_at, self._probe_count = now, 0
 

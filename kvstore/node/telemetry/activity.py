@@ -16,8 +16,8 @@ from kvstore.reserved import GATEWAY
 WINDOW_S: Final = 10.0
 """Rates cover the current window and the one before it."""
 THINNING: Final = 64
-"""After each so many samples of a window, the mean gap between samples grows by one. So a quiet node counts
-every use, and the work of a busy one grows only with the square root of its load."""
+"""After every this many samples in a window, the mean gap between samples grows by one. So a quiet node
+counts every use, and the work of a busy one grows only with the square root of its load."""
 KEYS_MAX: Final = 512
 """A window tracks this many keys. Beyond that, the less used half is forgotten."""
 KEY_BYTES_MAX: Final = 256
@@ -35,9 +35,9 @@ class Activity:
         self._now = now
         self._dice = 0
         self._left = 1
-        """The uses until the next sample."""
+        """How many more uses of keys pass until the next one is sampled."""
         self._weight = 1
-        """The uses for which the next sample stands."""
+        """How many uses the next sample counts for."""
         self._sample_count = 0
         self._counts: Counts = {}
         self._earlier: Counts = {}
@@ -50,7 +50,8 @@ class Activity:
             self._sample(((key, is_write),))
 
     def note_all(self, items: Sequence[T], uses_of: Callable[[T], Iterable[tuple[bytes, bool]]]) -> None:
-        """Looks only at the sampled items. `uses_of` gives an item's keys, and whether each is written."""
+        """Notes the keys of many items. `uses_of` gives an item's keys and whether each is written, and is
+        called only for sampled items."""
         passed = 0
         while passed + self._left <= len(items):
             passed += self._left
@@ -87,7 +88,8 @@ class Activity:
             self._counts.setdefault(_shown(key), [0, 0])[is_write] += weight
         self._sample_count += 1
         self._weight = 1 + self._sample_count // THINNING
-        # A fixed gap could always hit the same key of a repeating pattern. Hence a congruential generator.
+        # Vary the gap with a simple random generator, because a fixed gap could always hit the same key of a
+        # repeating pattern.
         self._dice = (self._dice * 1664525 + 1013904223) % (1 << 32)
         self._left = 1 + (self._dice * (2 * self._weight - 1) >> 32)
 
@@ -108,7 +110,8 @@ def _hottest(counts: Counts) -> list[tuple[bytes, list[int]]]:
 
 
 def _shown(key: bytes) -> bytes:
-    """The names of the gateway's keys are derived from its clients' tokens, so only their folder is kept."""
+    """Returns the part of a key that may be shown. The gateway's keys are derived from its clients' tokens,
+    so only their folder is."""
     if key.startswith(GATEWAY):
         return key[: max(len(GATEWAY), key.find(b"/", len(GATEWAY), KEY_BYTES_MAX) + 1)]
     return key[:KEY_BYTES_MAX]

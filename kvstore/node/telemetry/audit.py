@@ -1,4 +1,5 @@
-"""The audit log: one line of JSON for each administrative or bulk-destructive act.
+"""The audit log has one line of JSON for each *act*: an administrative operation, or one that deletes data in
+bulk.
 
 A line is written when its act ends, but has the time at which the act began. So a restore to that time gives
 the keys as they were before the act. The newest lines are also kept in memory, for `kvctl audit`.
@@ -27,16 +28,18 @@ UNKNOWN: Final = OutcomeUnknown.code
 QUIET_S: Final = 10.0
 """Repeats are counted for this long, and then written as one line."""
 BURST_LINES_MAX: Final = 100
-"""A caller's further acts of one kind within `QUIET_S` count as repeats, even if their facts differ."""
+"""A caller gets at most this many lines for one kind of act within `QUIET_S`. Further acts are only counted,
+even if their details differ."""
 BURSTS_MAX: Final = 1_000
 KEPT_LINES_MAX: Final = 1_000
 FACT_CHARS_MAX: Final = 256
-"""A longer fact is cut in memory, and whole in the log."""
+"""The lines kept in memory cut each detail to this length. The written log is not cut by it."""
 
 
 @dataclass(slots=True, eq=False)
 class Act:
-    """An act that has begun. Call `end` or `skip`, or use it in a `with`. Only the first of these counts."""
+    """An audited operation that has begun. Finish it with `end`, `skip` or a `with` block; later calls are
+    ignored."""
 
     audit: AuditLog
     time_ms: int
@@ -48,10 +51,11 @@ class Act:
     """Numbers that a summary of repeats adds up, such as `deleted`."""
     outcome: str = UNKNOWN
     is_itemized: bool = False
-    """If the act succeeds, `BURST_LINES_MAX` does not apply to it."""
+    """Whether a successful act gets its own line even beyond `BURST_LINES_MAX`."""
 
     def note(self, **facts: Any) -> Self:
-        """Add to the line what the act is about, but never a value or a secret. Bytes are taken for a key."""
+        """Add details to the act's line. Never pass a stored value or a secret. A detail of type bytes is
+        treated as a key."""
         for name, fact in facts.items():
             if fact is not None:
                 self.facts[name] = _shown(fact) if isinstance(fact, bytes) else fact
@@ -64,7 +68,7 @@ class Act:
             self.audit.add(self)
 
     def end_with(self, result: object) -> None:
-        """Any result but an exception is a success."""
+        """End the act: as a failure if `result` is an exception, and else as a success."""
         if isinstance(result, WrongRoute | ConfirmRequired):
             self.skip()  # The client repeats the request, at another node or confirmed.
         elif isinstance(result, BaseException):
@@ -73,14 +77,15 @@ class Act:
             self.end(OK)
 
     def skip(self) -> None:
-        """Write no line."""
+        """End the act without writing a line."""
         self.audit.running.pop(self, None)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        # The garbage collector closes abandoned coroutines, at times that a simulation cannot repeat.
+        # Write nothing when the garbage collector closes an abandoned coroutine: its timing would make
+        # simulations unrepeatable.
         if not isinstance(error, GeneratorExit):
             self.end_with(error)
 
@@ -106,7 +111,8 @@ class AuditLog:
         self._written_count = 0
 
     def begin(self, action: str, user: str, address: str, since_s: float | None = None) -> Act:
-        """Call this before the act can take effect, or give the `Runtime.now` of such a moment."""
+        """Begin an act. Its time must lie before its effect, so call this first, or pass an earlier
+        `Runtime.now` as `since_s`."""
         wall_s = self._runtime.wall_s() - (0 if since_s is None else self._runtime.now() - since_s)
         act = Act(self, max(0, int(wall_s * 1000)), action, user, address)
         self.running[act] = None
@@ -142,14 +148,16 @@ class AuditLog:
         self._written_count += 1
         self._kept.setdefault((act.action, act.user), deque()).append((self._written_count, _line_of(act)))
         if self._written_count > KEPT_LINES_MAX:
-            # A busy program displaces its own lines, and not the rare ones.
+            # Drop a line of the most frequent action and user, so that a busy program cannot push out the
+            # rare lines.
             commonest = max(self._kept, key=lambda kind: len(self._kept[kind]))
             self._kept[commonest].popleft()
             if not self._kept[commonest]:
                 del self._kept[commonest]
 
     def report(self, request: AuditRequest) -> AuditReply:
-        """The lines are in the order of time, and include the repeats that are still being counted."""
+        """Return the matching lines in the order of time, including the repeats that are still being
+        counted."""
         lines = [line for _, line in sorted(each for kept in self._kept.values() for each in kept)]
         lines += (_line_of(act) for burst in self._bursts.values() for act in burst.repeats.values())
         found = sorted((line for line in lines if _has(line, request.match)), key=lambda line: line.time_ms)
@@ -181,7 +189,8 @@ def time_text(time_ms: int) -> str:
 
 
 def _shown(key: bytes) -> str:
-    """The names of the gateway's keys are hashes of its clients' tokens, so only a token's id is kept."""
+    """Return a key as text for the log. The gateway's keys contain hashes of its clients' tokens, so they are
+    cut after the token's id."""
     if key.startswith(GATEWAY):
         key = key[: max(len(GATEWAY), key.find(b"/", len(GATEWAY)) + 1) + GATEWAY_TOKEN_ID_CHARS]
     return printable(key[: 4 * FACT_CHARS_MAX])

@@ -25,8 +25,8 @@ class PeerSurvey(Generic[Reply]):
         host.register({request: self._on_request, reply: self._questions.on_reply})
 
     def ask_all(self, request: Any, wait_s: float) -> Promise[dict[NodeId, Reply | None]]:
-        """A node that does not answer in time has None. So have all peers while the cluster's feature level
-        lacks the request. The request's `id` is replaced."""
+        """Send the request, with a new `id`, to all nodes. The result has None for a node that does not
+        answer in time, and for all peers while the cluster's feature level lacks the request."""
         host = self._host
         replies = {**dict.fromkeys(host.peers), host.me: self._report(request)}
         is_known = type(request) not in host.features.messages

@@ -414,7 +414,7 @@ def _never_committed(votes: Iterable[ShardReply], aborts: Iterable[ShardReply]) 
 
 
 def _lacks_values(result: TxnResult) -> bool:
-    # Of the results with two fields, only that of a get can have a list.
+    # Find the results of gets by their shape: no other result has two fields of which the second is a list.
     items = (GetResult(*each).item for each in result.results if len(each) == 2)
     return any(isinstance(item, list) and Item(*item).value is None for item in items)
 

@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from kvstore.node.watch.hub import Watches
 
 PREV_BYTES_MAX: Final = 16 << 20
-"""A reader holds a revision whole, so its changes lose their replaced versions beyond this size."""
+"""A reader keeps a whole revision in memory. So once a revision's previous values exceed this size, its
+further changes come without them."""
 _REVISION: Final = attrgetter("revision")
 
 
@@ -112,7 +113,8 @@ class Tail:
             self._hand_over(self._subscription.position)
 
     def _hand_over(self, position: At) -> None:
-        """The tail must have taken every wanted change before `position`."""
+        """Gives the collected changes to the reader. The tail must have collected every wanted change before
+        `position`."""
         batch, self._batch = self._batch, []
         unfinished = revision_of(position)
         count = bisect_left(batch, unfinished, key=_REVISION)

@@ -15,7 +15,7 @@ from kvstore.service.context import Context
 from kvstore.types import NodeId
 
 FRESH_S: Final = 1.0
-"""Callers share the nodes' reports for this long."""
+"""The nodes' reports are cached for this long, for all callers."""
 ROWS_MAX: Final = 50
 
 
@@ -28,8 +28,8 @@ class HotKeyRow(InSpace, total=False):
 
 
 class SlowRequestRow(TypedDict, total=False):
-    """`status` is HTTP's number or gRPC's name; on the Redis port it is OK, OOM or ERR. Only a request for a
-    single key or a queue has `space` and `key`."""
+    """A slow request. `status` is HTTP's number or gRPC's name; on the Redis port it is OK, OOM or ERR. Only
+    a request for a single key or a queue has `space` and `key`."""
 
     node: Required[str]
     port: Required[str]
@@ -45,8 +45,8 @@ class SlowRequestRow(TypedDict, total=False):
 
 
 class ClusterActivity(TypedDict):
-    """The hottest keys and the newest requests of at least `slow_ms` come first. The nodes in `missing` have
-    not reported."""
+    """The most used keys, hottest first, and the requests that took at least `slow_ms`, newest first. The
+    nodes in `missing` have not reported."""
 
     slow_ms: int
     missing: list[str]

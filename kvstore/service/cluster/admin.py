@@ -1,7 +1,7 @@
 """Administration of the cluster, its nodes and its shards.
 
-This module authorizes. `node_view.py` gathers the cluster's state, and `cluster_control.py`
-carries out the changes.
+This module checks the grants. `view/node_view.py` gathers the cluster's state, and `control.py` carries out
+the changes.
 """
 
 from __future__ import annotations

@@ -275,7 +275,8 @@ class ClusterControl:
         if (led := newest_leaders(statuses).get(shard)) is not None:
             replicas = list(led.voters)
         else:
-            # Which copies are intact matters most when the shard has lost its majority.
+            # Without a leader, check every replica that some node reports: that is when an operator most
+            # needs to know which are intact.
             held = (pair for each in statuses.values() for pair in (*each.damaged, *(each.hosted or ())))
             replicas = [replica for each, replica in held if each == shard]
             replicas += [

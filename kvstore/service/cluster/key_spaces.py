@@ -12,7 +12,8 @@ from kvstore.store.redis.space import PREFIXES, database_of
 
 
 class InSpace(TypedDict, total=False):
-    """`space` is keys, etcd, queue or redis. Only the last has a `database`."""
+    """Says which part of the store a key belongs to. `space` is keys, etcd, queue or redis, and only redis
+    has a `database`."""
 
     space: Required[str]
     database: int
@@ -25,7 +26,8 @@ class Place(NamedTuple):
 
 
 def place_of(stored: bytes) -> Place:
-    """The key of a queue's summary stands for the queue."""
+    """Return the key's space, and its name as that space's clients see it. A queue's summary gets the queue's
+    name."""
     if stored.startswith(SUMMARIES):
         return Place("queue", None, name_in(stored))
     if (database := database_of(stored)) is not None:

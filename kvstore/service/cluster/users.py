@@ -140,7 +140,8 @@ class Accounts:
         return msgspec.structs.replace(self._auth(directory), admin_made=is_admin_created)
 
     async def _is_standby(self, context: Context) -> bool:
-        """Asks the ledger, because this node may not have heard of the promotion yet."""
+        """Whether this cluster is a standby. It asks the shard that records the promotion, of which this node
+        may not have heard yet."""
         if self._access.directory.mirrored is msgspec.UNSET:
             return False
         found = await read_shards(

@@ -66,7 +66,7 @@ class CurrentHolder(NamedTuple):
 
 class QueueState(NamedTuple):
     holders: list[CurrentHolder]
-    """The oldest first."""
+    """The current holders, oldest first."""
     permits: int
     waiting_count: int
     clock_ms: int

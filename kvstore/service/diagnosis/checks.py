@@ -90,7 +90,7 @@ def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
 
 
 def _quotas(now: ClusterSample) -> list[Finding]:
-    """A cluster without quotas has no such finding."""
+    """Checks how full the quotas are. A cluster without quotas gets no finding."""
     limits: dict[tuple[str, str], int] = {}
     used = Counter[tuple[str, str]]()
     for _, metrics in now.metrics():
@@ -108,7 +108,7 @@ def _quotas(now: ClusterSample) -> list[Finding]:
 
 
 def _change_readers(now: ClusterSample) -> list[Finding]:
-    """A cluster without continuous backups and mirrors has no such finding."""
+    """Checks the lag of continuous backups and mirrors. A cluster without any gets no finding."""
     lags_s: dict[str, float] = {}
     for _, metrics in now.metrics():
         # Nodes of release 0.4 export the lag only under this earlier name.

@@ -27,7 +27,7 @@ def running(sample: ClusterSample) -> set[str]:
     """The nodes that answer the observer or any other node."""
     found = {str(each["id"]) for each in single_nodes(sample.nodes) if each.get("up", True)}
     for _, metrics in sample.metrics():
-        # The label counts, because a new node may have the address of a dead one.
+        # Go by the node id in the metrics, because a new node may answer at the address of a dead one.
         found.update(of.get("node", "") for of, _ in metrics.of("kv_build_info"))
         found.update(of["peer"] for of, is_up in metrics.of("kv_peer_link_up") if is_up)
     return found
@@ -43,8 +43,8 @@ def broken(sample: ClusterSample) -> set[tuple[str, str]]:
 
 
 def better_witness(sample: ClusterSample) -> str | None:
-    """If the node that described the cluster misses running nodes: the client address of the node with the
-    most working links."""
+    """Returns the client address of the node with the most working links, if the node that described the
+    cluster takes running nodes for down."""
     nodes, up = single_nodes(sample.nodes), running(sample)
     if all(each.get("up", True) or each["id"] not in up for each in nodes):
         return None

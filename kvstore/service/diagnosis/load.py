@@ -61,7 +61,8 @@ def node_load(before: Metrics, now: Metrics, passed_s: float) -> NodeLoad:
 
 
 def machine_load(cores: list[NodeLoad]) -> NodeLoad:
-    """The quantiles are those of the slowest core. The cores share a disk."""
+    """Combines the load of a machine's cores. The quantiles are those of the slowest core, and their shared
+    disk counts once."""
     return NodeLoad(
         operations_per_s=round(sum(each["operations_per_s"] for each in cores), 1),
         request_p99_ms=max(filter(None, (each["request_p99_ms"] for each in cores)), default=None),

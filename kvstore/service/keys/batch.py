@@ -224,8 +224,9 @@ class _Run:
             self.run_levels()
 
     async def prepare(self, attachments: list[Attachment]) -> None:
-        """A refused attachment fails the whole batch. Its lease may have ended before a retry, which would
-        then give the other writes other indexes in their session."""
+        """Check what must hold before any write. If one key may not be attached to its lease, the whole batch
+        fails. Failing only that put would be unsafe: a retry might allow it, and then number the other writes
+        differently in their session."""
         if attachments:
             await self.backend.lease_grants.authorize_attachments(self.context, attachments)
         if self.identity is not None and self.identity.body_hash is not None:

@@ -34,7 +34,8 @@ WAIT_ANSWER_S: Final = 5.0
 
 
 Read = ReadAnswer[Item | None]
-"""Its value is None if the key is absent. Its clock is the one by which the shard's keys expire."""
+"""The answer to a get. Its value is None if the key is absent, and its clock is the one by which the shard's
+keys expire."""
 
 
 class Written(msgspec.Struct, frozen=True):
@@ -126,7 +127,8 @@ class Keys:
         self._backend.route(context, shard)
         self._note(key, True)
         if not plain and key.startswith(GATEWAY_TOKENS):
-            _ = context.deadline  # A malformed timeout raises here, and not after the act has begun.
+            # Parse the timeout now, so that a malformed one raises before the audit line is begun.
+            _ = context.deadline
             done = partial(
                 _on_token_written, token_act(self._backend, context, key, type(op) is Delete), done
             )

@@ -259,7 +259,8 @@ class Scan(_RangeReader):
         return sum(len(row.value or b"") for rows in lists for row in rows)
 
     async def _refill(self, part: _ShardProgress, items_max: int, bytes_max: int) -> None:
-        # This loops because all rows of a fetched page may be hidden, or its work may have found none.
+        # A page can be empty although more follow: all its rows may be hidden, or the query may have run out
+        # of budget.
         while part.has_more and not part.rows:
             await self._fetch(part, items_max, bytes_max)
 

@@ -39,7 +39,7 @@ from kvstore.store.txn.ops import Compare, GetResult
 from kvstore.types import ShardId
 
 QueueOperation = Append | Complete
-"""Made by `Queues`, which has checked and authorized it."""
+"""A put or an acknowledgement of a queue's item. `Queues` builds it, and checks its grant and sizes."""
 TxnOperation = Operation | QueueOperation
 
 
@@ -47,7 +47,7 @@ class TxnOutcome(NamedTuple):
     succeeded: bool
     """Whether all compares held, so that `then` ran instead of `otherwise`."""
     outcomes: list[Outcome | int]
-    """That of a queue's operation is the id of its item."""
+    """The outcome of each operation. For an operation on a queue it is the id of the item."""
     revisions: dict[ShardId, int]
     clock_ms: int
     """The lowest clock among the shards of the transaction."""

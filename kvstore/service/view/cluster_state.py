@@ -122,7 +122,7 @@ class CanStopRow(msgspec.Struct, frozen=True):
     node: NodeId
     can_stop: bool
     should_wait: bool
-    """Some shard is at risk for a reason that may pass."""
+    """Whether some shard is at risk for a temporary reason, so that it is worth asking again."""
     shards: list[ShardAtRisk]
 
 
@@ -165,7 +165,7 @@ class StandbyRow(msgspec.Struct, frozen=True):
     """The standby has every write that the source acknowledged before this Unix time. None until the first
     copy has ended."""
     lag_s: float | None
-    """The age of that cut, by the answering node's clock."""
+    """The time since `cut_ms`, by the answering node's clock."""
 
 
 class ClusterRow(msgspec.Struct, frozen=True):
@@ -179,7 +179,8 @@ class ClusterRow(msgspec.Struct, frozen=True):
     shards: int
     nodes: int
     nodes_down: list[NodeId]
-    """Like `nodes`, this counts a machine with several cores once. A single core is among the `troubles`."""
+    """The machines that are down. If only some cores of a machine are, they are listed in `troubles`
+    instead."""
     replication: int
     node: NodeId
     """The answering node."""
@@ -252,7 +253,7 @@ class ReclaimedNodeRow(msgspec.Struct, frozen=True):
     used_bytes: int | None = None
     free_bytes: int | None = None
     is_full: bool | None = msgspec.field(default=None, name="full")
-    """The disk still has less than `storage.free_bytes_min` free."""
+    """Whether the disk still has less than `storage.free_bytes_min` free."""
     problem: str | None = None
     """Why the node may not have freed all that it can."""
 
@@ -268,6 +269,7 @@ class ReclaimRow(msgspec.Struct, frozen=True):
     kept: list[KeptHistoryRow]
     """The shards whose history could not be deleted."""
     spared: list[str] = []
-    """The mirrors and archives that are behind, for which only the history that has ended was deleted."""
+    """The mirrors and archives that are behind. For their sake only expired history was deleted."""
     cut_off: list[str] = []
-    """Those that were behind and not spared. Each needs a new full copy if it has missed a change."""
+    """The mirrors and archives that were behind when the history was deleted. Each needs a new full copy if
+    it has missed a change."""

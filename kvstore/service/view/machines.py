@@ -18,7 +18,8 @@ DEGRADED: Final = "degraded"
 
 
 def machine_row(cores: list[NodeRow], client: str) -> NodeRow:
-    """`cores` begins with the main node. `client` is the address that they share."""
+    """Combine the rows of a machine's nodes. `cores` begins with the main node, and `client` is their shared
+    address."""
     main = cores[0]
     if len(cores) == 1:
         return main
@@ -41,7 +42,8 @@ def core_down(node: NodeId) -> Trouble:
 
 
 def reclaimed_row(cores: Sequence[ReclaimedNodeRow]) -> ReclaimedNodeRow:
-    """The cores share a disk, so the one that finished last saw the most free space."""
+    """Combine the rows of a machine's nodes. They share a disk, so the highest free space is taken as the
+    latest."""
     if len(cores) == 1:
         return cores[0]
     freed = [each.freed_bytes for each in cores if each.freed_bytes is not None]

@@ -65,7 +65,8 @@ class NodeView:
         self._config = node.config
         self._map = node.cluster_map
         self._first_epoch = crc32(node.me.encode()) if node.config.is_supervised else 0
-        """Cores know the leaders of different shards, so their epochs must not be equal by chance."""
+        """Each core starts its routes' epoch at another number. Cores know the leaders of different shards,
+        so a client must not take their routes for the same."""
         self._terms: dict[ShardId, int] = {}
         self._terms_stale_s = 0.0
         self._terms_leader: NodeId | None = None
@@ -95,7 +96,8 @@ class NodeView:
         return newest_leaders(await self._node.status.ask_all())
 
     def voter_count(self, shard: ShardId) -> int:
-        """The shard's voters, or 0 without a replica here. While they change, the smaller number."""
+        """The number of the shard's voters, or 0 without a replica here. During a change it is the smaller of
+        the old and the new number."""
         replica = self._host.replicas.get(shard)
         if replica is None or replica.is_left_out:
             return 0
@@ -108,7 +110,8 @@ class NodeView:
         return shard in await self.led_shards()
 
     async def ask_for_leader(self, shard: ShardId) -> NodeId | None:
-        """Like `leader_of`, but current also without a replica of the shard. So is `term_of` afterwards."""
+        """Like `leader_of`, but asks other nodes if this one has no replica of the shard. That also updates
+        `term_of`."""
         replica = self._host.replicas.get(shard)
         if replica is not None and not replica.is_left_out:
             return self.leader_of(shard)
@@ -192,7 +195,8 @@ class NodeView:
     # ---- nodes and shards ------------------------------------------------------------------------
 
     def is_up(self, node: NodeId) -> bool:
-        """Whether `node` has been heard recently, perhaps through a relay. A frozen node stays connected."""
+        """Whether `node` has been heard recently, perhaps through a relay. An open connection is not enough,
+        since a frozen node keeps it."""
         if node == self.me or node in self._host.lanes.broken:
             return True
         heard_at = self._node.heartbeats.heard_at.get(node)

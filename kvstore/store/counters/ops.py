@@ -77,7 +77,7 @@ class Charge(BaseOp[ChargeResult], frozen=True, tag=CHARGE):
 
     @classmethod
     def result_of(cls, result: Result) -> ChargeResult:
-        """The list holds the fields of all verdicts in a row."""
+        """Decodes a result, in which the fields of all verdicts follow each other in one flat list."""
         code, clock_ms, position, *flat = require_ok(result)
         size = len(CounterVerdict.__struct_fields__)
         verdicts = [CounterVerdict(*flat[at : at + size]) for at in range(0, len(flat), size)]

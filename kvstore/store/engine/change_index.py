@@ -79,10 +79,11 @@ class ChangeIndexes:
 
     def __init__(self) -> None:
         self._indexes: list[ChangeIndex] = []
-        """The one that was used longest ago comes first."""
+        """The indexes, least recently used first."""
 
     def since(self, tablet: object, revision: int) -> ChangeIndex:
-        """Returns the index that begins exactly at `revision`, as the pages of a list need it."""
+        """Returns the index that begins exactly at `revision`, for reading many pages at that one
+        revision."""
         own = (each for each in self._indexes if each.since == revision and each.tablet() is tablet)
         return self._use(next(own, None) or ChangeIndex(tablet, revision))
 

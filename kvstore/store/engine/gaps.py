@@ -15,7 +15,7 @@ from kvstore.store.engine.interface import TooManyDeleted
 
 Pair = tuple[bytes, bytes]
 Scan = Callable[[bytes, bytes, bool, int | None], Iterator[Pair]]
-"""Takes the arguments of `Engine.scan`, and steps over every tombstone."""
+"""The engine's raw scan, which takes the arguments of `Engine.scan` and steps over tombstones one by one."""
 
 TOMBSTONES_MIN: Final = 128
 """Stepping over fewer tombstones than this is cheaper than the seeks that jump over a gap."""
@@ -94,8 +94,8 @@ class Gaps:
                 at -= 1
                 high = self.bounds[at]
             low = max(start, self.bounds[at - 1]) if at else start
-            # The binding's reverse scans have no lower bound. If this piece were empty, one would go on
-            # through the tombstones below it.
+            # Check with a forward scan that the piece has a record. Reverse scans of RocksDB's Python binding
+            # have no lower bound, and would go on through the tombstones below an empty piece.
             if any(self.ascending(scan, low, high, skipped_max)):
                 found = next(scan(low, high, True, skipped_max))
             high = low

@@ -61,7 +61,8 @@ class HeadCache:
         self._missed = 0
         self._large: list[bytes] = []
         self.is_ahead = False
-        """Set from the first pause of a write batch to its end. No record that it wrote may be dropped."""
+        """Whether the cache has writes that the engine lacks, from a write batch's first pause to its end.
+        Those must not be evicted."""
         self.is_cold = True
         """The last write batch had many cache misses, so the next batch should load its keys with `fetch`
         first. A bulk look-up costs a third less per key, but collecting the keys pays off only if many of

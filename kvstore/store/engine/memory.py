@@ -75,7 +75,7 @@ class MemoryEngine:
         self._save(self.directory)
 
     def rewrite(self, start: bytes) -> bytes | None:
-        """A flush has rewritten everything."""
+        """Does nothing, because each flush rewrites the whole file."""
         return None
 
     def deleted_share(self) -> float:
@@ -99,7 +99,7 @@ class MemoryEngine:
             raise DiskFailed(f"cannot write tablet {explained(error)}") from error
 
     def reload(self) -> Iterator[None]:
-        """Opening has read the only file."""
+        """Does nothing, because opening the tablet has read its only file."""
         return iter(())
 
     def byte_count(self) -> int:

@@ -154,13 +154,14 @@ class RocksEngine:
         self._commit(batch, writes)
 
     def write_in_steps(self, writes: Mapping[bytes, bytes | None]) -> Iterator[None]:
-        """RocksDB inserts sorted keys four times as fast, which shortens the one step that cannot pause."""
+        """Sorts the keys first, because RocksDB inserts sorted keys four times as fast, and that last step
+        cannot pause."""
         batch, keys = WriteBatch(raw_mode=True), list(writes)
         runs = [slice(at, at + _RECORDS_PER_STEP) for at in range(0, len(keys), _RECORDS_PER_STEP)]
         for run in runs:
             keys[run] = sorted(keys[run])
             yield
-        # This only merges the sorted runs.
+        # This sort is quick, because it only has to merge the sorted runs.
         keys.sort()
         yield
         for run in runs:
@@ -191,10 +192,11 @@ class RocksEngine:
             raise _translated(error, f"cannot flush tablet {self.directory}") from error
 
     def rewrite(self, start: bytes) -> bytes | None:
-        """A piece is one table that has deletions, with the tables below it. Its live records need room twice
-        until the call ends, so the other tables are left alone."""
+        """Compacts one table that has deletions, together with the tables below it. Their live records take
+        twice their space until the call ends, so one call does no more."""
         try:
-            # The counts of a table that was there at the start may be unknown.
+            # Include tables without counts: RocksDB may not know them for tables from before the database was
+            # opened.
             tables = [
                 each
                 for each in self._database.live_files()
@@ -235,7 +237,7 @@ class RocksEngine:
             raise _translated(error, f"cannot checkpoint tablet {self.directory}") from error
 
     def lacks_a_table(self) -> bool:
-        """Whether some table's range can be read at neither of its ends."""
+        """Whether a table seems to be missing: reads fail at both ends of its key range."""
 
         def fails_in(key: bytes) -> bool:
             with suppress(Fatal):
@@ -347,7 +349,8 @@ class RocksEngines:
             if not engine.lacks_a_table():
                 return engine
             engine.close()
-        # A table may span all keys, and would fail every read. The repair lists the intact tables anew.
+        # A missing table may span all keys, and would then fail every read. RocksDB's repair rebuilds the
+        # list from the intact tables.
         warn(
             "a table or the list of tables is lost: any key may be missing, outdated, or back after a delete"
         )
@@ -455,7 +458,8 @@ class RocksEngines:
         # A compaction needs room for all its output, and the default is more than `storage.free_bytes_min`.
         options.set_max_compaction_bytes(64 * MIB)
         options.set_max_background_jobs(2)
-        # Otherwise the end of a scan, on the event loop, deletes the tables that were replaced during it.
+        # Delete obsolete tables in the background. Otherwise the end of a scan would do it, on the event
+        # loop.
         options.set_avoid_unnecessary_blocking_io(True)
         # Sync tables incrementally, so that a sync of the Raft log never waits behind a complete table.
         options.set_bytes_per_sync(MIB)
@@ -502,7 +506,8 @@ def _has_tables(directory: str) -> bool:
 
 
 def _check_complete(directory: str) -> None:
-    """Without the file CURRENT, RocksDB would create a new database and delete all tables as unused."""
+    """Checks that the file CURRENT is intact. Without it, RocksDB would create a new database and delete all
+    tables as unused."""
     try:
         with open(join(directory, "CURRENT"), "rb") as file:
             manifest = re.fullmatch(rb"(MANIFEST-\d+)\n", file.read())

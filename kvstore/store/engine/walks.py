@@ -1,6 +1,7 @@
 """Reads many records of a tablet: in steps of bounded work, or around its damaged blocks.
 
-An engine does not say at which key a scan has failed. So both walks search for it, with keys as numbers.
+An engine does not say at which key a scan has failed. So both walks find that key by bisection, treating keys
+as numbers.
 """
 
 from __future__ import annotations
@@ -14,11 +15,11 @@ from kvstore.store.engine.interface import Engine, TooManyDeleted
 Pair = tuple[bytes, bytes]
 
 END: Final = b"\xff"
-"""Follows the keys of all records."""
+"""A key that sorts after the keys of all records."""
 PAGE_RECORDS: Final = 2000
 PAGE_BYTES: Final = 1 << 20
 PAGE_DELETED: Final = 10_000
-"""Each of these takes about 2 ms."""
+"""The bounds of one page. Reaching any of them takes about 2 ms."""
 EXTRA_DIGITS: Final = 64
 """A search tells keys apart up to this many bytes beyond the length of the last key that was read."""
 

@@ -37,7 +37,8 @@ from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 PART_CHANGES: Final = 500
-"""A large tree that deletes more keys logs its changes in parts of this many. It is part of the format."""
+"""A request that deletes more keys than this logs its changes in parts of this size. The number is part of
+the log's format."""
 
 
 @applies(EtcdOpen)
@@ -61,7 +62,8 @@ def _apply_advance(batch: WriteBatch, op: EtcdAdvance) -> Result:
 
 
 def _log_blank(batch: WriteBatch) -> None:
-    """Takes a revision. The change log must reach the newest one."""
+    """Logs a change of no key at a new revision, because the change log must reach the shard's newest
+    revision."""
     batch.changes.extend((BLANK_KEY, 0, CHANGE_PUT | batch.take_revision(), None))
 
 

@@ -108,7 +108,7 @@ class Evaluation:
         self.writes: dict[bytes, bytes | None] = {}
         """The new head of each key that the tree has changed, or None if it has deleted the key."""
         self.kept: dict[bytes, bytes] = {}
-        """The last heads of some deleted keys."""
+        """The last stored records of some deleted keys, so that they need not be read again."""
         self.deleted_count = self._deleted_name_bytes = 0
         self._put_keys: list[bytes] = []
         """The keys that the tree has put, sorted."""
@@ -262,7 +262,7 @@ class Evaluation:
         return [self._revision, self.deleted_count - count_before, prevs]
 
     def _count_as_deleted(self, name_bytes: int) -> None:
-        """Moves a key that has been counted as read to the limit of deleted names."""
+        """Counts a deleted key against the limit of deleted names, instead of the limit of keys read."""
         self._count(-1, -name_bytes)
         self._deleted_name_bytes += name_bytes
         if self._deleted_name_bytes > DELETED_NAME_BYTES_MAX:
@@ -286,7 +286,8 @@ class Evaluation:
         return [self._revision, wanted, len(rows), None]
 
     def _counted_range(self, request: Range) -> Steps[Packed]:
-        """Keeps only the rows that may be in the answer. With a key index, it reads one more at most."""
+        """Evaluates a Range, keeping only the rows that may be returned. With a key index to count the rest,
+        it reads at most one row more."""
         needed, needs_values = selection.rows_needed(request), selection.needs_values(request)
         rows, count = [], 0
         for key, head in self._heads(request.key, request.range_end, is_copied=False):
@@ -317,7 +318,8 @@ class Evaluation:
     # ---- the keys, with the writes so far --------------------------------------------------------
 
     def _head(self, key: bytes, *, is_copied: bool) -> bytes | None:
-        """`is_copied` says that the value stays in memory, in the response or in a new head."""
+        """Returns the key's newest record, and counts it against the limits. `is_copied` means that its value
+        stays in memory, in the response or in a new record."""
         head = self.writes[key] if key in self.writes else self._tablet.head(keys.HEAD + key)
         if head is not None:
             self._count_head(key, head, is_copied)

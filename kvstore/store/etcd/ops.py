@@ -116,8 +116,8 @@ class EtcdCompact(BaseOp[RevisionResult], frozen=True, tag=ETCD_COMPACT):
 
 
 class EtcdAdvance(BaseOp[RevisionResult], frozen=True, tag=ETCD_ADVANCE):
-    """Takes the shard above the revision of an etcd whose keys are imported. The history stays, so watches
-    and followers go on."""
+    """Raises the shard's revision above that of an etcd whose keys are imported. The history stays, so
+    watches and change readers go on."""
 
     SPEC = Spec(level=4)
     source_revision: Count

@@ -33,7 +33,8 @@ class Pages:
         self._meta = meta
         self._reader = history.Reader(engine)
         self._count_reader = history.Reader(engine)
-        """Has its own cost, so that a count that fails does not shorten the page that takes its place."""
+        """A separate reader for counts, so that a count that gives up does not use the budget of the page
+        that is read instead."""
 
     def read(self, request: Range, revision: int) -> Packed:
         """Returns a `RangeResponse`. `revision` must be readable."""

@@ -22,7 +22,8 @@ from kvstore.store.queries import Query, Unsigned, since_level
 from kvstore.store.results import OK, Fields, Result
 
 GROWTH_WORK: Final = 5000
-"""The changes, and the KiB of their records, that one `EtcdGrowth` reads: a few milliseconds."""
+"""One `EtcdGrowth` reads at most this many changes plus KiB of their records, which takes a few
+milliseconds."""
 _PLAIN_BYTES: Final = 512 << 10
 """A Txn that reads more than this is read in pages. As there, each key counts for `BYTES_PER_COST` more."""
 
@@ -122,10 +123,12 @@ class State(Fields):
     history_limits: list[int] | None
     """The fields of the latest `EtcdOpen`, or None if there was none."""
     gap: list[int] | None = None
-    """`KeySpace.gap`. An answer ends before it if there is none, as earlier releases expect."""
+    """The revisions that an import has skipped (`KeySpace.gap`). If there are none the field is not sent, as
+    earlier releases expect."""
 
     def floor_for_watch(self, start: int) -> int:
-        """A watch that starts inside the gap comes from another etcd, and has missed changes there."""
+        """The oldest revision at which this watch may start. One that starts among the revisions that an
+        import skipped comes from the old etcd, and may have missed changes there."""
         return max(self.floor, self.gap[1]) if self.gap and start > self.gap[0] + 1 else self.floor
 
 

@@ -29,7 +29,7 @@ def candidates(request: Range, rows: list[Packed]) -> list[Packed]:
             if request.min_mod_revision <= row[_MOD] <= mod_max
             and request.min_create_revision <= row[_CREATE] <= create_max
         ]
-    rows = list(rows)  # The caller counts its own list.
+    rows = list(rows)  # Copy the list, because the caller still needs the length of the original.
     trim(request, rows)
     if not needs_values(request):
         _drop_values(rows)

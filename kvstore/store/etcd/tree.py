@@ -121,7 +121,7 @@ def unpack(root: Packed | Tree) -> Tree:
 
 def packed(root: Tree) -> Packed:
     """The inverse of `unpack`, for the whole tree."""
-    if isinstance(root, Range):  # The most common tree, in a quarter of the time.
+    if isinstance(root, Range):  # This shortcut packs the most common request in a quarter of the time.
         return [RANGE, *astuple(root)]
     lists: Packed = to_builtins(root, builtin_types=(bytes,))
     return lists

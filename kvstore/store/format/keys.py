@@ -65,7 +65,8 @@ SEPARATION: Final = b"mv"
 HISTORY_SIZE: Final = b"my"
 
 VALUE: Final = b"V"
-"""Sorts before all other kinds. RocksDB ends a block after a large record, so no small one shares it."""
+"""The prefix of large values. It sorts before all other kinds, and RocksDB ends a block after a large record,
+so no small record shares a block with one."""
 HEAD: Final = b"h"
 HEAD_END: Final = b"i"
 MARKER: Final = b"v"
@@ -167,12 +168,13 @@ def change_place(record_key: bytes) -> tuple[int, int | None]:
 
 
 def staged(mark: bytes, place: int, key: bytes) -> bytes:
-    """`key` decides the row's shard."""
+    """The record key of a row that a mirror has staged. It ends with `key`, so that a split knows which child
+    gets the row."""
     return b"g%b%b%b" % (mark, place.to_bytes(4, "big"), key)
 
 
 def staged_end(mark: bytes) -> bytes:
-    """Follows all rows with this mark."""
+    """A record key that sorts after all staged rows with this mark."""
     return b"g%b\xff" % mark
 
 

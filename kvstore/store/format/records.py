@@ -86,7 +86,8 @@ _decode_reference = msgspec.msgpack.Decoder(Reference).decode
 
 
 class Values(Protocol):
-    """Where references lead: the engine or the write batch from which the head was read."""
+    """Looks up the large value that a head refers to. Use the engine or the write batch from which the head
+    was read."""
 
     def get(self, record_key: bytes, /) -> bytes | None: ...
 
@@ -97,7 +98,7 @@ class _NoValues:
 
 
 NO_VALUES: Final[Values] = _NoValues()
-"""For a caller that ignores the value. A large one is not read, and appears empty."""
+"""Pass this as `Values` if the value is not needed. A large value is then not read, and appears empty."""
 
 
 def value_and_attributes(record: bytes, values: Values) -> tuple[bytes, Attributes]:
@@ -129,7 +130,7 @@ def attributes_of(record: bytes) -> Attributes:
 
 
 def reference_of(record: bytes) -> Reference:
-    """The record must have the flag `HAS_REFERENCE`."""
+    """Decodes a head's reference to its large value. The head must have the flag `HAS_REFERENCE`."""
     return _decode_reference(record[_value_start(record) :])
 
 
@@ -143,7 +144,8 @@ def value_bytes(record: bytes) -> int:
 
 
 def whole_bytes(record: bytes | None) -> int:
-    """The size that a head record has with its value inside. Bounds of answers count this."""
+    """The size of a head record including its value, even if that is stored apart. Limits on answers use this
+    size."""
     if record is None:
         return 0
     if record[0] & HAS_REFERENCE:
@@ -204,7 +206,7 @@ class HistorySize(msgspec.Struct, frozen=True, array_like=True):
     bytes_max: int
     """0 means no bound."""
     logged_bytes: int
-    """The size of all history that was written since then. Compaction does not lower it."""
+    """The size of all history written since this record was created. Compaction does not lower it."""
 
     def pack(self) -> bytes:
         return _encode(self)
@@ -343,7 +345,8 @@ class KeySpace(msgspec.Struct, frozen=True, array_like=True):
     """The revisions before and after the latest `EtcdAdvance`. Those between them were another etcd's."""
 
     def pack(self) -> bytes:
-        """Without a gap, these are the bytes that replicas of earlier releases write."""
+        """Encodes the record. An unset `gap` is left out, so that the bytes equal those that earlier releases
+        write."""
         return _encode(self if self.gap else msgspec.structs.astuple(self)[:-1])
 
 

@@ -4,7 +4,7 @@ The index is a B-tree of the names of a tablet's keys, in which each block knows
 of its children. So a count reads two paths from the top to a leaf, and no value.
 
 It is a buffered tree: created and deleted names wait in an inner block until enough have gathered for a
-child. So keys in random order do not rewrite a leaf each. A leaf is a block without children.
+child. So writes of random keys do not each rewrite a leaf. A leaf is a block without children.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ class Block(msgspec.Struct, array_like=True, gc=False):
 
 
 class Top(msgspec.Struct, array_like=True, gc=False):
-    """The record `keys.KEY_INDEX`. Most entries rewrite only this, so it has one child at most."""
+    """The root of the index, stored in `keys.KEY_INDEX`. Most entries rewrite only this record, so it is kept
+    small, with one child at most."""
 
     block: Block
     last_id: int
@@ -58,7 +59,8 @@ def count(get: Get, start: bytes, end: bytes | None) -> int | None:
 
 
 def _count(get: Get, block: Block, start: bytes | None, end: bytes | None) -> int:
-    """A bound of None is beyond all names of the block."""
+    """Counts the names in [start, end) in the block and below it. None means that there is no bound on that
+    side."""
     total = _count_names(block.added, start, end) - _count_names(block.removed, start, end)
     if not block.children:
         return total

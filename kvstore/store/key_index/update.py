@@ -19,13 +19,14 @@ from kvstore.store.write_batch import WriteBatch
 
 TOP_BYTES: Final = 1 << 10
 BLOCK_BYTES: Final = 12 << 10
-"""With more bytes of names, a leaf splits, and an inner block passes some on to its children."""
+"""The most bytes of names in a block. Beyond it a leaf splits, and an inner block passes names on to its
+children."""
 NAME_BYTES: Final = 16
 """A name counts for this much more than its length, because short names take time too."""
 CHILDREN: Final = 16
-"""An inner block with more children splits."""
+"""An inner block splits if it has more children than this."""
 NAMES_AT_ONCE: Final = 8192
-"""More names are entered in several rounds, because sorting them cannot pause."""
+"""At most this many names are added in one round, because sorting them cannot pause."""
 
 _BLOCK_WORK: Final = 32
 _encode = msgspec.msgpack.Encoder().encode
@@ -98,7 +99,8 @@ class Update:
 
 
 def _merge(block: Block, added: list[bytes], removed: list[bytes]) -> None:
-    """The creation and the deletion of a name cancel each other."""
+    """Adds created and deleted names to a block. The creation and the deletion of the same name cancel each
+    other."""
     added, block.removed = _without_common(added, block.removed)
     removed, block.added = _without_common(removed, block.added)
     if added:
@@ -172,5 +174,6 @@ def _bytes_of(block: Block) -> int:
 
 
 def _is_mostly_deleted(block: Block) -> bool:
-    """Such a block passes its deletions on at once, so that the blocks below it are freed."""
+    """Whether the block holds more deletions than live names. It then passes them on at once, so that the
+    blocks below it are freed."""
     return len(block.removed) > block.count

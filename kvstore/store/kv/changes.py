@@ -24,8 +24,8 @@ from kvstore.store.queries import Unsigned
 LIMIT_MAX: Final = 1_000
 BYTES_MAX: Final = 4 << 20
 WHOLE_BYTES_MAX: Final = 16 << 20
-"""Bounds a revision with its replaced values, for a node that cannot take it in parts. No frame between
-nodes holds more."""
+"""The most bytes of one revision with its replaced values, for an older node that cannot read it in parts. No
+frame between nodes holds more."""
 
 RecordAt = Callable[[bytes, int], bytes | None]
 """Looks up the record of a key as of a revision."""

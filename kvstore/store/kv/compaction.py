@@ -89,7 +89,7 @@ class _Record(msgspec.Struct, gc=False):
 
 
 class _Holds(NamedTuple):
-    """What keeps history beyond the shard's own limits."""
+    """The pins and other reasons for which history is kept longer than the shard's own limits say."""
 
     pins: Pins
     change_readers: NamedPins
@@ -153,14 +153,15 @@ class Compaction:
                 head = ChangeHead(clock_ms, last_revision, count, others, offset)
                 known.append(_Record(key, first_revision, head))
             if batch.history_size is not None:
-                # One large version may have to displace many small ones.
+                # Delete more after a large write, because making room for it may take many small changes.
                 budget += min(
                     (batch.history_size.logged_bytes - offset) // _SMALL_CHANGE_BYTES, CHANGES_PER_OP
                 )
         self._delete(batch, budget, 0)
 
     def catch_up(self, batch: WriteBatch, through: int) -> CompactResult:
-        """See `CompactHistory`."""
+        """Applies the op `CompactHistory`: deletes one slice of the history that has expired or lies up to
+        `through`."""
         has_more = self._delete(batch, CHANGES_PER_OP, through)
         holds, is_pinned = self._holds, False
         assert holds is not None
@@ -244,7 +245,8 @@ def _delete_parts(batch: WriteBatch, revision: int) -> bool:
 
 
 def _records(scan: Scan, start: bytes) -> Iterator[_Record]:
-    """Of a revision's parts, yields only the first."""
+    """Yields the change records from `start` on. For a revision that is logged in parts, it yields only the
+    first part."""
     while True:
         for key, record in scan(start, keys.CHANGE_END):
             revision, ordinal = keys.change_place(key)
@@ -257,7 +259,8 @@ def _records(scan: Scan, start: bytes) -> Iterator[_Record]:
 
 
 def _aged_from(revision: int, etcd: KeySpace | None) -> int:
-    """The revisions that an import has skipped do not age the history before them."""
+    """Returns the revision from which a record's age is counted, so that the revisions that an import has
+    skipped do not make it old."""
     return max(revision, etcd.gap[1]) if etcd and etcd.gap else revision
 
 
@@ -303,12 +306,14 @@ def pin(batch: WriteBatch, revision: int, length_ms: int) -> None:
 
 
 def pin_named(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> None:
-    """Like `pin`, but a length of 0 releases the pin. Beyond `PINS_MAX` names, the pin gets none."""
+    """Like `pin`, but a length of 0 releases the pin. If `PINS_MAX` named pins exist already, it sets an
+    unnamed one."""
     pins = _named_pins(batch.get, batch.clock_ms)
     if not length_ms:
         pins.pop(name, None)
     elif name in pins or len(pins) < PINS_MAX:
-        # Never raise the revision: this may be a late copy of the op that pinned the then newest one.
+        # Never raise the pinned revision: a late duplicate of "pin the newest revision" would otherwise unpin
+        # the backup's.
         pins[name] = min(revision, pins[name][0] if name in pins else revision), batch.clock_ms + length_ms
     else:
         pin(batch, revision, length_ms)
@@ -316,7 +321,7 @@ def pin_named(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> 
 
 
 def pin_changes(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> None:
-    """See `PinChanges`."""
+    """Sets or releases the pin of a change reader, as the op `PinChanges` describes."""
     pins = _named_pins(batch.get, batch.clock_ms, keys.CHANGE_READER_PINS) if name else {}
     pins.pop(name, None)
     if name and length_ms and len(pins) < PINS_MAX:

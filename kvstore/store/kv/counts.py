@@ -11,7 +11,8 @@ from kvstore.store.kv import history
 def count_at(
     engine: Engine, meta: Meta, reader: history.Reader, start: bytes, end: bytes | None, revision: int
 ) -> int | None:
-    """Returns None if the caller must read the keys instead. `revision` must be readable."""
+    """Returns the number of keys in the range at `revision`, which must be readable. None means that the
+    caller must count them by reading."""
     count = tree.count(engine.get, start, end)
     if count is None or revision == meta.revision or (end is not None and start >= end):
         return count

@@ -38,7 +38,8 @@ _INDEXING_TIMES: Final = 2
 """How much work a reader puts into its index for each unit that it spends without it."""
 _INDEXING_COST_MIN: Final = 64
 _INDEXING_COST_MAX: Final = 1500
-"""The bounds of one step of indexing. A smaller step would be mostly its seek."""
+"""The least and the most work of one step of indexing. A smaller step would spend most of its time on its
+first seek."""
 
 _Marked = tuple[bytes, list[bytes] | None]
 
@@ -250,7 +251,8 @@ class Reader:
             return
         cost_max = self.cost + cost
         start = index.next_record or record_key_of(self._engine, index.since + 1, 0)
-        # Parts of a revision above the newest may have been written ahead.
+        # Stop at the newest revision, because an unfinished entry may already have written parts of a later
+        # one.
         end = keys.change(self._newest + 1)
         for record_key, record in self._engine.scan(start, end):
             first_revision, _ = keys.change_place(record_key)

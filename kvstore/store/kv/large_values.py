@@ -39,7 +39,8 @@ def separate(batch: WriteBatch, key: bytes, head: bytes) -> None:
 
 
 def release(batch: WriteBatch, old: bytes) -> None:
-    """Call this when the current change replaces or deletes the value of the head `old`."""
+    """Lets compaction delete the large value of the head `old` later. Call this when the current change
+    replaces or deletes that value."""
     if old[0] & records.HAS_REFERENCE:
         reference = records.reference_of(old)
         batch.others.append(reference.place)

@@ -182,12 +182,14 @@ def write_head(
 
 
 def set_origin(batch: WriteBatch, key: bytes, create_revision: int, version: int) -> None:
-    """Gives the head that was just written the numbers that its key has in another cluster."""
+    """Gives the key that was just written the create revision and version that it has in the cluster it is
+    copied from."""
     head = batch.head(keys.HEAD + key)
     assert head is not None, "the key was just written"
     flags, revision, _, own_version = unpack_head(head)
     if own_version not in (1, version):
-        # Versions leap, so the rule of every 16th version would not bound a read of the history.
+        # Force a version marker. Normally every 16th version gets one, which bounds reads of the history, but
+        # copied versions can skip numbers.
         batch.keep_old(key, b"", revision, True)
     numbers = pack_plain_head(flags, revision, create_revision, version)
     batch.set_head(keys.HEAD + key, numbers + head[len(numbers) :])

@@ -206,17 +206,18 @@ class CompactResult(Ok):
     revision: int
     compacted: int
     has_more: bool
-    """Another such op may delete more."""
+    """Whether another such op may delete more."""
     is_pinned: bool
-    """A backup keeps the oldest history that is left."""
+    """Whether a backup's pin keeps the oldest history that is left."""
 
 
 class CompactHistory(BaseOp[CompactResult], frozen=True, tag=COMPACT_HISTORY):
-    """Deletes a slice of the history that has ended. It may take a revision, for a change of no key."""
+    """Deletes a slice of the expired history. It may use up a revision, by logging a change of no key."""
 
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
     through: Count
-    """The history up to this revision counts as ended, whatever the limits say. Pins still hold."""
+    """The history up to this revision is deleted even if it has not expired, unless a backup has pinned
+    it."""
 
 
 class BoundHistory(BaseOp[Ok], frozen=True, tag=BOUND_HISTORY):

@@ -34,7 +34,8 @@ class Get(Query[Item | None], frozen=True, tag="get"):
     revision: Unsigned | None = None
 
     def packed(self) -> list[Any]:
-        """Faster than the general method, for the most frequent query."""
+        """Packs the query by hand. Gets are the most frequent query, and this is faster than the general
+        method."""
         return ["get", self.key, self.revision]
 
     def answer(self, engine: Engine, meta: Meta) -> Packed | None:
@@ -46,7 +47,7 @@ class Get(Query[Item | None], frozen=True, tag="get"):
 
 
 class GetNewest(Get, frozen=True):
-    """A `Get` in its shorter form."""
+    """A `Get` of the newest version, which is sent without the field `revision`."""
 
     def packed(self) -> Packed:
         return [self.NAME, self.key]
@@ -131,9 +132,10 @@ class ScanOptions(TypedDict, total=False):
     """Bounds the work of a scan at an earlier revision (`history.Reader.cost`), which must also look at the
     keys that were absent then. The page may be empty and have more. Send it from feature level 2 on."""
     metered: bool
-    """Report that work in the `ScanPage`. Send it from feature level 3 on."""
+    """Report the work of reading old versions in `ScanPage.cost`. Send it from feature level 3 on."""
     whole: bool
-    """A count may exceed `limit` and name no last key, if the key index has it. Send it from level 4 on."""
+    """Allow a count of the whole range from the key index, which may exceed `limit` and has no last key. Send
+    it from level 4 on."""
 
 
 class RangeQuery(Query[A], frozen=True):
@@ -187,7 +189,7 @@ class ScanPage(Fields):
     revision: int
     last_key: bytes | None
     cost: int = 0
-    """Sent only with the option `metered`."""
+    """The work of reading old versions. It is sent only with the option `metered`."""
 
 
 @since_level(0)

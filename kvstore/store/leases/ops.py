@@ -40,9 +40,9 @@ EndedGeneration = tuple[LeaseId, Positive, EndKind]
 
 STAND_IN_TTL_MS: Final = 1
 STAND_IN_MS: Final = 60_000
-"""A copy may have a key without its lease, which ended before it was read. Such a key gets a *stand-in*: a
-lease with the same id that lasts `STAND_IN_MS`. Its TTL is too short for any keepalive to extend it. So a
-holder learns of the end, which may have deleted its other keys already."""
+"""A backup or standby may have a key without its lease, if the lease ended before it was copied. Such a key
+gets a *stand-in*: a lease with the same id that lasts `STAND_IN_MS`. Its TTL is too short for any keepalive
+to extend it. So the holder learns that its lease has ended, which may already have deleted its other keys."""
 
 
 class GenerationResult(Ok):

@@ -21,7 +21,7 @@ from kvstore.types import ShardId
 
 LIST_MAX: Final = 10_000
 SEEKS_MAX: Final = 500
-"""`KeysOutside` begins no further lease after so many look-ups."""
+"""After this many look-ups, `KeysOutside` answers for the leases that it has checked so far."""
 
 
 class LeaseAnswer(Fields):
@@ -76,7 +76,7 @@ class LeaseOwners(Query[list[bytes | None]], frozen=True, tag="lease_owners"):
 class LeaseUse(Fields):
     generation: int
     owner: bytes
-    """Empty if the lease has none."""
+    """The user that owns the lease. Empty if it has no owner."""
     shards: list[int]
     """The shards that are registered for this generation."""
 
@@ -161,8 +161,8 @@ class LeaseKeys(Query[LeaseKeysPage], frozen=True, tag="lease_keys"):
 
 @since_level(3)
 class KeysOutside(Query[list[bool]], frozen=True, tag="lease_keys_outside"):
-    """Answers for each generation whether this shard has a key of it that lies in none of some ranges. The
-    answer may end early, but never before the first generation."""
+    """Answers, for each of `generations`, whether this shard has a key of that lease outside the ranges in
+    `bounds`. The answer may cover only the first few, but at least one."""
 
     generations: list[tuple[bytes, Unsigned]]
     """Pairs of lease id and generation."""

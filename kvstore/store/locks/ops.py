@@ -26,7 +26,8 @@ CLAIM_BYTES_MIN: Final = 16
 CLAIM_BYTES_MAX: Final = 64
 VALUE_BYTES_MAX: Final = 4096
 PERMITS_MAX: Final = 500
-"""Half of a queue's entries, so that as many can wait as hold."""
+"""A semaphore's permits are at most half the length of its queue, so that as many callers can wait as
+hold."""
 TTL_MS_MIN: Final = 1_000
 TTL_MS_MAX: Final = 86_400_000
 WAIT_MS_MAX: Final = 590_000

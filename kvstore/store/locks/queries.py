@@ -48,7 +48,8 @@ class HolderAnswer(Fields):
     waiting_count: int
     permits: int = 1
     others: list[tuple[bytes, int, int]] | None = None
-    """Value, fence and deadline of each holder after the oldest. A lock lacks the last two fields."""
+    """The value, fence and deadline of each holder after the oldest. This field and `permits` are sent only
+    for semaphores."""
 
 
 @since_level(0)
@@ -74,7 +75,7 @@ class FindHolder(Query[HolderAnswer | None], frozen=True, tag="holder"):
 
 class LastHoldAnswer(Fields):
     due_ms: int
-    """0 if the page has no holder."""
+    """The latest deadline of any holder in the page, or 0 if it has no holder."""
     next: bytes | None
 
 

@@ -11,7 +11,8 @@ from kvstore.store.format import keys
 
 LISTED_MAX: Final = 2000
 SKIPPED_MAX: Final = 10_000
-"""A search gives up at more deadlines than the first, or at more deleted ones in a row than the second."""
+"""A search gives up if it finds more than `LISTED_MAX` deadlines, or more than `SKIPPED_MAX` deleted ones in
+a row."""
 
 
 def deadlines_in(

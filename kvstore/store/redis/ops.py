@@ -72,7 +72,7 @@ class WriteAndTouch(Write, frozen=True, tag=WRITE_AND_TOUCH):
 
 
 class ShrinkAndTouch(WriteAndTouch, frozen=True, tag=SHRINK_AND_TOUCH):
-    """The same for a `WriteShrink`."""
+    """A `WriteAndTouch` that deletes more data than it adds, and so is accepted on a full disk."""
 
     SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK, copies=True)
 

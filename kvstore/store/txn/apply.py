@@ -210,7 +210,8 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Steps[Result]:
             _refuse(batch, txid, not_after_ms)
             return [OK, IN_PROGRESS]
     if batch.restoring.has_barrier:
-        # The no must outlast the barrier. It comes after the checks above, so a repeat keeps its answer.
+        # Store the refusal, so that it still holds after the barrier is lifted. This comes after the checks
+        # above, so that a repeated prepare gets its earlier answer.
         _refuse(batch, txid, not_after_ms)
         return batch.restoring.barrier.refusal()
     shared, exclusive = op.lock_sets()

@@ -150,11 +150,11 @@ class Intents:
         return self._before or self
 
     def settle(self) -> None:
-        """Call after a write batch is written."""
+        """Shows the batch's changes to readers. Call it after the write batch is written."""
         self._before = None
 
     def _remember(self) -> None:
-        """Call before any change."""
+        """Saves a copy of the state for readers (`applied`). Call it before any change."""
         if self._before is None:
             before = copy.copy(self)
             before.locks, before.pending = self.locks.copy(), self.pending.copy()

@@ -117,7 +117,8 @@ def _announced(settings: Settings, option: str) -> list[str]:
 
 
 def _check_different(source: Readable, target: Database) -> None:
-    """Addresses prove nothing, since every node and every balancer has its own. So this writes a key."""
+    """Checks that source and target are different databases, by writing a key to the target and looking for
+    it in the source. Addresses cannot show that, since one cluster has many."""
     name = temporary_name()
     target.unfinished.append(name)
     target.ask(b"SET", name, b"", b"PX", b"%d" % TEMPORARY_MS)

@@ -48,13 +48,13 @@ class Comparer:
         return [name for name, reply in zip(names, replies, strict=True) if reply == 0]
 
     def _surplus(self, names: list[bytes]) -> list[bytes]:
-        """The copy of a key that has just expired at the source is not surplus."""
+        """Returns the keys that only the target has, except those that are about to expire there too."""
         absent = self._absent_at_source(names)
         ttls = self._target.exchange([[b"PTTL", name] for name in absent])
         return [name for name, ttl_ms in zip(absent, ttls, strict=True) if not _is_ending(ttl_ms)]
 
     def _doubtful(self, keys: list[Key]) -> Iterator[bytes]:
-        """Yields the small keys that one pipeline to each side does not show to be equal."""
+        """Compares small keys with one pipeline to each side, and yields those that may differ."""
         began_at = time.monotonic()
         originals, copies = (elements.read_whole(side, keys) for side in (self._source, self._target))
         tolerance_ms = _tolerance_ms(began_at)
@@ -94,7 +94,8 @@ class Comparer:
         return None if is_equal else "its value differs"
 
     def _has_all_fields(self, name: bytes) -> bool:
-        """The copy of a hash keeps the fields that have expired at the source."""
+        """Whether the target's hash has all fields of the source's. It may have more, because fields that
+        expire at the source stay in the copy."""
         return all(
             elements.ask(self._target, b"HMGET", name, *(field for field, _ in piece))
             == [value for _, value in piece]
@@ -107,7 +108,8 @@ class Comparer:
         if _are_near(ttl_ms, copied_ms, _tolerance_ms(began_at)):
             return None
         if may_correct and 0 < ttl_ms < copied_ms:
-            # A write that had to wait, as for an election, has moved the deadline by that time.
+            # Correct the deadline: if the write was delayed, as by an election, the copy would expire that
+            # much later.
             self._target.exchange([[b"PEXPIRE", name, b"%d" % ttl_ms]])
             return self._deadline_difference(name, may_correct=False)
         return "its deadline differs"

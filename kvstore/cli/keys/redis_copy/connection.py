@@ -16,7 +16,8 @@ from kvstore.cli.keys.redis_copy.urls import Server
 Words = Sequence[bytes]
 
 REPLIES_BYTES_MAX = 32 << 20
-"""What is kept of the replies to one pipeline. A reply that does not fit is read and dropped."""
+"""The most bytes of one pipeline's replies that are kept in memory. A reply that does not fit is read and
+dropped."""
 _ITEM_BYTES = 64
 """The memory of one item of a reply, beside its text."""
 _CHUNK_BYTES = 1 << 16
@@ -145,5 +146,5 @@ class Connection:
 
 
 def fields_of(reply: list[Any]) -> dict[bytes, Any]:
-    """RESP2 sends a map as a flat list."""
+    """Converts a map, which RESP2 sends as a flat list of names and values, to a dict."""
     return dict(zip(reply[::2], reply[1::2], strict=True))

@@ -35,7 +35,8 @@ class Copier:
         self.left_out_hashes: set[int] = set()
         """The `hash` of each name that was left out. The names themselves may be very long."""
         self.expiring_hashes: set[int] = set()
-        """The same for the keys in which single fields have deadlines, as they can from Redis 7.4 on."""
+        """The `hash` of the name of each key in which single fields have deadlines, as they can from Redis
+        7.4 on."""
         [reply] = source.exchange([[b"HPTTL", temporary_name(), b"FIELDS", b"1", b""]])
         self._has_field_deadlines = not (isinstance(reply, Error) and reply.code == "ERR")
 
@@ -54,7 +55,8 @@ class Copier:
                 self._progress.say(f"key {output.printable(name, 200)}: {error}")
 
     def _copy_small(self, keys: list[Key]) -> list[bytes]:
-        """Returns the names of the keys that turned out not to be so simple."""
+        """Copies small keys in one pipeline, and returns the names of those that must be copied one by one
+        after all."""
         found = elements.read_whole(self.source, keys)
         self._note_field_deadlines({key: each.elements for key, each in found.items()})
         sizes = {key.name: _bytes_of(each.elements) for key, each in found.items()}
@@ -119,7 +121,8 @@ class Copier:
 
     def _build(self, key: Key, draft: _Draft) -> None:
         name, kind = key
-        # The store writes more than it is sent: a member of a sorted set twice, and whole pages.
+        # Stay well below the limit, because the store writes more than it is sent: each member of a sorted
+        # set twice, and whole pages.
         piece_bytes = min(BYTES_AT_ONCE, self.target.write_bytes_max // 8)
         read = elements.reader(self.source, kind, name)
         count = difference = 0
@@ -175,13 +178,15 @@ def _replacement(key: Key, found: list[Element], ttl_ms: int) -> list[Words]:
     """Returns the transaction that replaces a whole key."""
     [write] = elements.writes(key.kind, key.name, found)
     if key.kind == b"string":
-        # A separate PEXPIRE would write the value again, and so halve its limit.
+        # Set the TTL in the same command. A separate PEXPIRE would write the value again, and so halve the
+        # largest size that fits.
         return [write if ttl_ms < 0 else [*write, b"PX", b"%d" % max(ttl_ms, 1)]]
     return [[b"DEL", key.name], write, _expiry(key.name, ttl_ms)]
 
 
 def _expiry(name: bytes, ttl_ms: int) -> Words:
-    """`ttl_ms` is a reply of PTTL. Unlike a deadline, it does not depend on the clocks of two machines."""
+    """Returns the command that applies `ttl_ms`, a reply of PTTL. A relative time works even if the two
+    machines' clocks differ."""
     return [b"PERSIST", name] if ttl_ms < 0 else [b"PEXPIRE", name, b"%d" % max(ttl_ms, 1)]
 
 

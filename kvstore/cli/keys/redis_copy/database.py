@@ -26,7 +26,8 @@ _Result = TypeVar("_Result")
 
 
 def temporary_name() -> bytes:
-    """Each attempt needs a new name, because a write of an earlier attempt may still run."""
+    """Returns a new name for a temporary key. Attempts must not share one, because a write of an earlier
+    attempt may still run."""
     return TEMPORARY_PREFIX + secrets.token_hex(16).encode()
 
 
@@ -93,7 +94,7 @@ class Database:
                 )
             self.write_bytes_max = _REDIS_STRING_BYTES
         self.ask(b"SELECT", b"%d" % self.database)
-        # This is answered only if the database has a leader.
+        # Wait until the database has a leader, without which this read is not answered.
         self.ask(b"EXISTS", TEMPORARY_PREFIX)
         self.delete_unfinished()
 
@@ -127,7 +128,8 @@ class Database:
                 raise Failure(f"{self.server} refuses DEL: {result.text}")
 
     def exchange(self, commands: Sequence[Words]) -> list[Any]:
-        """See `Readable`. The commands must be safe to repeat. The port's cursors are valid at every node."""
+        """Sends a pipeline, and repeats it at another node if needed, so the commands must be safe to repeat.
+        The port's cursors are valid at every node."""
         return self.retrying(self._exchange_once, commands)
 
     def _exchange_once(self, commands: Sequence[Words]) -> list[Any]:

@@ -22,7 +22,7 @@ ABSENT = -2
 """The reply of PTTL for a key that does not exist."""
 _GUESSED_ELEMENT_BYTES = 256
 _WORD_BYTES = 32
-"""What a word adds to a write, beside its length."""
+"""The overhead of each argument in a write, in addition to its length."""
 _LAST_ID = (1 << 128) - 1
 
 _Item = TypeVar("_Item")
@@ -54,7 +54,7 @@ KINDS = {
     b"list": Kind(b"LLEN", [b"LRANGE", b"0", b"-1"], b"RPUSH"),
     b"zset": Kind(b"ZCARD", [b"ZRANGE", b"0", b"-1", b"WITHSCORES"], b"ZADD"),
 }
-"""All types but streams, which no single command reads or writes."""
+"""The commands for each type of key. Streams are missing, because no single command reads or writes one."""
 
 
 class Changed(Exception):
@@ -99,7 +99,7 @@ def pieces(found: Iterable[Element], bytes_max: int = BYTES_AT_ONCE) -> Iterator
 
 
 def _batches(sized: Iterable[tuple[_Item, int]], bytes_max: int) -> Iterator[list[_Item]]:
-    """An item that is larger than `bytes_max` is a batch by itself."""
+    """Groups items into batches of at most `bytes_max`. A larger item is a batch by itself."""
     batch, batch_bytes = list[_Item](), 0
     for item, size in sized:
         if batch and (len(batch) == ELEMENTS_AT_ONCE or batch_bytes + size > bytes_max):
@@ -112,7 +112,7 @@ def _batches(sized: Iterable[tuple[_Item, int]], bytes_max: int) -> Iterator[lis
 
 
 def of_reply(kind: bytes, reply: Any) -> list[Element]:
-    """Scores stay the source's text, which has all their digits."""
+    """Splits a reply into elements. Scores are kept as text, so that no digit is lost."""
     if kind == b"string":
         return [] if reply is None else [(reply,)]
     if kind == b"hash":
@@ -130,14 +130,16 @@ def writes(kind: bytes, name: bytes, elements: Sequence[Element]) -> list[Words]
 
 
 def fingerprint(kind: bytes, index: int, element: Element) -> int:
-    """Two readings of a key are equal if their sums of this are. The order counts only in a list: that of a
-    scan can differ although the key has not changed. So can the idle time at the end of an XCLAIM, the
-    highest deleted id at the end of an XSETID, which Redis 6 lacks, and the way that a score is written."""
+    """Hashes one element, such that two readings of a key are equal if the sums of their hashes are. It
+    ignores what can differ although the key has not changed: the order (except in a list), the way that a
+    score is written, the idle time at the end of an XCLAIM, and the highest deleted id at the end of an
+    XSETID, which Redis 6 lacks."""
     if kind == b"stream" and element[0] in (b"XCLAIM", b"XSETID"):
         element = element[:-1]
     elif kind == b"zset":
         element = b"%r" % (float(element[0]) or 0.0), element[1]
-    # The hash of a tuple is almost linear in its items, so a sum would miss a swap. That of bytes is not.
+    # Hash a second time, as bytes. A tuple's hash is almost linear in its items, so a sum would miss two
+    # swapped values.
     return hash(b"%d" % hash((index if kind == b"list" else 0, element)))
 
 
@@ -215,7 +217,8 @@ def _ranked(source: Readable, kind: bytes, name: bytes) -> Iterator[Element]:
 
 
 def _stream(source: Readable, name: bytes, first_facts: Callable[[], dict[bytes, Any]]) -> Iterator[Element]:
-    """Redis 6 reports no counts of added and read entries, and no highest deleted id."""
+    """Yields the commands that rebuild a stream. Redis 6 does not report the counts of added and read entries
+    or the highest deleted id, so those get defaults."""
     # The groups are read first, so that none has been delivered an entry beyond `last_id`.
     groups = [fields_of(each) for each in ask(source, b"XINFO", b"GROUPS", name)]
     facts = first_facts()
@@ -230,7 +233,7 @@ def _stream(source: Readable, name: bytes, first_facts: Callable[[], dict[bytes,
         yield b"XADD", b"MAXLEN", b"0", b"0-1", b"", b""
     added_count = facts.get(b"entries-added", length)
     deleted_id = facts.get(b"max-deleted-entry-id", b"0-0")
-    # A stream that needs no XSETID can be copied below feature level 3.
+    # Send XSETID only if it is needed, so that a plain stream can be copied below feature level 3.
     is_plain = length and not groups and facts[b"last-entry"][0] == last_id
     if not is_plain or added_count != length or deleted_id != b"0-0":
         yield b"XSETID", last_id, b"ENTRIESADDED", b"%d" % added_count, b"MAXDELETEDID", deleted_id

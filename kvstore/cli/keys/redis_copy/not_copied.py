@@ -1,4 +1,4 @@
-"""Finds what a Redis has beside its keys, and a copy does not bring."""
+"""Finds the things in a Redis that are not keys, and so are not copied."""
 
 from __future__ import annotations
 

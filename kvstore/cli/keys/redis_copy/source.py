@@ -1,4 +1,5 @@
-"""The Redis that is imported. It gets only reads: a read-only user may not use MULTI, WATCH or scripts."""
+"""The Redis that is imported. It is sent only plain reads, because a read-only user may not use MULTI, WATCH
+or scripts."""
 
 from __future__ import annotations
 
@@ -29,8 +30,8 @@ class Readable(Protocol):
 
 
 class Source:
-    """A lost connection is not opened again: after a restart or a failover, the cursor of SCAN would skip
-    keys. All methods raise Failure."""
+    """A connection to the source. It is not reopened if it breaks, because after a restart or a failover the
+    cursor of SCAN would skip keys. All methods raise Failure."""
 
     def __init__(self, server: Server, timeout_s: float) -> None:
         self.server = server
@@ -45,7 +46,7 @@ class Source:
 
     def prepare(self, *, must_be_current: bool) -> None:
         """Checks what kind of server this is, and selects the database."""
-        # Every user may send HELLO, but not INFO.
+        # Ask both ways, because every user may send HELLO, while INFO may be denied.
         hello, replication = self.exchange([[b"HELLO", b"2"], [b"INFO", b"replication"]])
         facts = fields_of(hello) if isinstance(hello, list) else {}
         if facts.get(b"mode") == b"cluster":

@@ -41,7 +41,7 @@ class Server:
 
 
 def parse(url: str, what: str, default_password: str) -> Server:
-    """`what` names the argument in errors. Raises UsageError.
+    """Parses a Redis URL. `what` names the argument in errors. Raises UsageError.
 
     The WORD of `redis://WORD@HOST` is the password, as for redis-cli, unless there is another password."""
     try:

@@ -47,7 +47,7 @@ RESEND_S = 2.0
 """A deferred write (`Shortcut.is_deferred`) without an answer is sent again after this long. Its sender has
 no client that would ask again under the same identity."""
 SMALL_REPLY_BYTES = 1 << 10
-"""A smaller reply overtakes the entries that fill a thin link."""
+"""A reply below this size may overtake the log entries that are queued on a slow link."""
 LARGE_REPLY_BYTES = 8 << 10
 """A reply of this size is sent at once, so that it counts in the link's backlog (`held_reads.py`)."""
 

@@ -37,7 +37,8 @@ class HeldReads:
         return self._room_bytes() <= 0
 
     def hold(self, rerun: Rerun, answer_bytes: int, deadline: float) -> bool:
-        """Return False if too many reads are held. At its deadline a read is dropped, as its sender does."""
+        """Keep a read to run it again later, or return False if too many are held. It is dropped at its
+        deadline, when its sender gives up too."""
         if len(self._held) >= HELD_READS_MAX:
             return False
         self._held.append((rerun, answer_bytes, deadline))

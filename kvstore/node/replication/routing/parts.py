@@ -133,5 +133,5 @@ async def ask_shards(
 async def read_shards(
     router: Router, shards: Iterable[ShardId], query: Query[A], deadline: float
 ) -> dict[ShardId, ReadAnswer[A]]:
-    """`ask_shards` with one linearizable query."""
+    """Send the same linearizable query to all the shards, as `ask_shards` does, and return each answer."""
     return await ask_shards(router, shards, lambda at, _: router.read(at, query, "linearizable", deadline))

@@ -73,7 +73,7 @@ class Router:
         """The long polls in progress on this node, from clients and from other nodes, as an ordered set."""
         self.waits_max = waits_max
         self.is_read_only = False
-        """This node's disk is nearly full."""
+        """Whether this node's disk is nearly full."""
         self.disk_guard = DiskGuard(host, self)
         self.screen_write: Callable[[Replica, Call], bool] | None = None
         """If set, the leader asks this before it proposes a write. False means that the function has failed
@@ -263,7 +263,8 @@ class Router:
         return None if is_unfit and replica.led_term is None else replica
 
     def _waits_for_disk(self, replica: Replica) -> bool:
-        """Lag alone is no reason to ask the leader for changes: a thin link would carry them twice."""
+        """Whether a slow disk holds the follower up. Lag from a slow link does not count: asking the leader
+        for the changes would send them over that link twice."""
         return replica.core.leader is not None and self._host.log.busy_s(self._now()) > LAG_S
 
     def hosts(self, replica: Replica) -> bool:
@@ -274,7 +275,8 @@ class Router:
         return node == self._host.me or self._host.transport.is_connected(node)
 
     def reaches(self, node: NodeId) -> bool:
-        """Like `is_connected`, but a relay counts too. It carries calls, and no entries."""
+        """Like `is_connected`, but also true if a third node relays calls to `node`. Log entries are never
+        relayed."""
         return node == self._host.me or self._host.frames.reaches(node)
 
     def led_term(self, shard: ShardId) -> Term | None:
@@ -313,8 +315,8 @@ class Router:
     def refuses_growth(self, replica: Replica) -> bool:
         """Whether the shard takes no writes that add data, because no majority of its voters has room.
 
-        Were it to go on, a disk that every commit needs would run out, and not even a delete could commit.
-        The meta shard refuses nothing: its records are small, and every repair must write them."""
+        If such writes went on, a disk that every commit needs would run out, and not even a delete could
+        commit. The meta shard refuses nothing: its records are small, and every repair must write them."""
         if replica.shard == META_SHARD:
             return False
         full = self._host.full_nodes
@@ -358,7 +360,7 @@ class Router:
             self._forward(call)
 
     def _is_out_of_space(self, replica: Replica) -> bool:
-        """A follower whose disk has run out cannot catch up with a read index."""
+        """Whether the replica's disk has run out, so that it cannot catch up with a read index."""
         return replica.is_out_of_space or self._host.log.is_disk_full
 
     def _at_leader(self, replica: Replica, call: Call) -> None:
@@ -557,7 +559,7 @@ class Router:
 
     def _ask_for_leader(self, shard: ShardId, node: NodeId, now: float) -> None:
         call = Call(shard, Revision().packed(), now + DOUBT_S, lambda *_: None, None, "linearizable")
-        call.is_direct = call.is_forwarded = True  # It goes to no further node.
+        call.is_direct = call.is_forwarded = True  # The receiver must not forward the call.
         self._forwarder.send(call, node)
 
     @staticmethod
