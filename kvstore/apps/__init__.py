@@ -85,7 +85,8 @@ _FIRST_USED = {
 local `Limiter` does not load the client."""
 
 if not TYPE_CHECKING:  # otherwise a type checker would accept any name, even a misspelt one
-    if not (sys.modules.get("aiohttp") or find_spec("aiohttp")):  # kvstore-client does not require it
+    # The package kvstore-client can be installed without aiohttp.
+    if not (sys.modules.get("aiohttp") or find_spec("aiohttp")):
         __all__.remove("limit_aiohttp")
 
     def __getattr__(name):

@@ -270,7 +270,8 @@ class JwtSettings(SettingsGroup, frozen=True):
 
     @property
     def splits_scopes(self) -> bool:
-        """Some issuers send a user's only group as text, and its name may hold a space."""
+        """Whether a claim that is one text is split at spaces. Groups are not, because some issuers send a
+        user's only group as text, and its name may hold a space."""
         return not _GROUPS.search(self.scope_claim) if self.split_scopes is None else self.split_scopes
 
 

@@ -84,7 +84,8 @@ class Cluster:
         write `await asyncio.to_thread(cluster.settle)`."""
         from kvstore.client.following import open_watches
 
-        if len(self._pids) > 1:  # the node that takes a change applies it before it answers
+        # A single node needs no wait, because the node that takes a change applies it before it answers.
+        if len(self._pids) > 1:
             for node in self._pids:
                 _drain_feeds(self._addresses[node])
         ours = [

@@ -19,7 +19,7 @@ _CREDENTIALS = (
     *("KVGATEWAY_STORE_TLS_CA", "KVGATEWAY_STORE_TLS_CERTIFICATE", "KVGATEWAY_STORE_TLS_KEY"),
 )
 _ranks: dict[str, int] = {}
-"""The rank of each running cluster, by its endpoints."""
+"""The rank of each running cluster, by its endpoints. The environment variables point at the highest."""
 
 
 def pytest_configure(config: pytest.Config) -> None:

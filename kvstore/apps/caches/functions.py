@@ -31,8 +31,8 @@ CLOSURES_MAX: Final = 10_000
 DEPTH_MAX: Final = 8
 """Wrappers and tuples that are nested deeper count as opaque objects."""
 DEFAULTS_MAX: Final = 3
-"""`forget` tries every choice of the arguments to leave out if at most this many have their default value.
-Of more, it leaves out all, none, or those that its own caller left out."""
+"""If at most this many arguments have their default value, `forget` tries every way to leave some out. With
+more, it tries leaving out all, none, and those that its own caller left out."""
 
 _ADVICE: Final = 'give each function its own name, as in cached(function, name="price/north")'
 _KEYS: Final = "_kvstore_keys"

@@ -36,8 +36,8 @@ _KEYS: Final = "_kvstore_local_keys"
 """The name of an attribute that `cached` sets on a function if it was given a `key` or a `name`. The
 attribute maps the id of each cache to the function that builds the cache keys."""
 _CACHED: Final = "_kvstore_cached"
-"""The attribute in which a decorated function stores what must accept the arguments of `forget`: its `key`,
-or else the function that `cached` was given."""
+"""The attribute of a decorated function that holds the callable against which `forget` checks its arguments:
+the `key` function, or else the original function."""
 
 
 class CachedOptions(TypedDict, total=False):

@@ -172,7 +172,8 @@ def _fields_of_model(kind: Any) -> list[str] | None:
 
 
 def _codec_of(model: type) -> JsonCodec[Any]:
-    from kvstore.client.typed_json import codec_of  # late, because a local cache needs no client
+    # Imported here, so that a local cache does not load the client.
+    from kvstore.client.typed_json import codec_of
 
     return codec_of(model)
 
@@ -192,7 +193,8 @@ def _record(kind: type, names: list[str], values: list[Any]) -> Any:
         raise LookupError(f"{kind.__name__} has other fields")
     if issubclass(kind, tuple):
         return tuple.__new__(kind, values)
-    if hasattr(kind, "__struct_fields__"):  # a struct cannot be made empty
+    # A struct cannot be created empty and filled later, as the other classes are.
+    if hasattr(kind, "__struct_fields__"):
         return kind(**dict(zip(names, values, strict=True)))
     record: Any = object.__new__(kind)
     for name, value in zip(names, values, strict=True):

@@ -37,9 +37,9 @@ class Attributes:
     def __init__(self, experiment: str) -> None:
         self._experiment = experiment
         self._types: dict[int, tuple[type, ...]] = {}
-        """The `types_for` each condition, by its `id`: finding them takes long for a long list."""
+        """Caches `types_for` by the `id` of each condition, because it is slow for a long list."""
         self._written: dict[int, dict[Any, str]] = {}
-        """The `_written_in` each condition, likewise."""
+        """Caches `_written_in` by the `id` of each condition."""
 
     def convert(self, condition: Condition, given: Any) -> Any:
         if (types := self._types.get(id(condition))) is None:
@@ -60,8 +60,9 @@ class Attributes:
         return value
 
     def _value_for(self, condition: Condition, given: Any) -> Any:
-        """Conditions compare text, but a date or UUID has many spellings. So one becomes the condition's own
-        text if their values are equal, and for an order some text on the right side of it."""
+        """Convert a value for the condition. Conditions compare text, but a date or UUID has many spellings.
+        So one that equals the condition's value becomes that very text, and otherwise a text that sorts on
+        the correct side of it."""
         if not isinstance(given, date | UUID) or condition.operator not in _BY_VALUE:
             return plain_value(given)
         if (written := self._written.get(id(condition))) is None:
@@ -95,11 +96,12 @@ def _written_in(condition: Condition) -> dict[Any, str]:
 
 
 def _moment_and_day(given: date) -> tuple[Any, ...]:
-    """Both in UTC, which is also assumed without a time zone. A day's moment is its start."""
+    """Return the value as a moment and as a day, both in UTC. A value without a zone is taken as UTC, and a
+    day as its start."""
     moment = given if isinstance(given, datetime) else datetime.combine(given, time())
     if moment.utcoffset() is not None:
         moment = moment.astimezone(UTC)
-    # Plain types, also for a subclass like pandas' or pendulum's.
+    # Build plain dates, even if `given` is of a subclass like pandas' or pendulum's.
     day = date(moment.year, moment.month, moment.day)
     return datetime.combine(day, moment.time()), day
 
@@ -119,7 +121,7 @@ def plain_value(given: Any) -> Any:
     if isinstance(given, Integral):
         return int(given)
     if isinstance(given, Decimal) and given.is_finite():
-        # A float would round a long id.
+        # Keep a whole number as an int, because a float would round a long id.
         return int(given) if given == given.to_integral_value() else float(given)
     return float(given) if isinstance(given, Real) else given
 

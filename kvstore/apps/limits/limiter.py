@@ -54,7 +54,8 @@ class _Guard(forks.PerProcess):
 
 
 class _LimiterState:
-    """Apart from `Limiter`, because mypy ignores a `__new__` that has an `__init__` in the same class."""
+    """Holds the `__init__` of `Limiter`, because mypy ignores a `__new__` that has an `__init__` in the same
+    class."""
 
     def __init__(self, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX) -> None:
         if bytes_max < BYTES_MAX_LEAST:

@@ -102,13 +102,14 @@ class LimitDjango:
 
 
 def _is_async(view: Callable[..., Any]) -> bool:
-    """The `dispatch` of an async class-based view is a plain `def` that returns a coroutine."""
+    """Whether the view returns a coroutine. The `dispatch` of an async class-based view does, although it is
+    a plain `def`."""
     owners = (call.args[0] for call in unwrapped(FunctionCall(view, (), {})) if call.args)
     return iscoroutinefunction(view) or any(getattr(each, "view_is_async", False) for each in owners)
 
 
 def _logged_in_user(request: HttpRequest) -> Any:
-    """None if the request is anonymous, and "" if its user cannot be named."""
+    """Return the user's name or id: None if the request is anonymous, and "" if the user has neither."""
     user = getattr(request, "user", None)
     if user is not None and user.is_authenticated:
         return getattr(user, "get_username", str)() or id_of(user)

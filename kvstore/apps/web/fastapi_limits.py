@@ -92,10 +92,10 @@ def limit_fastapi(
 
 
 def _unless_skipped(whole: _Dependency, limits: RequestLimiter, fixed: list[Parameter]) -> _Dependency:
-    """FastAPI runs every dependency that a signature names, so one that answers 401 would also reject a
-    probe. It has no conditional dependencies, but it looks up `dependency_overrides` just before it solves
-    each. So a dependency in front of `whole` overrides it for a skipped request. All other requests keep the
-    one graph, with FastAPI's cache and OpenAPI."""
+    """Wrap `whole` so that its dependencies do not run for a skipped request; one that answers 401 would
+    otherwise reject a health probe. FastAPI has no conditional dependencies, but it looks up
+    `dependency_overrides` just before it solves each. So a dependency in front of `whole` overrides it for
+    that request. All other requests keep the normal dependencies, with FastAPI's cache and OpenAPI."""
     has_warned = False
 
     async def override_if_skipped(request: HTTPConnection) -> AsyncIterator[None]:
@@ -106,7 +106,7 @@ def _unless_skipped(whole: _Dependency, limits: RequestLimiter, fixed: list[Para
         overrides, key = getattr(request.app, "dependency_overrides", {}), _InThisRequest(whole)
 
         async def replacement(request: HTTPConnection, response: Response) -> Any:
-            del overrides[key]  # at once, because any override slows all requests
+            del overrides[key]  # Remove it at once, because any override slows all requests.
             return await whole(request=request, response=response)
 
         overrides[key] = _Dependency(replacement, fixed)

@@ -67,13 +67,14 @@ class Restore(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MirrorClaim(msgspec.Struct, forbid_unknown_fields=True, tag_field="step", tag="claim"):
-    """The step with which a mirror begins or resumes. It ends the work of any earlier claim."""
+    """The step with which a mirror begins or resumes. From then on, the steps of earlier claims are
+    refused."""
 
     source_id: Annotated[str, Meta(pattern=r"\A[0-9a-f]{1,64}\Z")]
     source: Annotated[str, Meta(pattern=r"\A[ -~]{1,255}\Z")]
     """The id and the name of the mirrored cluster."""
     mirror: Annotated[str, Meta(pattern=r"\A[ -~]{1,255}\Z")]
-    """Names the mirror's process, and no other."""
+    """A name that is unique to the mirror's process."""
 
 
 class MirrorFeed(msgspec.Struct, forbid_unknown_fields=True, tag_field="step", tag="feed"):
@@ -81,14 +82,15 @@ class MirrorFeed(msgspec.Struct, forbid_unknown_fields=True, tag_field="step", t
 
     id: Annotated[bytes, Meta(min_length=1, max_length=64)]
     epoch: Annotated[int, Meta(ge=1, le=1 << 62)]
-    """Both from the answer to `claim`."""
+    """`id` and `epoch` come from the answer to `claim`."""
     batch: Annotated[int, Meta(ge=1, le=1 << 62)]
-    """Counts the epoch's batches."""
+    """The number of this batch within its epoch, counted from 1."""
     rows: list[list[Any]] = []
     cut: list[Any] | None = None
     """Given if the batches up to this one are a whole cut."""
     position: Annotated[bytes, Meta(max_length=1 << 20)] = b""
-    """With a cut: what the next `claim` returns."""
+    """With a cut: its position in the change stream, which the next `claim` returns so that a mirror can
+    resume."""
     records: dict[bytes, bytes] | None = None
     """With a cut: all of the source's meta records, if they have changed."""
 

@@ -322,7 +322,7 @@ class Connection(tcp.Connection):
             transport.close()
 
     def stop(self) -> None:
-        """The last response gets `Connection: close`, so that the peer closes its end."""
+        """Prepare to close. The last response gets `Connection: close`, so that the peer closes its end."""
         self._is_stopping = True
         if self._upgrade is not None:
             self._upgrade.stop()

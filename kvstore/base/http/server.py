@@ -89,7 +89,7 @@ class HttpServer(Listener):
     async def start(
         self, host: str | None, port: int, *, is_shared: bool = False, tls: TlsPort | None = None
     ) -> None:
-        """Also raises Fatal if aiohttp's parser is incompatible."""
+        """Listen, like `Listener.start`. Raises Fatal if aiohttp's parser is incompatible."""
         parser.check()
         await super().start(host, port, is_shared=is_shared, tls=tls)
 

@@ -29,7 +29,8 @@ class _Write(Protocol):
 
 
 class _Passes(Protocol):
-    """The host or a `Gatherer`. It works in passes, each of which takes all the work that has arrived."""
+    """Something that works in passes, each of which takes all the work that has arrived: the replica host, or
+    a `Gatherer`."""
 
     runtime: Runtime
     is_pass_scheduled: bool
@@ -86,8 +87,9 @@ class _Wave:
 
 
 class Waves(Generic[W]):
-    """Clients that are answered at different times would keep causing many small entries. So while many
-    writes of a wave are unanswered, new ones are held until they outnumber the unanswered ones two to one."""
+    """Releases writes in groups, called waves, because clients that are answered at different times would
+    keep causing many small entries. While many writes of a wave are unanswered, new ones are held until they
+    outnumber the unanswered ones two to one."""
 
     def __init__(self, passes: _Passes, dispatch: Callable[[W], None]) -> None:
         self._passes = passes

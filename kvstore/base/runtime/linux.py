@@ -1,4 +1,4 @@
-"""What only Linux offers to a process."""
+"""Functions that work only on Linux, such as naming a process and counting its usable cores."""
 
 import ctypes
 import math

@@ -72,7 +72,8 @@ class Recent:
         self._samples.append((value, now))
 
     def read(self, now: float, count_min: int = 1) -> list[float]:
-        """Older values fill the list up to `count_min`. It is empty if they cannot, or if none is recent."""
+        """Return the recent values, plus older ones if needed to reach `count_min`. The list is empty if
+        there are too few, or none is recent."""
         count = sum(now - at < RECENT_S for _, at in self._samples)
         if not count or len(self._samples) < count_min:
             return []

@@ -109,7 +109,8 @@ class Metrics:
         self._fillers.append(fill)
 
     def on_full_scrape(self, fill: Callable[[], None]) -> None:
-        """Like `on_scrape`, for costly metrics that `select` is never asked for."""
+        """Like `on_scrape`, for costly metrics. They are filled only for a full scrape, and not for
+        `select`."""
         self._costly_fillers.append(fill)
 
     def collect(self) -> Iterable[Metric]:

@@ -19,8 +19,8 @@ TABLES_MIN, TABLES_MAX = 10, 54
 """Bounds on the open table files per tablet. RocksDB accepts no fewer than the minimum. The maximum holds
 about 800 MiB; in a larger tablet, reads would reopen files all the time."""
 SPARE_TABLES_MAX = 2000
-"""How many more a tablet may keep open if the limit leaves files over. The tablets share only a quarter of
-those, because an open tablet keeps its share when others are added."""
+"""How many further table files a tablet may keep open if the process has descriptors to spare. The tablets
+share only a quarter of the spare ones, because an open tablet keeps its share when others are added."""
 CONNECTIONS_MIN = 32
 BACKLOG_MIN, BACKLOG_MAX = 32, 1024
 

@@ -9,7 +9,7 @@ from typing import Final
 PRIORITIES: Final = {"CRITICAL": 2, "ERROR": 3, "WARNING": 4, "INFO": 6, "DEBUG": 7}
 SEND_S: Final = 1.0
 STATUS_CHARS_MAX: Final = 500
-"""systemd drops a report of over 4096 bytes."""
+"""A status is cut to this length, because systemd drops a report of over 4096 bytes."""
 
 
 def expects_reports() -> bool:
@@ -30,8 +30,9 @@ def report(status: str, *, has_started: bool = True) -> bool:
 
 
 def with_priority(text: str, level: str, descriptor: int = 2) -> str:
-    """Mark each line with the level if `descriptor` leads to the journal, which removes the marks. The
-    variable alone does not tell, because a process whose output is redirected inherits it too."""
+    """Mark each line with the level if `descriptor` leads to the journal, which removes the marks. That
+    JOURNAL_STREAM is set does not prove this, because a process whose output is redirected inherits it
+    too."""
     if stream := os.environ.get("JOURNAL_STREAM"):
         with suppress(OSError):
             found = os.fstat(descriptor)

@@ -145,7 +145,8 @@ async def limit_peek(limits: RateLimits, exchange: Exchange) -> None:
 async def limit_reset(limits: RateLimits, exchange: Exchange) -> None:
     """Set a subject's counter back to zero."""
     body = _body(exchange, Reset, 'an object with "policy" and "subject"')
-    exchange.act.note(policy=(body.policy or body.name or "").encode())  # The subject may be an API key.
+    # Do not log the subject, which may be an API key.
+    exchange.act.note(policy=(body.policy or body.name or "").encode())
     result = await limits.reset(exchange, body)
     exchange.reply(ResetDone(reset=result.existed, at_ms=result.clock_ms))
 

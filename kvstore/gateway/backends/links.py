@@ -19,7 +19,8 @@ _LINK: Final = re.compile(
 )
 """Matches a link that begins with a host or with an absolute path, up to the end of that path."""
 _COOKIE: Final = re.compile(rb"(?im)^set-cookie:(?![ \t]*__Host-).*")
-"""Leaves out `__Host-` cookies, which browsers accept only with the path `/`."""
+"""Matches Set-Cookie headers, except those of `__Host-` cookies, which browsers accept only with the path
+`/`."""
 _COOKIE_PATH: Final = re.compile(rb"(?i)(;[ \t]*path[ \t]*=[ \t]*)(/[^;\s]*)")
 _DEFAULT_PORTS: Final = {"http": "80", "https": "443"}
 
@@ -63,7 +64,7 @@ def moved_cookies(lines: bytes, base: bytes, prefix: bytes) -> bytes:
         if not _needs_moving(found[2], base, prefix):
             return found[0]
         rest = found[2].removeprefix(base)
-        # Without its slash, the root's cookie is also sent to the bare prefix.
+        # The path `/` becomes `/app` and not `/app/`, so that the cookie is also sent to `/app` itself.
         return found[1] + ((prefix if rest == b"/" else prefix + rest) or b"/")
 
     return _COOKIE.sub(lambda field: _COOKIE_PATH.sub(move, field[0]), lines)

@@ -22,7 +22,7 @@ def wrong_for_callers(parsed: Settings) -> Iterator[tuple[str, str]]:
         **{f"routes[{number}]": route for number, route in enumerate(parsed.routes)},
         **{f"pages.{path}": page for path, page in parsed.pages.items()},
     }
-    # A blank is a mistake between OAuth's scopes, but may be part of the name of a group or role.
+    # A space inside an OAuth scope is a mistake, but the name of a group or role may have one.
     has_groups = any(jwt.scope_claim not in ("scope", "scp") for jwt in parsed.jwt_sections.values())
     for number, route in enumerate(parsed.routes):
         yield from _needing_auth(f"routes[{number}]", route, parsed.auth_of(route))

@@ -167,7 +167,8 @@ def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
 
 
 def idle_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
-    """Find the settings that cannot take effect, but whose effect nobody misses. They only get a warning."""
+    """Find the settings that have no effect, where that changes nothing for requests. They only get a
+    warning."""
     yield from ((where, problem) for where, problem, is_missed in _without_effect(parsed) if not is_missed)
 
 

@@ -35,7 +35,8 @@ MAY_BE_EMPTY: Final = (
     *("routes.idempotency", "routes.request_headers", "routes.response_headers"),
     "pages.*.sections.*.fallback.**",
 )
-"""The settings that may have no value. List none whose default admits more callers than a value would."""
+"""The settings that may be left blank. Do not add one whose default admits more callers than a value
+would."""
 _UNSET_MEANS: Final = {"address_limit": "no limit", "cors": "the gateway's own `cors`"}
 _ROUTE: Final = re.compile(r"(.+?)=(https?://[^,]+)")
 

@@ -62,7 +62,8 @@ class Journal:
             call.code,
             call.would_refuse,
         )
-        self._records.append(tuple.__new__(RequestRecord, fields))  # saves the call of its constructor
+        # `tuple.__new__` is faster than the named tuple's own constructor.
+        self._records.append(tuple.__new__(RequestRecord, fields))
 
     def flush(self) -> None:
         records, self._records = self._records, []

@@ -37,7 +37,7 @@ class ClaimReader:
         self._reported: set[tuple[str, str]] = set()
 
     def principal(self, claims: Mapping[str, Any], issuer: str) -> Principal:
-        """Raises: Unauthenticated."""
+        """Return the caller that the claims describe. Raises: Unauthenticated."""
         subject = next(iter(_found(claims, self._subject)), None)
         if type(subject) not in (str, int) or subject == "":
             detail = f"invalid token: it names no subject in the claim {self._subject!r}"

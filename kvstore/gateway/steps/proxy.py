@@ -72,7 +72,8 @@ class Proxy:
         return relay.done
 
     def stick(self, sticky: Sticky, call: GatewayCall) -> Promise[None]:
-        """Like calling the proxy, but `sticky` chooses the URL. Separate, to cost other routes nothing."""
+        """Like calling the proxy, but `sticky` chooses the URL. It is a separate method so that other routes
+        pay nothing for it."""
         call.backend = self.backend.name
         relay = _Relay(call, self)
         relay.sticky = sticky
@@ -175,7 +176,7 @@ class _Relay:
     def _next_target(self, is_stale: bool) -> Target:
         if self.sticky is None:
             return self._proxy.backend.choose(self._proxy.now(), self._tried)
-        # A keep-alive connection that was closed is no reason to move a session.
+        # If only an idle connection had been closed, retry at the same URL, so that the session stays there.
         return self._target if is_stale else self.sticky.choose(self._call, self._proxy.now(), self._tried)
 
     def _is_stale(self, failure: KvError) -> bool:

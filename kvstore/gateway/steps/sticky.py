@@ -21,7 +21,8 @@ STICKY: Final = re.compile(r"cookie|ip|user|header:[A-Za-z0-9_-]+|query:[!-~]+")
 
 
 class Sticky:
-    """`by` matches `STICKY`. With `is_cross_site`, pages of other sites may send the cookie too."""
+    """Chooses the URL for a caller. `by` is the route's setting `sticky`. With `is_cross_site`, pages of
+    other sites may send the cookie too."""
 
     def __init__(self, by: str, backend: Backend, *, is_cross_site: bool = False) -> None:
         self._kind, _, self._name = by.partition(":")
@@ -58,7 +59,8 @@ class Sticky:
         is_usable = named is not None and named not in tried and not named.breaker.wait_s(now_s)
         target = named if named is not None and is_usable else self._backend.choose(now_s, tried)
         start = f"Set-Cookie: {self._cookie}="
-        call.answer_fields = call.answer_fields.partition(start)[0]  # drop that of an earlier attempt
+        # Drop the cookie that an earlier attempt has set.
+        call.answer_fields = call.answer_fields.partition(start)[0]
         if target is not named:
             attributes = self._attributes[call.scheme]
             call.answer_fields += f"{start}{self._ids[target]}; Path=/; HttpOnly; {attributes}\r\n"

@@ -29,7 +29,7 @@ class TokenAuthentication:
         self._lookups = Lookups(store)
 
     def __call__(self, call: GatewayCall, takes_bearer: bool = True) -> Promise[None] | None:
-        """Without `takes_bearer`, only X-API-Key is looked at.
+        """Authenticate the call by its token. Without `takes_bearer`, only X-API-Key is looked at.
 
         Raises, or the promise fails with: Unauthenticated, Denied, LimitReached, StoreUnavailable."""
         if is_preflight(call):

@@ -33,7 +33,7 @@ _HANDLER_MODULES: Final = (auth, cluster, health, kv, leases, queues, watch)
 LARGE_BYTES: Final = 1 << 16
 LARGE_WAIT_S_MAX: Final = 30.0
 WAIT_SHARE: Final = 0.5
-"""A large request needs the rest of its timeout to arrive and to run."""
+"""A large request may wait for this share of its timeout. It needs the rest to arrive and to run."""
 OPEN_ENDED_MAX: Final = 32_768
 """A node allows this many open streams and waiting calls, such as Lock."""
 EVENT_BYTES_PER_TURN: Final = 16 << 20

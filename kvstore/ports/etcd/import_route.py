@@ -20,7 +20,7 @@ class EtcdKeys(msgspec.Struct, forbid_unknown_fields=True):
     deletes: list[bytes] = []
     """Keys to delete after the puts."""
     keep_above: Annotated[int, msgspec.Meta(ge=0, le=1 << 62)] = 0
-    """Unless this is 0, none of them is deleted if one has a higher revision."""
+    """If this is not 0 and any of `deletes` has a higher revision, none of them is deleted."""
     source_revision: Annotated[int, msgspec.Meta(ge=0)] = 0
     """The puts and all later writes get revisions above this one."""
 

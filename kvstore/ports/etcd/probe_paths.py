@@ -1,4 +1,5 @@
-"""The paths of etcd's probes. This module needs no extra, so that the protocol can import it."""
+"""The paths of etcd's health probes. They are in a module of their own, which can be imported without the
+optional packages of the etcd port."""
 
 from __future__ import annotations
 

@@ -22,7 +22,8 @@ class EtcdProtocol:
     setting: ClassVar[str] = "etcd"
     clients: ClassVar[str] = "etcd's clients"
     tls_protocols: ClassVar[tuple[str, ...]] = ("h2", "http/1.1")
-    """`h2` comes first, because a proxy that offers both sends gRPC too by the one that the port picks."""
+    """`h2` must come first. A proxy that offers both protocols uses the chosen one for all requests, and gRPC
+    needs HTTP/2."""
     plain_paths: ClassVar[frozenset[str]] = PROBE_PATHS | {"/health"}
     required_from_level: ClassVar[int] = 0
 
@@ -38,7 +39,7 @@ class EtcdProtocol:
         return Etcd(self._backend)
 
     def attach(self, node: Node) -> None:
-        """etcd's leases are ordinary ones, so the node ends them already."""
+        """Adds nothing: etcd's leases are ordinary ones, which the node already expires."""
 
     def listener(self, beside: HttpServer) -> Listener:
         from kvstore.ports.etcd.listener import EtcdListener

@@ -63,7 +63,7 @@ async def _send_in_pieces(
         if exchange.request.may_stream:
             await respond_in_pieces(exchange, head, parts_of(results))
             return
-        # Inside `/v1/requests`, the length of a body comes before it.
+        # Inside `/v1/requests` a body is preceded by its length, so encode it once just to measure it.
         slices, byte_count = Slices(exchange.service.backend.turns), 0
         for part in parts_of(results):
             byte_count += len(part)

@@ -273,7 +273,7 @@ class Api:
 async def _audited(route: Route, exchange: Exchange, arguments: tuple[str, ...]) -> None:
     with exchange.service.backend.begin_act(exchange, route.audit) as act:
         exchange.act, act.is_itemized = act, route.grant == ADMIN
-        # A token may have been pasted in place of a name.
+        # Do not log an argument that looks like a token, which may have been pasted in place of a name.
         if arguments and token_in(f"Bearer {arguments[0]}") is None:
             act.note(subject=unquote_to_bytes(arguments[0].encode("utf-8", "surrogateescape")))
         if (work := route.handler(exchange, *arguments)) is not None:

@@ -95,7 +95,7 @@ class Exchange:
 
     caller: Caller
     act: Act
-    """Set only if the route declares `audit`."""
+    """The request's line in the audit log. It is set only if the route declares `audit`."""
 
     def __init__(self, port: Port, request: Request, request_id: bytes, started_s: float) -> None:
         self.port = port
@@ -187,7 +187,8 @@ class Exchange:
             self._note_slow(response.status, seconds)
 
     def _note_slow(self, status: int, seconds: float) -> None:
-        """Keeps nothing of the target but a key or a queue's name, because other paths may hold tokens."""
+        """Record a slow request. Of its path only a key or a queue's name is kept, because other paths may
+        hold tokens."""
         key = None
         with suppress(KvError):
             path = api.split_target(self.request.target)[0]

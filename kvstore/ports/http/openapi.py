@@ -123,7 +123,8 @@ class _Bodies:
 
 
 def _bound_tuples_by_length(part: object) -> None:
-    """msgspec ends a tuple with `"items": false`, which generators reject. `maxItems` says the same."""
+    """Remove msgspec's `"items": false` from tuples, which code generators reject. `maxItems` says the
+    same."""
     if isinstance(part, dict):
         if part.get("items") is False:
             del part["items"]

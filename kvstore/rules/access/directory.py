@@ -34,7 +34,8 @@ class User(msgspec.Struct, frozen=True):
 
 
 class Mirrored(msgspec.Struct, frozen=True):
-    """What a standby has only from its source, as of the cut `mark`."""
+    """The users, roles and tokens that a standby got from its source and does not have itself, as of the cut
+    `mark`."""
 
     mark: bytes = b""
     users: frozenset[str] = frozenset()
@@ -42,7 +43,8 @@ class Mirrored(msgspec.Struct, frozen=True):
     tokens: frozenset[str] = frozenset()
     source_mode: str = OFF
     own_mode: str | None = None
-    """What the standby's administrator has set. Release 0.4 does not store it."""
+    """The mode of authentication that the standby's own administrator has set. Release 0.4 does not store
+    it."""
 
 
 class Directory(msgspec.Struct, frozen=True):
@@ -101,7 +103,8 @@ class Directory(msgspec.Struct, frozen=True):
         return self._checked(changed)
 
     def with_own_mode(self, mode: str) -> Directory:
-        """Set the mode of a standby. That of its source stays in force while it is stricter."""
+        """Set a standby's own mode of authentication. Its source's mode stays in force while that is
+        stricter."""
         return replace(self.with_mode(mode), mode=_stricter(mode, self._last_mirrored().source_mode))
 
     def with_user(self, name: str, roles: Iterable[str], tokens: Mapping[str, str]) -> Directory:

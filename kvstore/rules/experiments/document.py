@@ -154,7 +154,8 @@ def _rule(given: Any, at: str) -> tuple[Rule, int | None]:
     for attribute, conditions in _mapping(given, at, "attributes with conditions").items():
         _check_name(attribute, at)
         where = f"{at}.{attribute}"
-        # With conditions, `traffic` is an attribute like any other.
+        # `traffic` with a plain value is the rule's share of users. With conditions it is an ordinary
+        # attribute.
         if attribute == "traffic" and isinstance(conditions, str | int | float):
             traffic = _traffic(conditions, where)
             continue

@@ -42,7 +42,8 @@ def normalize(document: Any) -> dict[str, Any]:
 
 
 def as_written(stored: Any) -> Any:
-    """Return the real document from the highest carrier, or `stored` itself if it has none."""
+    """Return the real document, which is in the extra variant of the highest level, or `stored` itself if
+    there is none."""
     match stored:
         case {"variants": Mapping() as variants}:
             for name in CARRIERS.values():

@@ -19,7 +19,8 @@ class Condition(NamedTuple):
 
 Rule = tuple[Condition, ...]
 Convert = Callable[[Condition, Any], Any]
-"""Gets a value whose type is not among the `types_for` the condition, and returns the one to test."""
+"""A function that converts an attribute's value for a condition that cannot compare its type
+(`types_for`)."""
 
 PLAIN: Final = str | int | float
 COLLECTION: Final = list | tuple | set | frozenset

@@ -59,7 +59,8 @@ def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
 
 
 def _is_like_a_number(wanted: Any) -> bool:
-    """Plain digits are text only if they were quoted on purpose, as postal codes are."""
+    """Whether the text was probably meant as a number. Plain digits do not count: they were quoted on
+    purpose, as postal codes are."""
     return isinstance(wanted, str) and not wanted.isdigit() and bool(_LIKE_A_NUMBER.fullmatch(wanted))
 
 

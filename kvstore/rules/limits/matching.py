@@ -35,7 +35,7 @@ class Rule:
         self.limit = policy.limit(revision)
         self._patterns = [Pattern(each) for each in policy.endpoints]
         self._index = _PatternIndex(self._patterns) if len(self._patterns) > INDEXED_ABOVE else None
-        limit_of = cache(policy.limit)  # many callers share few limits
+        limit_of = cache(policy.limit)  # Many overrides have the same rate, and can share one object.
         self._limits = {
             selector: None if rate is None else limit_of(revision, rate, policy.periods_ms.get(selector))
             for selector, rate in policy.rates.items()

@@ -41,7 +41,8 @@ ALGORITHMS: Final = {each.name.lower().replace("_", "-"): each for each in Algor
 _WHOLE: Final = re.compile(r"[0-9]{1,19}|[0-9]{1,3}(?:_[0-9]{3}){1,5}", re.ASCII)
 _RATE: Final = re.compile(r"\s*([0-9_]+)\s*(?:/|\bper\b)\s*(\S.*)", re.ASCII)
 _OWN_PERIOD: Final = "tier:$kvstore.period:"
-"""Begins the stored entry of `rates` that holds a rate with its own period. See `stored_form`."""
+"""The prefix of a made-up tier under which a rate with its own period is stored. `stored_form` explains
+why."""
 _PERIODS: Final = {1000: "second", 60_000: "minute", 3_600_000: "hour", 86_400_000: "day"}
 
 
@@ -58,7 +59,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     rates: dict[str, int | None]
     """Overrides of `rate`, keyed by `user:`, `key:`, `ip:` (a network) or `tier:`. None means unlimited."""
     periods_ms: dict[str, int] = {}
-    """The periods of those `rates` that have another one than the policy."""
+    """The period of each override in `rates` whose period differs from the policy's."""
     on_outage: OnOutage = "local"
     prefetch: float = 0.0
     is_shadow: bool = False

@@ -29,7 +29,8 @@ class Headers:
         header.revision, header.raft_term = revision, self.raft_term()
 
     def member_id(self, node: NodeId) -> int:
-        """The cores of a machine share a port, so they are one member."""
+        """Return etcd's member id for a node. The cores of a machine share a port, so they get the same
+        id."""
         return self._id_of(machine_of(node).encode())
 
     def raft_term(self) -> int:

@@ -1,5 +1,5 @@
-"""Encodes a large answer in pieces, each of which takes little time. Protobuf encodes only whole messages,
-also to tell their size."""
+"""Encodes a large answer in pieces, each of which takes little time. The protobuf library would encode it all
+at once, even just to compute its size."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Final
 from kvstore.ports.etcd.api.messages import Message, pb
 
 LARGE_BYTES: Final = 1 << 20
-"""A larger answer is encoded in pieces."""
+"""An answer above this size is encoded in pieces."""
 PIECE_BYTES: Final = 1 << 16
 CONTAINERS: Final = (pb.RangeResponse, pb.DeleteRangeResponse, pb.TxnResponse, pb.ResponseOp)
 """The messages that may hold any number of keys."""
@@ -17,7 +17,8 @@ _LENGTH_DELIMITED: Final = 2
 
 
 async def protobuf_pieces(message: Message, pause: Callable[[], Awaitable[None]]) -> list[bytes]:
-    """Joined, the pieces are `message.SerializeToString()`. `message` must be one of `CONTAINERS`."""
+    """Encode the message with pauses. Joined, the pieces equal `message.SerializeToString()`. `message` must
+    be one of `CONTAINERS`."""
     pieces: list[bytes] = []
     piece = bytearray()
     for field, value in message.ListFields():

@@ -82,7 +82,7 @@ async def _run_range(
 
 @handlers.add("RangeStream")
 async def range_stream(call: EtcdCall, request: Message) -> None:
-    """As in etcd, only the last message has the header, `more` and `count`."""
+    """Sends a range as a stream of messages. As in etcd, only the last has the header, `more` and `count`."""
     root = _range(request)
     checks.check(root, 1)
     if not selection.is_in_key_order(root):
@@ -167,7 +167,7 @@ async def _run(
 
 
 def _audit(call: EtcdCall, request: tree.Tree, response: object) -> None:
-    """Writes a line for each delete of a range that has run. `response` may be an error."""
+    """Writes an audit line for each delete of a range that has run. `response` may be an error."""
     if type(request) is tree.Txn and isinstance(response, TxnResponse):
         branch = request.success if response.succeeded else request.failure
         for each, answer in zip(branch, response.responses, strict=True):
@@ -205,8 +205,8 @@ async def _send_in_pieces(call: EtcdCall, channel: PieceChannel, cursor: RangeCu
 
 
 async def _each_chunk(call: EtcdCall, cursor: RangeCursor, take: Callable[[Message, bool], None]) -> None:
-    """Hands over RangeResponses with only keys, no faster than the client reads, and says which is the last.
-    Only that one may be empty."""
+    """Calls `take(chunk, is_last)` with RangeResponses that have only their rows set, no faster than the
+    client reads. Only the last may be empty."""
     while not cursor.is_done:
         await call.drained()
         with _reading(call) as reading:

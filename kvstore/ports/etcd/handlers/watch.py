@@ -88,8 +88,8 @@ class _Sink:
         self._send(watch_id, revision, created=True)
 
     def part(self, watch: Watch, events: list[Event]) -> None:
-        """Joins the events now, so that sending the revision takes no step for each. Watches that get the
-        same events share the bytes."""
+        """Encodes and joins a part of a large revision now, so that little is left to do when the revision is
+        complete. Watches that get the same events share the bytes."""
         for group in self._groups(watch, self._pieces(watch, events)):
             joined = b"".join(group)
             watch.unsent.append(events[0].encoded.setdefault(joined, joined))

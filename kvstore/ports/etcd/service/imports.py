@@ -41,7 +41,7 @@ class Imports:
             ops.append(EtcdAdvance(source_revision))
         ops += (EtcdTxn(tree.Put(key, value)) for key, value in puts)
         if deletes:
-            # One op, whose limits bound the bytes that it moves into the history.
+            # Delete all keys in one op, so that its limits bound the bytes that move into the history.
             self._backend.guard.check_level(EtcdLargeShrink.SPEC.level, "deleting keys")
             guarded = deletes if keep_above else ()
             unchanged = [tree.Compare(key, b"", tree.MOD, tree.LESS, keep_above + 1) for key in guarded]
@@ -76,7 +76,8 @@ class Imports:
     def _check_revision(self, context: Context, revision: int) -> None:
         require_write(context.caller, b"\x00", TO_THE_END)
         self._backend.guard.check_level(EtcdAdvance.SPEC.level, "raising the revision")
-        # A restore, a recovery and a promotion go on from here, and must be above all earlier revisions.
+        # A restore, a recovery or a promotion starts its revisions at this value, so no earlier revision may
+        # reach it.
         allowed = int(self._backend.runtime.wall_s()) * REVISIONS_PER_S
         if revision >= allowed:
             raise TooLarge(

@@ -56,7 +56,8 @@ RANGE_DELETE_S_MAX: Final = 30.0
 
 Response = Found | PutResponse | DeleteResponse | TxnResponse
 Got = Found | TreeResult
-"""The answer to a Range of one key or, if it is so large that its memory counts, a `result` for `run`."""
+"""The answer to a Range of one key. If it is large enough to count against the memory limit, it is a
+`TreeResult`, to be passed to `run`."""
 _Get = tuple[Range, float, Done[Got]]
 """A Range of one key without options, its deadline, and the callback for its answer."""
 
@@ -148,7 +149,7 @@ class Keys:
         await self._check_requests(context, request, None)
         deadline = self._backend.runtime.now() + self._backend.config.timeouts.request_s
         await self._space.open(deadline)
-        # This learns the newest revision, and checks the wanted one.
+        # A first small read finds the newest revision, and checks that the wanted one is readable.
         probe = Range(request.key, revision=request.revision, count_only=True)
         newest = (await self._read(probe, deadline, is_serializable)).revision
 
@@ -159,7 +160,8 @@ class Keys:
         return RangeCursor(self._ranges, request, newest, authorize)
 
     async def compact(self, context: Context, revision: int) -> int:
-        """Returns the newest revision. The caller must be allowed to write all keys, as all lose history."""
+        """Compacts the history, and returns the newest revision. The caller must be allowed to write all
+        keys, as all lose history."""
         require_write(context.caller, b"\x00", TO_THE_END)
         await self._space.open(context.deadline)
         op = EtcdCompact(revision)
@@ -229,8 +231,8 @@ class Keys:
             self._read_then(Txn([], [*requests], []), min(deadlines), False, partial(self._on_gets, gets))
 
     def _on_gets(self, gets: list[_Get], result: TreeResult | None, error: BaseException | None) -> None:
-        """No get fails for another's sake. One that has time left after an error is read again alone, and so
-        is one for which the others' values have left no room."""
+        """Answers the gets that were read together. So that none fails because of another, a get is read
+        again alone if it has time left after an error, or if the others' values left no room for its own."""
         if result is None:
             for get, deadline, done in gets:
                 if self._backend.runtime.now() < deadline:

@@ -40,7 +40,8 @@ class LeaderProbe:
     async def _probe(self) -> None:
         self._is_probing = True
         while self._listeners:
-            # Small reads may pass links that lose the changes.
+            # Check the links too: one that drops large packets lets this small read pass, but not a watch's
+            # changes.
             if self._view.loses_data or not await self._finds_leader(self._runtime.now() + LEADERLESS_S):
                 listeners, self._listeners = self._listeners, {}
                 for on_lost in listeners.values():

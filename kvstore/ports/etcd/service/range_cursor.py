@@ -23,7 +23,7 @@ class RangeCursor:
         """The key space's revision when the read began."""
         self.count = 0
         self.has_more = False
-        """This and `count` are final once the cursor `is_done`."""
+        """Whether the limit has left keys out. It and `count` are final once the cursor `is_done`."""
         self._ranges = ranges
         self._request = request
         self._authorize = authorize

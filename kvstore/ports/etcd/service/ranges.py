@@ -100,7 +100,7 @@ class Ranges:
     def note(self, request: Range, revision: int, count: int, last: bytes | None, row_count: int) -> None:
         """Remembers the count of a long range. `last` is the last key of an answer that has more."""
         key, range_end = request.key, request.range_end
-        # A restore may add keys to an empty shard without taking a revision, so 0 may not stay true.
+        # Never cache a count of 0: a restore may add keys to an empty shard without raising its revision.
         if not count or len(key + range_end) > self._bounds_bytes_max:
             return
         is_next_page = (revision, key, range_end) in self._counts and (key, range_end) not in self._latest

@@ -46,7 +46,7 @@ class Line:
     def __init__(self, backend: Backend) -> None:
         self.backend = backend
         self.running: dict[Reading, None] = {}
-        """The oldest is first."""
+        """The reads that are running, oldest first."""
         self._waiting: dict[Reading, Promise[None]] = {}
         self._is_polling = False
 
@@ -175,7 +175,8 @@ class Reading:
             await self.wait()
 
     def _claim(self, *, is_long: bool) -> None:
-        """A short read needs no place in the line while memory is plentiful."""
+        """Takes a place among the large reads, or raises MustWait. A short read needs none while memory is
+        plentiful."""
         backend = self._backend
         is_plentiful = self.has_room and backend.answers.held_bytes < backend.limits.answers_bytes_max // 4
         if self.may_wait and (is_long or not is_plentiful) and not self._line.try_enter(self):

@@ -1,7 +1,7 @@
 """Lets the keepalives of a few milliseconds share a log entry, which costs far more than a renewal does.
 
-A renewal is still answered only when it is committed. A rare one is sent at once, and so are those of a lone
-caller that waits for each answer.
+A renewal is still answered only when it is committed. It is sent without delay if renewals are rare, or come
+from a single caller that waits for each answer.
 """
 
 from __future__ import annotations
@@ -17,9 +17,9 @@ T = TypeVar("T")
 WAIT_S: Final = 0.04
 """The longest delay of a renewal. The shortest TTL is 50 times as long."""
 FULL_COUNT: Final = 16
-"""So many renewals are worth an entry, and wait no longer."""
+"""Once this many renewals wait, they are sent at once."""
 PAUSE_S: Final = 1.0
-"""After a wait that gathered no second renewal, renewals are sent at once for so long."""
+"""If a wait has gathered no second renewal, renewals are sent without waiting for this long."""
 
 
 class Renewals(Generic[T]):

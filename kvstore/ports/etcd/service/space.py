@@ -27,7 +27,8 @@ _Write = tuple[commands.Op, Done[Result], float]
 
 
 class Space:
-    """Checks no grants. Unless `is_open`, an operation must await `open` before it reads or writes."""
+    """Reads and writes etcd's keys, without checking grants. Unless `is_open`, an operation must await `open`
+    before it reads or writes."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend

@@ -28,7 +28,8 @@ class Undo:
         return (await self._leases.get(context, lease)).remaining_s >= 0
 
     async def run(self, context: Context, changes: list[EtcdChange]) -> list[Outcome]:
-        """Each change is an ordinary Txn, with a new revision. Some may have been written before an error."""
+        """Writes each change as an ordinary Txn, which gets a new revision. Some may have been written before
+        an error."""
         context.caller.use(ADMIN)
         outcomes: list[Outcome] = []
         while some := changes[len(outcomes) : len(outcomes) + WRITES_AT_ONCE]:

@@ -144,7 +144,8 @@ class WatchStream:
             self._answer_progress()
 
     def finished(self) -> Promise[None]:
-        """Call this after the last request. It is done once nothing more can be sent."""
+        """Returns a promise that resolves once the stream has nothing more to send. Call this after the
+        client's last request."""
         self._finished = finished = Promise[None]()
         self._check_finished()
         return finished

@@ -1,4 +1,4 @@
-"""Tells calls from floods on one HTTP/2 connection.
+"""Detects a client that floods one HTTP/2 connection with frames.
 
 Every frame costs credit, which comes back with time and with answers. A client that makes calls never runs
 out. One that floods the node with frames of any kind soon does.
@@ -25,7 +25,7 @@ class FrameMeter:
         self._credited_s = now_s
 
     def charge(self, cost: int, now_s: float) -> None:
-        """Raises: Violation."""
+        """Take `cost` from the peer's credit. Raises: Violation, if that is used up."""
         earned = (now_s - self._credited_s) * CREDIT_PER_S
         self._credit = min(self._credit + earned, self._credit_max) - cost
         self._credited_s = now_s

@@ -37,7 +37,8 @@ from kvstore.ports.etcd.transport.json_streams import JsonStream
 from kvstore.ports.etcd.transport.metadata import credentials_of, timeout_s_of
 
 TEXT_CHARS_MAX: Final = 1000
-"""Escaped, a character takes up to 12 bytes, so trailers with this many still fit into one frame."""
+"""An error's text is cut to this length. An escaped character takes up to 12 bytes, and the trailers must fit
+into one frame."""
 _BY_PATH: Final = {method.grpc_path.encode(): method for method in METHODS.values()}
 _CONTENT_TYPES: Final = (b"application/grpc", b"application/grpc+proto")
 _HEAD: Final = encode((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -210,7 +211,8 @@ class _Channel:
         self._send((_framed(message),))
 
     def encode_event(self, event: Message) -> bytes:
-        """Protobuf merges messages that are concatenated."""
+        """Encode the event as a WatchResponse of its own. Protobuf merges such messages when they are
+        concatenated."""
         piece: bytes = pb.WatchResponse(events=[event]).SerializeToString()
         return piece
 
@@ -290,7 +292,8 @@ class _Channel:
             raise Status(INTERNAL, f"grpc: error unmarshalling request: {error}") from None
 
     def _inflated_size(self, packed: memoryview) -> int:
-        """gzip ends with the size of its content, so limits apply before any work is done. Raises: Status."""
+        """Read the uncompressed size from gzip's last bytes, so that the limit is checked before
+        decompressing. Raises: Status."""
         size = int.from_bytes(packed[-4:], "little")
         if size > self._connection.port.request_bytes_max:
             raise request_too_large()

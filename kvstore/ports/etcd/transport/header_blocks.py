@@ -26,7 +26,8 @@ _KNOWN_BLOCKS: Final = 16
 _KNOWN_BLOCK_BYTES: Final = 32
 _SHORT_BYTES: Final = 7
 _decode_short = lru_cache(1024)(decode_huffman)
-"""`grpc-timeout` changes with each call, but among few values. Tokens are too long to get into this cache."""
+"""Caches the decoding of short values, mainly `grpc-timeout`, which varies among few. Tokens are too long to
+get into this cache."""
 
 
 def encode(*fields: tuple[bytes, bytes]) -> bytes:
@@ -49,7 +50,9 @@ class BlockDecoder:
     def decode(self, block: bytes) -> tuple[dict[bytes, bytes], int]:
         """Return the last value of each name, which the caller must not change, and the size of all fields.
         Raises: Violation."""
-        known = self._known  # So a block that changes the table is remembered only in the discarded one.
+        # If this block changes the table, `_known` is replaced, and the block is cached only in the discarded
+        # dictionary.
+        known = self._known
         if block in known:
             return known[block]
         headers: dict[bytes, bytes] = {}

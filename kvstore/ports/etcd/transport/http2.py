@@ -232,7 +232,8 @@ class Http2:
         self._receive_window = self._send_window = self._initial_window = frames.FIRST_WINDOW_BYTES
         """What the peer may still send, what it may be sent, and what it may be sent on a new stream."""
         self._table_update = b""
-        """Goes before the next header block, after the peer has changed the size of its table."""
+        """An HPACK instruction to send before the next header block, after the peer has changed the size of
+        its table."""
         settings = {
             frames.CONCURRENT_STREAMS: STREAMS_MAX,
             frames.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
@@ -370,7 +371,7 @@ class Http2:
         self._output += frame(frames.SETTINGS, frames.ACK, 0)
 
     def _stream_of(self, number: int) -> Stream | None:
-        """Return None for a closed stream. Raises: Violation for an idle one."""
+        """Return the stream, or None if it is closed. Raises: Violation if the peer has never opened it."""
         if number > self._last_id or not number & 1:
             raise Violation(frames.PROTOCOL_ERROR, f"stream {number} is not one that the client has opened")
         return self.streams.get(number)

@@ -50,7 +50,8 @@ class JsonStream:
         setting, bytes_max = self._api.body_limit(request.method, request.target)
         self._is_too_large |= len(stream.inbox) + (stream.declared_bytes or 0) > bytes_max
         if self._is_too_large:
-            # curl and HAProxy lose an answer that comes while they send. The body's timeout still applies.
+            # Discard the rest of the body before refusing, because curl and HAProxy lose an answer that comes
+            # while they send. The body's timeout still applies.
             stream.take(len(stream.inbox))
             stream.keep(0)
         if not stream.is_input_ended:

@@ -24,7 +24,7 @@ _TEXT: Final = b"Content-Type: text/plain; charset=utf-8\r\nX-Content-Type-Optio
 
 
 async def probe(service: Etcd, target: str) -> Response:
-    """The path of `target` is one of `PROBE_PATHS`."""
+    """Answer a health probe. The path of `target` must be one of `PROBE_PATHS`."""
     path, _, query = target.partition("?")
     options = parse_qs(query, keep_blank_values=True)
     kind, _, only = path[1:].partition("/")
@@ -41,7 +41,8 @@ async def probe(service: Etcd, target: str) -> Response:
 
 
 def health(service: Etcd, target: str) -> Response:
-    """With `serializable=true`, etcd's users ask whether this member lives, even without a majority."""
+    """Answer `/health`. With `serializable=true` it checks only that this member is alive, even without a
+    majority."""
     is_local = parse_qs(target.partition("?")[2]).get("serializable") == ["true"]
     if problem := _liveness(service) if is_local else "; ".join(problems_of(service.backend)):
         return Response.json(503, {"health": "false", "reason": problem})
@@ -49,7 +50,8 @@ def health(service: Etcd, target: str) -> Response:
 
 
 def _liveness(service: Etcd) -> str:
-    """Reads no key: the keys may be on other nodes, whose failure is no reason to restart this one."""
+    """Describe the failed liveness checks, or return "". It reads no key, because a failure of other nodes
+    must not get this one restarted."""
     failed = (each.name for each in service.backend.view.liveness() if not each.is_ok)
     return "; ".join(f"the check {name!r} fails" for name in failed)
 

@@ -11,7 +11,7 @@ class Outbox:
 
     def __init__(self) -> None:
         self._pieces: deque[bytes | memoryview] | None = None
-        """Made on first use, because most answers are sent without queueing."""
+        """The queue is created on first use, because most answers are sent without one."""
         self.size = 0
 
     def add(self, piece: bytes) -> None:
@@ -22,7 +22,7 @@ class Outbox:
             self.size += len(piece)
 
     def take(self, count: int) -> bytes:
-        """`count` must not exceed `size`."""
+        """Remove and return the first `count` bytes. `count` must not exceed `size`."""
         self.size -= count
         taken = []
         while count and self._pieces:
