@@ -311,7 +311,7 @@ BY_CODE: dict[str, type[KvError]] = _leaves(KvError)
 
 
 def drop_frames(error: BaseException | None) -> None:
-    """Call this for an error that has become an answer. Its traceback holds frames, which hold the request
+    """Drops the tracebacks of an error that has become an answer. They hold frames, which hold the request
     and often the error itself. That cycle would keep the request's body until the garbage collector runs."""
     while error is not None:
         earlier = error.__cause__ or error.__context__

@@ -37,7 +37,8 @@ RECLAIM: Final = 3
 REVISIONS_IN_PARTS: Final = 3
 """A node can send another the changes of a large revision in parts, for its watches."""
 SHORT_PROMISES: Final = 3
-"""Leaders say how long their leases need a promise (`node/replication/failover.py`)."""
+"""Leaders tell their followers how long their lease lasts, which allows a quicker failover
+(`node/replication/failover.py`)."""
 STANDBY: Final = 3
 STREAM_GROUPS: Final = 3
 """Redis streams have consumer groups, and record their highest deleted id."""
@@ -47,13 +48,15 @@ BACKUP_VERSIONS: Final = 4
 FLUSH_MARKS: Final = 4
 """A leader tells the client's node that a Redis script has run FLUSHDB."""
 JOB_QUEUES: Final = 4
-"""Queues have turns, delayed puts and dead letters, and take part in transactions."""
+"""Queues have delayed puts and dead letters, alternate retried items with new ones, and take part in
+transactions."""
 QUEUE_QUOTAS: Final = 4
 """A quota may have `queue_prefix`. Earlier releases cannot decode such a record."""
 SENTINEL: Final = 4
 """The nodes agree on the master that they name to Redis Sentinel clients."""
 TIMELINES: Final = 4
-"""Shards record their timeline (`service/backup/timelines.py`)."""
+"""Shards record ids of their history, by which a backup notices that they were set back
+(`store/stream/timelines.py`)."""
 UNDO: Final = 4
 """Keys of etcd and Redis can be restored into a live cluster."""
 VERIFY: Final = 4

@@ -14,7 +14,7 @@ GATEWAY: Final = b"_gateway/"
 LIMITS: Final = b"_limits/"
 LOCKS: Final = b"_locks/"
 QUEUES: Final = b"_kvstore/queues/"
-"""Not `_queues/`, which programs of earlier releases may well use for queues of their own."""
+"""The prefix is not `_queues/`, because programs of earlier releases may use that for queues of their own."""
 REDIS: Final = b"_redis/"
 
 ETCD_KEYS: Final = ETCD + b"{etcd}/"

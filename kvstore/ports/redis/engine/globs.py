@@ -10,7 +10,8 @@ from kvstore.ports.redis.engine.replies import TooLarge
 
 PATTERN_BYTES_MAX: Final = 1024
 _PREFIX: Final = re.compile(rb"[^*?\[\\]{0,128}")
-"""Matches a pattern's literal start. Its bounded length bounds the lookups for one name."""
+"""Matches the part of a pattern before its first wildcard. It is cut at 128 bytes, because a name needs one
+lookup for each length in use."""
 
 
 class PatternIndex:
@@ -23,7 +24,7 @@ class PatternIndex:
         """The number of patterns for each length of prefix."""
 
     def add(self, pattern: bytes) -> None:
-        """The pattern must not be in the set yet."""
+        """Adds a pattern, which must not be in the set yet."""
         prefix = _prefix_of(pattern)
         self._by_prefix.setdefault(prefix, {})[pattern] = self._added_count
         self._added_count += 1

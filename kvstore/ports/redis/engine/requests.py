@@ -48,8 +48,8 @@ class Oversized(NamedTuple):
 
 
 def short_command(piece: bytes) -> list[bytes] | None:
-    """Returns the words if the piece is one whole, short array, and no word has a line break. Every other
-    line is a word then."""
+    """Parses one whole, short command quickly, by splitting it at line breaks. Returns None for any other
+    input, or if a word contains a line break."""
     if len(piece) > _SHORT_BYTES:
         return None
     lines = piece.split(b"\r\n")

@@ -17,14 +17,15 @@ T = TypeVar("T")
 
 
 def begin_act(connection: Connection, command: Command, context: CommandContext | None = None) -> Act:
-    """The line has no arguments of the command, because a mistaken one may be a password."""
+    """Begins the command's audit line. It omits the arguments, because one may be a password that was typed
+    by mistake."""
     action = f"redis {command.name.replace('|', ' ')}"
     act = connection.port.backend.begin_act(context or connection.new_context(), action)
     return act.note(database=connection.database if command.name == "flushdb" else None)
 
 
 async def audited(connection: Connection, command: Command, work: Awaitable[T]) -> T:
-    """Awaits the handler of a command that the connection answers itself."""
+    """Awaits a command that the connection answers itself, and writes its audit line."""
     with begin_act(connection, command) as act:
         try:
             reply = await work

@@ -157,8 +157,9 @@ class Connection:
         self._slices = Slices(port.backend.turns)
         self._drained: Promise[None] | None = None
         self._lane_caller: Caller | None = None
-        """The caller of the last command, if that went into a lane and the connection has no subscription.
-        The checks that it passed hold for the next such command. A change of grants makes a new `Caller`."""
+        """The caller of the last command, if that shared a pipeline (`lanes.py`) and the connection has no
+        subscription. The next such command can then skip the checks. That is safe because a change of grants
+        makes a new `Caller`."""
         self._is_input_held = self._is_input_awaited = self._has_level = self._is_dismissed = False
 
     # ---- events of the socket --------------------------------------------------------------------

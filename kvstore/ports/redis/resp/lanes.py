@@ -1,4 +1,5 @@
-"""Runs the small single commands of many connections as one pipeline, which costs more than a command does.
+"""Runs the small single commands of many connections together as one pipeline, because the overhead of a
+pipeline is more than the cost of such a command.
 
 A connection has at most one command here, so its order is kept. Commands share a pipeline only if they have
 the same caller, database and protocol. Whatever the shard does not run at once is sent again separately, so
@@ -26,12 +27,14 @@ if TYPE_CHECKING:
     from kvstore.ports.redis.resp.port import RedisPort
 
 CONNECTIONS_MIN: Final = 4
-"""With fewer connections, sharing saves less than gathering costs."""
+"""Commands share pipelines only from this many connections on. With fewer, gathering them costs more than it
+saves."""
 SMALL_BYTES: Final = 800
-"""Only a command up to this size shares. It is within the lowest possible `redis.write_bytes_max`."""
+"""Only a command up to this size may share a pipeline. It is within the lowest possible
+`redis.write_bytes_max`."""
 _NAMES: Final = b"get set setex incr incrby exists ttl hget hset lpush rpush sadd zadd".split()
-"""These commands never run for long, so they need not be stopped when their client disconnects. They all need
-the same grant and feature level, and change nothing in their connection."""
+"""The commands that may share a pipeline. They never run for long, so they need not be stopped when their
+client disconnects. They all need the same grant and feature level, and change nothing in their connection."""
 
 
 class Single(msgspec.Struct):
@@ -44,7 +47,8 @@ class Single(msgspec.Struct):
 
 
 class Lane(msgspec.Struct, frozen=True):
-    """The way into a shared pipeline for the commands of one name."""
+    """Says how a command of this name joins a shared pipeline: how many words it may have, and which function
+    takes it."""
 
     name: str
     word_counts: range

@@ -88,8 +88,8 @@ class RedisPort:
                 connection.end()
 
     def _send_clients_away(self, since_s: float) -> None:
-        """Close the connections that were opened since then, except Sentinel's. Clients look for another node
-        after a close, but not after an error."""
+        """Close the connections that were opened at or after `since_s`, except those that only use this node
+        as a Sentinel. Clients look for another node after a close, but not after an error."""
         for connection in [each for each in self.connections.values() if each.opened_s >= since_s]:
             subscriber = connection.subscriber
             asks_sentinel = subscriber.count or connection.last_command.startswith("sentinel|")

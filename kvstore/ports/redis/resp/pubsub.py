@@ -51,11 +51,13 @@ class Subscriber:
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in Kind}
         self.count = 0
         self._local: dict[bytes, float] = {}
-        """Sentinel's channels on which only this node's announcements arrive so far, and since when."""
+        """The subscribed Sentinel channels that so far get only this node's own announcements and no
+        published messages, each with the time of its SUBSCRIBE."""
         self._is_joining = False
         self._starts: Starts | None = None
         self._left_s: OrderedDict[tuple[Kind, bytes], float] = OrderedDict()
-        """When subscriptions ended, oldest first, while commands that arrived before then may be queued."""
+        """When recent subscriptions ended, oldest first. A time is kept as long as a SUBSCRIBE that arrived
+        before it may still be queued."""
 
     @property
     def protocol(self) -> int:
@@ -66,7 +68,8 @@ class Subscriber:
 
     @property
     def has_only_local(self) -> bool:
-        """Whether none of its subscriptions gets published messages."""
+        """Whether all subscriptions get only this node's Sentinel announcements, and no published
+        messages."""
         return self.count == len(self._local)
 
     @property
@@ -83,8 +86,9 @@ class Subscriber:
         return bool(names) and _are_sentinels(Kind.CHANNEL, names)
 
     def _began_s(self, kind: Kind, names: Arguments) -> float:
-        """A subscription begins when its command arrived. But it follows the connection's earlier commands at
-        a database, and the end of an earlier subscription to the same name, so that no message repeats."""
+        """Returns the time from which a subscription gets messages. That is the arrival of its command, but
+        not before the connection's earlier commands were answered, nor before an earlier subscription to the
+        same name ended, so that no message repeats."""
         connection = self._connection
         left_s = max(self._left_s.get((kind, name), 0.0) for name in names) if self._left_s else 0.0
         return max(connection.arrived_s, connection.pipeline.answered_s, left_s)
@@ -98,7 +102,8 @@ class Subscriber:
         return starts.at(began_s)
 
     def add(self, kind: Kind, name: bytes, after: Revisions | None) -> None:
-        """Without `after`, the subscription is local until `_join` has found its start."""
+        """Subscribes from the revisions `after` on. Without them, only this node's announcements arrive until
+        `_join` has found the start."""
         if name not in self.names[kind]:
             if kind is Kind.CHANNEL and name == SWITCH:
                 self._connection.port.master.want()

@@ -1,4 +1,5 @@
-"""SENTINEL and its announcements. They need nothing but this node: `service/master.py` has the choice."""
+"""The command SENTINEL and its announcements. This node answers alone; `service/master.py` chooses the
+master."""
 
 from __future__ import annotations
 
@@ -45,7 +46,8 @@ async def master(connection: Connection, arguments: Arguments) -> Reply:
 @handles("sentinel|replicas")
 @handles("sentinel|slaves")
 async def replicas(connection: Connection, arguments: Arguments) -> Reply:
-    """Every node has the role `master`, which clients refuse in a replica. So they read at the master."""
+    """Lists no replicas, so clients read at the master. Every node reports the role `master`, and clients
+    would refuse it as a replica."""
     _known(connection.port, arguments[0])
     return []
 

@@ -33,7 +33,8 @@ class Copies:
         leaders: dict[ShardId, LedShard] = {}
 
         def count_in(shard: ShardId) -> int:
-            # An acknowledged write is on a majority. An even number of voters may have been one less then.
+            # An acknowledged write is on a majority. If the number of voters is even, assume one fewer, since
+            # one may have been added after the write.
             count = max(0, view.voter_count(shard) - 1) // 2
             if (led := leaders.get(shard)) and led.term >= view.term_of(shard):
                 matches = dict(led.matches)
@@ -57,8 +58,9 @@ class Copies:
         return sorted({router.shard_of(prefix_of(each)) for each in databases})
 
     async def _ask(self, deadline: float) -> dict[ShardId, LedShard]:
-        """Returns what the leaders say in the next round, which all waiting clients share. A round that has
-        begun may predate a write. Returns nothing at the deadline."""
+        """Returns the leaders' reports from the next round of questions, which all waiting clients share. The
+        round under way is not used, since it may have begun before the write. Returns nothing at the
+        deadline."""
         runtime, found = self._backend.runtime, Promise[dict[ShardId, LedShard]]()
         self._next = self._next or Promise()
         self._next.on_done(lambda answered: found.resolve(answered.result()))

@@ -27,15 +27,17 @@ log = logging.getLogger("kvstore.ports.redis.master")
 SWITCH: Final = b"+switch-master"
 CHECK_S: Final = 0.2
 REPEAT_CHECKS: Final = 5
-"""A node reports when something changes, and at this interval."""
+"""A node tells the others its choice whenever something changes, and also once in this many checks."""
 
 
 class Fitness(IntEnum):
-    """The values travel between nodes."""
+    """How well a machine can serve as the master, worst first. The numbers are sent between nodes, so they
+    must not change."""
 
     CUT_OFF = 0
     SILENT = 1
-    """A node that is cut off prefers a machine that it cannot hear, which may be with the majority."""
+    """The machine is not heard. That ranks above CUT_OFF: if this node is cut off, such a machine may be with
+    the majority."""
     STOPPING = 2
     UNREADY = 3
     READY = 4
@@ -54,27 +56,33 @@ class Master:
         self._told: dict[NodeId, MasterChoice] = {}
         self._silence_s = backend.config.timeouts.election_ms_max / 1000
         self._replaced_at = math.inf
-        """Without another check by then, this process was frozen for so long that its clients have moved."""
+        """If no check has run by this time, the process was frozen for so long that its clients have moved to
+        another node."""
         self._patience_checks = 1.5 * self._silence_s / CHECK_S
-        """Outlasts an election. Checks are counted, so that a pause of this process is not an outage."""
+        """How many checks a problem may last before it counts, which is longer than an election. Time is
+        counted in checks, so that a pause of this process does not look like an outage."""
         self._unready_checks = self._patience_checks
         self._check_count = self._cut_off_checks = 0
         self._own = Fitness.CUT_OFF
         self._is_wanted = self._was_master = False
         self._sent_here_from_s = -math.inf
-        """No connection that is older came through Sentinel. Such clients may know no other node."""
+        """The earliest time at which Sentinel may have sent a client here. The clients of older connections
+        may know no other node."""
         self.addresses: dict[NodeId, str] = {}
-        """The Redis address of each machine. It outlives a removal, because a switch names the old one."""
+        """The Redis address of each machine. It is kept after a machine's removal, because the announcement
+        of a switch names the old master."""
         self.fitness: dict[NodeId, Fitness] = {}
-        """Each machine with a Redis port. It is as fit as its fittest core, which vouches for the others."""
+        """The fitness of each machine with a Redis port, which is that of its fittest core."""
         self._named: NodeId | None = None
-        """The choice, or a guess at its successor while this node is cut off."""
+        """The machine that this node reports as the master: the agreed one, or a guess at its successor while
+        this node is cut off."""
         self.on_switch: Callable[[NodeId, NodeId], None] = lambda old, new: None
         self.on_stranded: Callable[[float], None] = lambda since_s: None
-        """Called when the clients that have connected since then should go elsewhere, or may have gone."""
+        """Called with a time, when the clients that have connected since then should move to another node, or
+        may already have."""
 
     def want(self) -> None:
-        """Has a master chosen, if there is none yet."""
+        """Notes that a client uses Sentinel, and chooses a master if there is none yet."""
         self._is_wanted = True
         self._decide()
 
@@ -87,8 +95,9 @@ class Master:
         return self._named
 
     def notice_freeze(self, now_s: float) -> None:
-        """Call this before taking input. A client that has moved has repeated its last commands elsewhere. If
-        they ran here too, they would overwrite its later writes, or pop jobs that no worker gets."""
+        """Disconnects Sentinel's clients if this process was frozen for long. Call it before reading input: a
+        client that has moved has repeated its last commands elsewhere, and running them here too would
+        overwrite its later writes, or pop jobs that no worker gets."""
         if now_s > self._replaced_at:
             self._replaced_at = math.inf
             self.on_stranded(self._sent_here_from_s)
@@ -102,7 +111,7 @@ class Master:
             self.epoch, self._chosen = report.epoch, report.machine
         if report != before:
             if not report.epoch:
-                self._told.pop(node, None)  # It may have restarted.
+                self._told.pop(node, None)  # The peer may have restarted, so tell it our choice again.
             self._decide()
 
     def check_periodically(self) -> None:
@@ -127,8 +136,9 @@ class Master:
         self._cut_off_checks = self._cut_off_checks + 1 if self._own is Fitness.CUT_OFF else 0
         if self._cut_off_checks > self._patience_checks:
             self._cut_off_checks = 0
-            # Silence may also mean that the majority is down, and a client with one address does best to wait
-            # here. So it counts only for clients that may use Sentinel.
+            # Send all clients away only if this node's links are known to be at fault. Mere silence may mean
+            # that the majority is down, and a client with one address does best to wait here; then only those
+            # that may use Sentinel are sent away.
             if self._backend.view.loses_data:
                 self.on_stranded(-math.inf)
             elif self._chosen:
@@ -167,7 +177,7 @@ class Master:
                 node.host.post(each, Lane.CONTROL, mine)
 
     def _choose(self, reports: list[MasterChoice | None]) -> NodeId | None:
-        """`reports` are those of the peers that are up. Returns the machine to name."""
+        """Returns the machine to report as the master. `reports` are those of the peers that are up."""
         in_turn = sorted(self.fitness, key=lambda each: (each <= (self._chosen or ""), each))
         best = max(in_turn, key=self.fitness.__getitem__)
         present = self.fitness.get(self._chosen, Fitness.SILENT) if self._chosen else Fitness.SILENT
@@ -181,7 +191,8 @@ class Master:
         return self._chosen
 
     def _objects(self, report: MasterChoice | None) -> bool:
-        """Whether a peer may still hear the master. One broken link must not make two nodes take turns."""
+        """Whether a peer may still hear the master, and so objects to replacing it. Otherwise one broken link
+        would make two nodes replace each other in turn."""
         if report is None:
             return True
         return report.fitness != Fitness.CUT_OFF and (report.hears_it or report.machine != self._chosen)
@@ -197,7 +208,8 @@ class Master:
 
 
 def master_names(config: Config) -> dict[bytes, dict[str, str]]:
-    """The master's names, each with the addresses that replace the nodes' own."""
+    """The names under which clients may ask for the master, each with the addresses to report in place of the
+    nodes' own."""
     names: dict[bytes, dict[str, str]] = {
         name.encode(): {} for name in (config.cluster, *config.redis.master_names)
     }

@@ -34,7 +34,7 @@ ASK_S: Final = 0.25
 
 
 class Commit(NamedTuple):
-    """A revision with messages."""
+    """A revision at which messages were published, with the time at which its leader proposed it."""
 
     database: int
     proposed_s: float
@@ -42,8 +42,8 @@ class Commit(NamedTuple):
 
 
 class Starts:
-    """Where the subscriptions begin that arrived from `from_s` to `to_s`, so that a whole queue of them needs
-    the leaders only once. `present` was read after `to_s`, and `commits` are those since `from_s`."""
+    """The start revisions for all SUBSCRIBEs that arrived from `from_s` to `to_s`, so that the leaders are
+    asked only once for them all. `present` was read after `to_s`, and `commits` are those since `from_s`."""
 
     def __init__(
         self, from_s: float, to_s: float, present: Sequence[Revisions], commits: Iterable[Commit]
@@ -56,11 +56,13 @@ class Starts:
                 self._commits[commit.database].append(commit)
 
     def covers(self, moment_s: float) -> bool:
-        # A coarse clock shows `to_s` a little longer, so that moment may be after the read.
+        # Exclude `to_s` itself: with a coarse clock, a command with that time may have arrived after the
+        # read.
         return self._from_s <= moment_s < self._to_s
 
     def at(self, moment_s: float) -> list[int]:
-        """For each database, the revision after which the messages since that moment lie."""
+        """Returns, for each database, the last revision before the messages that were published after
+        `moment_s`."""
         after = self._newest.copy()
         for database, commits in self._commits.items():
             if (index := bisect_right(commits, moment_s, key=attrgetter("proposed_s"))) < len(commits):
@@ -69,7 +71,8 @@ class Starts:
 
 
 class Publications:
-    """`host` is None without peers."""
+    """Remembers when this node proposed messages, and asks the other leaders the same. `host` is None without
+    peers."""
 
     def __init__(self, backend: Backend, host: Host | None) -> None:
         self._backend = backend

@@ -71,7 +71,7 @@ class _Position:
     after: list[int]
     """For each database, the revision at which the subscription began, or that of its last message."""
     added_in_batch: int
-    """It gets no part of the batch that was being delivered when it was added."""
+    """The batch that was being delivered when the subscription was added. It gets no part of that batch."""
     last_batch: int = 0
 
 
@@ -88,7 +88,7 @@ class Subscriptions:
         self._tails: dict[int, Tail] = {}
         self._batch_number = 0
         self._taken_to = [0] * len(PREFIXES)
-        """For each database, the revision after which no batch has begun to be delivered."""
+        """For each database, the last revision whose messages have begun to be delivered."""
         self._undelivered: deque[Event] = deque()
         self._on_drain: list[Callable[[], None]] = []
         self._is_delivering = False

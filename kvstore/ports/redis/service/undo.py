@@ -23,7 +23,7 @@ class Undo:
         self._sender = sender
 
     async def run(self, context: Context, database: int, changes: list[RedisChange]) -> list[Outcome]:
-        """Each change is atomic. Some may have been written before an error."""
+        """Writes each change atomically. If this raises, some changes may have been written."""
         context.caller.use(ADMIN)
         self._guard.check_level(levels.UNDO, "a restore into a live Redis database")
         commands = list(map(_command_of, changes))

@@ -81,8 +81,8 @@ class Pipeline(msgspec.Struct, frozen=True, array_like=True):
 
 
 class SharedPipeline(Pipeline, frozen=True):
-    """Commands of different connections. If its first one would make the others wait, or would take their
-    reads through the log, it gets no replies, and has not run."""
+    """A pipeline with commands of different connections. If its first command would make the others wait, or
+    would send their reads through the log, none of them runs, and the answer has no replies."""
 
 
 PIPELINES_MAX: Final = 256

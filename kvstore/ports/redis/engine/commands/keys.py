@@ -16,7 +16,8 @@ from kvstore.ports.redis.engine.table import ALL_KEYS, NO_KEYS, TWO_KEYS, Argume
 
 _KIND_NAMES: Final = {kind.value: kind.name.lower().encode() for kind in Kind}
 _FLUSHED_BYTES_MAX: Final = 4 << 20
-"""FLUSHDB leaves larger data to the background, which deletes it at the pace that the disk allows."""
+"""FLUSHDB itself deletes at most this many bytes. The rest is deleted in the background, at the pace that the
+disk allows."""
 _DROPPED_KEYS_MAX: Final = 1000
 """One FLUSHDB outside MULTI deletes at most this many keys itself, and a scan such as KEYS at most this many
 expired keys. The remaining ones are deleted in the background."""

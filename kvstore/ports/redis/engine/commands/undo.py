@@ -1,8 +1,9 @@
 """The internal command that writes a key of a backup into a live database, whole or not at all.
 
 A collection gets a new id, because the members under its old one may be queued for deletion. If it is too
-large for one command, a *stage* owns that id meanwhile: an empty stream with a time to live. So the members
-of an interrupted restore are deleted like those of any key that expires.
+large for one command, its members are first collected under a *stage*: a temporary key with a time to live,
+stored as an empty stream. So the members of an interrupted restore are deleted like those of any key that
+expires.
 """
 
 from typing import Final
@@ -26,7 +27,8 @@ _decode: Final = msgpack.Decoder(RedisChange).decode
 
 
 def undo(database: Database, arguments: Arguments) -> Work[Reply]:
-    """The argument is a `RedisChange`. If it has a `revision`, the caller must WATCH the key since then."""
+    """Applies the `RedisChange` that is its only argument. If it has a `revision`, the caller must WATCH the
+    key since then."""
     change = _decode(arguments[0])
     if not change.stage or change.value is not None:
         yield from _replace(database, change)
@@ -64,7 +66,8 @@ def _add_part(database: Database, change: RedisChange) -> Work[None]:
 
 
 def _stage_of(database: Database, change: RedisChange) -> Collection:
-    """Its `removed` counts the parts so far. It lacks some if it has expired or was deleted in between."""
+    """Returns the temporary key that collects the change's parts, and counts them in its field `removed`.
+    Fails with RACED if parts are missing, because the key expired or was deleted in between."""
     stage = database.open(STAGE + change.stage, Kind.STREAM)
     if stage.removed < change.part or stage.extra:
         raise CommandError(RACED)

@@ -236,7 +236,8 @@ class Executor:
                 and overlay.snapshot.get(overlay.stored_key(FLUSHING)) is not None
             )
             if is_flushing and overlay.snapshot.machine.is_read_only:
-                # This cluster cannot end the flush by itself.
+                # A read-only cluster cannot finish the flush itself, so show the database as empty instead of
+                # waiting.
                 overlay.hide_keys()
                 is_flushing = False
             self._is_flushing[pipeline.database] = is_flushing

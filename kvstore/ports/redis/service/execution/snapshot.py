@@ -26,7 +26,8 @@ from kvstore.store.redis.ops import Record
 from kvstore.store.redis.space import database_of
 
 CORRECTED_KEYS_MAX: Final = 1000
-"""A count from the key index is corrected for this many keys that differ from the replica's."""
+"""The key index is used for a count only if at most this many keys differ between this snapshot and the
+replica, since each needs a correction."""
 
 
 class Snapshot:
@@ -79,7 +80,8 @@ class Snapshot:
         return self.writes[key] if key in self.writes else self.record_of(self.head(key), is_brief)
 
     def record_of(self, head: bytes | None, is_brief: bool = False) -> Record | None:
-        """With `is_brief`, a large value may be cut to its beginning."""
+        """Returns the value and the deadline of a stored key. With `is_brief`, a large value may be cut to
+        its beginning."""
         if head is None:
             return None
         if not head[0]:
@@ -123,7 +125,8 @@ class Snapshot:
         return ((key, record) for key, record in rows if record is not None)
 
     def count(self, start: bytes, end: bytes, now_ms: int) -> tuple[int, list[bytes]] | None:
-        """See `Records.count`."""
+        """Counts a range with the key index, and lists its expired keys. Returns None if it must be scanned
+        instead."""
         engine = self.machine.engine
         if len(self.writes) + len(self._replaced) > CORRECTED_KEYS_MAX:
             return None

@@ -67,7 +67,8 @@ class GroupCommit:
         retries those commands again."""
         self._arrived: list[PendingRequest] = []
         self._spare_s = CONFIRM_S_MAX
-        """This much more waiting for confirmations does not count towards the batch's time."""
+        """How much longer the batch may wait for confirmations of blocked clients before that counts against
+        its time limit."""
 
     @property
     def _is_full(self) -> bool:

@@ -354,7 +354,8 @@ class Sequencer:
         elif wait.until <= self._runtime.now() + TIMER_SLACK_S:
             self._enqueue(pending)
         elif self._replica.machine.is_read_only and "write" in lookup(wait.command).flags:
-            # A switchover has closed the shard. Once forgotten, the resent command runs anew and is refused.
+            # A switchover has closed the shard. Forget the blocked command, so that it runs anew when it is
+            # resent, and is then refused.
             self._drop(pending)
             pending.answer(pack(Waiting(wait.command)), self._replica.known_clock_ms)
         else:

@@ -17,11 +17,12 @@ from kvstore.store.kv import history
 from kvstore.store.machine import Machine
 
 _SHOWN: Final = slice(1, None)
-"""The part of a stored value that a reply has in every database. The first byte may be the key's type."""
+"""The part of a stored value that is sure to appear in a reply: all but the first byte, which may be the
+key's type."""
 
 
 class Abridged(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A packed `Ran` without some values. It needs feature level 4."""
+    """A stored answer (`Ran`) in which large values are replaced by their keys. It needs feature level 4."""
 
     revision: int
     parts: list[tuple[bytes, bytes]]
@@ -33,8 +34,9 @@ _unpack: Final = msgspec.msgpack.Decoder(Ran | Abridged).decode
 
 
 def abridge(answer: bytes, revision: int, values: Iterable[tuple[bytes, bytes]]) -> bytes:
-    """`values` are keys with their values at `revision`, in the order in which the answer may have them.
-    The search ends at the first that it lacks, so it passes over the answer only once."""
+    """Replaces values in the answer by their keys. `values` has the keys with their values at `revision`, in
+    the order in which they may appear. The search stops at the first that is missing, so it passes over the
+    answer only once."""
     parts, start = [], 0
     for key, value in values:
         shown = value[_SHOWN]
