@@ -97,18 +97,19 @@ class Mirror:
             target = cluster_of(self._target)
         except KvError as error:
             raise TargetError(error) from error
-        if source.get("standby") and source["id"] != target["id"]:
+        if source.standby and source.id != target.id:
             raise CheckFailed(
-                f"the source is itself a standby, of {source['standby']['source']}",
+                f"the source is itself a standby, of {source.standby.source}",
                 "check the direction: --endpoints is the cluster that takes writes, and --to is its standby",
             )
         for side, cluster in (("source", source), ("target", target)):
-            if cluster.get("feature_level", 0) < levels.STANDBY:
+            if cluster.feature_level < levels.STANDBY:
                 step = "upgrade its nodes, and run `kvctl cluster upgrade`"
                 raise CheckFailed(f"the {side} is below feature level {levels.STANDBY}", step)
-        self._reader_name = f"mirror-{target['id'][:8]}"
+        assert target.id is not None, "a cluster gets its id before it gets a feature level"
+        self._reader_name = f"mirror-{target.id[:8]}"
         process = f"pid {os.getpid()} on {socket.gethostname()[:100]!a} ({secrets.token_hex(4)})"
-        return {"step": "claim", "source_id": source["id"], "source": source["name"], "mirror": process}
+        return {"step": "claim", "source_id": source.id, "source": source.name, "mirror": process}
 
     def _claim(self, claim: Step) -> dict[str, Any]:
         """Claims the standby for this mirror. If another mirror has it, waits for that claim to expire.
@@ -136,7 +137,7 @@ class Mirror:
     def _copy_and_follow(self, feeder: Feeder, source_id: str) -> None:
         self._say("taking a full copy")
         copier, begun_ms = Copier(self._source, Pace(), self._report, is_partial=False), _now_ms()
-        if copier.cluster["id"] != source_id:
+        if copier.cluster.id != source_id:
             # An empty cluster may have replaced a lost source, and copying it would erase the standby.
             raise CheckFailed("another cluster answers at the source's address now")
         skew_ms = measure_skew_ms(self._source, self._report)

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from kvstore import levels
+from kvstore.base.encoding.cluster_status import ClusterRow, decode_status
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.transport import codec
@@ -21,7 +22,7 @@ from kvstore.core.backup.messages import LeasesPage, LeasesRequest
 from kvstore.core.backup.reader import history_request
 from kvstore.core.backup.rows import KeyRow
 from kvstore.errors import Compacted, KvError
-from kvstore.reserved import ETCD, REDIS, RESERVED
+from kvstore.reserved import REDIS
 
 IN_FLIGHT_MAX = 8
 """Maximum number of concurrent requests."""
@@ -34,27 +35,30 @@ FOUNDING_LOOKS = 20
 FOUNDING_PAUSE_S = 0.25
 
 
-def cluster_of(driver: Driver) -> dict[str, Any]:
+def status_of(driver: Driver, timeout_s: float | None = None) -> ClusterRow:
+    return decode_status(driver.call(api_calls.fetch("GET", "/v1/cluster"), timeout_s), ClusterRow)
+
+
+def cluster_of(driver: Driver) -> ClusterRow:
     """Returns the answer of `/v1/cluster`. A new cluster reports feature level 0 for a moment, so this waits
     a few seconds for the real level."""
     for _ in range(FOUNDING_LOOKS):
-        cluster: dict[str, Any] = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
-        supported = cluster.get("feature_levels", {}).values()
-        if cluster.get("feature_level") or 0 in supported or not any(supported):
+        cluster = status_of(driver)
+        supported = cluster.feature_levels.values()
+        if cluster.feature_level or 0 in supported or not any(supported):
             break
         time.sleep(FOUNDING_PAUSE_S)
     return cluster
 
 
-def has_etcd(cluster: dict[str, Any]) -> bool:
+def has_etcd(cluster: ClusterRow) -> bool:
     """Whether the feature level in this answer of `/v1/cluster` has etcd's keys and backup format 2."""
-    return bool(cluster.get("feature_level", 0) >= RESERVED[ETCD].level)
+    return cluster.feature_level >= levels.ETCD
 
 
-def new_backup_id(cluster: dict[str, Any]) -> str | None:
-    """Returns a random backup id, or None if the cluster is too old for ids. `cluster` is the answer of
-    `/v1/cluster`."""
-    return secrets.token_hex(8) if cluster.get("feature_level", 0) >= levels.BACKUP_IDS else None
+def new_backup_id(cluster: ClusterRow) -> str | None:
+    """Returns a random backup id, or None if the cluster is too old for ids."""
+    return secrets.token_hex(8) if cluster.feature_level >= levels.BACKUP_IDS else None
 
 
 def release(driver: Driver, shard: int, backup_id: str | None) -> None:
@@ -125,7 +129,7 @@ class PresentPage(NamedTuple):
 def present_records(driver: Driver, prefix: bytes, timeout_s: float | None = None) -> Iterator[PresentPage]:
     """Yields the records of Redis' databases below `prefix`, as of one moment. It uses the routes of a
     backup, because scans hide these records."""
-    backup_id = new_backup_id(driver.call(api_calls.fetch("GET", "/v1/cluster"), timeout_s))
+    backup_id = new_backup_id(status_of(driver, timeout_s))
     target = codec.query("/v1/backup", format=2, id=backup_id)
     shards = driver.call(api_calls.fetch("POST", target), timeout_s)["shards"]
     cut_s = kept_s = time.monotonic()

@@ -15,6 +15,7 @@ from typing import Final
 import yaml
 
 from kvstore.base.config.addresses import split_address
+from kvstore.base.encoding.cluster_status import ClusterRow, decode_status
 from kvstore.base.forks import now_s
 from kvstore.base.http.single_request import request_once
 from kvstore.client import Client
@@ -163,8 +164,8 @@ class Cluster:
         """Return whether all shards have leaders and the cluster has enabled all features. A new cluster
         enables them a moment after it starts serving."""
         with Client(address, direct=False, timeout=1) as kv:
-            cluster = kv.fetch("GET", "/v1/cluster")
-        return bool(cluster["feature_level"] == SUPPORTED and not cluster["shards_without_leader"])
+            cluster = decode_status(kv.fetch("GET", "/v1/cluster"), ClusterRow)
+        return cluster.feature_level == SUPPORTED and not cluster.shards_without_leader
 
 
 def _drain_feeds(address: str) -> None:

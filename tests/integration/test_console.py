@@ -13,8 +13,8 @@ import msgspec
 import pytest
 from playwright.sync_api import expect
 
+from kvstore.base.encoding.cluster_status import StandbyRow
 from kvstore.rules.access import tokens
-from kvstore.service.view.cluster_state import StandbyRow
 from tests.support.balancers import haproxy, nginx
 from tests.support.console import LONG_NAME, PAGES, Api, chromium, furnish, furnish_redis
 from tests.support.gateway_process import service

@@ -20,6 +20,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 
 from kvstore.base.config import Config, NodeConfig
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
+from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ReplicaRow, ShardRow
 from kvstore.base.http.messages import Headers, Request, Response
 from kvstore.base.runtime.promises import Promise
 from kvstore.core.placement import ShardMap
@@ -41,18 +42,14 @@ from kvstore.service.backend import Backend
 from kvstore.service.view.cluster_state import (
     AddedNodeRow,
     CanStopRow,
-    ClusterRow,
     LostShardRow,
     MoveRow,
-    NodeRow,
     RebuildRow,
     ReclaimRow,
     RecoveryRow,
-    ReplicaRow,
     RouteNode,
     RouteRow,
     Routes,
-    ShardRow,
     TornRow,
     VerifyRow,
 )

@@ -20,6 +20,7 @@ from kvstore.backup.full.sources import no_progress
 from kvstore.cli.progress import show
 from kvstore.core.backup.changes import Cut, Keys, Position, Records, ShardPosition, StreamLost
 from kvstore.core.backup.manifest import LEASES, RECORDS, BackupFile, Manifest, ShardFile
+from tests.support.status import CLUSTER
 
 EPOCH_MS = 1_700_000_000_000
 
@@ -92,7 +93,7 @@ class Script:
         directory.mkdir(exist_ok=True)
 
         def cluster(*_):
-            return {"id": self.id, "name": "shop", "feature_level": self.level}
+            return CLUSTER | {"id": self.id, "name": "shop", "feature_level": self.level}
 
         driver = SimpleNamespace(call=cluster, close=lambda: None)
         with suppress(_End):
@@ -137,7 +138,7 @@ class _Stream:
 
 class _Copier:
     def __init__(self, script):
-        self.script, self.cluster = script, {"id": script.id}
+        self.script, self.cluster = script, SimpleNamespace(id=script.id)
 
     def begin(self):
         shard = ShardFile("shard-0", shard=0, revision=self.script.now, clock_ms=0)

@@ -117,20 +117,20 @@ class Archiver:
         name = f"archive-{sha256(place).hexdigest()[:8]}"
         for series in all_series:
             for owner, owner_id, archiver in checked(partial(_writer_of, series)):
-                if owner_id != cluster["id"]:
+                if owner_id != cluster.id:
                     raise Misuse(
                         f"{directory} is the archive of another cluster: {owner} with the id {owner_id}, "
-                        f"not {cluster['name']} with the id {cluster['id']}",
+                        f"not {cluster.name} with the id {cluster.id}",
                         "check --endpoints. A restored cluster is a new one, and needs a new directory",
                     )
                 name = archiver or name
-        if (level := cluster.get("feature_level", 0)) < levels.CONTINUOUS_BACKUP:
+        if (level := cluster.feature_level) < levels.CONTINUOUS_BACKUP:
             problem = (
                 f"a continuous backup needs feature level {levels.CONTINUOUS_BACKUP}, "
                 f"and the cluster is at {level}"
             )
             raise BackupError(problem, "upgrade the nodes, and run `kvctl cluster upgrade`")
-        self._name, self._cluster = self._options.name or name, cluster["name"]
+        self._name, self._cluster = self._options.name or name, cluster.name
 
     def _follow_through_outages(self, driver: Driver) -> None:
         lost = ""

@@ -29,6 +29,7 @@ from kvstore.backup.requests import (
     page,
     records,
     release,
+    status_of,
 )
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
@@ -55,7 +56,7 @@ class Copier:
         skew_ms: int = 0,
     ) -> None:
         self._skew = timedelta(milliseconds=skew_ms)
-        self.cluster: dict[str, Any] = driver.call(api_calls.fetch("GET", "/v1/cluster"), None)
+        self.cluster = status_of(driver)
         self._id = backup_id or new_backup_id(self.cluster)
         self._driver = driver
         self._is_partial = is_partial
@@ -91,8 +92,8 @@ class Copier:
         return Manifest(
             cut.get("format", 1),
             __version__,
-            cluster["name"],
-            cluster["id"],
+            cluster.name,
+            cluster.id or "",
             now,
             BackupFile(LEASES),
             BackupFile(RECORDS),
@@ -219,7 +220,7 @@ def write_directory(
     if unfinished is None and not files.is_vacant(directory):
         raise refuse("is not empty")
     copier = make_copier()
-    if unfinished is not None and unfinished.cluster_id != copier.cluster["id"]:
+    if unfinished is not None and unfinished.cluster_id != copier.cluster.id:
         raise refuse(f"has an unfinished backup of another cluster, {unfinished.cluster}")
     # Do not start over instead: the files may be the last copy of a shard that has failed since.
     if unfinished is not None and bool(unfinished.missing) != is_partial:

@@ -134,7 +134,7 @@ class Restorer:
             )
 
     def _level(self) -> int:
-        return int(cluster_of(self._driver).get("feature_level", 0))
+        return cluster_of(self._driver).feature_level
 
     def _begin(self) -> Any:
         manifest, now = self._manifest, datetime.now(UTC)

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore import levels
+from kvstore.base.encoding.cluster_status import ClusterRow, decode_status
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
@@ -290,7 +291,7 @@ def _write(client: Client, records: Iterable[tuple[Record, str | None]]) -> None
 
     from kvstore.gateway import token_names
 
-    level = client.fetch("GET", "/v1/cluster").get("feature_level", 0)
+    level = decode_status(client.fetch("GET", "/v1/cluster"), ClusterRow).feature_level
     if level < levels.GATEWAY_TOKENS:
         raise Failure(
             f"tokens need a later feature level than the cluster's, {level}",

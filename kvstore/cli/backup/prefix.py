@@ -15,6 +15,7 @@ from kvstore.backup.archive.folding import local_time_s
 from kvstore.backup.full.sources import Source
 from kvstore.backup.undo.http_keys import PROTECTED
 from kvstore.backup.undo.reverting import WRITES, Choices, Tally, compared
+from kvstore.base.encoding.cluster_status import ClusterRow, decode_status
 from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import Settings
@@ -73,12 +74,12 @@ def revert(
             "with a partial backup, --delete-new would delete the keys of the missing shards"
         )
     with settings.client(is_long=True) as client, ExitStack() as stack:
-        cluster = client.fetch("GET", "/v1/cluster", timeout=timeout_s)
-        if cluster["id"] != manifest.cluster_id:
+        cluster = decode_status(client.fetch("GET", "/v1/cluster", timeout=timeout_s), ClusterRow)
+        if cluster.id != manifest.cluster_id:
             output.warn(
                 f"the backup is of another cluster: {manifest.cluster} with the id {manifest.cluster_id}"
             )
-        is_upgraded = cluster.get("feature_level", 0) >= levels.UNDO
+        is_upgraded = cluster.feature_level >= levels.UNDO
         if choices.space != "http" and not is_upgraded:
             problem = f"--etcd and --redis need feature level {levels.UNDO}; nothing was changed"
             raise Failure(

@@ -9,6 +9,7 @@ from urllib.parse import quote
 
 import click
 
+from kvstore.base.encoding.cluster_status import NodeRow, decode_status
 from kvstore.cli import exit_codes
 from kvstore.cli.cluster.responses import as_object, rows_of
 from kvstore.cli.command import Command
@@ -65,11 +66,11 @@ def _ask(settings: Settings, path: str) -> dict[str, Any]:
     except NotFound as error:
         if "node" in error.fields:
             raise
-    nodes = rows_of(settings.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes")
+    nodes = decode_status(rows_of(settings.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes"), list[NodeRow])
     failure: Exception = Failure("the nodes run an earlier release, which cannot tell: upgrade one first")
-    for node in sorted((each for each in nodes if each["client"]), key=lambda each: not each["up"]):
+    for node in sorted((each for each in nodes if each.client), key=lambda each: not each.up):
         try:
-            with settings.client_of(node["client"]) as client:
+            with settings.client_of(node.client) as client:
                 return as_object(client.fetch("GET", path), path)
         except KvError as error:
             if _is_unavailable(error):

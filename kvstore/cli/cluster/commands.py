@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import click
 
+from kvstore.base.encoding.cluster_status import ClusterRow, decode_status
 from kvstore.cli import output
 from kvstore.cli.cluster.resize import progress_of
-from kvstore.cli.cluster.responses import as_object, moves_of, replicas_of, troubles_of
+from kvstore.cli.cluster.responses import as_object, moves_text
 from kvstore.cli.command import Command, LazyGroup
 from kvstore.cli.global_settings import Settings
 from kvstore.types import shard_name
@@ -52,22 +53,21 @@ def status(settings: Settings) -> None:
     if settings.form() != "table":
         settings.show(found)
         return
-    shown = dict(found)
+    # The table has a line for each field that the node has sent, whatever its release.
+    state, shown = decode_status(found, ClusterRow), dict(found)
     if "troubles" in found:
-        shown["troubles"] = [
-            f"{each.get('node')} {each.get('name')}: {each.get('detail')}" for each in troubles_of(found)
-        ]
+        shown["troubles"] = [f"{each.node} {each.name}: {each.detail}" for each in state.troubles]
     if "moving" in found:
-        shown["moving"] = [f"shard {shard_name(each['id'])} {moves_of(each)}" for each in found["moving"]]
+        shown["moving"] = [f"shard {shard_name(each.id)} {moves_text(each.moves)}" for each in state.moving]
     if "resizing" in found:
-        shown["resizing"] = progress_of(found) or False
+        shown["resizing"] = progress_of(state) or False
         del shown["replication_pending"]
-    if standby := found.get("standby"):
+    if standby := state.standby:
         from kvstore.cli.cluster.promote import moment
 
-        cut = standby["cut_ms"] and f"last cut {moment(standby['cut_ms'])}, {standby['lag_s']} s ago"
-        shown["standby"] = f"of {standby['source']}, read-only; {cut or 'no whole cut yet'}"
-    color = "green" if shown.get("health") in ("ok", "healthy") else "red"
+        cut = standby.cut_ms and f"last cut {moment(standby.cut_ms)}, {standby.lag_s} s ago"
+        shown["standby"] = f"of {standby.source}, read-only; {cut or 'no whole cut yet'}"
+    color = "green" if state.health in ("ok", "healthy") else "red"
     output.facts(shown, {"health": color} if settings.has_color and output.is_terminal() else None)
 
 
@@ -99,5 +99,6 @@ def explain(settings: Settings, key: str) -> None:
     with settings.client() as client:
         found = as_object(client.explain(key.encode("utf-8", "surrogateescape")), "explain")
     if settings.form() == "table" and "replicas" in found:
-        found = {**found, "replicas": replicas_of(found)}
+        nodes = [each["node"] for each in found["replicas"]]
+        found["replicas"] = ",".join(f"{node}*" if node == found.get("leader") else node for node in nodes)
     settings.show(found)

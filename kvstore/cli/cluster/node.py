@@ -4,20 +4,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
-from typing import Any
 from urllib.parse import quote
 
 import click
 
+from kvstore.base.encoding.cluster_status import NodeRow, decode_status, single_nodes
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.can_stop import can_stop
-from kvstore.cli.cluster.responses import as_object, cores_up, rows_of, troubles_of
+from kvstore.cli.cluster.responses import as_object, cores_up, rows_of
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.security.access import new_token
 from kvstore.rules.access import tokens
-from kvstore.service.diagnosis.samples import single_nodes
 
 POLL_S = 0.5
 STALL_S = 10.0
@@ -51,14 +50,15 @@ def ls(settings: Settings, by_core: bool) -> None:
     """
     found = rows_of(settings.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes")
     if by_core:
-        found = [dict(each) for each in single_nodes(found)]
+        found = [core for machine in found for core in machine.get("cores") or [machine]]
     columns = list(_COLUMNS)
     if settings.form() == "table":
-        if any("cores" in each for each in found):
+        rows = decode_status(found, list[NodeRow])
+        if any(row.cores for row in rows):
             columns.insert(columns.index("state"), "cores")
-        for each in found:
-            names = dict.fromkeys(str(trouble.get("name")) for trouble in troubles_of(each))
-            each.update(cores=cores_up(each), troubles=list(names))
+        for shown, row in zip(found, rows, strict=True):
+            names = dict.fromkeys(trouble.name for trouble in row.troubles)
+            shown.update(cores=cores_up(row), troubles=list(names))
     settings.show_rows("nodes", found, columns)
 
 
@@ -138,11 +138,13 @@ def _drain_or_remove(
         left = as_object(client.fetch(method, path, timeout=settings.timeout(REQUEST_S)), path).get("moves")
         reported = explained = None
         while not no_wait:
-            rows = rows_of(client.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes")
+            rows = decode_status(
+                rows_of(client.fetch("GET", "/v1/nodes"), "nodes", "/v1/nodes"), list[NodeRow]
+            )
             # A machine has the same id as its main node. The user means the machine, so search the machines
             # first.
-            row = next((each for each in (*rows, *single_nodes(rows)) if each.get("id") == node_id), None)
-            left = 0 if row is None else row.get("replicas")
+            row = next((each for each in (*rows, *single_nodes(rows)) if each.id == node_id), None)
+            left = 0 if row is None else row.replicas
             if row is None or (is_drained and not left):
                 break
             if left != reported:
@@ -165,7 +167,7 @@ def _drain_or_remove(
     settings.hint(done)
 
 
-def _obstacle(rows: Iterable[dict[str, Any]]) -> str:
+def _obstacle(rows: Iterable[NodeRow]) -> str:
     """Returns what the balancer says that it waits for."""
-    troubles = [each for row in rows for each in troubles_of(row) if each.get("name") == "placement"]
-    return "; ".join(str(each.get("detail")) for each in troubles)
+    troubles = [each for row in rows for each in row.troubles if each.name == "placement"]
+    return "; ".join(each.detail for each in troubles)

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import click
 
+from kvstore.base.encoding.cluster_status import ClusterRow, decode_status
 from kvstore.cli import exit_codes
-from kvstore.cli.cluster.responses import as_object
 from kvstore.cli.cluster.shard_count import SHARD_COUNT
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
@@ -53,7 +52,7 @@ def set_(
     with settings.client() as client:
         change = {"shards": shards, "replication": replication, "force": force}
         try:
-            found = as_object(client.fetch("PATCH", PATH, change), PATH)
+            found = decode_status(client.fetch("PATCH", PATH, change), ClusterRow)
         except MethodNotAllowed:
             raise Failure(
                 "the node runs an earlier release, which cannot change shards or replication",
@@ -62,21 +61,21 @@ def set_(
             ) from None
         if wait:
             found = _wait(settings, client, found)
-    settings.show_on_request({name: found[name] for name in _SHOWN})
+    settings.show_on_request({name: getattr(found, name) for name in _SHOWN})
     requested = f"requested: {progress_of(found)}; see kvctl cluster status"
-    settings.hint(requested if found["resizing"] else _numbers_of(found))
+    settings.hint(requested if found.resizing else _numbers_of(found))
 
 
-def _wait(settings: Settings, client: Client, accepted: dict[str, Any]) -> dict[str, Any]:
+def _wait(settings: Settings, client: Client, accepted: ClusterRow) -> ClusterRow:
     """Returns the cluster's state once it has the numbers in `accepted`."""
     timeout_s, started_s = settings.timeout_if_given(), time.monotonic()
     found, reported, unaware_count = accepted, "", 0
     while True:
-        if found["resizing"]:
+        if found.resizing:
             unaware_count = 0
-            if (progress := "; ".join([progress_of(found), *found["waiting"][:1]])) != reported:
+            if (progress := "; ".join([progress_of(found), *found.waiting[:1]])) != reported:
                 settings.hint(reported := progress)
-        elif found["shards"] >= accepted["shards_wanted"] and found["replication"] == accepted["replication"]:
+        elif found.shards >= accepted.shards_wanted and found.replication == accepted.replication:
             return found
         elif (unaware_count := unaware_count + 1) > UNAWARE_POLLS_MAX:
             raise Failure(f"a later change has set {_numbers_of(found)}")
@@ -84,16 +83,16 @@ def _wait(settings: Settings, client: Client, accepted: dict[str, Any]) -> dict[
             advice = "it continues in the background: kvctl cluster status"
             raise Failure(f"not done after {timeout_s:g} s: {reported}", exit_codes.UNAVAILABLE, advice)
         time.sleep(POLL_S)
-        found = as_object(client.fetch("GET", PATH), PATH)
+        found = decode_status(client.fetch("GET", PATH), ClusterRow)
 
 
-def _numbers_of(cluster: Mapping[str, Any]) -> str:
-    return f"{cluster['shards']} shards, replication {cluster['replication']}"
+def _numbers_of(cluster: ClusterRow) -> str:
+    return f"{cluster.shards} shards, replication {cluster.replication}"
 
 
-def progress_of(cluster: Mapping[str, Any]) -> str:
-    """Describes the changes under way in an answer of `/v1/cluster`. Empty if there are none."""
+def progress_of(cluster: ClusterRow) -> str:
+    """Describes the changes under way. Empty if there are none."""
     parts = [split_progress_of(cluster)]
-    if pending := cluster.get("replication_pending"):
-        parts.append(f"{len(pending)} shard(s) not yet at replication {cluster['replication']}")
+    if pending := cluster.replication_pending:
+        parts.append(f"{len(pending)} shard(s) not yet at replication {cluster.replication}")
     return "; ".join(filter(None, parts))

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable
 from typing import Any
 
+from kvstore.base.encoding.cluster_status import Move, NodeRow, ShardRow, single_nodes
 from kvstore.cli.failures import Failure
 
 
@@ -21,41 +22,34 @@ def rows_of(found: Any, name: str, what: str) -> list[dict[str, Any]]:
     raise Failure(f"{what}: expected a list {name!r}")
 
 
-def cores_up(machine: Mapping[str, Any]) -> str:
-    """Says how many cores of a row of `/v1/nodes` are up, like `3/4`."""
-    cores = machine.get("cores") or [machine]
-    return f"{sum(bool(each.get('up')) for each in cores)}/{len(cores)}"
+def cores_up(machine: NodeRow) -> str:
+    """Says how many cores of a machine are up, like `3/4`."""
+    cores = single_nodes([machine])
+    return f"{sum(each.up for each in cores)}/{len(cores)}"
 
 
-def troubles_of(fields: Mapping[str, Any]) -> list[Mapping[str, Any]]:
-    """Returns the failing health checks of a node or cluster. Older releases do not send the field."""
-    return [each for each in fields.get("troubles") or [] if isinstance(each, Mapping)]
-
-
-def replicas_of(fields: Mapping[str, Any]) -> str:
+def replicas_text(shard: ShardRow) -> str:
     """Formats a shard's replicas like "n1*,n2,n3(learner)". The star marks the leader."""
     marked = []
-    for replica in fields.get("replicas") or []:
-        name = str(replica.get("node", "?")) if isinstance(replica, Mapping) else str(replica)
-        role = replica.get("role") if isinstance(replica, Mapping) else None
-        if name == fields.get("leader"):
+    for replica in shard.replicas:
+        name: str = replica.node
+        if name == shard.leader:
             name += "*"
-        elif role not in (None, "voter", "follower"):
-            name += f"({role})"
+        elif replica.role not in ("voter", "follower"):
+            name += f"({replica.role})"
         marked.append(name)
     return ",".join(marked)
 
 
-def moves_of(fields: Mapping[str, Any]) -> str:
-    """Formats the replica moves under way in a shard. Older releases do not send the field."""
-    return ", ".join(move_text(each) for each in fields.get("moves") or [] if isinstance(each, Mapping))
+def moves_text(moves: Iterable[Move]) -> str:
+    return ", ".join(map(move_text, moves))
 
 
-def move_text(move: Mapping[str, Any]) -> str:
-    text = f"{move.get('from') or 'new'}>{move.get('to')} {move.get('step')}"
-    if total := move.get("total_bytes"):
-        text += f" {100 * (move.get('copied_bytes') or 0) // total} %"
-    if left_ms := move.get("left_ms"):
+def move_text(move: Move) -> str:
+    text = f"{move.source or 'new'}>{move.to} {move.step}"
+    if total := move.total_bytes:
+        text += f" {100 * (move.copied_bytes or 0) // total} %"
+    if left_ms := move.left_ms:
         minutes, seconds = divmod(-(-left_ms // 1000), 60)
         text += f" ({minutes}:{seconds:02} left)"
     return text

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import click
 
+from kvstore.base.encoding.cluster_status import ShardRow, decode_status
 from kvstore.cli import exit_codes, output
-from kvstore.cli.cluster.responses import as_object, moves_of, replicas_of, rows_of
+from kvstore.cli.cluster.responses import as_object, moves_text, replicas_text, rows_of
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
@@ -46,11 +47,12 @@ def shard_ls(settings: Settings, leader: str | None) -> None:
     with settings.client() as client:
         found = rows_of(client.fetch("GET", "/v1/shards"), "shards", "/v1/shards")
         if leader is not None:
-            found = [each for each in found if each.get("leader") == leader]
+            found = [each for each in found if decode_status(each, ShardRow).leader == leader]
             if not found and all(each["id"] != leader for each in client.fetch("GET", "/v1/routes")["nodes"]):
                 output.warn(f"there is no node {leader}: see kvctl node ls")
     if settings.form() == "table":
-        found = [{**each, "replicas": replicas_of(each), "moves": moves_of(each)} for each in found]
+        for shown, row in zip(found, decode_status(found, list[ShardRow]), strict=True):
+            shown.update(replicas=replicas_text(row), moves=moves_text(row.moves))
     settings.show_rows("shards", found, _SHARD_COLUMNS)
 
 
@@ -85,8 +87,8 @@ def move(settings: Settings, shard_id: str, source: str, target: str, no_wait: b
     settings.hint(done)
 
 
-def _has_moved(fields: Mapping[str, Any], source: str, target: str) -> bool:
-    roles = {each.get("node"): each.get("role") for each in fields.get("replicas") or []}
+def _has_moved(state: ShardRow, source: str, target: str) -> bool:
+    roles: dict[str, str] = {each.node: each.role for each in state.replicas}
     return source not in roles and roles.get(target) in ("follower", "leader")
 
 
@@ -115,7 +117,7 @@ def transfer(settings: Settings, shard_id: int | str, to: str, no_wait: bool) ->
         leader = None
         if not no_wait:
             for state in _poll(client, path, deadline, TRANSFER_POLL_S):
-                if (leader := state.get("leader")) == to:
+                if (leader := state.leader) == to:
                     break
             else:
                 problem = f"shard {shard_id} is still led by {leader or 'no node'}"
@@ -156,20 +158,20 @@ def rebuild(settings: Settings, shard_id: str, node_id: str, no_wait: bool) -> N
     settings.hint(done + ("is a voter" if role == "follower" else "is receiving a copy"))
 
 
-def _rebuilt_role(fields: Mapping[str, Any], node_id: str) -> str:
+def _rebuilt_role(state: ShardRow, node_id: str) -> str:
     """Returns the role of the node's replica during a rebuild. The result is "follower" only once the new
     replica votes and the damaged replica is no longer listed."""
-    rows = [each for each in fields.get("replicas") or [] if each.get("node") == node_id]
-    roles = [str(each.get("role")) for each in rows]
+    rows = [each for each in state.replicas if each.node == node_id]
+    roles = [each.role for each in rows]
     if roles in (["follower"], ["leader"]):
         return "follower"
     return "learner" if "learner" in roles or not roles else roles[0]
 
 
-def _poll(client: Client, path: str, deadline: float, interval_s: float = POLL_S) -> Iterator[dict[str, Any]]:
+def _poll(client: Client, path: str, deadline: float, interval_s: float = POLL_S) -> Iterator[ShardRow]:
     """Yields the state of the shard at `path` repeatedly, until the deadline."""
     while (left_s := deadline - time.monotonic()) > 0:
-        yield as_object(client.fetch("GET", path, timeout=max(left_s, POLL_TIMEOUT_S_MIN)), path)
+        yield decode_status(client.fetch("GET", path, timeout=max(left_s, POLL_TIMEOUT_S_MIN)), ShardRow)
         time.sleep(min(interval_s, left_s))
 
 

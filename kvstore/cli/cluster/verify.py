@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore import levels
+from kvstore.base.encoding.cluster_status import ClusterRow, ShardRow, decode_status
 from kvstore.cli import exit_codes
-from kvstore.cli.cluster.responses import as_object
+from kvstore.cli.cluster.responses import as_object, rows_of
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
@@ -43,12 +44,14 @@ def verify(settings: Settings, shards: tuple[str, ...]) -> None:
       kvctl cluster verify
       kvctl cluster verify 3 meta -o json
     """
-    level = as_object(settings.fetch("GET", "/v1/cluster"), "/v1/cluster").get("feature_level", 0)
+    level = decode_status(settings.fetch("GET", "/v1/cluster"), ClusterRow).feature_level
     if level < levels.VERIFY:
         found = f"this needs feature level {levels.VERIFY}, but the cluster has {level}"
         raise Failure(found, exit_codes.FAILURE, "once all nodes are upgraded: kvctl cluster upgrade")
-    listed = as_object(settings.fetch("GET", "/v1/shards"), "/v1/shards")["shards"]
-    known = {str(each): each for each in (*(row["id"] for row in listed), "meta")}
+    listed = decode_status(
+        rows_of(settings.fetch("GET", "/v1/shards"), "shards", "/v1/shards"), list[ShardRow]
+    )
+    known = {str(each): each for each in (*(row.id for row in listed), "meta")}
     if unknown := [each for each in shards if each not in known]:
         raise Failure(f"there is no shard {unknown[0]!r}", exit_codes.USAGE, "kvctl shard ls")
     with closing(settings.driver(REQUEST_S, is_long=True)) as driver:

@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 import click
 
+from kvstore.base.encoding.cluster_status import ClusterRow, decode_status
 from kvstore.cli import exit_codes, failures, output
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
@@ -354,7 +355,8 @@ class _Writer:
     def _has_documents(self) -> bool:
         """Whether the cluster reserves the prefixes of `DOCUMENT_ROUTES`. A cluster that was never upgraded
         to feature level 1 stores ordinary keys there."""
-        return bool(self._client.fetch("GET", "/v1/cluster", timeout=self._timeout_s).get("feature_level"))
+        answer = self._client.fetch("GET", "/v1/cluster", timeout=self._timeout_s)
+        return decode_status(answer, ClusterRow).feature_level > 0
 
     def _grant_once(self, lease: str, ttl_ms: int) -> None:
         with suppress(Conflict):  # The lease exists already.

@@ -20,6 +20,7 @@ import click
 
 from kvstore import __version__
 from kvstore.base.config.addresses import split_address
+from kvstore.base.encoding.cluster_status import NodeRow, decode_status, single_nodes
 from kvstore.base.http.single_request import request_once
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command
@@ -29,7 +30,6 @@ from kvstore.cli.monitoring.doctor import findings_of
 from kvstore.cli.monitoring.samples import THREADS_MAX
 from kvstore.client.transport.routes import address_of
 from kvstore.errors import Denied, KvError, Unauthenticated
-from kvstore.service.diagnosis.samples import single_nodes
 
 _OF_CLUSTER = {
     "cluster.json": "/v1/cluster",
@@ -115,10 +115,10 @@ class _Collector:
         if found["nodes.json"] is None:
             addresses = {address_of(each): address_of(each) for each in self._settings.endpoint_list()}
         else:
-            machines = found["nodes.json"]["nodes"]
-            for cores in (each["cores"] for each in machines if "cores" in each):
-                self._unscraped |= {each["id"] for each in sorted(cores, key=lambda core: not core["up"])[1:]}
-            addresses = {node["id"]: node["client"] for node in single_nodes(machines)}
+            machines = decode_status(found["nodes.json"]["nodes"], list[NodeRow])
+            for cores in (each.cores for each in machines if each.cores):
+                self._unscraped |= {each.id for each in sorted(cores, key=lambda core: not core.up)[1:]}
+            addresses = {node.id: node.client for node in single_nodes(machines)}
         with ThreadPoolExecutor(THREADS_MAX) as threads:
             list(threads.map(self._take_node, addresses, addresses.values()))
         # A node with TLS tells anyone whether it is ready, but that alone is not worth an archive.

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from kvstore.backup.full.files import incomplete, read_manifest
+from kvstore.base.encoding.cluster_status import ClusterRow, decode_status
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import Quiet
@@ -60,7 +61,7 @@ def doctor(settings: Settings, backups: Path | None, age_s: float, shows_links: 
             return
         findings = findings_of(client, settings)
         if backups is not None:
-            cluster_id = client.fetch("GET", "/v1/cluster").get("id")
+            cluster_id = decode_status(client.fetch("GET", "/v1/cluster"), ClusterRow).id
             findings.append(_newest_backup(backups, cluster_id, _cluster_time(client), age_s))
     if settings.form() == "table":
         _print(findings, has_color=settings.has_color and output.is_terminal())

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from email.utils import parsedate_to_datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from kvstore.base.config.addresses import split_address
+from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ShardRow, decode_status, single_nodes
 from kvstore.base.http.single_request import request_once
-from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, single_nodes
+from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
 
 if TYPE_CHECKING:
     import ssl
@@ -25,10 +26,10 @@ def take(client: Client, settings: Settings) -> ClusterSample:
     """Fetches the cluster's status and scrapes every machine. Raises KvError if no node answers."""
     timeout_s = settings.timeout()
     tls, token = settings.tls(settings.endpoint_list()), settings.token()
-    cluster = client.fetch("GET", "/v1/cluster")
-    nodes = client.fetch("GET", "/v1/nodes")["nodes"]
-    shards = client.fetch("GET", "/v1/shards")["shards"]
-    meta = client.fetch("GET", "/v1/shards/meta")
+    cluster = decode_status(client.fetch("GET", "/v1/cluster"), ClusterRow)
+    nodes = decode_status(client.fetch("GET", "/v1/nodes")["nodes"], list[NodeRow])
+    shards = decode_status(client.fetch("GET", "/v1/shards")["shards"], list[ShardRow])
+    meta = decode_status(client.fetch("GET", "/v1/shards/meta"), ShardRow)
     at_s = time.monotonic()
     with ThreadPoolExecutor(min(THREADS_MAX, len(nodes))) as threads:
         found = threads.map(lambda each: scrape(_address_of(each), timeout_s, tls, token), nodes)
@@ -36,18 +37,18 @@ def take(client: Client, settings: Settings) -> ClusterSample:
     return ClusterSample(at_s, cluster, nodes, shards, scrapes, meta)
 
 
-def _address_of(machine: Mapping[str, Any]) -> str:
+def _address_of(machine: NodeRow) -> str:
     """Returns the address to scrape. If some core is down, that is a live core's own address, because a
     hanging core still gets connections to the shared one."""
-    cores = machine.get("cores", ())
-    up = [each for each in cores if each["up"]]
-    return str((up[0] if 0 < len(up) < len(cores) else machine)["client"])
+    cores = machine.cores or []
+    up = [each for each in cores if each.up]
+    return (up[0] if 0 < len(up) < len(cores) else machine).client
 
 
-def by_node(machine: Mapping[str, Any], found: NodeScrape) -> Iterator[tuple[str, NodeScrape]]:
+def by_node(machine: NodeRow, found: NodeScrape) -> Iterator[tuple[str, NodeScrape]]:
     """Divides the scrape of a machine among its nodes."""
-    for node in (each["id"] for each in single_nodes([machine])):
-        if found.metrics is None or (node == machine["id"] and not found.metrics.of("kv_core_up")):
+    for node in (each.id for each in single_nodes([machine])):
+        if found.metrics is None or (node == machine.id and not found.metrics.of("kv_core_up")):
             yield node, found
         elif metrics := found.metrics.of_core(node):
             yield node, found._replace(metrics=metrics)

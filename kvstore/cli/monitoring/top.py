@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 
 import click
 
+from kvstore.base.encoding.cluster_status import single_nodes
 from kvstore.cli import output
 from kvstore.cli.cluster.responses import cores_up
 from kvstore.cli.command import Command
@@ -17,7 +18,7 @@ from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import samples
 from kvstore.errors import KvError, NotFound
 from kvstore.service.diagnosis.load import machine_load, node_load
-from kvstore.service.diagnosis.samples import ClusterSample, single_nodes
+from kvstore.service.diagnosis.samples import ClusterSample
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client
@@ -92,13 +93,13 @@ def node_rows(before: ClusterSample, now: ClusterSample, *, by_core: bool = Fals
     """Returns one row per machine or core, sorted by id. The row of an unreachable one has no metrics."""
     earlier, passed_s = dict(before.metrics()), now.at_s - before.at_s
     loads = {name: node_load(earlier.get(name, each), each, passed_s) for name, each in now.metrics()}
-    machines = sorted(now.nodes, key=lambda each: str(each["id"]))
-    has_cores = not by_core and any("cores" in each for each in machines)
+    machines = sorted(now.nodes, key=lambda each: each.id)
+    has_cores = not by_core and any(each.cores for each in machines)
     rows = []
     for node in single_nodes(machines) if by_core else machines:
-        names = [each["id"] for each in single_nodes([node])]
-        row = {"node": node["id"], "up": node.get("up")} | ({"cores": cores_up(node)} if has_cores else {})
-        row["leads"] = sum(shard["leader"] in names for shard in now.shards)
+        names = [each.id for each in single_nodes([node])]
+        row: Row = {"node": node.id, "up": node.up} | ({"cores": cores_up(node)} if has_cores else {})
+        row["leads"] = sum(shard.leader in names for shard in now.shards)
         if measured := [loads[name] for name in names if name in loads]:
             row |= machine_load(measured)
         rows.append(row)
@@ -107,19 +108,19 @@ def node_rows(before: ClusterSample, now: ClusterSample, *, by_core: bool = Fals
 
 def shard_rows(before: ClusterSample, now: ClusterSample) -> list[Row]:
     """Returns one row per shard: leaderless shards first, then the busiest."""
-    applied = {each["id"]: each.get("applied") for each in before.shards}
+    applied = {each.id: each.applied for each in before.shards}
     sizes = _by_shard(now, "kv_storage_size_bytes")
     lags = _by_shard(now, "kv_raft_replication_lag_entries")
-    rows = []
+    rows: list[Row] = []
     for each in now.shards:
-        shard, first, last = each["id"], applied.get(each["id"]), each.get("applied")
+        shard, first, last = each.id, applied.get(each.id), each.applied
         entries = None if first is None or last is None else max(0, last - first)
         rows.append({
             "shard": shard,
-            "leader": each["leader"],
-            "term": each.get("term"),
+            "leader": each.leader,
+            "term": each.term,
             "entries_per_s": None if entries is None else round(entries / (now.at_s - before.at_s), 1),
-            "keys": each.get("keys"),
+            "keys": each.keys,
             "size_bytes": sizes.get(str(shard)),
             "lag_entries": lags.get(str(shard)),
         })  # fmt: skip
@@ -137,7 +138,7 @@ def _by_shard(now: ClusterSample, name: str) -> dict[str, int]:
 
 def _show(settings: Settings, now: ClusterSample, nodes: list[Row], shards: list[Row], activity: Row) -> None:
     if settings.form() != "table":
-        settings.show({"health": now.cluster.get("health"), "nodes": nodes, "shards": shards, **activity})
+        settings.show({"health": now.cluster.health, "nodes": nodes, "shards": shards, **activity})
         return
     is_screen = output.is_terminal()
     lists = [rows[:_ACTIVITY_ROWS] for rows in activity_rows(activity) if rows]
@@ -146,7 +147,7 @@ def _show(settings: Settings, now: ClusterSample, nodes: list[Row], shards: list
         room -= sum(len(rows) + 2 for rows in lists)
         shards = shards[: max(1, room)]
         click.echo(_HOME + _REST_CLEARED, nl=False)
-    click.echo(output.cell(f"{now.cluster.get('name')}: {now.cluster.get('health')}"))
+    click.echo(output.cell(f"{now.cluster.name}: {now.cluster.health}"))
     _table(nodes)
     for rows in (shards, *lists):
         click.echo()

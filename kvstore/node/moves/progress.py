@@ -6,8 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import chain, repeat
 from typing import Final
 
-import msgspec
-
+from kvstore.base.encoding.cluster_status import Move
 from kvstore.core.wire.peer import LedShard, SnapshotFetch
 from kvstore.types import NodeId, node_of
 
@@ -16,22 +15,6 @@ WAITING: Final = "waiting"
 COPYING: Final = "copying"
 CATCHING_UP: Final = "catching up"
 """The new replica has the data and is receiving recent writes. Next it becomes a voter."""
-
-
-class Move(msgspec.Struct, frozen=True):
-    """The progress of one replica's move or rebuild."""
-
-    source: NodeId | None = msgspec.field(name="from")
-    """The node that the replica leaves. It equals `to` if a lost replica is rebuilt, and is None if the shard
-    gets an additional voter."""
-    to: NodeId
-    step: str
-    """One of "waiting", "copying" and "catching up"."""
-    copied_bytes: int | None = None
-    """The bytes of the snapshot that have arrived. None unless a snapshot is being transferred."""
-    total_bytes: int | None = None
-    left_ms: int | None = None
-    """The estimated remaining time of the snapshot transfer, at its rate so far."""
 
 
 Fetched = Callable[[NodeId], SnapshotFetch | None]

@@ -6,15 +6,14 @@ from typing import Final, TypedDict
 
 from kvstore.base.encoding import api
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
+from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, Parameter, Routes
 from kvstore.service.cluster.overview import Overview
 from kvstore.service.view.cluster_state import (
     AddedNodeRow,
     CanStopRow,
-    ClusterRow,
     MovesRow,
-    NodeRow,
     ReclaimRow,
     RecoveryRow,
     UpgradeRow,

@@ -7,11 +7,12 @@ from typing import Annotated, TypedDict
 import msgspec
 
 from kvstore.base.encoding import api
+from kvstore.base.encoding.cluster_status import ShardRow
 from kvstore.errors import NotFound
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
 from kvstore.service.cluster.admin import check_shard
-from kvstore.service.view.cluster_state import MoveRow, RebuildRow, ShardRow, Transferred, VerifyRow
+from kvstore.service.view.cluster_state import MoveRow, RebuildRow, Transferred, VerifyRow
 from kvstore.types import META_SHARD, NodeId, ShardId
 
 

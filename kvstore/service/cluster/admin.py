@@ -7,6 +7,7 @@ the changes.
 from __future__ import annotations
 
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize, check_fields
+from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ShardRow
 from kvstore.core.placement import ShardMap
 from kvstore.errors import NotFound
 from kvstore.rules.access.caller import joiner_name
@@ -17,14 +18,11 @@ from kvstore.service.context import Context
 from kvstore.service.view.cluster_state import (
     AddedNodeRow,
     CanStopRow,
-    ClusterRow,
     MoveRow,
     MovesRow,
-    NodeRow,
     RebuildRow,
     ReclaimRow,
     RecoveryRow,
-    ShardRow,
     Transferred,
     UpgradeRow,
     VerifyRow,

@@ -7,13 +7,14 @@ from typing import Any, Final, NamedTuple, Required, TypedDict, cast
 import msgspec
 
 from kvstore import __version__
+from kvstore.base.encoding.cluster_status import StandbyRow
 from kvstore.core.placement import hash_tag, token_of
 from kvstore.errors import NotReady
 from kvstore.node.health import Check
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.service.view.cluster_state import RouteRow, Routes, StandbyRow
+from kvstore.service.view.cluster_state import RouteRow, Routes
 from kvstore.store.locks import ops as lock_ops
 from kvstore.store.locks.queue import ENTRIES_MAX
 from kvstore.types import NodeId

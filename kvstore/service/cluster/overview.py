@@ -6,14 +6,14 @@ from typing import Final, TypedDict
 
 import msgspec
 
+from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ShardRow, single_nodes
 from kvstore.base.runtime.promises import Promise, sleep, spawn
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.diagnosis import checks, links
 from kvstore.service.diagnosis.load import ClusterLoad, cluster_load
-from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, single_nodes
-from kvstore.service.view.cluster_state import ClusterRow, NodeRow, ShardRow
+from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
 from kvstore.service.view.node_view import ClusterSurvey
 
 FRESH_S: Final = 1.0
@@ -88,8 +88,8 @@ class Overviews:
 
 
 def _sample_of(survey: ClusterSurvey, at_s: float) -> ClusterSample:
-    cluster, nodes, (*shards, meta) = msgspec.to_builtins([survey.cluster, survey.nodes, survey.shards])
-    scrapes: dict[str, NodeScrape] = {node["id"]: _UNMEASURED for node in single_nodes(nodes)}
+    *shards, meta = survey.shards
+    scrapes: dict[str, NodeScrape] = {node.id: _UNMEASURED for node in single_nodes(survey.nodes)}
     for node, measures in survey.measures.items():
         scrapes[node] = NodeScrape(Metrics(measures.series), clock_s=measures.wall_s)
-    return ClusterSample(at_s, cluster, nodes, shards, scrapes, meta)
+    return ClusterSample(at_s, survey.cluster, survey.nodes, shards, scrapes, meta)

@@ -6,14 +6,22 @@ A "trouble", as the API calls it, is a failing health check that a node reports 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from kvstore import levels
+from kvstore.base.encoding.cluster_status import (
+    ClusterRow,
+    NodeRow,
+    ShardRow,
+    StandbyRow,
+    Trouble,
+    single_nodes,
+)
 from kvstore.base.tls.dates import EXPIRED, NOT_YET_VALID
 from kvstore.service.diagnosis import links
-from kvstore.service.diagnosis.samples import ClusterSample, quantile, single_nodes
+from kvstore.service.diagnosis.samples import ClusterSample, quantile
 from kvstore.types import NodeId, by_machine, is_extra, machine_of, shard_name
 
 OK, WARNING, FAILED = "ok", "warning", "FAILED"
@@ -69,11 +77,11 @@ class Finding(NamedTuple):
 
 def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
     """Runs all checks. A check that finds no problem but lacks data from a node gives a warning."""
-    started = [str(each["id"]) for each in single_nodes(now.nodes) if not _is_reserved(each)]
+    started = [each.id for each in single_nodes(now.nodes) if not _is_reserved(each)]
     measured = dict(before.metrics()).keys() & dict(now.metrics()).keys()
     # A node reports its feature level and its troubles together. So if the level is unknown, a lack of
     # troubles does not mean that the node is healthy.
-    silent = [node for node, level in (now.cluster.get("feature_levels") or {}).items() if level is None]
+    silent = [node for node, level in now.cluster.feature_levels.items() if level is None]
     findings = []
     for check, needs in _CHECKS.items():
         finding = check(before, now)
@@ -127,9 +135,9 @@ def _change_readers(now: ClusterSample) -> list[Finding]:
 
 
 def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:
-    reserved = [each["id"] for each in single_nodes(now.nodes) if _is_reserved(each)]
+    reserved = [each.id for each in single_nodes(now.nodes) if _is_reserved(each)]
     up = by_machine(links.running(now))
-    down = [each["id"] for each in now.nodes if each["id"] not in up and not _is_reserved(each)]
+    down = [each.id for each in now.nodes if each.id not in up and not _is_reserved(each)]
     if down:
         return Finding(
             "nodes", FAILED, f"down: {_first_few(down)}", "start them; their logs say why they stopped"
@@ -202,29 +210,29 @@ def _leaders(_before: ClusterSample, now: ClusterSample) -> Finding:
         return Finding(
             "leaders", WARNING, _first_few(cut_off), "if this persists, check the network of these nodes"
         )
-    counts = Counter(machine_of(NodeId(str(each["leader"]))) for each in now.shards)
+    counts = Counter(machine_of(NodeId(str(each.leader))) for each in now.shards)
     shares = ", ".join(f"{node} {count}" for node, count in sorted(counts.items()))
     return Finding("leaders", OK, f"every shard has a leader: {shares}")
 
 
 def _serving(_before: ClusterSample, now: ClusterSample) -> Finding:
-    closed = [each for each in _all_troubles(now) if each.get("name") == "restored"]
+    closed = [each for each in now.cluster.troubles if each.name == "restored"]
     if closed:
         step = "repeat `kvctl backup restore DIR`, or abort it with `kvctl backup restore --abort`"
         if "recover" in _describe(closed[0]):
             step = "repeat `kvctl cluster recover` with --yes"
-        found = f"the store is closed to requests: {closed[0].get('detail')}"
+        found = f"the store is closed to requests: {closed[0].detail}"
         return Finding("serving", FAILED, found, f"unless that command is still running, {step}")
-    if barriers := [each for each in _all_troubles(now) if each.get("name") == "switchover"]:
+    if barriers := [each for each in now.cluster.troubles if each.name == "switchover"]:
         step = "use that cluster; if `kvctl cluster switchover` was interrupted, repeat it or add --cancel"
-        return Finding("serving", FAILED, str(barriers[0].get("detail")), step)
-    if standby := now.cluster.get("standby"):
+        return Finding("serving", FAILED, barriers[0].detail, step)
+    if standby := now.cluster.standby:
         return _standby(standby)
     return Finding("serving", OK, "the store accepts requests")
 
 
-def _standby(standby: Mapping[str, Any]) -> Finding:
-    found, lag_s = f"a read-only standby of {standby.get('source')}", standby.get("lag_s")
+def _standby(standby: StandbyRow) -> Finding:
+    found, lag_s = f"a read-only standby of {standby.source}", standby.lag_s
     if lag_s is None:
         return Finding("serving", WARNING, f"{found}, without a whole cut", "let `kvctl mirror` end its copy")
     found += f"; its last cut is {lag_s:.0f} s old"
@@ -236,12 +244,12 @@ def _standby(standby: Mapping[str, Any]) -> Finding:
 
 def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
     rows = [
-        (f"{shard_name(shard['id'])} {replica['node']}", replica)
+        (f"{shard_name(shard.id)} {replica.node}", replica)
         for shard in _all_shards(now)
-        for replica in shard.get("replicas") or []
+        for replica in shard.replicas
     ]
-    lost = {name: replica["node"] for name, replica in rows if replica.get("role") == "quarantined"}
-    copying = [name for name, replica in rows if replica.get("role") == "learner"]
+    lost = {name: replica.node for name, replica in rows if replica.role == "quarantined"}
+    copying = [name for name, replica in rows if replica.role == "learner"]
     waiting = [each for each in lost if each not in copying]
     if waiting:
         step = f"check the disk, then: kvctl shard rebuild {waiting[0]}"
@@ -249,14 +257,14 @@ def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
     # Roles come from a shard's leader. For leaderless shards, use the nodes' own reports of quarantine.
     damaged = [
         _describe(each)
-        for each in _all_troubles(now)
-        if each.get("name") == "no_quarantine" and each.get("node") not in lost.values()
+        for each in now.cluster.troubles
+        if each.name == "no_quarantine" and each.node not in lost.values()
     ]
     if damaged:
         step = "check the disk, then: kvctl shard rebuild (if there is no leader: kvctl quarantine lift)"
         return Finding("replicas", FAILED, f"damaged: {_first_few(damaged)}", step)
     down = {*_down(now)}
-    if away := [name for name, replica in rows if replica["node"] in down]:
+    if away := [name for name, replica in rows if replica.node in down]:
         found = f"on nodes that are down (shard, node): {_first_few(away)}"
         return Finding("replicas", WARNING, found, "start these nodes")
     if without := _leaderless(now):
@@ -303,8 +311,8 @@ def _scrubs(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 
 def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
-    wanted = now.cluster.get("replication")
-    member_count = sum(each.get("state", "member") in ("member", "down", "degraded") for each in now.nodes)
+    wanted = now.cluster.replication
+    member_count = sum(each.state in ("member", "down", "degraded") for each in now.nodes)
     if wanted == 1:
         found = "replication is 1: each shard has one copy, so losing a disk loses data"
         step = "kvctl cluster set --replication 3"
@@ -313,16 +321,16 @@ def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
         return Finding("copies", WARNING, found, step)
     short = []
     for shard in _all_shards(now):
-        count = len({each["node"] for each in shard.get("replicas") or [] if each.get("role") != "learner"})
-        if count < (wanted or 0):
-            short.append(f"{shard_name(shard['id'])} has {count}")
+        count = len({each.node for each in shard.replicas if each.role != "learner"})
+        if count < wanted:
+            short.append(f"{shard_name(shard.id)} has {count}")
     if short:
         found = f"fewer than the configured {wanted} replicas: shard {_first_few(short)}"
         step = "add nodes for the missing replicas: kvctl node add"
-        if member_count >= (wanted or 0):
+        if member_count >= wanted:
             step = "they are added automatically: kvctl cluster status shows the progress"
         return Finding("copies", WARNING, found, step)
-    holders = {each["node"] for shard in _all_shards(now) for each in shard.get("replicas") or []}
+    holders = {each.node for shard in _all_shards(now) for each in shard.replicas}
     if away := sorted(holders.intersection(_down(now))):
         found = f"fewer than the configured {wanted} replicas are running, without {_first_few(away)}"
         return Finding("copies", WARNING, found, "start these nodes")
@@ -339,11 +347,11 @@ def _put_aside(_before: ClusterSample, now: ClusterSample) -> Finding:
 def _splits(_before: ClusterSample, now: ClusterSample) -> Finding:
     """A split is stuck if it waits for a node that cannot copy, for a shard that has no leader or for a
     backup, or if the balancer has seen no progress for long."""
-    placement = [each for each in _all_troubles(now) if each.get("name") == "placement"]
+    placement = [each for each in now.cluster.troubles if each.name == "placement"]
     uncopied = [each for each in placement if "cannot be copied" in _describe(each)]
-    unable = [each for each in _all_troubles(now) if each.get("name") in ("no_quarantine", "disk_space")]
-    culprits = {*_down(now), *(each["node"] for each in unable), *(["leader"] if _leaderless(now) else [])}
-    waiting = now.cluster.get("waiting") or []
+    unable = [each for each in now.cluster.troubles if each.name in ("no_quarantine", "disk_space")]
+    culprits = {*_down(now), *(each.node for each in unable), *(["leader"] if _leaderless(now) else [])}
+    waiting = now.cluster.waiting
     stuck = [each for each in waiting if not culprits.isdisjoint(each.replace(",", "").split())]
     if stuck := stuck or [_describe(each) for each in uncopied]:
         step = "start or repair what it waits for; the split then continues by itself"
@@ -360,10 +368,10 @@ def _splits(_before: ClusterSample, now: ClusterSample) -> Finding:
     return Finding("splits", OK, "; ".join([progress, *waiting[:1]]))
 
 
-def split_progress_of(cluster: Mapping[str, Any]) -> str:
-    """Describes the splits in an answer of `/v1/cluster`, if any. Older releases do not send the fields."""
-    count, splitting = cluster.get("shards"), cluster.get("splitting") or []
-    wanted = cluster.get("shards_wanted", count)
+def split_progress_of(cluster: ClusterRow) -> str:
+    """Describes the splits under way, if any. Releases before 0.3 do not send `shards_wanted`."""
+    count, splitting = cluster.shards, cluster.splitting
+    wanted = cluster.shards_wanted or count
     if count == wanted and not splitting:
         return ""
     return f"{count} of {wanted} shards, {len(splitting)} splitting"
@@ -404,7 +412,7 @@ def _disk_space(_before: ClusterSample, now: ClusterSample) -> Finding:
     full = _troubles(now, "disk_space")
     if full:
         step = "enlarge the disk or remove other files; or delete keys, then: kvctl cluster reclaim"
-        if now.cluster.get("feature_level", levels.RECLAIM) < levels.RECLAIM:
+        if now.cluster.feature_level < levels.RECLAIM:
             step = "enlarge the disk or remove other files; deleting keys frees little below feature level 3"
         is_stuck = any("has run out" in each for each in full)
         if is_stuck or any("(0 MiB free" in each for each in full):
@@ -490,15 +498,15 @@ def _certificates(_before: ClusterSample, now: ClusterSample) -> Finding:
 def _versions(_before: ClusterSample, now: ClusterSample) -> Finding:
     releases: dict[str, list[str]] = {}
     for each in now.nodes:
-        if each.get("release"):
-            releases.setdefault(str(each["release"]), []).append(str(each["id"]))
+        if each.release:
+            releases.setdefault(each.release, []).append(each.id)
     if len(releases) > 1:
         found = "; ".join(f"{release}: {_first_few(nodes)}" for release, nodes in sorted(releases.items()))
         return Finding("versions", WARNING, found, "upgrade the nodes with the older release, one at a time")
-    supported = list((now.cluster.get("feature_levels") or {}).values())
-    in_force = now.cluster.get("feature_level", 0)
-    if supported and None not in supported and min(supported) > in_force:
-        found = f"the cluster is at feature level {in_force}, but all nodes support {min(supported)}"
+    supported = min((level or 0 for level in now.cluster.feature_levels.values()), default=0)
+    in_force = now.cluster.feature_level
+    if supported > in_force:
+        found = f"the cluster is at feature level {in_force}, but all nodes support {supported}"
         return Finding(
             "versions", WARNING, found, "once you no longer need to roll back: kvctl cluster upgrade"
         )
@@ -548,11 +556,7 @@ def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
         "core_down",
         "links",
     }
-    found = [
-        f"{each.get('name')}: {_describe(each)}"
-        for each in _all_troubles(now)
-        if each.get("name") not in covered
-    ]
+    found = [f"{each.name}: {_describe(each)}" for each in now.cluster.troubles if each.name not in covered]
     if found:
         return Finding("health", WARNING, _first_few(found), "see the node's log")
     return Finding("health", OK, "no other problems reported")
@@ -599,36 +603,31 @@ def backup_age(created: datetime, now: datetime, age_s_max: float) -> Finding:
     return Finding("backup", OK, found)
 
 
-def _is_reserved(node: Mapping[str, Any]) -> bool:
+def _is_reserved(node: NodeRow) -> bool:
     """Whether the node's id was reserved by `kvctl node add` but the node has not joined yet."""
-    return node.get("state") == "joining" and not node.get("up", True)
+    return node.state == "joining" and not node.up
 
 
 def _down(now: ClusterSample) -> list[str]:
     up = links.running(now)
-    return [each["id"] for each in single_nodes(now.nodes) if each["id"] not in up]
+    return [each.id for each in single_nodes(now.nodes) if each.id not in up]
 
 
-def _all_shards(now: ClusterSample) -> list[Mapping[str, Any]]:
+def _all_shards(now: ClusterSample) -> list[ShardRow]:
     return now.shards if now.meta is None else [now.meta, *now.shards]
 
 
 def _leaderless(now: ClusterSample) -> list[int | str]:
-    meta = ["meta"] if now.cluster.get("meta_leader", "") is None else []
-    return [*meta, *(now.cluster.get("shards_without_leader") or [])]
-
-
-def _all_troubles(now: ClusterSample) -> list[Mapping[str, Any]]:
-    """Returns the failing health checks of all nodes. Older releases do not send the field."""
-    return list(now.cluster.get("troubles") or [])
+    meta = ["meta"] if now.cluster.meta_leader is None else []
+    return [*meta, *now.cluster.shards_without_leader]
 
 
 def _troubles(now: ClusterSample, name: str) -> list[str]:
-    return [_describe(each) for each in _all_troubles(now) if each.get("name") == name]
+    return [_describe(each) for each in now.cluster.troubles if each.name == name]
 
 
-def _describe(trouble: Mapping[str, Any]) -> str:
-    return f"{trouble.get('node')}: {trouble.get('detail')}"
+def _describe(trouble: Trouble) -> str:
+    return f"{trouble.node}: {trouble.detail}"
 
 
 def _first_few(names: list[Any]) -> str:

@@ -5,7 +5,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.service.diagnosis.samples import ClusterSample, single_nodes
+from kvstore.base.encoding.cluster_status import single_nodes
+from kvstore.service.diagnosis.samples import ClusterSample
 
 METRICS: Final = ("kv_peer_link_up", "kv_peer_round_trip_min_seconds")
 
@@ -25,7 +26,7 @@ def matrix(sample: ClusterSample) -> Matrix:
 
 def running(sample: ClusterSample) -> set[str]:
     """The nodes that answer the observer or any other node."""
-    found = {str(each["id"]) for each in single_nodes(sample.nodes) if each.get("up", True)}
+    found: set[str] = {each.id for each in single_nodes(sample.nodes) if each.up}
     for _, metrics in sample.metrics():
         # Go by the node id in the metrics, because a new node may answer at the address of a dead one.
         found.update(of.get("node", "") for of, _ in metrics.of("kv_build_info"))
@@ -37,8 +38,7 @@ def broken(sample: ClusterSample) -> set[tuple[str, str]]:
     """The pairs of running nodes whose link fails in some direction."""
     up = running(sample)
     pairs = [(node, peer) for node, row in matrix(sample).items() for peer in row if row[peer] is None]
-    if asked := sample.cluster.get("node"):
-        pairs += [(asked, each["id"]) for each in single_nodes(sample.nodes) if not each.get("up", True)]
+    pairs += [(sample.cluster.node, each.id) for each in single_nodes(sample.nodes) if not each.up]
     return {(min(pair), max(pair)) for pair in pairs if up.issuperset(pair)}
 
 
@@ -46,8 +46,8 @@ def better_witness(sample: ClusterSample) -> str | None:
     """Returns the client address of the node with the most working links, if the node that described the
     cluster takes running nodes for down."""
     nodes, up = single_nodes(sample.nodes), running(sample)
-    if all(each.get("up", True) or each["id"] not in up for each in nodes):
+    if all(each.up or each.id not in up for each in nodes):
         return None
     counts = {node: sum(ms is not None for ms in row.values()) for node, row in matrix(sample).items()}
-    best = max(nodes, key=lambda each: counts.get(each["id"], 0))
-    return str(best["client"]) if counts.get(best["id"]) else None
+    best = max(nodes, key=lambda each: counts.get(each.id, 0))
+    return best.client if counts.get(best.id) else None

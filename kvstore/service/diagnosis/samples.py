@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ShardRow
 
 
 class Metrics:
@@ -57,11 +59,6 @@ def quantile(share: float, name: str, before: Metrics, now: Metrics) -> float | 
     return next(bound for bound in sorted(counts) if counts[bound] >= share * total)
 
 
-def single_nodes(machines: Iterable[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Returns the rows of `/v1/nodes`, with each machine that has several cores replaced by its nodes."""
-    return [node for machine in machines for node in machine.get("cores") or [machine]]
-
-
 class NodeScrape(NamedTuple):
     """The result of scraping one node."""
 
@@ -73,15 +70,15 @@ class NodeScrape(NamedTuple):
 
 
 class ClusterSample(NamedTuple):
-    """The cluster at one moment. `cluster`, `nodes` and `shards` are as the admin API returns them."""
+    """The cluster at one moment."""
 
     at_s: float
-    cluster: Mapping[str, Any]
-    nodes: list[Mapping[str, Any]]
-    shards: list[Mapping[str, Any]]
+    cluster: ClusterRow
+    nodes: list[NodeRow]
+    shards: list[ShardRow]
     scrapes: Mapping[str, NodeScrape]
     """The result of scraping each of the `single_nodes`, by its id."""
-    meta: Mapping[str, Any] | None = None
+    meta: ShardRow | None = None
     """The status of the meta shard, which stores the cluster's own state and is not among `shards`."""
 
     def metrics(self) -> Iterable[tuple[str, Metrics]]:

@@ -8,33 +8,8 @@ from __future__ import annotations
 import msgspec
 
 from kvstore.node.meta.stopping import ShardAtRisk
-from kvstore.node.moves.progress import Move
 from kvstore.node.scrub.comparison import VerifiedReplica
 from kvstore.types import NodeId, ReplicaId, ShardId
-
-
-class ReplicaRow(msgspec.Struct, frozen=True):
-    node: NodeId
-    role: str
-    """leader, follower, candidate, learner or quarantined, as far as the answering node knows."""
-    match: int | None = None
-    """The highest log index that the shard's leader knows to be synced on this replica."""
-
-
-class ShardRow(msgspec.Struct, frozen=True):
-    """The state of one shard. `start` and `end` are its first and last hash token in hexadecimal, and are
-    empty for the meta shard."""
-
-    id: ShardId
-    start: str
-    end: str
-    leader: NodeId | None
-    term: int
-    replicas: list[ReplicaRow]
-    applied: int | None = None
-    keys: int | None = None
-    moves: list[Move] = []
-    """The replicas that are being added, each with the replica that it replaces."""
 
 
 class Transferred(msgspec.Struct, frozen=True):
@@ -67,39 +42,6 @@ class VerifyRow(msgspec.Struct, frozen=True):
     run: int
     """While `replicas` is null, repeat the request with this number, at any node and within 20 s."""
     replicas: list[VerifiedReplica] | None
-
-
-class Trouble(msgspec.Struct, frozen=True):
-    """A check of `/readyz` that fails or warns on a node."""
-
-    node: NodeId
-    name: str
-    detail: str
-
-
-class NodeRow(msgspec.Struct, frozen=True):
-    id: NodeId
-    client: str
-    peer: str
-    host: str
-    zone: str
-    weight: float
-    up: bool
-    """Whether the answering node is connected to this node and has had a heartbeat from it within the
-    election timeout. The answering node itself is always up."""
-    release: str | None = None
-    """The release that the node runs. None if the node does not answer and its record names no release."""
-    troubles: list[Trouble] = []
-    """The checks that fail or warn on the node. Empty if it does not answer."""
-    state: str = "member"
-    """joining, member, draining, dead, down for a member that does not answer, or degraded for one of
-    which only some cores do."""
-    replicas: int = 0
-    leaders: int = 0
-    """How many shards the node leads. Like `replicas`, this is counted from the reports of the leaders."""
-    cores: list[NodeRow] | msgspec.UnsetType = msgspec.UNSET
-    """The single nodes of a machine that runs several, with the main node first. The other fields then
-    describe the whole machine, which is up while any of them is."""
 
 
 class AddedNodeRow(msgspec.Struct, frozen=True):
@@ -151,59 +93,6 @@ class Routes(msgspec.Struct, frozen=True):
     epoch: int
     shards: list[RouteRow]
     nodes: list[RouteNode]
-
-
-class MovingShard(msgspec.Struct, frozen=True):
-    id: ShardId
-    moves: list[Move]
-
-
-class StandbyRow(msgspec.Struct, frozen=True):
-    source: str
-    """The name of the mirrored cluster."""
-    cut_ms: int | None
-    """The standby has every write that the source acknowledged before this Unix time. None until the first
-    copy has ended."""
-    lag_s: float | None
-    """The time since `cut_ms`, by the answering node's clock."""
-
-
-class ClusterRow(msgspec.Struct, frozen=True):
-    name: str
-    id: str | None
-    meta_leader: NodeId | None
-    health: str
-    """`ok`; `degraded` if keys are served, but a node is down or reports trouble, or the meta shard has no
-    leader; `unavailable` if a shard of keys has no leader, or is closed by a restore or a recovery."""
-    shards_without_leader: list[ShardId]
-    shards: int
-    nodes: int
-    nodes_down: list[NodeId]
-    """The machines that are down. If only some cores of a machine are, they are listed in `troubles`
-    instead."""
-    replication: int
-    node: NodeId
-    """The answering node."""
-    troubles: list[Trouble] = []
-    feature_level: int = 0
-    """The cluster's current feature level."""
-    feature_levels: dict[NodeId, int | None] = {}
-    """The highest level that each node's release supports; None if the node does not answer."""
-    moving: list[MovingShard] = []
-    resizing: bool = False
-    """Shards are yet to be split, or a shard does not have `replication` voters."""
-    shards_wanted: int = 0
-    """The number of shards at which splitting ends."""
-    shards_auto: bool = False
-    """`shards_wanted` grows with the nodes and the data."""
-    splitting: list[ShardId] = []
-    """The shards whose split is under way."""
-    waiting: list[str] = []
-    """What the splits wait for."""
-    replication_pending: list[ShardId] = []
-    """The shards that have no leader, or another number of voters than `replication`."""
-    standby: StandbyRow | msgspec.UnsetType = msgspec.UNSET
-    """Present while the cluster is a standby, which refuses writes."""
 
 
 class LostShardRow(msgspec.Struct, frozen=True, omit_defaults=True):

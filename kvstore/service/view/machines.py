@@ -7,8 +7,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from kvstore.base.encoding.cluster_status import NodeRow, Trouble
 from kvstore.node.meta.cluster_map import JOINING, MEMBER
-from kvstore.service.view.cluster_state import NodeRow, ReclaimedNodeRow, Trouble
+from kvstore.service.view.cluster_state import ReclaimedNodeRow
 from kvstore.types import NodeId, machine_of
 
 DOWN: Final = "down"

@@ -8,6 +8,16 @@ from zlib import crc32
 
 from msgspec import UNSET
 
+from kvstore.base.encoding.cluster_status import (
+    ClusterRow,
+    Move,
+    MovingShard,
+    NodeRow,
+    ReplicaRow,
+    ShardRow,
+    StandbyRow,
+    Trouble,
+)
 from kvstore.base.runtime.promises import Promise, in_thread, sleep
 from kvstore.core.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply
 from kvstore.node.features import LEVELS
@@ -17,21 +27,10 @@ from kvstore.node.meta.cluster_map import (
     MEMBER,
     NodeRecord,
 )
-from kvstore.node.moves.progress import Move, moves_of
+from kvstore.node.moves.progress import moves_of
 from kvstore.node.node import Node
 from kvstore.node.replication.status import last_cut, newest_leaders
-from kvstore.service.view.cluster_state import (
-    ClusterRow,
-    MovingShard,
-    NodeRow,
-    ReplicaRow,
-    RouteNode,
-    RouteRow,
-    Routes,
-    ShardRow,
-    StandbyRow,
-    Trouble,
-)
+from kvstore.service.view.cluster_state import RouteNode, RouteRow, Routes
 from kvstore.service.view.machines import DOWN, core_down, machine_row
 from kvstore.service.view.route_epoch import epoch_of
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, by_machine, machine_of, node_of

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ShardRow, decode_status
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.server.scrape import fill_peers
 from kvstore.service.diagnosis import checks
@@ -20,7 +21,8 @@ def findings(now: ClusterSample) -> dict[str, checks.Finding]:
 def sample(cluster: SimCluster, via: NodeId) -> ClusterSample:
     whole, nodes, shards = (_get(cluster, via, f"/v1/{path}") for path in ("cluster", "nodes", "shards"))
     scrapes = {name: NodeScrape(scrape(each)) for name, each in cluster.processes.items() if not each.is_hung}
-    return ClusterSample(0.0, whole, nodes["nodes"], shards["shards"], scrapes)
+    rows = decode_status(nodes["nodes"], list[NodeRow]), decode_status(shards["shards"], list[ShardRow])
+    return ClusterSample(0.0, decode_status(whole, ClusterRow), *rows, scrapes)
 
 
 def scrape(process: Process) -> Metrics:

@@ -5,16 +5,18 @@ import json
 import msgspec
 import pytest
 
+from kvstore.base.encoding.cluster_status import NodeRow
 from kvstore.cli.cluster import node as node_commands
 from kvstore.cli.monitoring import samples, top
 from kvstore.client import Client
 from kvstore.service.diagnosis import checks
 from kvstore.service.diagnosis.load import cluster_load
-from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
-from kvstore.service.view.cluster_state import NodeRow, ReclaimedNodeRow
+from kvstore.service.diagnosis.samples import Metrics, NodeScrape
+from kvstore.service.view.cluster_state import ReclaimedNodeRow
 from kvstore.service.view.machines import machine_row, reclaimed_row
 from kvstore.types import by_machine
 from tests.support.kvctl import run_kvctl
+from tests.support.status import node_row, sample_of
 
 CORES = ("n1", "n1+2", "n1+3")
 
@@ -41,8 +43,8 @@ def sample(at_s, down=()):
     values = {"kv_requests_total": 10 * at_s, "kv_disk_free_bytes": 5e8, "process_resident_memory_bytes": 7}
     series = [("kv_core_up", {"node": node}, node not in down) for node in CORES]
     series += [(name, {"node": node}, values[name]) for name in values for node in CORES if node not in down]
-    scrapes = dict(samples.by_node(machine(down), NodeScrape(Metrics(series))))
-    return ClusterSample(at_s, {"replication": 1}, [machine(down)], [{"id": 0, "leader": "n1+3"}], scrapes)
+    scrapes = dict(samples.by_node(node_row(machine(down)), NodeScrape(Metrics(series))))
+    return sample_of(at_s, {"replication": 1}, [machine(down)], [{"id": 0, "leader": "n1+3"}], scrapes)
 
 
 @pytest.fixture

@@ -17,13 +17,14 @@ from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.server.scrape import fill_quotas
 from kvstore.service.cluster.quotas import quotas_in
 from kvstore.service.diagnosis import checks
-from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
+from kvstore.service.diagnosis.samples import Metrics, NodeScrape
 from kvstore.store.quotas.use import Use
 from kvstore.store.redis.space import prefix_of
 from kvstore.types import NodeId, ShardId
 from tests.sim.stages.redis_stages import OK, RedisScript, multi
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.support.etcd_calls import LocalCall
+from tests.support.status import sample_of
 
 JSON = {"Content-Type": "application/json"}
 WINDOW = 16
@@ -279,7 +280,7 @@ def test_doctor_warns_of_a_nearly_full_quota() -> None:
         for name in (N1, N2, N3):
             fill_quotas(metrics := NodeMetrics(), script.process(name).node)
             scrapes[name] = NodeScrape(Metrics(each[:3] for each in metrics.select(checks.METRICS)))
-        return [each[1:3] for each in checks._quotas(ClusterSample(0.0, {}, [], [], scrapes))]
+        return [each[1:3] for each in checks._quotas(sample_of(0.0, {}, [], [], scrapes))]
 
     assert findings() == []
     _set(script, prefix="app/", max_keys=10)

@@ -23,7 +23,7 @@ def test_a_broken_link_is_not_taken_for_a_dead_node(others, named: str, witness:
     assert found["links"][1:3] == (checks.FAILED, f"no working link between {named}")
     assert found["nodes"].found == "all 3 are up"
     assert not [each for each in found.values() if "recover" in each.next or "start the" in each.next]
-    assert now.cluster["health"] != "ok"
+    assert now.cluster.health != "ok"
     assert links.better_witness(now) == witness
 
 

@@ -9,6 +9,7 @@ import pytest
 
 from kvstore.gateway.tokens import PREFIX, hash_of, parse_record
 from tests.support.live_cluster import Answer, LiveCluster
+from tests.support.status import CLUSTER
 from tests.unit.cli.conftest import Run
 
 
@@ -47,7 +48,7 @@ def test_create_names_what_is_wrong_and_writes_nothing(run: Run, cluster: LiveCl
         refused = run("gateway", "token", "create", *arguments)
         assert (refused.exit_code, refused.stdout) == (2, "")
         assert named in refused.stderr
-    not_upgraded = Answer(200, {"feature_level": 0})
+    not_upgraded = Answer(200, CLUSTER | {"feature_level": 0})
     cluster.before = lambda seen: not_upgraded if seen.target == "/v1/cluster" else None
     refused = run("gateway", "token", "create")
     assert (refused.exit_code, refused.stdout) == (1, "")

@@ -32,6 +32,7 @@ from kvstore.files import OsFile, OsFiles
 from tests.support import scripted_stream
 from tests.support.kvctl import run_kvctl
 from tests.support.scripted_stream import EPOCH_MS, Script, all_restored, restored
+from tests.support.status import CLUSTER
 
 
 @pytest.fixture
@@ -433,8 +434,10 @@ def test_a_cluster_that_replaces_the_followed_one_is_not_written_into_its_archiv
 def test_a_cluster_that_is_being_founded_is_not_taken_for_an_old_one(monkeypatch):
     monkeypatch.setattr(requests, "FOUNDING_PAUSE_S", 0)
     driver = Mock()
-    driver.call.side_effect = [{"feature_level": level, "feature_levels": {"n1": 3}} for level in (0, 0, 3)]
-    assert requests.cluster_of(driver)["feature_level"] == 3
+    driver.call.side_effect = [
+        CLUSTER | {"feature_level": level, "feature_levels": {"n1": 3}} for level in (0, 0, 3)
+    ]
+    assert requests.cluster_of(driver).feature_level == 3
 
 
 def test_an_earlier_feature_level_is_refused_by_name(script, tmp_path):

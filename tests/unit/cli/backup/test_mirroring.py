@@ -16,11 +16,12 @@ from kvstore.cli.global_settings import Settings
 from kvstore.core.backup.mirror import Feeder
 from kvstore.errors import DiskFull
 from kvstore.service.diagnosis import checks
-from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
+from kvstore.service.diagnosis.samples import Metrics, NodeScrape
 from kvstore.store.standby.ops import CutFacts
 from tests.sim.stages.standby import cut
 from tests.support.kvctl import run_kvctl
 from tests.support.scripted_stream import Script
+from tests.support.status import CLUSTER, sample_of
 
 
 def test_the_mirror_never_copies_a_cluster_that_has_replaced_its_source() -> None:
@@ -28,11 +29,11 @@ def test_the_mirror_never_copies_a_cluster_that_has_replaced_its_source() -> Non
 
     def target(call, _):
         if call.target == "/v1/cluster":
-            return {"id": "cc", "feature_level": 3}
+            return CLUSTER | {"id": "cc", "feature_level": 3}
         steps.append(msgspec.msgpack.decode(call.body)["step"])
         return {"done": True, "id": b"s", "epoch": 2, "cut_ms": 1}
 
-    source = SimpleNamespace(call=lambda *_: {"id": next(ids), "name": "paris", "feature_level": 3})
+    source = SimpleNamespace(call=lambda *_: CLUSTER | {"id": next(ids), "name": "paris", "feature_level": 3})
     with pytest.raises(BackupError, match="another cluster answers"):
         Mirror(source, SimpleNamespace(call=target), print, may_recopy=True).run()
     assert steps == ["claim"]
@@ -70,7 +71,7 @@ def test_a_cut_that_a_full_standby_refuses_is_given_up_for_a_newer_one_but_not_f
     [(1.2, "ok", "1 s old"), (600.0, "warning", "600 s old"), (None, "warning", "without a whole cut")],
 )
 def test_the_doctor_names_a_standby_and_warns_of_an_old_cut(lag_s, state, text) -> None:
-    sample = ClusterSample(0.0, {"standby": {"source": "paris", "lag_s": lag_s}}, [], [], {})
+    sample = sample_of(0.0, {"standby": {"source": "paris", "cut_ms": 1, "lag_s": lag_s}}, [], [], {})
     found = checks._serving(sample, sample)
     assert (found.state, "standby of paris" in found.found, text in found.found) == (state, True, True)
 
@@ -81,7 +82,7 @@ def test_the_doctor_of_the_source_warns_if_no_node_knows_of_a_recent_moment(lags
         f"n{each}": NodeScrape(Metrics([("kv_follower_lag_seconds", {"follower": "a"}, each)]))
         for each in lags_s
     }
-    assert [each.state for each in checks._change_readers(ClusterSample(0.0, {}, [], [], scrapes))] == states
+    assert [each.state for each in checks._change_readers(sample_of(0.0, {}, [], [], scrapes))] == states
 
 
 def test_each_side_gets_only_its_own_certificates_and_token(monkeypatch, tmp_path) -> None:

@@ -1,6 +1,7 @@
 """cluster status, node ls, shard ls, shard transfer, explain."""
 
 import json
+import re
 
 import pytest
 
@@ -8,6 +9,7 @@ from kvstore.base.config.settings import PlacementSettings
 from kvstore.cli.cluster import node
 from kvstore.node.features import SUPPORTED
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
+from tests.support.status import CLUSTER, NODE
 from tests.unit.cli.conftest import Run, cluster_of
 
 
@@ -118,17 +120,31 @@ TROUBLE = {"node": "n2", "name": "disk_space", "detail": "nearly full"}
 def test_nodes_that_are_down_or_in_trouble_are_distinguished(run: Run, cluster: LiveCluster) -> None:
     rows = [{"id": "n1", "up": True, "troubles": []}, {"id": "n2", "up": True, "troubles": [TROUBLE]},
             {"id": "n3", "up": False, "troubles": []}]  # fmt: skip
+    rows = [NODE | row for row in rows]
     cluster.before = lambda seen: Answer(200, {"nodes": rows})
     lines = [line.split() for line in run("node", "ls").stdout.splitlines()]
-    assert lines == [
+    assert [[line[0], *line[-2:]] for line in lines] == [
         ["ID", "UP", "TROUBLES"], ["n1", "yes", "-"], ["n2", "yes", "disk_space"], ["n3", "no", "-"]
     ]  # fmt: skip
     assert json.loads(run("node", "ls", "-o", "json").stdout)["nodes"] == rows
 
 
 def test_the_status_reports_what_nodes_say_of_themselves(run: Run, cluster: LiveCluster) -> None:
-    cluster.before = lambda seen: Answer(200, {"health": "degraded", "troubles": [TROUBLE]})
-    assert "troubles  n2 disk_space: nearly full\n" in run("cluster", "status").stdout
+    cluster.before = lambda seen: Answer(200, CLUSTER | {"health": "degraded", "troubles": [TROUBLE]})
+    assert re.search("troubles +n2 disk_space: nearly full\n", run("cluster", "status").stdout)
+
+
+def test_the_status_shows_exactly_the_fields_of_another_release(run: Run, cluster: LiveCluster) -> None:
+    sent = CLUSTER | {"unknown": 7}
+    cluster.before = lambda seen: Answer(200, sent)
+    assert json.loads(run("cluster", "status", "-o", "json").stdout) == sent
+    assert len(run("cluster", "status").stdout.splitlines()) == len(sent)
+
+
+def test_a_malformed_status_is_an_error_that_names_the_field(run: Run, cluster: LiveCluster) -> None:
+    cluster.before = lambda seen: Answer(200, CLUSTER | {"shards": "many"})
+    done = run("cluster", "status")
+    assert (done.exit_code, "$.shards" in done.stderr) == (1, True)
 
 
 @cluster_of(3)

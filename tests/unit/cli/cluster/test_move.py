@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.support.live_cluster import Answer, LiveCluster
+from tests.support.status import CLUSTER, SHARD
 from tests.unit.cli.conftest import Run, cluster_of
 
 COPYING = {"from": "n1", "to": "n4", "step": "copying", "copied_bytes": 5, "total_bytes": 20}
@@ -64,7 +65,7 @@ def test_a_move_need_not_be_waited_for(run: Run, cluster: LiveCluster) -> None:
 
 
 def test_the_list_shows_replicas_that_are_moving(run: Run, cluster: LiveCluster) -> None:
-    cluster.before = lambda seen: Answer(200, {"shards": [shard(("n1", "leader"), moves=[COPYING])]})
+    cluster.before = lambda seen: Answer(200, {"shards": [SHARD | shard(("n1", "leader"), moves=[COPYING])]})
     shown = run("shard", "ls", "-o", "table")
     assert shown.exit_code == 0
     assert "n1>n4 copying 25 %" in shown.stdout
@@ -72,6 +73,6 @@ def test_the_list_shows_replicas_that_are_moving(run: Run, cluster: LiveCluster)
 
 def test_the_status_shows_moves_with_the_time_left(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: Answer(
-        200, {"moving": [{"id": 3, "moves": [COPYING | {"left_ms": 64_200}]}]}
+        200, CLUSTER | {"moving": [{"id": 3, "moves": [COPYING | {"left_ms": 64_200}]}]}
     )
     assert "shard 3 n1>n4 copying 25 % (1:05 left)" in run("cluster", "status", "-o", "table").stdout

@@ -5,13 +5,14 @@ import json
 import pytest
 
 from tests.support.live_cluster import Answer, LiveCluster, Seen
+from tests.support.status import SHARD
 from tests.unit.cli.conftest import Run, cluster_of
 
 STARTED = {"shard": 1, "node": "n1", "replica": "n1/2", "role": "learner"}
 
 
 def rows(*roles: tuple[str, str]) -> Answer:
-    return Answer(200, {"id": 1, "replicas": [{"node": node, "role": role} for node, role in roles]})
+    return Answer(200, SHARD | {"id": 1, "replicas": [{"node": node, "role": role} for node, role in roles]})
 
 
 @pytest.mark.slow

@@ -17,6 +17,7 @@ from kvstore.service.diagnosis import checks as checkup
 from kvstore.service.diagnosis.checks import FAILED, OK, WARNING, Finding
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, quantile
 from tests.support.live_cluster import Answer, LiveCluster
+from tests.support.status import node_row, sample_of
 from tests.unit.cli.conftest import Run, cluster_of
 
 HEALTHY = """
@@ -26,7 +27,7 @@ process_open_fds 100
 process_max_fds 1000
 """
 WAITS = "the split of shard 0 waits for "
-RESERVED = {"id": "n3", "up": False, "state": "joining"}
+RESERVED = node_row({"id": "n3", "up": False, "state": "joining"})
 
 
 def sync_buckets(quick: int, slow: int) -> str:
@@ -56,7 +57,7 @@ def survey(
         "n1": NodeScrape(Metrics.parse(HEALTHY + more)),
         "n2": n2 or NodeScrape(Metrics.parse(HEALTHY), clock_s=clock_s),
     }
-    return ClusterSample(0.0, cluster, rows, [{"id": 0, "leader": "n1", "replicas": replicas}], scrapes)
+    return sample_of(0.0, cluster, rows, [{"id": 0, "leader": "n1", "replicas": replicas}], scrapes)
 
 
 def trouble(name: str) -> dict[str, Any]:
@@ -157,7 +158,7 @@ def test_the_advice_on_a_shard_without_a_leader_names_the_recovery(is_up: bool) 
 def test_a_cluster_with_one_copy_and_three_members_is_told_the_command() -> None:
     small = survey(replication=1)
     assert findings(small, small)["copies"].next.startswith("take backups, or add nodes")
-    grown = small._replace(nodes=[*small.nodes, {"id": "n3", "up": True, "state": "member"}])
+    grown = small._replace(nodes=[*small.nodes, node_row({"id": "n3"})])
     assert findings(grown, grown)["copies"].next == "kvctl cluster set --replication 3"
 
 
@@ -187,7 +188,7 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
         ("copies", WARNING, "one copy", survey(replication=1)),
         ("copies", WARNING, "shard 0 has 2", survey(replication=3)),
         ("replicas", FAILED, "0 n2", survey(role="quarantined")),
-        ("replicas", WARNING, "0 n2", survey(role="learner")),
+        ("replicas", WARNING, "0 n2", survey(role="learner", replication=0)),
         ("put aside", WARNING, "it is so", survey(**trouble("put_aside"))),
         ("state hashes", FAILED, "it is so", survey(**trouble("state_hash"))),
         ("transactions", FAILED, "it is so", survey(**trouble("transactions"))),

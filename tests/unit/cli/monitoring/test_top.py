@@ -7,6 +7,7 @@ import json
 from kvstore.cli.monitoring import top
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
 from tests.support.live_cluster import LiveCluster
+from tests.support.status import sample_of
 from tests.unit.cli.conftest import Run
 
 
@@ -23,9 +24,7 @@ kv_storage_size_bytes{{shard="1"}} 4000
         {"id": 1, "leader": "n1", "term": 2, "applied": applied, "keys": 1},
         {"id": 2, "leader": None, "term": 0, "applied": None, "keys": None},
     ]
-    return ClusterSample(
-        at_s, {}, [{"id": "n2", "up": is_n2_seen}, {"id": "n1", "up": True}], shards, scrapes
-    )
+    return sample_of(at_s, {}, [{"id": "n2", "up": is_n2_seen}, {"id": "n1", "up": True}], shards, scrapes)
 
 
 def test_rates_are_those_since_the_look_before() -> None:

@@ -1,7 +1,8 @@
 from __future__ import annotations
 
+from kvstore.base.encoding.cluster_status import Move
 from kvstore.core.wire.peer import LedShard, SnapshotFetch
-from kvstore.node.moves.progress import Move, moves_of
+from kvstore.node.moves.progress import moves_of
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term
 
 N1, N2, N3, N4, N5 = (NodeId(f"n{number}") for number in range(1, 6))
