@@ -167,12 +167,12 @@ class Opening:
     def _add(self, opened: OpenedReplica) -> None:
         shard, me, core, machine, directory = opened
         limits, reroute = replica_limits(self._config), self._router.dispatch
-        replica = Replica(shard, me, incarnation_of(me), core, machine, directory, limits, reroute)
-        replica.on_seal = partial(self._on_seal, replica.shard)
+        on_seal = partial(self._on_seal, shard)
+        replica = Replica(shard, me, incarnation_of(me), core, machine, directory, limits, reroute, on_seal)
         self._host.add(replica)
         self._scrubber.adopt(replica)
         if replica.machine.seal is not None:
-            replica.on_seal()
+            on_seal()
 
     def _open(
         self,

@@ -33,7 +33,7 @@ class Resting:
     def wake(self, replica: Replica) -> None:
         """End the replica's rest, and give a follower the ticks that it has missed. Call this before passing
         a message or a call to the replica."""
-        since, replica.rests_since = replica.rests_since, None
+        since = replica.end_rest()
         if since is None or self._replicas.get(replica.shard) is not replica:
             return
         self.awake[replica.shard] = replica
@@ -45,7 +45,7 @@ class Resting:
     def hear_leader(self, replica: Replica) -> None:
         """Discard the ticks that the replica has missed, because it has just heard from its leader."""
         if replica.rests_since is not None:
-            replica.rests_since = self._ticks.count
+            replica.rest_from(self._ticks.count)
 
     def after_tick(self) -> None:
         if self._ticks.count < self._next_check:
@@ -54,5 +54,5 @@ class Resting:
             self.wake(replica)
             self._next_check = self._ticks.count + replica.core.settings.rest_ticks
             if replica.is_idle and replica.core.rest():
-                replica.rests_since = self._ticks.count
+                replica.rest_from(self._ticks.count)
                 del self.awake[replica.shard]

@@ -3,7 +3,7 @@
 Each shard has its own clock, by which its keys and leases expire. The leader sends it to its followers. They
 advance it by CLOCK_BOOTTIME, so that a new leader continues from nearly the right time and a failover barely
 moves deadlines. A follower must never be ahead of its leader, so it runs its clock slightly slow
-(`FOLLOWED_PACE`).
+(`replica_clock.py`).
 
 The clock of a newer leader is adopted even if it is lower. That leader may have started slightly behind and
 set deadlines by its own clock. A replica that kept the higher clock would later expire them early.

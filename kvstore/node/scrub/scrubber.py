@@ -46,7 +46,7 @@ class Scrubber:
     def adopt(self, replica: Replica) -> None:
         """Restore the damage that was recorded for a newly opened replica. It counts as damaged until a scrub
         finds it intact."""
-        replica.damage = self.findings.of(replica).damage
+        replica.restore_damage(self.findings.of(replica).damage)
         if replica.damage is not None:
             self.suspect(replica)
 
@@ -133,7 +133,7 @@ class Scrubber:
             replica.note_damage(damage)
         elif known is not None and not replica.has_failed_read:
             log.warning("shard=%d replica=%s is intact again", replica.shard, replica.me)
-            replica.damage = None
+            replica.note_intact()
         finding = self.findings.of(replica)
         finding.since_s, finding.is_scrubbed = runtime.wall_s(), True
         self._save(replica)

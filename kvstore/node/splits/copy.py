@@ -137,7 +137,7 @@ class Copy:
 
     def _become_ready(self) -> None:
         self.step = Step.READY
-        self.parent.is_ready_to_seal = True
+        self.parent.note_halves(are_ready=True)
         self.advance()
 
     def _become_finished(self) -> None:
@@ -181,7 +181,7 @@ class Copy:
         # While the halves are still being opened, the caller cannot have taken either.
         unused = self.halves if self.step is Step.OPENING else tuple(self.engines)
         self.step = Step.ENDED
-        self.parent.is_ready_to_seal = False
+        self.parent.note_halves(are_ready=False)
         if self._copier is not None:
             self._copier.stop()
 

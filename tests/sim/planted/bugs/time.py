@@ -7,7 +7,7 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.node.leases.ends import LeaseEnds
-from kvstore.node.replication import replica
+from kvstore.node.replication import replica_clock
 from kvstore.node.replication.read_waiters import ReadWaiters
 from kvstore.node.replication.replica import Replica
 from kvstore.node.watch import positions
@@ -52,10 +52,10 @@ def idle_time_forgotten() -> Iterator[None]:
     run_clock = Replica.run_clock
 
     def anew(self: Replica, now: float) -> None:
-        was = self.clock_term
+        was = self._clock._term
         run_clock(self, now)
-        if self.led_term is not None and self.clock_term != was:
-            self._set_clock(self.machine.clock_ms, self.led_term, now)
+        if self.led_term is not None and self._clock._term != was:
+            self._clock._set(self.machine.clock_ms, self.led_term, now)
 
     with patch.object(Replica, "run_clock", anew):
         yield
@@ -68,7 +68,7 @@ def idle_time_forgotten() -> Iterator[None]:
     sign="s early",
 )
 def quick_crystal_believed() -> Iterator[None]:
-    with patch.object(replica, "FOLLOWED_PACE", 1000):
+    with patch.object(replica_clock, "FOLLOWED_PACE", 1000):
         yield
 
 

@@ -14,7 +14,8 @@ import pytest
 from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.leases import expiry as node_expiry
 from kvstore.node.replication.calls import Call, ReadAnswer
-from kvstore.node.replication.replica import FOLLOWED_PACE, Replica
+from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.replica_clock import FOLLOWED_PACE
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.store import commands, deadlines, expiry
 from kvstore.store.format import keys
@@ -223,7 +224,7 @@ def _go_by_the_highest_clock(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(Replica, "hear_clock", hear)
     patch.setattr(Replica, "run_clock", run)
-    patch.setattr("kvstore.node.replication.replica.FOLLOWED_PACE", 1000)
+    patch.setattr("kvstore.node.replication.replica_clock.FOLLOWED_PACE", 1000)
 
 
 @pytest.mark.slow

@@ -69,11 +69,11 @@ class TestFlushing:
         maintained.fill(3)
         applied = maintained.replica.machine.applied
         maintained.maintenance.flush(maintained.replica)
-        assert maintained.replica.is_flushing
+        assert maintained.maintenance.flushing
         assert maintained.replica.machine.durable_applied < applied
         maintained.group.run(0.1)
         assert maintained.replica.machine.durable_applied == applied
-        assert (maintained.replica.is_flushing, maintained.replica.unflushed_bytes) == (False, 0)
+        assert (maintained.maintenance.flushing, maintained.replica.unflushed_bytes) == (set(), 0)
 
     def test_filling_buffers_flush_the_tablets_that_have_waited_longest(self) -> None:
         maintained = MaintainedNode(shards=4)
@@ -143,7 +143,7 @@ class TestFlushing:
         failing_flush(maintained.replica, DiskFull("no space"))
         maintained.flush()
         assert maintained.replica.unflushed_bytes == unflushed
-        assert not maintained.replica.is_flushing
+        assert not maintained.maintenance.flushing
         assert not maintained.node.fatal
         del maintained.replica.machine.flush
         maintained.flush()

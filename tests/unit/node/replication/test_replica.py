@@ -144,8 +144,8 @@ class TestWrites:
 
     def test_the_entry_carries_the_shard_clock_that_goes_on_from_the_election(self) -> None:
         desk = Desk()
-        desk.replica.clock_base_ms, desk.replica.clock_base_at = 5_000, 100.0
-        desk.replica.led_term = desk.replica.clock_term = desk.core.term
+        desk.replica._clock._base_ms, desk.replica._clock._base_at = 5_000, 100.0
+        desk.replica.led_term = desk.replica._clock._term = desk.core.term
         _call, caller = desk.write(put())
         desk.replica.propose_queue(101.25)
         desk.take()
@@ -310,7 +310,7 @@ class TestApplying:
 
     def test_the_core_learns_the_clock_that_votes_will_carry(self) -> None:
         desk = Desk()
-        desk.replica.clock_base_ms = 77_000
+        desk.replica._clock._base_ms = 77_000
         desk.write(put())
         desk.replica.propose_queue(0.0)
         desk.take()

@@ -7,7 +7,7 @@ import pytest
 from kvstore.core.raft.messages import VoteReply
 from kvstore.core.wal import ClockRecord
 from kvstore.core.wire.peer import NodeHeartbeat, RaftMessages
-from kvstore.node.replication.replica import FOLLOWED_PACE
+from kvstore.node.replication.replica_clock import FOLLOWED_PACE
 from kvstore.node.replication.shard_clocks import HEARD_FOR_S, LOG_EVERY_S, SEND_ALL_EVERY
 from kvstore.store import commands
 from kvstore.types import ShardId, Term
@@ -44,7 +44,7 @@ def test_a_follower_that_knows_nothing_hears_the_clock_in_the_next_beat() -> Non
     group = _with_a_deadline()
     group.run(100.0)
     follower = group[N2].replica()
-    follower.clock_base_ms, follower.core.clock_ms = 0, 0
+    follower._clock._base_ms, follower.core.clock_ms = 0, 0
     group.run(0.25)
     assert 0 <= _clock(group[N1]) - _clock(group[N2]) < 20
 
