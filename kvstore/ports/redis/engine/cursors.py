@@ -53,8 +53,9 @@ class Walk(Struct, frozen=True):
         return cls(database, layout.KEYS, KEY_SEGMENTS, is_brief=True)
 
     @classmethod
-    def of_members(cls, database: Database, header: Collection) -> "Walk":
-        return cls(database, header.members, min(1 + header.removed // _REMOVED_PER_SEGMENT, _SEGMENTS_MAX))
+    def of_members(cls, database: Database, header: Collection, is_brief: bool = False) -> "Walk":
+        segments = min(1 + header.removed // _REMOVED_PER_SEGMENT, _SEGMENTS_MAX)
+        return cls(database, header.members, segments, is_brief)
 
     def pages(self, start: int = 0, end: int = HASHES, rows_max: int = PAGE_ROWS_MAX) -> Iterator[list[Row]]:
         """Yields pages of the rows with `start <= hash < end`. A page may be empty.

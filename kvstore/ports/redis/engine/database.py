@@ -223,8 +223,8 @@ class Database:
 
     # Records
 
-    def get(self, key: bytes) -> bytes | None:
-        record = self.records.get(key)
+    def get(self, key: bytes, is_brief: bool = False) -> bytes | None:
+        record = self.records.get(key, is_brief)
         self.work += 1 if record is None else 1 + len(record[0]) // UNIT_BYTES
         return None if record is None else record[0]
 

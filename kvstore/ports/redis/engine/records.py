@@ -26,8 +26,8 @@ class Records(Protocol):
         """The Unix time that corresponds to `now_ms`."""
 
     def get(self, key: bytes, is_brief: bool = False, /) -> Record | None:
-        """Returns a key's record. With `is_brief`, here and in `scan`, a value may be cut after its `Kind`
-        and a collection's id."""
+        """Returns a key's record. With `is_brief`, here and in `scan`, a value may be cut to the length of
+        a `Kind` and a collection's id."""
 
     def scan(
         self, start: bytes, end: bytes, limit: int, reverse: bool = False, is_brief: bool = False, /

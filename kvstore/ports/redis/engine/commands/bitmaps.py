@@ -114,7 +114,7 @@ def bitop(database: Database, arguments: Arguments) -> Work[Reply]:
     if not length:
         database.remove(target)
         return 0
-    if old := database.find(target):
+    if old := database.find(target, is_brief=True):
         database.replace(target, old[0])
     database.store_string(target, b"".join(pieces), None)
     return length

@@ -43,7 +43,7 @@ def hmset(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("hsetnx", 4, "write")
 def hsetnx(database: Database, arguments: Arguments) -> Work[Reply]:
-    return 0 if hget(database, arguments) is not None else (yield from hset(database, arguments))
+    return 0 if hexists(database, arguments) else (yield from hset(database, arguments))
 
 
 @command("hget", 3, "readonly")
@@ -66,7 +66,8 @@ def hmget(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("hexists", 3, "readonly")
 def hexists(database: Database, arguments: Arguments) -> Reply:
-    return int(hget(database, arguments) is not None)
+    header = database.collection(arguments[0], Kind.HASH)
+    return int(_read(database, header, arguments[1], is_brief=True) is not None)
 
 
 @command("hstrlen", 3, "readonly")
@@ -88,7 +89,7 @@ def hdel(database: Database, arguments: Arguments) -> Work[Reply]:
     count = 0
     for field in arguments[1:]:
         key = header.members + layout.hashed(field)
-        if database.get(key) is not None:
+        if database.get(key, is_brief=True) is not None:
             database.delete(key)
             count += 1
         yield from database.pace()
@@ -128,7 +129,7 @@ def hgetall(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("hkeys", 2, "readonly")
 def hkeys(database: Database, arguments: Arguments) -> Work[Reply]:
-    return (yield from _read_all(database, arguments[0], lambda field, _: (field,)))
+    return (yield from _read_all(database, arguments[0], lambda field, _: (field,), is_brief=True))
 
 
 @command("hvals", 2, "readonly")
@@ -177,15 +178,17 @@ def hrandfield(database: Database, arguments: Arguments) -> Work[Reply]:
     return Pairs(picked) if has_values else picked
 
 
-def _read(database: Database, header: Collection | None, field: bytes) -> bytes | None:
-    stored = None if header is None else database.get(header.members + layout.hashed(field))
+def _read(
+    database: Database, header: Collection | None, field: bytes, is_brief: bool = False
+) -> bytes | None:
+    stored = None if header is None else database.get(header.members + layout.hashed(field), is_brief)
     return None if stored is None else stored[_NUMBER_BYTES:]
 
 
 def _write(database: Database, header: Collection, field: bytes, value: bytes) -> None:
     database.check_member(field)
     key = header.members + layout.hashed(field)
-    stored = database.get(key) if header.size else None
+    stored = database.get(key, is_brief=True) if header.size else None
     if stored is None:
         header.size += 1
         header.last += 1
@@ -198,13 +201,13 @@ def _field_and_value(field: bytes, stored: bytes) -> tuple[bytes, bytes]:
 
 
 def _read_all(
-    database: Database, name: bytes, render: Callable[[bytes, bytes], Arguments]
+    database: Database, name: bytes, render: Callable[[bytes, bytes], Arguments], is_brief: bool = False
 ) -> Work[list[bytes]]:
     header = database.collection(name, Kind.HASH)
     if header is None:
         return []
     database.count_reply(0, header.size)
-    walk = Walk.of_members(database, header)
+    walk = Walk.of_members(database, header, is_brief)
     is_ordered = header.size <= _ORDERED_SIZE_MAX
     numbered: list[tuple[bytes, Arguments]] = []
     found: list[bytes] = []
@@ -227,7 +230,7 @@ def _read_all(
 def _some_fields(database: Database, header: Collection, count: int) -> Work[list[bytes]]:
     """Returns at least `count` fields, or all if there are fewer, by scanning from a random position."""
     count = min(max(count, _RANDOM_CANDIDATES), header.size)
-    walk = Walk.of_members(database, header)
+    walk = Walk.of_members(database, header, is_brief=True)
     fields: list[bytes] = []
     size_bytes = 0
     for rows in walk.pages_from_anywhere(_RANDOM_CANDIDATES):

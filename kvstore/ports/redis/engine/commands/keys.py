@@ -88,7 +88,7 @@ def copy(database: Database, arguments: Arguments) -> Work[Reply]:
     if source == target:
         raise CommandError("ERR source and destination objects are the same")
     record = database.find(source)
-    if record is None or (not may_replace and database.find(target)):
+    if record is None or (not may_replace and database.find(target, is_brief=True)):
         return 0
     if record[0][0] == Kind.STRING:
         _overwrite(database, target, record, may_replace=True)

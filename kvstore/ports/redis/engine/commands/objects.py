@@ -115,19 +115,19 @@ def _group_bytes(database: Database, header: Collection) -> Work[int]:
 
 @command("object|encoding", 3, "readonly", _KEY)
 def encoding(database: Database, arguments: Arguments) -> Reply:
-    record = database.find(arguments[0])
+    record = database.find(arguments[0], is_brief=True)
     return None if record is None else _ENCODINGS[Kind(record[0][0])]
 
 
 @command("object|refcount", 3, "readonly", _KEY)
 def reference_count(database: Database, arguments: Arguments) -> Reply:
-    return None if database.find(arguments[0]) is None else 1
+    return None if database.find(arguments[0], is_brief=True) is None else 1
 
 
 def _register_untracked(name: str, what: str) -> None:
     @command(f"object|{name}", 3, "readonly", _KEY)
     def untracked(database: Database, arguments: Arguments) -> Reply:
-        if database.find(arguments[0]) is None:
+        if database.find(arguments[0], is_brief=True) is None:
             return None
         raise CommandError(f"ERR OBJECT {name.upper()} is not supported: this port does not track {what}")
 

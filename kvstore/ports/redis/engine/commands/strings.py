@@ -52,12 +52,12 @@ def get(database: Database, arguments: Arguments) -> bytes | None:
 def set_(database: Database, arguments: Arguments) -> Reply:
     name, value = arguments[:2]
     if len(arguments) == 2:
-        _replace(database, name, database.find(name), value, None)
+        _replace(database, name, database.find(name, is_brief=True), value, None)
         return OK
     options = _parse_options(arguments[2:], (b"nx", b"xx", b"get", b"keepttl"))
     deadline_ms = options.deadline_ms(database, "set")
     answer = get(database, arguments) if options.wants_old else None
-    old = database.find(name)
+    old = database.find(name, is_brief=True)
     if options.condition == (b"xx" if old is None else b"nx"):
         return answer
     if old is not None and options.expiry == b"keepttl":
@@ -78,7 +78,7 @@ def setex(database: Database, arguments: Arguments, in_ms: bool = False) -> Repl
     name, time, value = arguments
     form = deadlines.MILLISECONDS if in_ms else deadlines.SECONDS
     deadline_ms = form.deadline_ms(database.records, time, "psetex" if in_ms else "setex")
-    _replace(database, name, database.find(name), value, deadline_ms)
+    _replace(database, name, database.find(name, is_brief=True), value, deadline_ms)
     return OK
 
 
@@ -140,7 +140,7 @@ def msetnx(database: Database, arguments: Arguments) -> Work[Reply]:
     if len(arguments) % 2:
         raise wrong_arity("msetnx")
     for name in arguments[::2]:
-        if database.find(name):
+        if database.find(name, is_brief=True):
             return 0
         yield from database.pace()
     yield from mset(database, arguments)

@@ -399,7 +399,7 @@ class Executor:
             # Read the key, because all keys read are checked for changes again at commit. Reading also
             # deletes the key if it has expired, which counts as a change below.
             database.written_bytes = 0
-            database.find(watch.key)
+            database.find(watch.key, is_brief=True)
             key = watch.key if self._database_number == NATIVE_DB else layout.key_of(watch.key)
             if overlay.snapshot.has_changed(overlay.stored_key(key), watch.revision):
                 return encode(NULL_ARRAY, database.protocol)
