@@ -153,7 +153,7 @@ def _clear_dead(batch: WriteBatch, op: ClearDead) -> Steps[Result]:
             if op.puts_back:
                 queue.schedule(item_id, 0)
             else:
-                byte_count += len(queue.read(queue.keys.item(item_id)) or b"")
+                byte_count += queue.item_bytes(item_id)
                 queue.delete(item_id, None)
             if batch.spend():
                 yield
@@ -171,7 +171,7 @@ def _purge(batch: WriteBatch, op: Purge) -> Steps[Result]:
         for due_ms, item_id in doomed[:PURGED_MAX]:
             if byte_count >= mvcc.RANGE_BYTES_MAX:
                 break
-            count, byte_count = count + 1, byte_count + len(queue.read(queue.keys.item(item_id)) or b"")
+            count, byte_count = count + 1, byte_count + queue.item_bytes(item_id)
             queue.delete(item_id, due_ms)
             if count > len(held) + len(fresh):
                 queue.forget_death(item_id)

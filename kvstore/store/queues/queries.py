@@ -8,7 +8,7 @@ from typing import Final
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
-from kvstore.store.format.records import NO_ATTRIBUTES, Attributes, Meta
+from kvstore.store.format.records import Meta
 from kvstore.store.ops import Count, Packed
 from kvstore.store.queries import Query, since_level
 from kvstore.store.queues.layout import Death, Hold, Layout, Summary, decoded, due_parts, id_in, put_at_ms
@@ -45,17 +45,18 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         layout, found = Layout(self.name), FrontAnswer()
-        summary = decoded(_read(engine, layout.summary)[0], Summary) or Summary(0, 0)
+        summary = decoded(_read(engine, layout.summary), Summary) or Summary(0, 0)
         due = [each for each in self._due(engine, layout, summary) if not each.hold.is_last]
         if due:
             found.due_ms = due[0].hold.due_ms
         if summary.fresh_count > 0:
             found.item_id = summary.first_id
-            found.put_at_ms = put_at_ms(_read(engine, layout.item(summary.first_id))[1])
+            if head := engine.get(keys.HEAD + layout.item(summary.first_id)):
+                found.put_at_ms = put_at_ms(records.attributes_of(head))
         if chosen := next_due(summary, due):
             found.item_id, found.deliveries = chosen.item_id, chosen.hold.deliveries
         if self.with_value and found.item_id is not None:
-            found.value = _read(engine, layout.item(found.item_id))[0]
+            found.value = _read(engine, layout.item(found.item_id))
         return found.as_list()
 
     def _due(self, engine: Engine, layout: Layout, summary: Summary) -> Iterator[Due]:
@@ -63,7 +64,7 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
             return
         start, end = (keys.HEAD + layout.due(due_ms) for due_ms in (summary.floor_ms, self.clock_ms + 1))
         for _, item_id in [due_parts(key) for key, _ in islice(engine.scan(start, end), LOOKED_AT_MAX)]:
-            if hold := decoded(_read(engine, layout.hold(item_id))[0], Hold):
+            if hold := decoded(_read(engine, layout.hold(item_id)), Hold):
                 yield Due(item_id, hold)
 
 
@@ -107,13 +108,13 @@ class DeadLetters(Query[DeadPage], frozen=True, tag="queue_dead"):
         found = list(islice(engine.scan(start, end), DEAD_LISTED_MAX + 1))
         for key, head in found[:DEAD_LISTED_MAX]:
             death = decoded(records.value_and_attributes(head, engine)[0], Death) or Death(0, "")
-            value = _read(engine, layout.item(id_in(key)))[0] or b""
+            value = _read(engine, layout.item(id_in(key))) or b""
             rows.append(DeadRow(id_in(key), death.deliveries, death.error, value).as_list())
             if (byte_count := byte_count + len(value)) >= DEAD_LISTED_BYTES_MAX:
                 break
         return DeadPage(rows, len(rows) < len(found)).as_list()
 
 
-def _read(engine: Engine, key: bytes) -> tuple[bytes | None, Attributes]:
+def _read(engine: Engine, key: bytes) -> bytes | None:
     head = engine.get(keys.HEAD + key)
-    return (None, NO_ATTRIBUTES) if head is None else records.value_and_attributes(head, engine)
+    return None if head is None else records.value_and_attributes(head, engine)[0]

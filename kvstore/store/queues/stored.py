@@ -95,6 +95,10 @@ class StoredQueue:
     def write(self, key: bytes, value: bytes | None) -> None:
         _write(self.batch, key, value)
 
+    def item_bytes(self, item_id: int) -> int:
+        head = self.batch.head(keys.HEAD + self.keys.item(item_id))
+        return 0 if head is None else records.value_bytes(head)
+
     def hold(self, item_id: int) -> Hold | None:
         return decoded(self.read(self.keys.hold(item_id)), Hold)
 
