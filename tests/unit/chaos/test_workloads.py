@@ -49,3 +49,22 @@ def test_payments_must_equal_the_orders(totals: tuple[int, int], count: int) -> 
     workload, end = WORKLOADS["payments"](), Operation(0, "totals", "", outcome="ok", result=totals)
     assert len(workload.check([*orders, end])) == count
     assert workload.doubts(orders)
+
+
+@pytest.mark.parametrize(
+    ("kind", "key", "right", "wrong"),
+    [
+        ("count", "f/", {"count": 1}, {"count": 2}),
+        ("touch", "f/1", False, True),
+        ("touch", "f/2", True, False),
+    ],
+)
+def test_counts_and_touches_must_match_the_writes(kind: str, key: str, right: object, wrong: object) -> None:
+    writes = [
+        Operation(0, *each, outcome="ok") for each in (("put", "f/1"), ("put", "f/2"), ("delete", "f/1"))
+    ]
+    good, bad = (Operation(0, kind, key, outcome="ok", result=result) for result in (right, wrong))
+    workload = WORKLOADS["touch"]()
+    assert not workload.check([*writes, good])
+    assert workload.check([*writes, bad])
+    assert not workload.check([*writes, Operation(0, "put", "f/3"), bad])
