@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from itertools import islice
 from typing import Final
 
 from kvstore.store.engine.interface import Engine
@@ -10,7 +11,7 @@ from kvstore.store.etcd import selection
 from kvstore.store.etcd.space import PREFIX, KeyValue, row_of, stored_range
 from kvstore.store.etcd.tree import Range
 from kvstore.store.format import keys
-from kvstore.store.format.records import HAS_REFERENCE, NO_VALUES, Meta
+from kvstore.store.format.records import HAS_REFERENCE, NO_VALUES, Meta, whole_bytes
 from kvstore.store.kv import history
 from kvstore.store.kv.counts import count_at
 from kvstore.store.ops import Packed
@@ -29,6 +30,7 @@ class Pages:
 
     def __init__(self, engine: Engine, meta: Meta, *, is_first: bool = False) -> None:
         self._cost_max = min(FIRST_PAGE_COST_MAX, PAGE_COST_MAX) if is_first else PAGE_COST_MAX
+        self._is_first = is_first
         self._engine = engine
         self._meta = meta
         self._reader = history.Reader(engine)
@@ -45,6 +47,9 @@ class Pages:
         needed = selection.rows_needed(request)
         if not needed and request.range_end and (total := self._count(start, end, revision)) is not None:
             return [newest, [], total, None]
+        is_from_end = self._is_first and revision == newest and selection.takes_last_keys(request)
+        if is_from_end and (response := self._last_keys(request, start, end)):
+            return response
         found: Iterable[tuple[bytes, bytes | None]]
         if start == end:
             found = ()
@@ -73,6 +78,20 @@ class Pages:
                 rest = key[len(PREFIX) :] + b"\x00"
                 break
         return [newest, selection.candidates(request, rows), count, rest]
+
+    def _last_keys(self, request: Range, start: bytes, end: bytes) -> Packed | None:
+        """Reads a range from its end. Returns None without a key index, or if one page is too small."""
+        engine, newest = self._engine, self._meta.revision
+        if (total := self._count(start, end, newest)) is None:
+            return None
+        needs_values, rows, cost = selection.needs_values(request), [], 0
+        heads = engine.scan(keys.HEAD + start, keys.HEAD + end, reverse=True)
+        for key, head in islice(heads, min(request.limit + 1, total)):
+            cost += 1 + (len(key) + (whole_bytes(head) if needs_values else len(head))) // BYTES_PER_COST
+            if cost > self._cost_max:
+                return None
+            rows.append(row_of(key[1:], head, engine if needs_values else NO_VALUES))
+        return [newest, selection.candidates(request, rows[::-1]), total, None]
 
     def _count(self, start: bytes, end: bytes, revision: int) -> int | None:
         total = count_at(self._engine, self._meta, self._count_reader, start, end, revision)

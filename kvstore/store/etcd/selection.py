@@ -94,6 +94,12 @@ def is_in_key_order(request: Range) -> bool:
     return request.sort_target == BY_KEY and request.sort_order != DESCENDING
 
 
+def takes_last_keys(request: Range) -> bool:
+    """Whether only the last `limit` keys can be in the answer."""
+    is_reversed = request.sort_target == BY_KEY and request.sort_order == DESCENDING
+    return is_reversed and request.limit > 0 and not request.count_only and not has_filters(request)
+
+
 def order_of(request: Range) -> tuple[Callable[[Packed], Any], bool]:
     """The key to sort rows by, and whether the order is reversed."""
     return _SORT_KEYS[request.sort_target], request.sort_order == DESCENDING
