@@ -1,0 +1,1 @@
+"""The test of growth: a request costs what its answer needs, whatever else the store holds or once held."""
