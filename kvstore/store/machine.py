@@ -114,10 +114,8 @@ class Machine:
         )
         self._history_size = records.history_size_of(engine.get(keys.HISTORY_SIZE))
         self._may_need_separation = True
-        self._moved_bytes = 0
         self.outdated_bytes = 0
-        """The bytes of obsolete heads that moving large values out has left in the files. It is set once all
-        values are moved."""
+        """The size of the old copies that `SeparateValues` has left in the files since the last rewrite."""
         self.is_empty = meta is None
         self._meta = Meta() if meta is None else Meta.unpack(meta)
         self.fleeting = FleetingKeys(self._meta.revision)
@@ -358,9 +356,7 @@ class Machine:
         self.limits, self._history_size = batch.limits, batch.history_size
         if batch.wants_separation:
             self._may_need_separation = True
-            self._moved_bytes += sum(len(pending[key] or b"") for key in pending if key[:1] == keys.VALUE)
-            if pending.get(keys.SEPARATION) == keys.HEAD_END:
-                self.outdated_bytes = self._moved_bytes
+            self.outdated_bytes += sum(len(pending[key] or b"") for key in pending if key[:1] == keys.VALUE)
         self.is_empty = False
         self.written = pending if self.keeps_written else _NOTHING
         self._heads.settle(len(pending), batch.large_heads)

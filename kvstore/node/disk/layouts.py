@@ -29,9 +29,10 @@ WRITE_S: Final = 5.0
 
 
 class Layouts:
-    def __init__(self, host: Host, history_bytes: int) -> None:
+    def __init__(self, host: Host, history_bytes: int, free_bytes_min: int) -> None:
         self._host = host
         self._history_bytes = history_bytes
+        self._free_bytes_min = free_bytes_min
         self._is_busy = False
 
     def sweep(self) -> None:
@@ -60,8 +61,10 @@ class Layouts:
             return BoundHistory(self._history_bytes)
         if host.full_nodes:
             return None
+        # A moved value takes its space twice until the next rewrite, which must not fill a disk.
+        has_room = host.disk_guard is None or host.disk_guard.has_room_to_copy(self._free_bytes_min)
         try:
-            if machine.needs_separation():
+            if has_room and machine.needs_separation():
                 return SeparateValues()
         except Fatal as error:
             replica.read_failed(error)

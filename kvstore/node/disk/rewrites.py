@@ -117,13 +117,14 @@ class Rewrites:
         """Flush and rewrite the replica's tablet. Return what went wrong, or ""."""
         machine, runtime = replica.machine, self._host.runtime
         state, start = _State.of(machine), b""
+        rewrite_from = partial(machine.engine.rewrite, drops_overwritten=machine.outdated_bytes > 0)
         machine.outdated_bytes = 0
         try:
             if self._is_open(replica, machine):
                 await in_thread(runtime, machine.flush(), lane="store")
             # Rewrite in pieces, because flushing and closing any tablet need the same thread.
             while self._is_open(replica, machine):
-                following = await in_thread(runtime, partial(machine.engine.rewrite, start), lane="store")
+                following = await in_thread(runtime, partial(rewrite_from, start), lane="store")
                 if following is None:
                     break
                 start = following

@@ -101,6 +101,10 @@ class DiskGuard:
         self._credits[node] = _Credit(allowance, self._host.runtime.now(), left_bytes)
         self.update()
 
+    def has_room_to_copy(self, byte_count: int) -> bool:
+        """Whether this leader's share of the free space has this many bytes, on every node."""
+        return all(each.allowance.delete_bytes_max >= byte_count for each in self._credits.values())
+
     def forget(self, node: NodeId) -> None:
         self._credits.pop(node, None)
 

@@ -67,9 +67,11 @@ class Engine(Protocol):
 
     def flush(self) -> None: ...
 
-    def rewrite(self, start: bytes) -> bytes | None:
+    def rewrite(self, start: bytes, drops_overwritten: bool = False) -> bytes | None:
         """Removes deleted records from a piece of the files, which begins at the key `start`.
-        Returns the start of the next piece, or None after the last. Call `flush` before the first piece."""
+        Returns the start of the next piece, or None after the last. Call `flush` before the first piece.
+
+        With `drops_overwritten` it also removes the old copies of records that were written again."""
         ...
 
     def deleted_share(self) -> float:

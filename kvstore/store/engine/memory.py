@@ -74,7 +74,7 @@ class MemoryEngine:
     def flush(self) -> None:
         self._save(self.directory)
 
-    def rewrite(self, start: bytes) -> bytes | None:
+    def rewrite(self, start: bytes, drops_overwritten: bool = False) -> bytes | None:
         """Does nothing, because each flush rewrites the whole file."""
         return None
 

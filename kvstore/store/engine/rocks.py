@@ -191,16 +191,17 @@ class RocksEngine:
         except Exception as error:
             raise _translated(error, f"cannot flush tablet {self.directory}") from error
 
-    def rewrite(self, start: bytes) -> bytes | None:
+    def rewrite(self, start: bytes, drops_overwritten: bool = False) -> bytes | None:
         """Compacts one table that has deletions, together with the tables below it. Their live records take
-        twice their space until the call ends, so one call does no more."""
+        twice their space until the call ends, so one call does no more. With `drops_overwritten`, tables
+        without deletions are compacted too."""
         try:
             # Include tables without counts: RocksDB may not know them for tables from before the database was
             # opened.
             tables = [
                 each
                 for each in self._database.live_files()
-                if each["num_deletions"] or not each["num_entries"]
+                if drops_overwritten or each["num_deletions"] or not each["num_entries"]
             ]
             if not start and (newest := next((each for each in tables if each["level"] == 0), None)):
                 # The tables of level 0 span nearly all keys. This sorts them into narrow ones.

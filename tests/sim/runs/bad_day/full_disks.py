@@ -74,7 +74,7 @@ class LazyEngine(MemoryEngine):
         names = self._files.list(self.directory) if self._files.exists(self.directory) else []
         return [join(self.directory, name) for name in names if name.startswith("dead-")]
 
-    def rewrite(self, start: bytes) -> bytes | None:
+    def rewrite(self, start: bytes, drops_overwritten: bool = False) -> bytes | None:
         for path in self._dead_files():
             self._files.remove(path)
         return None

@@ -74,3 +74,18 @@ def test_commands_on_names_read_no_large_value():
     names = b"*1\r\n" + bulk("page")
     assert replies == [b"*2\r\n" + bulk("0") + names, names, b":1\r\n", b":-1\r\n", b"+string\r\n", OK]
     assert not [call for call in get.call_args_list if call.args[0].startswith(keys.VALUE)]
+
+
+def test_values_move_only_while_all_disks_have_room_and_their_old_copies_are_dropped():
+    script = RedisScript()
+    files, engine = script.cluster.machines[N2].files, script.machine().engine
+    files.capacity_bytes = script.cluster.config.storage.free_bytes_min * 3 // 2
+    script.run(3)
+    assert script.say(N1, f"SET page {LARGE * 60}") == OK
+    script.run(3)
+    assert script.machine().needs_separation()
+    files.capacity_bytes = None
+    with patch.object(engine, "rewrite", wraps=engine.rewrite) as rewrite:
+        script.run_until(lambda: rewrite.called, 120.0, "the files are rewritten")
+    rewrite.assert_called_with(b"", drops_overwritten=True)
+    assert not script.machine().needs_separation()

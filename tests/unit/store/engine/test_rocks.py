@@ -278,6 +278,17 @@ def test_a_rewrite_goes_in_pieces_and_drops_the_deleted_records(engines, tmp_pat
     assert _table_bytes(tmp_path / "t") < 40_000
 
 
+def test_a_rewrite_can_drop_overwritten_records(engines, tmp_path) -> None:
+    engine, start = engines.open(str(tmp_path / "t")), b""
+    for length in (5000, 10):
+        engine.write({b"%03d" % number: os.urandom(length) for number in range(100)})
+        engine.flush()
+    while start is not None:
+        start = engine.rewrite(start, drops_overwritten=True)
+    engine.close()
+    assert _table_bytes(tmp_path / "t") < 40_000
+
+
 @pytest.mark.slow
 def test_a_checkpoint_beside_flushes_and_compactions_is_whole_without_the_bindings(engines, tmp_path):
     engine, is_over = engines.open(str(tmp_path / "t")), threading.Event()
