@@ -16,7 +16,7 @@ import pytest
 from kvstore.errors import InvalidArgument
 from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.handlers import kv
-from kvstore.ports.etcd.service import checks
+from kvstore.ports.etcd.service import checks, renewals
 from kvstore.store import StoreLimits, commands
 from kvstore.store.etcd import evaluation, pages, selection
 from kvstore.store.etcd.space import PREFIX
@@ -103,6 +103,8 @@ def passes_etcds_check(request):
 
 def compare(seed, step_count, directory, monkeypatch):
     """Odd seeds read every range in tiny pages. The shards split twice, and slowly build a key index."""
+    # The clock of this node stands still, so a keepalive cannot wait for others.
+    monkeypatch.setattr(renewals, "WAIT_S", 0)
     if seed % 2:
         monkeypatch.setattr(pages, "PAGE_COST_MAX", 2)
     node = EtcdNode(shard_count=1, store=StoreLimits(history_revisions=0))
