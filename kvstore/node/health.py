@@ -225,11 +225,8 @@ class Health:
             if self._router.shard_map.is_sealed(shard):
                 continue
             if replica.has_applied_all:
-                self._opening.first_replicas.discard(
-                    (shard, replica.me)
-                    # This replica leads, so it has caught up. `lag` notices that only at the next
-                    # tick.
-                )
+                # This replica leads, so it has caught up. `lag` notices that only at the next tick.
+                self._opening.first_replicas.discard((shard, replica.me))
             has_leader = now - lag.heard_at < JOIN_S or (core.is_leader and self._is_joining())
             if (
                 replica.machine.applied < lag.first_commit

@@ -24,7 +24,7 @@ class Word(NamedTuple):
     """The word with its quotes and escapes resolved."""
     typed: str
     lacks: str
-    """What the line lacks to complete this word, such as a closing quote. Empty if the word is complete."""
+    """The error if the line ends inside this word, like "no closing quotation". Otherwise empty."""
 
 
 def split(line: str) -> Iterator[Word]:

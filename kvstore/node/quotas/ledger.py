@@ -39,8 +39,8 @@ class UseSurvey(NamedTuple):
 
 class QuotaLedger:
     def __init__(self, name: str, quota: Quota, share: float) -> None:
-        """`share` is the fraction of the quota's keys that hash to this shard. If it is 1, other shards need
-        not be asked."""
+        """`share` is this shard's fraction of the hash tokens, or 1 if all keys of the quota are in this
+        shard. Then other shards need not be asked."""
         self.name = name
         self.quota = quota
         self.is_alone = share == 1
