@@ -84,7 +84,7 @@ def take_outlives_its_caller() -> Iterator[None]:
 @planted(
     0,
     "the retry of a take does not confirm its hold",
-    shown_by=TESTS + "the_node_that_a_caller_has_left_does_not_give_back_what_the_retry_holds",
+    shown_by=TESTS + "an_abandoned_take_does_not_release_the_item_that_its_retry_holds",
     sign="two workers",
 )
 def retried_take_is_unconfirmed() -> Iterator[None]:

@@ -121,7 +121,7 @@ def skips_the_wanted_change() -> Iterator[None]:
 @planted(
     0,
     "a poll that skips other keys waits on while its position is compacted",
-    shown_by=f"{FOLLOWING}::test_a_skipping_follower_keeps_ahead_of_compaction_across_a_change_of_leader",
+    shown_by=f"{FOLLOWING}::test_a_skipping_subscriber_keeps_ahead_of_compaction_across_a_change_of_leader",
 )
 def skipper_falls_behind() -> Iterator[None]:
     with patch.object(ReadWaiters, "far_behind", lambda *arguments: []):
