@@ -4,7 +4,7 @@ A port's `ROWS` group its operations by what their cost grows with. `reads:keys 
 read more if there are more keys, and write more if the value is larger. A row's label begins with the name of
 its operation, which is the row's last request. Earlier requests only prepare it.
 
-Each row runs twice, and the lower cost counts, because the first request may fill a cache for the next.
+A row that has grown runs again, and the lower cost counts, because the first request may fill a cache.
 """
 
 from collections import defaultdict
@@ -36,13 +36,15 @@ def test_every_operation_has_a_row_or_a_reason_to_have_none(port):
 @pytest.mark.slow
 @pytest.mark.parametrize("port", PORTS.values(), ids=PORTS)
 def test_a_cost_grows_with_exactly_what_its_row_declares(port):
-    small, grown = costs_of(port, Size(), counts_calls=True), defaultdict(dict)
+    runs = {label: run for rows in port.ROWS.values() for label, run in rows.items()}
+    cost_of = store_of(port, Size(), counts_calls=True)
+    small = {label: cost_of(label, run) & cost_of(label, run) for label, run in runs.items()}
+    grown = defaultdict(dict)
     for field, amount in Size()._asdict().items():
-        large = costs_of(port, Size(**{field: 10 * amount}), counts_calls=field == "subscribers")
-        for label, cost in large.items():
-            for unit, (verb, tolerated) in TOLERATED.items():
-                if cost[unit] > 1.25 * small[label][unit] + tolerated:
-                    grown[label][f"{verb}:{field}"] = f"{small[label][unit]} to {cost[unit]} {unit}"
+        cost_of = store_of(port, Size(**{field: 10 * amount}), counts_calls=field == "subscribers")
+        for label, run in runs.items():
+            if growth(field, small[label], first := cost_of(label, run)):
+                grown[label] |= growth(field, small[label], first & cost_of(label, run))
     wrong = [
         f"{label}: declares [{declared}], has {grown[label]}"
         for declared, rows in port.ROWS.items()
@@ -52,7 +54,16 @@ def test_a_cost_grows_with_exactly_what_its_row_declares(port):
     assert not wrong, "\n".join(wrong)
 
 
-def costs_of(port, size, counts_calls):
+def growth(field, small, large):
+    return {
+        f"{verb}:{field}": f"{small[unit]} to {large[unit]} {unit}"
+        for unit, (verb, tolerated) in TOLERATED.items()
+        if large[unit] > 1.25 * small[unit] + tolerated
+    }
+
+
+def store_of(port, size, counts_calls):
+    """Fills a node, and returns a function that runs a row there."""
     node = MeteredNode()
     caller = port.Caller(node, size)
     node.wait(lambda: node.machine.has_key_index and not node.machine.needs_separation())
@@ -64,4 +75,4 @@ def costs_of(port, size, counts_calls):
         assert operation == label.split()[0]
         return cost
 
-    return {row[0]: cost_of(*row) & cost_of(*row) for rows in port.ROWS.values() for row in rows.items()}
+    return cost_of
