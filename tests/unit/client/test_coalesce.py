@@ -109,7 +109,7 @@ async def test_calls_do_not_wait_for_a_slow_answer(
     kind: str, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Otherwise the queued calls would also be sent when the slow attempt times out.
-    for module in ("plan", "coalesce"):
+    for module in ("transport.plan", "coalesce"):
         monkeypatch.setattr(f"kvstore.client.{module}.ATTEMPT_S_MIN", 30.0)
     is_held, is_overtaken = threading.Event(), threading.Event()
     waits: list[bool] = []

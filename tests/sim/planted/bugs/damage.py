@@ -73,7 +73,9 @@ def repair_counts_dead_voters() -> Iterator[None]:
     sign="the last copy is damaged",
 )
 def last_copy_not_scrubbed() -> Iterator[None]:
-    with patch.object(LastCopies, "are_intact", lambda *_: True):
+    # A new leader looks for large values among its first keys, and would find the story's damage by chance.
+    unread = patch("kvstore.store.machine.Machine.needs_separation", lambda _: False)
+    with unread, patch.object(LastCopies, "are_intact", lambda *_: True):
         yield
 
 

@@ -14,6 +14,7 @@ from kvstore.store.kv.ops import BoundHistory, CompactHistory, SeparateValues, T
 from kvstore.store.quotas.use import page_of
 from kvstore.store.stream.ops import PinChanges
 from tests.sim.world.large_values import large_above
+from tests.support.split_tablets import split
 from tests.support.tablets import Tablet, make_engines, packed
 
 LARGE = Random(0).randbytes(200_000)
@@ -149,3 +150,21 @@ def test_the_history_stays_near_its_bound_unless_it_is_pinned(tablet, size):
     assert versions_after_puts() < 12
     tablet.run(BoundHistory(0))
     assert versions_after_puts() > 40
+
+
+def test_a_split_gives_each_child_its_own_values_and_the_bound_of_the_history(tablet):
+    names = [b"%d" % number for number in range(12)]
+    tablet.run(SeparateValues(), BoundHistory(1 << 30))
+    for mark in (b"old", b"new"):
+        tablet.run(*(commands.put(name, mark + name + LARGE) for name in names))
+    children = split(tablet)
+    assert sorted(place for child in children for place in stored_values(child)) == sorted(
+        stored_values(tablet)
+    )
+    for child in children:
+        own = [row[0] for row in child.scan()[0]]
+        assert [child.value(name, len(names)) for name in own] == [b"old" + name + LARGE for name in own]
+        compact(child)
+        assert [child.value(name) for name in own] == [b"new" + name + LARGE for name in own]
+        assert len(stored_values(child)) == len(own) > 0
+        assert (child.machine.history_bytes_max, child.machine.needs_separation()) == (1 << 30, False)

@@ -116,6 +116,7 @@ def test_the_random_load_writes_every_kind_of_record_that_an_open_shard_writes()
     rare |= {keys.CHANGE_READER_PINS, keys.TIMELINES, keys.LEDGER, keys.STAGED, keys.STANDBY}
     rare |= {keys.BARRIER, keys.SWITCHOVER}
     rare |= {keys.KEY_INDEX}  # See tests/unit/store/test_key_index.py.
+    rare |= {keys.VALUE, keys.SEPARATION, keys.HISTORY_SIZE}  # See tests/unit/store/kv/test_large_values.py.
     assert set(map(keys.kind_of, written)) == {*RULES, keys.DEADLINE} - rare
     assert {deadlines.parts(key)[1] for key in written if key[:1] == keys.DEADLINE} == DEADLINE_RULES.keys()
 
