@@ -136,7 +136,7 @@ def redis_watch_ignored() -> Iterator[None]:
     sign="after its deadline",
 )
 def redis_overdue_key_is_read() -> Iterator[None]:
-    with patch.object(Database, "find", lambda database, name: database.records.get(layout.key_of(name))):
+    with patch.object(Database, "find", lambda self, name, **_: self.records.get(layout.key_of(name))):
         yield
 
 
