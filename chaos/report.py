@@ -46,7 +46,7 @@ def page(outcome: Outcome) -> str:
         f" {outcome.heal_s:.1f} s after the last.</p>",
         *(f"<pre>{html.escape(text)}</pre>" for text in (*outcome.wrong, *outcome.reasons)),
         _plots(outcome),
-        _lanes(outcome),
+        _fault_rows(outcome),
         _phases(outcome),
         _faults(outcome.faults, _start_of(outcome)),
     ]
@@ -145,7 +145,7 @@ def _fault_bands(faults: Sequence[Fault], begin: float, end: float) -> str:
     return "".join(drawn)
 
 
-def _lanes(outcome: Outcome) -> str:
+def _fault_rows(outcome: Outcome) -> str:
     """Draw the faults of each node, on the same time axis as the plots."""
     nodes = sorted({node for fault in outcome.faults for node in fault.nodes})
     done = [item.returned for item in outcome.history if item.returned is not None]

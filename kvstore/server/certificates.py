@@ -78,7 +78,7 @@ class NodeCertificates:
                     log.warning("%s", warning)
             then()
 
-        runtime.in_thread(refresh, go_on, lane="certificates")
+        runtime.in_thread(refresh, go_on, thread="certificates")
 
 
 def load(config: Config, me: NodeId, wall_clock: Callable[[], float]) -> NodeCertificates:

@@ -99,7 +99,7 @@ node.moves.driver: ADDING_MAX
 node.peers.in_links: SOCKETS_PER_LANE_MAX
 node.peers.lanes: DOUBLINGS_MAX
 node.peers.links: STRANGERS_MAX
-ports.redis.resp.lanes: CONNECTIONS_MIN
+ports.redis.resp.shared_pipelines: CONNECTIONS_MIN
 ports.redis.service.key_counts: SKIPPED_MAX
 store.redis.expiring: LISTED_MAX SKIPPED_MAX
 store.redis.queries: PAGE_KEYS_MAX PAGE_BYTES_MAX

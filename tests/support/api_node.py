@@ -594,7 +594,7 @@ class StubRuntime:
         self._timer_count += 1
         heapq.heappush(self._timers, (self.time_s + delay_s, self._timer_count, lambda: callback(*args)))
 
-    def in_thread(self, work: Callable[[], Any], done: Done, *, lane: str) -> None:
+    def in_thread(self, work: Callable[[], Any], done: Done, *, thread: str) -> None:
         def run() -> None:
             try:
                 result, error = work(), None

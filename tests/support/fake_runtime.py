@@ -44,7 +44,7 @@ class FakeRuntime:
         return timer
 
     def in_thread(
-        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], *, lane: str
+        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], *, thread: str
     ) -> None:
         def run() -> None:
             try:

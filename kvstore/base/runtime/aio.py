@@ -1,5 +1,5 @@
-"""The `Runtime` of a real process: the asyncio loop, CLOCK_BOOTTIME, and worker threads. Each "lane", a named
-queue of blocking work such as "wal", has one thread.
+"""The `Runtime` of a real process: the asyncio loop, CLOCK_BOOTTIME, and worker threads. Each thread has a
+name, such as "wal", and a queue of blocking work.
 
 A switch to a thread costs about 40 us, so callers batch their work, and results that pile up while the loop
 is busy are delivered in one wake-up. Workers are daemon threads, because a thread in a hung fdatasync cannot
@@ -50,10 +50,10 @@ def run_on_best_loop(main: Coroutine[Any, Any, T]) -> T:
 class Worker:
     """One thread that runs pieces of work in order."""
 
-    def __init__(self, lane: str, deliver: Callable[[Done, Any, BaseException | None], None]) -> None:
+    def __init__(self, name: str, deliver: Callable[[Done, Any, BaseException | None], None]) -> None:
         self._deliver = deliver
         self._queue: SimpleQueue[tuple[Work, Done] | None] = SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name=f"kv-{lane}", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=f"kv-{name}", daemon=True)
         self._thread.start()
 
     def put(self, work: Work, done: Done) -> None:
@@ -99,24 +99,24 @@ class AioRuntime:
     def call_later(self, delay_s: float, callback: Callable[..., None], *args: Any) -> Timer:
         return self._loop.call_later(delay_s, callback, *args)
 
-    def in_thread(self, work: Work, done: Done, *, lane: str) -> None:
-        """Run `work` in the lane's thread, then `done(result, error)` on the loop. Ignored after `stop`."""
+    def in_thread(self, work: Work, done: Done, *, thread: str) -> None:
+        """Run `work` in the named thread, then `done(result, error)` on the loop. Ignored after `stop`."""
         if self._is_stopped:
             return
-        worker = self._workers.get(lane)
+        worker = self._workers.get(thread)
         if worker is None:
-            worker = self._workers[lane] = Worker(lane, self._complete)
+            worker = self._workers[thread] = Worker(thread, self._complete)
         worker.put(work, done)
 
     def stop(self, timeout_s: float = 5.0) -> list[str]:
         """Finish the queued work, deliver its results and end the threads. Blocks for at most about
-        `timeout_s`, and returns the lanes whose threads are still running."""
+        `timeout_s`, and returns the names of the threads that are still running."""
         self._is_stopped = True
         for worker in self._workers.values():
             worker.stop()
         deadline = boottime() + timeout_s
         hung = [
-            lane for lane, worker in self._workers.items() if not worker.join(max(0.0, deadline - boottime()))
+            name for name, worker in self._workers.items() if not worker.join(max(0.0, deadline - boottime()))
         ]
         self._deliver_all()
         return hung

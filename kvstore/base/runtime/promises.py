@@ -119,9 +119,9 @@ def sleep(runtime: Runtime, delay_s: float) -> Promise[None]:
     return promise
 
 
-def in_thread(runtime: Runtime, work: Callable[[], T], *, lane: str) -> Promise[T]:
+def in_thread(runtime: Runtime, work: Callable[[], T], *, thread: str) -> Promise[T]:
     promise: Promise[T] = Promise()
-    runtime.in_thread(work, promise.settle, lane=lane)
+    runtime.in_thread(work, promise.settle, thread=thread)
     return promise
 
 

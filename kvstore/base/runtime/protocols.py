@@ -43,11 +43,11 @@ class Runtime(Protocol):
     def call_later(self, delay_s: float, callback: Callable[..., None], *args: Any) -> Timer: ...
 
     def in_thread(
-        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], *, lane: str
+        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], *, thread: str
     ) -> None:
         """Run blocking `work` in a thread, then `done(result, error)` on the event loop.
 
-        `lane` names the thread, such as "wal", "store" or "files", and is unrelated to the class `Lane`.
+        `thread` is the name of that thread, such as "wal", "store" or "files".
         Calls with the same name run one after another, in order."""
         ...
 

@@ -54,8 +54,8 @@ class Slices:
             await self._turns.next()
             self._begin()
 
-    async def in_thread(self, work: Callable[[], T], lane: str) -> T:
-        """Run a step that cannot be divided in the thread named `lane`. `work` must not touch state that the
+    async def in_thread(self, work: Callable[[], T], thread: str) -> T:
+        """Run a step that cannot be divided in the named thread. `work` must not touch state that the
         event loop changes. Raises `ReadTimeout` after the deadline."""
         outcome: Promise[T] = Promise()
 
@@ -63,7 +63,7 @@ class Slices:
             self._check_deadline()
             return work()
 
-        self._turns.runtime.in_thread(in_time, outcome.settle, lane=lane)
+        self._turns.runtime.in_thread(in_time, outcome.settle, thread=thread)
         result = await outcome
         self._begin()
         return result

@@ -65,7 +65,7 @@ class StartupState:
 
         def save() -> None:
             fields = self._fields()
-            self._runtime.in_thread(lambda: self._directory.save_with(**fields), saved, lane="files")
+            self._runtime.in_thread(lambda: self._directory.save_with(**fields), saved, thread="files")
 
         if self._written.timeouts.election_ms_min < identity.election_ms:
             log.info("waiting %d ms: an earlier promise not to vote may hold", identity.election_ms)
@@ -88,5 +88,5 @@ class StartupState:
     def save_addresses(self) -> None:
         book = self._addresses.all()
         self._runtime.in_thread(
-            lambda: self._directory.save_with(addresses=book), self._on_saved, lane="files"
+            lambda: self._directory.save_with(addresses=book), self._on_saved, thread="files"
         )

@@ -109,7 +109,7 @@ class BootRunner:
 
         def save() -> None:
             if not self._is_stopped:
-                self._runtime.in_thread(lambda: self._directory.save(identity), done, lane="files")
+                self._runtime.in_thread(lambda: self._directory.save(identity), done, thread="files")
 
         self._prepare(identity, save)
 

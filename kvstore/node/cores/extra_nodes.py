@@ -194,7 +194,7 @@ class ExtraNodes:
         return directory.identity
 
     def _on_disk(self, work: Callable[[], T]) -> Promise[T]:
-        return in_thread(self._host.runtime, work, lane="cores")
+        return in_thread(self._host.runtime, work, thread="cores")
 
     def _deadline(self) -> float:
         return self._host.runtime.now() + WRITE_S

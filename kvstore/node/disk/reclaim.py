@@ -188,7 +188,7 @@ class Reclaim:
 
     async def _work(self, request: ReclaimRequest) -> ReclaimReply:
         error = "" if request.compacted is None else await self._free(request.compacted)
-        used = in_thread(self._runtime, self._used_bytes, lane="files")
+        used = in_thread(self._runtime, self._used_bytes, thread="files")
         free = await self._maintenance.measure()
         return ReclaimReply(request.id, await used, free or 0, self._maintenance.is_full, error[:1000])
 

@@ -121,10 +121,10 @@ class Rewrites:
         machine.outdated_bytes = 0
         try:
             if self._is_open(replica, machine):
-                await in_thread(runtime, machine.flush(), lane="store")
+                await in_thread(runtime, machine.flush(), thread="store")
             # Rewrite in pieces, because flushing and closing any tablet need the same thread.
             while self._is_open(replica, machine):
-                following = await in_thread(runtime, partial(rewrite_from, start), lane="store")
+                following = await in_thread(runtime, partial(rewrite_from, start), thread="store")
                 if following is None:
                     break
                 start = following

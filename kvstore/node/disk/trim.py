@@ -124,7 +124,7 @@ class Trim:
         host = self._host
         self._trim_read_cache()
         host.log.run(self._wal.drop_spare, self._done)
-        host.runtime.in_thread(self.release_memory, self._done, lane="files")
+        host.runtime.in_thread(self.release_memory, self._done, thread="files")
 
     def _done(self, _result: Any, error: BaseException | None) -> None:
         if error is not None:

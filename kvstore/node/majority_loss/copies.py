@@ -195,7 +195,7 @@ class Copies:
                 return
             if meta is None or not self._make_way(shard, old, tail):
                 self._host.runtime.in_thread(
-                    lambda: self._tablets.discard(name), lambda result, failure: None, lane="store"
+                    lambda: self._tablets.discard(name), lambda result, failure: None, thread="store"
                 )
                 self._answer(shard, error_text(error) or f"shard {shard} has gone on meanwhile")
                 return
@@ -206,7 +206,7 @@ class Copies:
             found = RecoveredReplica(state, [], installed, created, first=LogIndex(meta.index + 1))
             self._hosting.succeed(old, found, lambda: self._answer(shard, ""))
 
-        self._host.runtime.in_thread(work, done, lane="store")
+        self._host.runtime.in_thread(work, done, thread="store")
 
     def _make_way(self, shard: ShardId, old: Replica | None, tail: LogTail) -> bool:
         """Checks that the successor may replace this node's replica. Returns False if that has changed since

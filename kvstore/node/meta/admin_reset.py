@@ -65,4 +65,4 @@ async def add_saved_admin(access: Access, runtime: Runtime, files: Files, data: 
         await sleep(runtime, RETRY_S)
     act.end(OK)
     done = warn_on_error(log, f"{path} could not be removed, so the next start applies it again")
-    runtime.in_thread(lambda: files.remove(path), done, lane="files")
+    runtime.in_thread(lambda: files.remove(path), done, thread="files")

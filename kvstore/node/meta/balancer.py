@@ -298,7 +298,7 @@ class Balancer:
             current=start,
             movable=movable,
         )
-        plan = await in_thread(self._host.runtime, work, lane="plan")
+        plan = await in_thread(self._host.runtime, work, thread="plan")
         self._planned = inputs, plan
         return plan
 

@@ -165,4 +165,4 @@ class MapUpdater:
             self._saved_revision = revision
             self._save()
 
-        self._runtime.in_thread(lambda: self._files.write_atomic(self._path, content), done, lane="files")
+        self._runtime.in_thread(lambda: self._files.write_atomic(self._path, content), done, thread="files")

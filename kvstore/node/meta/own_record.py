@@ -77,7 +77,7 @@ class OwnRecord:
             # Not `host.fail`: no data is at risk, so running requests may still be answered.
             self._on_fatal(Removed(f"it was removed from cluster {self._config.cluster!r}"))
 
-        self._host.runtime.in_thread(self._directory.mark_removed, marked, lane="files")
+        self._host.runtime.in_thread(self._directory.mark_removed, marked, thread="files")
 
 
 def record_of(written: Config, identity: DirectoryIdentity, features: Features) -> NodeRecord:

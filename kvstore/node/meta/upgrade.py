@@ -65,7 +65,7 @@ class Upgrade:
         level = self._features.level
         if level > self._directory.identity.level:
             runtime = self._host.runtime
-            runtime.in_thread(lambda: self._directory.save_level(level), _warn_if_unsaved, lane="files")
+            runtime.in_thread(lambda: self._directory.save_level(level), _warn_if_unsaved, thread="files")
 
     async def run(self, deadline: float) -> int:
         """Raise the level to the highest that this node supports, and return the resulting level.
@@ -133,7 +133,7 @@ class Upgrade:
             _warn_if_unsaved(result, error)
             go_on()
 
-        self._host.runtime.in_thread(lambda: self._directory.raise_min_level(level), done, lane="files")
+        self._host.runtime.in_thread(lambda: self._directory.raise_min_level(level), done, thread="files")
 
 
 def _refusal(level: int, too_old: dict[NodeId, str], silent: list[NodeId]) -> NotUpgradable:

@@ -132,7 +132,7 @@ class Hosting:
             # damaged.
             for name in self._tablets.unexplained((created.shard, created.incarnation)):
                 done = warn_on_error(log, f"debris {name} could not be removed")
-                self._host.runtime.in_thread(partial(self._tablets.discard, name), done, lane="store")
+                self._host.runtime.in_thread(partial(self._tablets.discard, name), done, thread="store")
             self._created(replica, engine)
             then()
 
@@ -242,7 +242,7 @@ class Hosting:
         done = warn_on_error(log, f"tablet of shard={shard} {incarnation} could not be removed")
         # Flushes and checkpoints run one at a time in the same thread ("store"), so all of them have finished
         # before this closes the state machine.
-        self._host.runtime.in_thread(work, done, lane="store")
+        self._host.runtime.in_thread(work, done, thread="store")
 
 
 def _first_records(replica: RecoveredReplica) -> list[Record]:

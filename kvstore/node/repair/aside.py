@@ -149,7 +149,7 @@ class Aside:
                 self._follow()
             then(error_text(error))
 
-        self._runtime.in_thread(write, done, lane="store")
+        self._runtime.in_thread(write, done, thread="store")
 
     def _list(self) -> list[str]:
         try:
@@ -165,5 +165,5 @@ class Aside:
         if self._names and not self._is_following:
             self._is_following = True
             self._runtime.call_later(
-                LIST_S, lambda: self._runtime.in_thread(self._list, listed, lane="store")
+                LIST_S, lambda: self._runtime.in_thread(self._list, listed, thread="store")
             )

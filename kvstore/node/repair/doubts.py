@@ -59,4 +59,4 @@ class DoubtsFile:
         content = packed(doubtful)
 
         done = warn_on_error(log, f"{self._path} could not be written")
-        self._runtime.in_thread(lambda: self._files.write_atomic(self._path, content), done, lane="files")
+        self._runtime.in_thread(lambda: self._files.write_atomic(self._path, content), done, thread="files")

@@ -63,5 +63,5 @@ class Findings:
         self._by_directory = {each.directory: self.of(each) for each in self._host.replicas.values()}
         content, done = packed(self._by_directory), warn_on_error(log, f"{self._path} could not be written")
         self._host.runtime.in_thread(
-            lambda: self._files.write_atomic(self._path, content), done, lane="files"
+            lambda: self._files.write_atomic(self._path, content), done, thread="files"
         )

@@ -25,7 +25,7 @@ from kvstore.store.engine.overlay import Overlay
 from kvstore.store.format import keys
 from kvstore.store.machine import Machine
 
-LANE: Final = "scrub"
+THREAD: Final = "scrub"
 URGENT, BACKGROUND = 2, 100
 """After each step, an urgent or a background scrub pauses for this many times the step's duration."""
 REST_S_MAX: Final = 0.8
@@ -46,11 +46,11 @@ async def paced(runtime: Runtime, reading: Reading, rest_times: int, is_wanted: 
     returns False."""
     while is_wanted():
         began_at = runtime.now()
-        result: bytes | None = await in_thread(runtime, partial(next, reading), lane=LANE)
+        result: bytes | None = await in_thread(runtime, partial(next, reading), thread=THREAD)
         if result is not None:
             return result
         await sleep(runtime, min(REST_S_MAX, rest_times * (runtime.now() - began_at)))
-    await in_thread(runtime, reading.close, lane=LANE)
+    await in_thread(runtime, reading.close, thread=THREAD)
     raise Unavailable("the scrub was interrupted")
 
 

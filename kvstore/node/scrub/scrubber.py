@@ -114,7 +114,7 @@ class Scrubber:
             return is_hosted and replica.machine is machine
 
         try:
-            meta = await in_thread(runtime, partial(machine.checkpoint, path), lane="store")
+            meta = await in_thread(runtime, partial(machine.checkpoint, path), thread="store")
             if entries_after is None:
                 steps = reading.checksums(tablets, path)
             else:
@@ -126,7 +126,7 @@ class Scrubber:
             damage = str(error).replace(path, tablets.path(replica.directory))
         finally:
             removed = warn_on_error(log, f"checkpoint {path} could not be removed")
-            runtime.in_thread(partial(self._files.remove_tree, path), removed, lane=reading.LANE)
+            runtime.in_thread(partial(self._files.remove_tree, path), removed, thread=reading.THREAD)
         if not is_current():
             raise Unavailable("the replica was replaced")
         if damage is not None:

@@ -413,7 +413,7 @@ class SnapshotReceiver:
                 self._files.remove_tree(directory)
 
         removed = warn_on_error(log, f"debris {directory} could not be removed")
-        self._runtime.in_thread(remove, removed, lane="files")
+        self._runtime.in_thread(remove, removed, thread="files")
 
     def _successor(self, fetch: Fetch, source: NodeId, meta: SnapshotMeta) -> Fetch:
         """Start a fetch of another snapshot in the same directory. `on_manifest` decides what is reused."""
@@ -504,7 +504,7 @@ class SnapshotReceiver:
             else:
                 raise error
 
-        self._runtime.in_thread(work, done, lane="files")
+        self._runtime.in_thread(work, done, thread="files")
 
     def _send(self, node: NodeId, messages: list[peer.PeerMessage]) -> None:
         self._transport.send(node, Lane.SNAPSHOT, peer.encode(messages))

@@ -187,7 +187,7 @@ class SnapshotSender:
         self._runtime.in_thread(
             lambda: _read(self._files, path, offset, length),
             lambda content, error: self._read(node, request, offer, now, content, error),
-            lane="files",
+            thread="files",
         )
 
     def _paced(self) -> None:
@@ -223,13 +223,13 @@ class SnapshotSender:
         """Checksum one file per job, so that other work for the same thread can run in between."""
         runtime, chunk_bytes, files = self._runtime, self._settings.chunk_bytes, []
         try:
-            names = await in_thread(runtime, partial(self._files.list, offer.directory), lane="files")
+            names = await in_thread(runtime, partial(self._files.list, offer.directory), thread="files")
             for name in sorted(names):
                 if offer.is_dropped:
                     return
                 begun_at = runtime.now()
                 describe = partial(_describe, self._files, join(offer.directory, name), name, chunk_bytes)
-                files.append(await in_thread(runtime, describe, lane="files"))
+                files.append(await in_thread(runtime, describe, thread="files"))
                 await sleep(runtime, self._rest_s(offer, begun_at))
         except Exception as error:  # noqa: BLE001 - whatever the cause, the checkpoint is withdrawn
             self._fail(offer, error)
@@ -264,7 +264,7 @@ class SnapshotSender:
 
     def _remove(self, directory: str) -> None:
         removed = warn_on_error(log, f"checkpoint {directory} could not be removed")
-        self._runtime.in_thread(lambda: self._files.remove_tree(directory), removed, lane="files")
+        self._runtime.in_thread(lambda: self._files.remove_tree(directory), removed, thread="files")
 
     def _idlest(self) -> Checkpoint | None:
         """Return the least recently used checkpoint, if it has been idle long enough to be evicted."""

@@ -24,7 +24,7 @@ from kvstore.types import Incarnation, ShardId
 
 log = logging.getLogger(__name__)
 
-LANE: Final = "splits"
+THREAD: Final = "splits"
 """Copies have their own disk thread. On the tablets' shared thread, the final flush could queue behind a
 checkpoint while the sealed shard's clients wait."""
 UNFLUSHED_RECORDS_MAX: Final = 5000
@@ -172,7 +172,7 @@ class Copy:
                 self.end()
             self._on_step(self)
 
-        self._host.runtime.in_thread(work, done, lane=LANE)
+        self._host.runtime.in_thread(work, done, thread=THREAD)
 
     def end(self) -> None:
         """Stop copying, and remove the halves that the caller has not taken out of `engines`."""
@@ -192,7 +192,7 @@ class Copy:
 
         done = warn_on_error(log, f"shard={self.parent.shard} its copy could not be removed")
         if unused:
-            self._host.runtime.in_thread(remove, done, lane=LANE)
+            self._host.runtime.in_thread(remove, done, thread=THREAD)
 
     def close(self) -> None:
         while self.engines:

@@ -382,7 +382,7 @@ class NodeView:
     def stacks(self) -> Promise[dict[str, int]]:
         """How often each stack of this process is seen in the next second. Concurrent callers share it."""
         if self._stacks is None or self._stacks.is_done:
-            self._stacks = in_thread(self._host.runtime, self._node.process.sample_stacks, lane="stacks")
+            self._stacks = in_thread(self._host.runtime, self._node.process.sample_stacks, thread="stacks")
         return self._stacks
 
     def facts(self) -> dict[str, Any]:

@@ -410,7 +410,7 @@ class Faults:
     def _hang_named(self, name: NodeId) -> None:
         disk = self.cluster.machines[name].disk
         disk.hung_until = self.world.now + self.rng.choice((1.0, 4.0))
-        disk.hung_lane = self.rng.choice((None, None, "wal", "store"))
+        disk.hung_thread = self.rng.choice((None, None, "wal", "store"))
 
     def _fail_disk(self) -> str:
         process = self._any_process()
@@ -525,7 +525,7 @@ class Faults:
         for name, machine in self.cluster.machines.items():
             machine.disk.high = 0.002
             machine.disk.hung_until = 0.0
-            machine.disk.hung_lane = None
+            machine.disk.hung_thread = None
             machine.files.heal()
             machine.files.on_step = None
             machine.files.capacity_bytes = None

@@ -191,7 +191,7 @@ class HungNode(Lasting):
 class HungDisk(Lasting):
     async def run(self) -> None:
         disk = self.cluster.machines[self.sick].disk
-        disk.hung_until, disk.hung_lane = self.world.now + 3600, self._draw("lanes", "wal", None)
+        disk.hung_until, disk.hung_thread = self.world.now + 3600, self._draw("thread", "wal", None)
 
     def end(self) -> None:
         self.cluster.kill(self.sick, power_loss=True)

@@ -64,7 +64,7 @@ class Limp:
             network.cut |= {(self.lame, other), (other, self.lame)}
         elif self.manner == "hung disk":
             self.cluster.machines[self.lame].disk.hung_until = self.world.now + LIMP_S + SETTLE_S
-            self.cluster.machines[self.lame].disk.hung_lane = "wal"
+            self.cluster.machines[self.lame].disk.hung_thread = "wal"
         elif self.lame in self.cluster.processes:
             self.cluster.processes[self.lame].runtime.paused_until = self.world.now + LIMP_S + SETTLE_S
         self.faults.fired[f"limp: {self.manner}"] = 1

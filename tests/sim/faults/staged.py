@@ -360,7 +360,7 @@ class Staged:
         behind, heir = self.rng.sample(others, 2)
         behind_s = self.rng.uniform(*BEHIND_S)
         disk = self.cluster.machines[heir].disk
-        disk.hung_until, disk.hung_lane = self.world.now + behind_s + 2.0, "store"
+        disk.hung_until, disk.hung_thread = self.world.now + behind_s + 2.0, "store"
         self._step("cut_both_ways", {(behind, other) for other in self.cluster.node_ids()}, behind_s)
         self.faults.hurry(shard, behind_s)
         replica = leader.node.host.replicas[shard]

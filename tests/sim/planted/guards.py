@@ -28,7 +28,7 @@ def acknowledge_before_the_sync(patch: pytest.MonkeyPatch) -> None:
         *,
         is_inline: bool = False,
     ) -> None:
-        writer._runtime.in_thread(lambda: writer._wal.append(records), lambda _, error: None, lane="wal")
+        writer._runtime.in_thread(lambda: writer._wal.append(records), lambda _, error: None, thread="wal")
         writer._completed(promises, callbacks)
 
     patch.setattr(LogWriter, "_submit", submit)

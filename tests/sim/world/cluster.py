@@ -394,7 +394,7 @@ class SimCluster:
             steps_left -= 1
 
         files.on_step = one_step
-        for _lane, work in process.runtime.in_progress:
+        for _thread, work in process.runtime.in_progress:
             try:
                 work()
             except (Crashed, Exception):  # noqa: BLE001 - the process is dead, so its errors do not matter

@@ -114,13 +114,13 @@ class World:
 
 
 class DiskTimes:
-    """How long the work of each lane takes, in seconds; faults make it slow or hang."""
+    """How long the work of each thread takes, in seconds; faults make it slow or hang."""
 
     def __init__(self) -> None:
         self.low, self.high = 0.0001, 0.002
         self.hung_until = 0.0
-        self.hung_lane: str | None = None
-        """The only lane that hangs; None means all lanes."""
+        self.hung_thread: str | None = None
+        """The only thread that hangs; None means all threads."""
 
     def slow_down(self, sync_s: float) -> None:
         """From now on each piece of work takes about `sync_s`."""
@@ -129,8 +129,8 @@ class DiskTimes:
     def recover(self) -> None:
         self.__init__()
 
-    def sample(self, rng: Random, now: float, lane: str) -> float:
-        hangs = self.hung_lane in (None, lane)
+    def sample(self, rng: Random, now: float, thread: str) -> float:
+        hangs = self.hung_thread in (None, thread)
         return (max(0.0, self.hung_until - now) if hangs else 0.0) + rng.uniform(self.low, self.high)
 
 
@@ -152,7 +152,7 @@ class SimRuntime:
         self.busy_until = 0.0
         """The world time until which a blocking call occupies the loop."""
         self._is_in_thread = False
-        self._lane_free_at: dict[str, float] = {}
+        self._thread_free_at: dict[str, float] = {}
         self.on_run: Callable[[], None] = lambda: None
         self.in_progress: list[tuple[str, Callable[[], Any]]] = []
 
@@ -162,11 +162,11 @@ class SimRuntime:
     def wall_s(self) -> float:
         return EPOCH_S + self.world.now
 
-    def block(self, lane: str) -> None:
+    def block(self, thread: str) -> None:
         """Account for a blocking disk call. Outside a thread, it delays everything else on the loop."""
         if not self._is_in_thread:
             start = max(self.world.now, self.busy_until)
-            self.busy_until = start + self.disk.sample(self.rng, start, lane)
+            self.busy_until = start + self.disk.sample(self.rng, start, thread)
             self.paused_until = max(self.paused_until, self.busy_until)
 
     def when_done(self, callback: Callable[..., Any], *args: Any) -> Any:
@@ -213,12 +213,12 @@ class SimRuntime:
                 self.world.after(0.0, event.callback, *event.args)
 
     def in_thread(
-        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], *, lane: str
+        self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None], *, thread: str
     ) -> None:
-        start = max(self.world.now, self._lane_free_at.get(lane, 0.0))
-        end = start + self.disk.sample(self.rng, start, lane)
-        self._lane_free_at[lane] = end
-        job = (lane, work)
+        start = max(self.world.now, self._thread_free_at.get(thread, 0.0))
+        end = start + self.disk.sample(self.rng, start, thread)
+        self._thread_free_at[thread] = end
+        job = (thread, work)
         self.in_progress.append(job)
         self.world.at(end, self._finish, job, done)
 

@@ -1,4 +1,4 @@
-"""Coalescing of concurrent single calls: both clients on real sockets, then groups and lanes in isolation."""
+"""Coalescing of concurrent single calls: both clients on real sockets, then groups and funnels alone."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from kvstore.client.coalesce import (
     HOLD_S,
     HOLD_S_MAX,
     OPS_MAX,
+    FunnelKey,
+    Funnels,
     Group,
     InFlight,
-    LaneKey,
-    Lanes,
     send_part,
 )
 from kvstore.client.results import IncrResult
@@ -75,7 +75,7 @@ def hold_first(cluster: LiveCluster, method: str, seconds: float = 0.2) -> None:
     cluster.before = before
 
 
-PLACE = LaneKey("127.0.0.1:1", None, False, True, 1.0)
+PLACE = FunnelKey("127.0.0.1:1", None, False, True, 1.0)
 
 BOTH = pytest.mark.parametrize("kind", ["blocking", "asyncio"])
 
@@ -377,19 +377,19 @@ def test_group_is_full_of_many_calls_or_of_large_ones() -> None:
     assert large.is_full
 
 
-# Lanes in isolation.
+# Funnels in isolation.
 
 
-def sent(lanes: Lanes[Group], *shards: int, now: float) -> InFlight[Group]:
-    return lanes.send(PLACE, set(shards), now)
+def sent(funnels: Funnels[Group], *shards: int, now: float) -> InFlight[Group]:
+    return funnels.send(PLACE, set(shards), now)
 
 
 def test_a_gathering_caller_may_leave_with_the_first_answer() -> None:
-    lanes: Lanes[Group] = Lanes(known_core())
-    shared = sent(lanes, 0, 1, now=0.0)
-    group = lanes.at(PLACE).group = Group(0.0)
-    assert lanes.answered(shared, 1, 0.001) is group
-    assert lanes.answered(shared, 0, 0.002) is None
+    funnels: Funnels[Group] = Funnels(known_core())
+    shared = sent(funnels, 0, 1, now=0.0)
+    group = funnels.at(PLACE).group = Group(0.0)
+    assert funnels.answered(shared, 1, 0.001) is group
+    assert funnels.answered(shared, 0, 0.002) is None
 
 
 def test_a_shard_that_is_overtaken_gathers_apart_until_it_answers_in_time() -> None:
@@ -397,41 +397,41 @@ def test_a_shard_that_is_overtaken_gathers_apart_until_it_answers_in_time() -> N
     key_of = {core.routes.shard_of(key): key for key in (b"k%d" % number for number in range(50))}
 
     def shard_apart(shard: int) -> int | None:
-        route = lanes.route(op.get(key_of[shard]), 5.0, 0.0)
+        route = funnels.route(op.get(key_of[shard]), 5.0, 0.0)
         assert route is not None
         return route[0].key.shard
 
-    lanes: Lanes[Group] = Lanes(core)
-    first = sent(lanes, 0, 1, now=0.0)
-    lanes.answered(first, 1, 0.001)
+    funnels: Funnels[Group] = Funnels(core)
+    first = sent(funnels, 0, 1, now=0.0)
+    funnels.answered(first, 1, 0.001)
     assert shard_apart(0) is None, "it may still be on its way"
-    lanes.answered(sent(lanes, 1, 2, now=0.002), 1, 0.003)
+    funnels.answered(sent(funnels, 1, 2, now=0.002), 1, 0.003)
     assert [shard_apart(shard) for shard in range(4)] == [0, None, None, None]
-    lanes.answered(first, 0, 0.9)
+    funnels.answered(first, 0, 0.9)
     assert shard_apart(0) == 0, "what comes so late would have made others wait"
-    lanes.answered(sent(lanes, 0, now=1.0), 0, 1.001)
+    funnels.answered(sent(funnels, 0, now=1.0), 0, 1.001)
     assert shard_apart(0) is None
 
 
 def test_calls_gather_for_longer_where_answers_usually_take_long() -> None:
-    lanes: Lanes[Group] = Lanes(known_core())
-    assert lanes.hold_s == HOLD_S
+    funnels: Funnels[Group] = Funnels(known_core())
+    assert funnels.hold_s == HOLD_S
     for took_s in (0.001, 0.002, 0.9) * 30:
-        lanes.answered(sent(lanes, 0, now=0.0), 0, took_s)
-    assert lanes.hold_s == HOLD_S, "some that hang are not the rule"
+        funnels.answered(sent(funnels, 0, now=0.0), 0, took_s)
+    assert funnels.hold_s == HOLD_S, "some that hang are not the rule"
     for _ in range(200):
-        lanes.answered(sent(lanes, 0, now=0.0), 0, 0.04)
-    assert 0.07 < lanes.hold_s < 0.09
+        funnels.answered(sent(funnels, 0, now=0.0), 0, 0.04)
+    assert 0.07 < funnels.hold_s < 0.09
     for _ in range(200):
-        lanes.answered(sent(lanes, 0, now=0.0), 0, 3.0)
-    assert lanes.hold_s == HOLD_S_MAX
+        funnels.answered(sent(funnels, 0, now=0.0), 0, 3.0)
+    assert funnels.hold_s == HOLD_S_MAX
 
 
-def test_lanes_that_nobody_uses_are_forgotten() -> None:
-    lanes: Lanes[Group] = Lanes(known_core())
-    shared = sent(lanes, 0, 1, now=0.0)
-    lane = lanes.at(PLACE)
-    lanes.answered(shared, 0, 0.001)
-    assert lanes.at(PLACE) is lane
-    lanes.answered(shared, 1, 0.001)
-    assert lanes.at(PLACE) is not lane
+def test_funnels_that_nobody_uses_are_forgotten() -> None:
+    funnels: Funnels[Group] = Funnels(known_core())
+    shared = sent(funnels, 0, 1, now=0.0)
+    funnel = funnels.at(PLACE)
+    funnels.answered(shared, 0, 0.001)
+    assert funnels.at(PLACE) is funnel
+    funnels.answered(shared, 1, 0.001)
+    assert funnels.at(PLACE) is not funnel

@@ -42,7 +42,7 @@ def warned(script: Script, name: NodeId = N1) -> dict[str, str]:
 def hang(script: Script, name: NodeId, seconds: float) -> None:
     """Start a write to the log that hangs for the given time."""
     disk, node = script.cluster.machines[name].disk, script.process(name).node
-    disk.hung_until, disk.hung_lane = script.world.now + seconds, "wal"
+    disk.hung_until, disk.hung_thread = script.world.now + seconds, "wal"
     node.host.log.add([], None)
     node.host.log.then(lambda: None)
     node.host.schedule_pass()

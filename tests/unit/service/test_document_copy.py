@@ -137,7 +137,7 @@ def test_large_documents_are_parsed_in_a_thread_and_only_the_newest_comes_into_f
         now=node.runtime.now,
         call_soon=node.runtime.call_soon,
         call_later=node.runtime.call_later,
-        in_thread=lambda work, done, lane: jobs.append(lambda: done(work(), None)),
+        in_thread=lambda work, done, thread: jobs.append(lambda: done(work(), None)),
     )
     kind = KIND._replace(load=lambda name, text, revision: len(text) + 2, loads_at_once=False)
     documents = DocumentCopy(kind, node.router, watches, runtime)

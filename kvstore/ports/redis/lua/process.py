@@ -62,7 +62,7 @@ class LuaProcess:
         self._child: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
         self._poll = select.poll()
-        runtime.in_thread(partial(_start, bytes_max), self._on_started, lane="lua")
+        runtime.in_thread(partial(_start, bytes_max), self._on_started, thread="lua")
 
     def ask(self, request: LuaRequest) -> Promise[LuaAnswer]:
         if self.is_alive:
@@ -104,7 +104,7 @@ class LuaProcess:
             self._loop.remove_writer(self._socket)
             self._socket.close()
             self._child.kill()
-            self._runtime.in_thread(self._child.communicate, lambda result, error: None, lane="lua")
+            self._runtime.in_thread(self._child.communicate, lambda result, error: None, thread="lua")
             self._child = self._socket = None
 
     def _may_block(self) -> bool:

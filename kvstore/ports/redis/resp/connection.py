@@ -26,9 +26,9 @@ from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup
 from kvstore.ports.redis.resp.audit import audited, begin_act
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
 from kvstore.ports.redis.resp.held_output import HeldOutput
-from kvstore.ports.redis.resp.lanes import CONNECTIONS_MIN, SMALL_BYTES, Single
 from kvstore.ports.redis.resp.pipeline import CommandQueue
 from kvstore.ports.redis.resp.pubsub import LOCAL_REPORTS, PUBLISHING, Subscriber
+from kvstore.ports.redis.resp.shared_pipelines import CONNECTIONS_MIN, SMALL_BYTES, Single
 from kvstore.ports.redis.resp.transactions import Transaction
 from kvstore.ports.redis.service.checks import is_admitted
 from kvstore.ports.redis.service.error_replies import outcome_of
@@ -156,8 +156,8 @@ class Connection:
         self._output_bytes = 0
         self._slices = Slices(port.backend.turns)
         self._drained: Promise[None] | None = None
-        self._lane_caller: Caller | None = None
-        """The caller of the last command, if that shared a pipeline (`lanes.py`) and the connection has no
+        self._sharing_caller: Caller | None = None
+        """The caller of the last command, if that shared a pipeline and the connection has no
         subscription. The next such command can then skip the checks. That is safe because a change of grants
         makes a new `Caller`."""
         self._is_input_held = self._is_input_awaited = self._has_level = self._is_dismissed = False
@@ -173,8 +173,8 @@ class Connection:
             self._input.append((piece, now_s))
             self.input_bytes += len(piece)
             self._regulate_input()
-        elif self._lane_caller is None or not self._share_again(self._lane_caller, piece, now_s):
-            self._lane_caller = None
+        elif self._sharing_caller is None or not self._share_again(self._sharing_caller, piece, now_s):
+            self._sharing_caller = None
             if not self._parser.is_inside_command:
                 self._slices = Slices(self.port.backend.turns)
             self._parser.feed(piece)
@@ -339,43 +339,44 @@ class Connection:
     # ---- sharing a pipeline with other connections -----------------------------------------------
 
     def _share(self) -> bool:
-        """Move the queued command into its lane. Return False if it cannot share a pipeline."""
-        if len(self.port.connections) < CONNECTIONS_MIN or (words := self.pipeline.take_for_lane()) is None:
+        """Move the queued command into a shared pipeline. Return False if it cannot share a pipeline."""
+        if len(self.port.connections) < CONNECTIONS_MIN or (words := self.pipeline.take_shareable()) is None:
             return False
         self.flush()
         self._regulate_input()
         caller = self.caller
         # In the mode `observe` every command must be checked, so that each missing grant is counted.
         if not (caller.is_observed or self.subscriber.count):
-            self._lane_caller = caller
-        self.port.lanes[words[0]].admit(Single(self, caller, words, self.arrived_s, self._on_shared))
+            self._sharing_caller = caller
+        self.port.shareable[words[0]].admit(Single(self, caller, words, self.arrived_s, self._on_shared))
         return True
 
     def _share_again(self, caller: Caller, piece: bytes, now_s: float) -> bool:
-        """Put the piece straight into a lane. Return False and do nothing if it needs `_take`'s checks."""
+        """Put the piece straight into a shared pipeline. Return False and do nothing if it needs the checks
+        of `_take`."""
         port = self.port
         if (
             len(piece) > SMALL_BYTES
             or (words := short_command(piece)) is None
-            or (lane := port.lanes.get(words[0])) is None
-            or len(words) not in lane.word_counts
+            or (command := port.shareable.get(words[0])) is None
+            or len(words) not in command.word_counts
             or self._access.caller(self.credentials) is not caller
             or len(port.connections) < CONNECTIONS_MIN
             or port.is_stopping
             or self.socket.is_paused
         ):
             return False
-        self.is_serving, self.last_command = True, lane.name
+        self.is_serving, self.last_command = True, command.name
         self.active_s = self.arrived_s = now_s
-        port.command_counts[lane.name] += 1
-        lane.admit(Single(self, caller, words, now_s, self._on_shared))
+        port.command_counts[command.name] += 1
+        command.admit(Single(self, caller, words, now_s, self._on_shared))
         return True
 
     def _on_shared(self, outcome: bytes | Single, error: BaseException | None) -> None:
         try:
             if isinstance(outcome, bytes):
                 is_last = self.is_open and not (self._input or self.is_ending)
-                if is_last and self._lane_caller is not None and outcome[0] != _MINUS:
+                if is_last and self._sharing_caller is not None and outcome[0] != _MINUS:
                     self.is_serving = False
                     self.port.sent_bytes += len(outcome)
                     self.socket.write(outcome)
@@ -394,7 +395,7 @@ class Connection:
     # ---- serving ---------------------------------------------------------------------------------
 
     def _start_serving(self, first: _Taken | None) -> None:
-        self._lane_caller = None
+        self._sharing_caller = None
         spawn(self._serve(first)).on_done(lambda served: self._on_served(served.error))
 
     async def _serve(self, first: _Taken | None) -> None:

@@ -14,7 +14,7 @@ from kvstore.node.telemetry.audit import OK
 from kvstore.ports.redis.engine.replies import CommandError, encode
 from kvstore.ports.redis.engine.table import COMMANDS, lookup
 from kvstore.ports.redis.resp.audit import begin_act
-from kvstore.ports.redis.resp.lanes import SMALL_BYTES
+from kvstore.ports.redis.resp.shared_pipelines import SMALL_BYTES
 from kvstore.ports.redis.service.wire import (
     COMMANDS_MAX,
     FLUSHED,
@@ -129,13 +129,13 @@ class CommandQueue:
         self.send_single(connection.new_context(), commands, done)
         return True
 
-    def take_for_lane(self) -> list[bytes] | None:
+    def take_shareable(self) -> list[bytes] | None:
         """If the queue holds just one command, and that may share a pipeline, remove and return it."""
         database = self._connection.database
         if len(self._replies) != 1 or self._byte_count > SMALL_BYTES or database == NATIVE_DB:
             return None
         words = self._commands[0]
-        if not isinstance(words, list) or words[0] not in self._port.lanes:
+        if not isinstance(words, list) or words[0] not in self._port.shareable:
             return None
         self._replies.clear()
         self._commands, self._byte_count = [], 0

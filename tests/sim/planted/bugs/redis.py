@@ -16,7 +16,7 @@ from kvstore.ports.redis.engine.consumer_groups import Group
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.key_events import NotifyingDatabase
 from kvstore.ports.redis.engine.replies import Error
-from kvstore.ports.redis.resp import lanes
+from kvstore.ports.redis.resp import shared_pipelines
 from kvstore.ports.redis.service import head_start, routing
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import Executor
@@ -419,6 +419,6 @@ def redis_freeze_goes_unnoticed() -> Iterator[None]:
     sign="redis pool",
 )
 def redis_shared_replies_are_swapped() -> Iterator[None]:
-    answer = lanes._answer
-    with patch.object(lanes, "_answer", lambda singles, *rest: answer(singles[::-1], *rest)):
+    answer = shared_pipelines._answer
+    with patch.object(shared_pipelines, "_answer", lambda singles, *rest: answer(singles[::-1], *rest)):
         yield

@@ -205,7 +205,7 @@ def test_a_watch_gets_each_change_once_while_the_disk_of_its_node_hangs_and_afte
     sick = min({*cluster.names} - {leader, cluster.outsider})
     stream = cluster.watch(sick, key=b"a")
     disk = cluster.cluster.machines[sick].disk
-    disk.hung_until, disk.hung_lane = cluster.world.now + 10.0, "wal"
+    disk.hung_until, disk.hung_thread = cluster.world.now + 10.0, "wal"
     revisions = []
     for second in range(14):
         revisions.append(cluster.call(leader, "Put", key=b"a").header.revision)

@@ -395,7 +395,7 @@ def writes_wait_behind_another_shards_write() -> None:
     script.lead(N1, 0, 1)
     keys = {script.cluster.shard_of(f"k{number}"): f"k{number}" for number in range(20)}
     disk = script.cluster.machines[N1].disk
-    disk.hung_until, disk.hung_lane = script.world.now + 20.0, "wal"
+    disk.hung_until, disk.hung_thread = script.world.now + 20.0, "wal"
     script.send(N1, "PUT", f"/v1/kv/{keys[ShardId(1)]}", b"v")
     script.run(0.2)
     script.send(N1, "PUT", f"/v1/kv/{keys[ShardId(0)]}", b"v")
@@ -438,7 +438,7 @@ def leader_loses_what_its_followers_committed() -> None:
     script = _led_by_n1()
     script.fill(N1, 3)
     disk = script.cluster.machines[N1].disk
-    disk.hung_until, disk.hung_lane = script.world.now + 1.5, "wal"
+    disk.hung_until, disk.hung_thread = script.world.now + 1.5, "wal"
     script.send(N1, "PUT", "/v1/kv/a", b"v")
     replica = script.replica(N1)
     script.run_until(lambda: replica.core.commit > replica.core.synced, 1.0, "the followers have committed")

@@ -236,7 +236,7 @@ def test_pitfall_06_a_late_answer_to_a_round_gives_no_new_lease() -> None:
 def leader_with_a_slow_disk_is_read_after_its_follower() -> None:
     script = _led_by_n1()
     disk = script.cluster.machines[N1].disk
-    disk.hung_until, disk.hung_lane = script.world.now + 0.4, "wal"
+    disk.hung_until, disk.hung_thread = script.world.now + 0.4, "wal"
     write = script.send(N1, "PUT", "/v1/kv/a", b"new")
     script.run(0.1)
     assert not write.is_done, "the leader acknowledged what it had not applied"

@@ -79,7 +79,7 @@ def test_deletes_wait_for_a_rewrite_once_they_have_used_an_eighth_of_a_full_disk
     leave_free(script.cluster, N1, 500_000)
     script.run(1.2)
     disk = script.cluster.machines[N1].disk
-    disk.hung_lane, disk.hung_until = "store", script.world.now + 3.0
+    disk.hung_thread, disk.hung_until = "store", script.world.now + 3.0
     script.ask(N1, "DELETE", "/v1/kv/k0")
     script.run(0.3)
     delete = script.send(N1, "DELETE", "/v1/kv/k1")

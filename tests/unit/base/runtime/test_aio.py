@@ -1,4 +1,4 @@
-"""The asyncio runtime keeps the order within a lane, passes errors to `done`, and reports hung work."""
+"""The asyncio runtime keeps the order within a thread, passes errors to `done`, and reports hung work."""
 
 import asyncio
 import threading
@@ -12,7 +12,7 @@ async def finished(condition: "asyncio.Event") -> None:
         await condition.wait()
 
 
-async def test_work_of_one_lane_runs_in_order_off_the_loop_and_is_answered_on_it() -> None:
+async def test_work_of_one_thread_runs_in_order_off_the_loop_and_is_answered_on_it() -> None:
     runtime = AioRuntime(seed=1)
     loop_thread = threading.get_ident()
     ran_on: list[int] = []
@@ -31,7 +31,7 @@ async def test_work_of_one_lane_runs_in_order_off_the_loop_and_is_answered_on_it
             all_done.set()
 
     for number in range(100):
-        runtime.in_thread(lambda number=number: work(number), done, lane="wal")  # type: ignore[misc]
+        runtime.in_thread(lambda number=number: work(number), done, thread="wal")  # type: ignore[misc]
     await finished(all_done)
     assert answers == [(number, loop_thread) for number in range(100)]
     assert set(ran_on) == {ran_on[0]}
@@ -51,17 +51,17 @@ async def test_an_error_of_the_work_is_given_to_done() -> None:
         errors.append(error)
         seen.set()
 
-    runtime.in_thread(work, done, lane="wal")
+    runtime.in_thread(work, done, thread="wal")
     await finished(seen)
     assert isinstance(errors[0], OSError)
     runtime.stop()
 
 
-async def test_a_lane_that_hangs_is_named_at_the_stop_and_does_not_hold_up_another() -> None:
+async def test_a_thread_that_hangs_is_named_at_the_stop_and_does_not_hold_up_another() -> None:
     runtime = AioRuntime()
     release, hung, other = threading.Event(), asyncio.Event(), asyncio.Event()
-    runtime.in_thread(lambda: release.wait(5), lambda *_: hung.set(), lane="wal")
-    runtime.in_thread(lambda: None, lambda *_: other.set(), lane="files")
+    runtime.in_thread(lambda: release.wait(5), lambda *_: hung.set(), thread="wal")
+    runtime.in_thread(lambda: None, lambda *_: other.set(), thread="files")
     await finished(other)
     assert not hung.is_set()
     assert runtime.stop(timeout_s=0.01) == ["wal"]
@@ -73,10 +73,10 @@ async def test_stop_finishes_what_is_queued_and_delivers_it() -> None:
     runtime = AioRuntime()
     answers: list[object] = []
     for number in range(10):
-        runtime.in_thread(lambda number=number: number, lambda result, _: answers.append(result), lane="a")  # type: ignore[misc]
+        runtime.in_thread(lambda number=number: number, lambda result, _: answers.append(result), thread="a")  # type: ignore[misc]
     assert runtime.stop() == []
     assert answers == list(range(10))
-    runtime.in_thread(lambda: 11, lambda result, _: answers.append(result), lane="a")
+    runtime.in_thread(lambda: 11, lambda result, _: answers.append(result), thread="a")
     await asyncio.sleep(0)
     assert answers == list(range(10))
 
@@ -95,7 +95,7 @@ async def test_completions_that_gather_come_back_in_one_wake_up() -> None:
     loop.call_soon_threadsafe = counting  # type: ignore[method-assign, assignment]
     answers: list[object] = []
     for _ in range(50):
-        runtime.in_thread(lambda: None, lambda *_: answers.append(1), lane="wal")
+        runtime.in_thread(lambda: None, lambda *_: answers.append(1), thread="wal")
     threads = [worker for worker in threading.enumerate() if worker.name == "kv-wal"]
     assert len(threads) == 1
     runtime.stop()
@@ -114,8 +114,8 @@ async def test_one_failing_callback_does_not_eat_the_answers_of_others() -> None
     def broken(result: object, error: BaseException | None) -> None:
         raise AssertionError("our own mistake")
 
-    runtime.in_thread(lambda: 1, broken, lane="a")
-    runtime.in_thread(lambda: 2, lambda result, _: answers.append(result), lane="a")
+    runtime.in_thread(lambda: 1, broken, thread="a")
+    runtime.in_thread(lambda: 2, lambda result, _: answers.append(result), thread="a")
     runtime.stop()
     assert answers == [2]
     assert len(faults) == 1

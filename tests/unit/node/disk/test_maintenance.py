@@ -91,7 +91,7 @@ class TestFlushing:
         maintained = MaintainedNode()
         maintained.fill(1)
         disk = maintained.node.disk
-        disk.hung_lane, disk.hung_until = "store", maintained.group.world.now + 1.0
+        disk.hung_thread, disk.hung_until = "store", maintained.group.world.now + 1.0
         maintained.maintenance.flush(maintained.replica)
         maintained.fill(1)
         unflushed = maintained.replica.unflushed_bytes

@@ -45,7 +45,7 @@ class Instant:
     def __init__(self) -> None:
         self.timers: list[Any] = []
 
-    def in_thread(self, work: Any, done: Any, *, lane: str) -> None:
+    def in_thread(self, work: Any, done: Any, *, thread: str) -> None:
         done(work(), None)
 
     def call_later(self, delay_s: float, callback: Any, *arguments: Any) -> None:

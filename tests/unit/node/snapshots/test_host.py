@@ -192,7 +192,7 @@ class TestInstalling:
         lag(script)
         [old] = tablets(script, N3)
         # The record waits for the log's thread, while the new machine is already in use.
-        script.cluster.machines[N3].disk.hung_lane = "wal"
+        script.cluster.machines[N3].disk.hung_thread = "wal"
         script.mend()
         script.run_until(lambda: len(tablets(script, N3)) == 2, 5.0, "the snapshot arrives")
         script.cluster.machines[N3].disk.hung_until = script.world.now + 1.0

@@ -46,7 +46,7 @@ class Single(msgspec.Struct):
     """Gets the encoded reply, or an exception, or this `Single` itself if the command has not run."""
 
 
-class Lane(msgspec.Struct, frozen=True):
+class ShareableCommand(msgspec.Struct, frozen=True):
     """Says how a command of this name joins a shared pipeline: how many words it may have, and which function
     takes it."""
 
@@ -55,17 +55,17 @@ class Lane(msgspec.Struct, frozen=True):
     admit: Callable[[Single], None]
 
 
-def lanes_of(port: RedisPort) -> dict[bytes, Lane]:
-    """Returns the lanes by command name, in lower and in upper case. Reads do not wait for writes."""
+def shareable_commands(port: RedisPort) -> dict[bytes, ShareableCommand]:
+    """Returns the shareable commands by name, in lower and in upper case. Reads do not wait for writes."""
     gatherers = [Gatherer(port.backend.runtime, partial(_send_all, port), GATHER_S) for _ in range(2)]
     reads, writes = (Waves[Single](each, each.add) for each in gatherers)
-    lanes = {}
+    shareable = {}
     for name in _NAMES:
         command = COMMANDS[name]
         word_counts = range(abs(command.arity), command.arity + 1 if command.arity > 0 else SMALL_BYTES)
         waves = writes if "write" in command.flags else reads
-        lanes[name] = lanes[name.upper()] = Lane(command.name, word_counts, waves.admit)
-    return lanes
+        shareable[name] = shareable[name.upper()] = ShareableCommand(command.name, word_counts, waves.admit)
+    return shareable
 
 
 def _send_all(port: RedisPort, singles: list[Single]) -> None:

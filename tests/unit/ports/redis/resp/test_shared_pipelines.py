@@ -53,7 +53,7 @@ def random_conversation(seed, mode):
 
 
 @pytest.mark.parametrize(("seed", "mode"), [(1, "off"), (2, "observe"), (3, "on")])
-def test_replies_and_counts_are_the_same_without_lanes(seed, mode):
+def test_replies_and_counts_are_the_same_without_sharing(seed, mode):
     with patch.object(connection, "CONNECTIONS_MIN", 100):
         expected = random_conversation(seed, mode)
     assert random_conversation(seed, mode) == expected
