@@ -1,4 +1,4 @@
-"""Remembers for Redis' WATCH the HTTP API's keys that one log entry both created and deleted.
+"""Remembers the keys of the HTTP API that one log entry both created and deleted. Redis' WATCH needs them.
 
 The history has no trace of them, because an HTTP watch must not see the deletion of a key that never existed.
 This record is only in memory, so applying an op must never depend on it.

@@ -81,7 +81,8 @@ class Journal:
             self._leases_after = self._leases.popleft().entry_index
 
     def commits_after(self, revision: int) -> list[Commit] | None:
-        """The commits that left the shard above `revision`. None if some may be forgotten."""
+        """The commits after which the shard's revision was above `revision`. None if some may be
+        forgotten."""
         if revision < self._commits_after:
             return None
         return list(takewhile(lambda commit: commit.after > revision, reversed(self._commits)))

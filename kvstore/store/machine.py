@@ -261,9 +261,10 @@ class Machine:
     def apply_slice(
         self, entries: Sequence[Entry], *, wants_results: bool = True, work: int = SLICE_WORK
     ) -> list[list[CommandResult]]:
-        """Does about `work` on committed entries, and returns the command results of the leading entries that
-        have taken effect, in one engine write. Call it again with the other entries. If none has taken effect
-        it `is_paused`, and the next call goes on with the same entries and options, whatever it is given.
+        """Applies committed entries until about `work` units (`slices.py`) are spent. The finished entries
+        take effect in one engine write, and their results are returned. Call it again with the remaining
+        entries. If none was finished, `is_paused` is true, and the next call continues with the same entries
+        and options, whatever it is given.
 
         With `wants_results` False, as on followers, each entry's list of results is empty.
 
@@ -463,8 +464,8 @@ class Machine:
         unpacked = queries.unpack(query)
         if isinstance(unpacked, JournalQuery):
             if self.is_standby:
-                # A standby's shards apply a cut at different times and without transactions, so no consistent
-                # cut can be found here.
+                # A standby's shards apply the source's changes independently and without transactions, so a
+                # reader of its changes could see half a transaction.
                 raise Unsupported("a standby has no change stream: follow its source")
             return unpacked.answer_with(self._engine, self._meta, self._journal, self.intents)
         return unpacked.answer(self._engine, self._meta)

@@ -79,8 +79,8 @@ OVER_QUOTA: Final = 40
 """In a result, this code is followed by the fields of the op `Refuse`."""
 ITEM_LOST: Final = 30
 READ_ONLY: Final = 89
-"""No op was applied, because the shard is a standby, or has a write barrier. In that case the name of the
-switchover's target follows. Callers get an error instead of this result."""
+"""No op was applied, because the shard is a standby, or has a write barrier. With a barrier, the name of the
+switchover's target follows this code. Callers get an error instead of this result."""
 
 Result = list[Any]
 

@@ -91,8 +91,9 @@ class Sessions:
         return session
 
     def may_know(self, identity: RequestIdentity) -> bool:
-        """Whether an earlier try of the request may have been applied. Bypasses the cache, which is ahead of
-        the engine between two slices, and which refused rate limit checks would fill with absent sessions."""
+        """Whether an earlier try of the request may have been applied. It bypasses the cache for two reasons:
+        the cache may hold changes of an unfinished entry, and refused rate limit checks would fill it with
+        absent sessions."""
         header, result = self._engine.get_many(
             [keys.session(identity.session), keys.result(identity.session, identity.sequence)]
         )

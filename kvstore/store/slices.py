@@ -16,7 +16,7 @@ SLICE_WORK: Final = 8192
 RECORD_WORK: Final = 4
 """The work of any other op, and of each key that an op compares or changes."""
 SLICE_BYTES: Final = 4 << 20
-"""Reading or replacing this much of stored values is the work of a slice too."""
+"""A slice is also used up by reading or replacing this many bytes of stored values."""
 BYTES_PER_WORK: Final = SLICE_BYTES // SLICE_WORK
 
 _T = TypeVar("_T")

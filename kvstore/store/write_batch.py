@@ -49,7 +49,7 @@ if TYPE_CHECKING:
     from kvstore.store.txn.intents import Intents
 
 FETCHED_KEYS_MAX: Final = 16
-"""The most heads per look-up in the engine, whose sizes are not known beforehand."""
+"""One look-up in the engine fetches at most this many heads, because their sizes are not known beforehand."""
 FETCHED_BYTES_MAX: Final = 2 << 20
 PAGE_RECORDS_MAX: Final = 256
 PAGE_BYTES_MAX: Final = 256 << 10
@@ -200,7 +200,8 @@ class WriteBatch:
         return self.work >= self.pause_at
 
     def pause(self) -> dict[bytes, bytes | None]:
-        """Ends a slice, and frees the large records that it has read. Returns those that it wrote ahead."""
+        """Ends a slice, and frees the large records that it has read. Returns the records that it has written
+        to the engine ahead of the atomic write."""
         writes, pending = self.writes, self.pending
         ahead = {key: writes[key] for key in self._olds}
         self._olds = []

@@ -47,8 +47,7 @@ class Catalog:
         self.runs: list[list[Restorable]] = []
         """The restorable files, grouped into runs without a gap in time. Each run gives one of `spans`."""
         self.overlaps: set[tuple[Full, Full]] = set()
-        """Pairs of successive full backups from both of which the later one's first moment can be
-        restored."""
+        """Pairs of successive full backups where either can restore the first moment of the later one."""
         self.bytes = 0
         self._on_block = on_block
         self._suspects = suspects

@@ -231,8 +231,8 @@ class Archiver:
                             stream.confirm(item, is_restorable=self._last_full is not None)
                             self._on_cut(item, writer)
                             if item.time_ms > ms_of(datetime.now(UTC)) + STEP_MS:
-                                # The clock was set back. The times of one stream only rise, so it takes a new
-                                # stream to get correct times again.
+                                # The clock was set back. Times never go back within one stream, so it takes a
+                                # new stream to get correct times again.
                                 stream.stop()
                         self._heard_at = time.monotonic()
         finally:
@@ -376,8 +376,8 @@ class _FullBackup:
         try:
             manifest = files.read_manifest(path) if (path / MANIFEST).exists() else None
             if manifest is not None and not _begins_at(self.first, manifest):
-                # Take the backup again. A finished manifest has no timelines, so there is no way to check
-                # whether the cluster has been set back since.
+                # Take the backup again. A finished manifest lacks the shards' timelines, which would show
+                # whether the cluster has been set back to an earlier state since.
                 files.remove(path, manifest)
                 manifest = None
             while manifest is None:

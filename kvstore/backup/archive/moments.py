@@ -73,8 +73,8 @@ def parse(text: str, now_ms: int) -> int:
 
 
 def _printed_by_date(words: str) -> datetime:
-    """Parses the output of `date`. Raises InvalidArgument for an ambiguous zone like CST, and else
-    ValueError."""
+    """Parses the output of `date`. Raises InvalidArgument for an ambiguous zone like CST, and ValueError for
+    any other text that it cannot parse."""
     text = re.sub(r"\b(UTC|GMT)\b", "+0000", words.replace(",", "", 1))
     text = re.sub(r" ([+-][0-9]{2})\b", r" \g<1>00", text)
     for form in _OF_DATE:

@@ -1,8 +1,8 @@
 """Decides which full backups an archive keeps, and deletes the others with their changes.
 
-`--keep N` promises N full backups, and a past of N - 1 times `--full-every`. When the change stream breaks, a
-full backup is taken ahead of schedule, so keeping both promises may take more than N backups. The extra ones
-are deleted if disk space is short.
+`--keep N` promises N full backups, and restores that reach back N - 1 times `--full-every`. When the change
+stream breaks, a full backup is taken ahead of schedule, so keeping both promises may take more than N
+backups. The extra ones are deleted if disk space is short.
 """
 
 from __future__ import annotations

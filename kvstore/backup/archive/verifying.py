@@ -37,9 +37,9 @@ def verified(directory: Path, on_block: OnBlock) -> Catalog:
 
 
 def _needs_comparison(catalog: Catalog, old: Restorable, new: Restorable) -> bool:
-    """Whether `new` should be built from both full backups and compared. That needs both to reach it, and is
-    useful only if some file was written without timelines, when the archiver could miss that the cluster was
-    set back."""
+    """Whether `new` should be built from both full backups and compared. Both must be able to restore it.
+    Comparing helps only if some file lacks timelines, without which the archiver could not notice that the
+    cluster was set back to an earlier state."""
     if (old.full, new.full) not in catalog.overlaps:
         return False
     for number in range(old.full.replays_from, new.file.number + 1):

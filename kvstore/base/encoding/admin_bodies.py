@@ -87,7 +87,7 @@ class MirrorFeed(msgspec.Struct, forbid_unknown_fields=True, tag_field="step", t
     """The number of this batch within its epoch, counted from 1."""
     rows: list[list[Any]] = []
     cut: list[Any] | None = None
-    """Given if the batches up to this one are a whole cut."""
+    """Set if this batch completes a cut, which is a consistent state of the source."""
     position: Annotated[bytes, Meta(max_length=1 << 20)] = b""
     """With a cut: its position in the change stream, which the next `claim` returns so that a mirror can
     resume."""

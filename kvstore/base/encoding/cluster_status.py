@@ -80,14 +80,14 @@ class NodeRow(msgspec.Struct, frozen=True):
     troubles: list[Trouble] = []
     """The checks that fail or warn on the node. Empty if it does not answer."""
     state: str = "member"
-    """joining, member, draining, dead, down for a member that does not answer, or degraded for one of
-    which only some cores do."""
+    """One of "joining", "member", "draining", "dead", "down" (a member that does not answer) and "degraded"
+    (only some of its cores answer)."""
     replicas: int = 0
     leaders: int = 0
     """How many shards the node leads. Like `replicas`, this is counted from the reports of the leaders."""
     cores: list[NodeRow] | msgspec.UnsetType = msgspec.UNSET
-    """The single nodes of a machine that runs several, with the main node first. The other fields then
-    describe the whole machine, which is up while any of them is."""
+    """If the machine runs a node on each of several cores, their rows, with the main node first. The other
+    fields then describe the whole machine, which counts as up while any of its nodes is up."""
 
 
 class MovingShard(msgspec.Struct, frozen=True):
@@ -138,7 +138,7 @@ class ClusterRow(msgspec.Struct, frozen=True):
     waiting: list[str] = []
     """What the splits wait for."""
     replication_pending: list[ShardId] = []
-    """The shards that have no leader, or another number of voters than `replication`."""
+    """The shards that have no leader, or whose number of voters differs from `replication`."""
     standby: StandbyRow | msgspec.UnsetType = msgspec.UNSET
     """Present while the cluster is a standby, which refuses writes."""
 

@@ -1,8 +1,8 @@
 """Gathers small writes, so that under load they share log entries, frames and syncs.
 
-A log entry costs several times as much as one write in it. There are two rules, and a single caller waits for
-neither. `Gatherer` collects while each turn of the event loop brings more. `Waves` holds new writes
-back while many earlier ones are unanswered.
+A log entry costs several times as much as one write in it. There are two mechanisms, and neither delays a
+lone caller. `Gatherer` collects writes for as long as each turn of the event loop brings more. `Waves` holds
+new writes back while many earlier ones are unanswered.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ class _Write(Protocol):
 
 
 class _Passes(Protocol):
-    """Something that works in passes, each of which takes all the work that has arrived: the replica host, or
-    a `Gatherer`."""
+    """The replica host or a `Gatherer`. Both collect work, and then handle all of it in one run, called a
+    pass."""
 
     runtime: Runtime
     is_pass_scheduled: bool

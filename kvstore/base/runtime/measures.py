@@ -61,7 +61,7 @@ class Peak:
 
 
 class Recent:
-    """The latest values of the last `RECENT_S`."""
+    """The newest samples of a measurement. A sample counts as recent for `RECENT_S`."""
 
     __slots__ = ("_samples",)
 

@@ -60,8 +60,8 @@ class Transport(Protocol):
         ...
 
     def room_bytes(self, node: NodeId, lane: Lane) -> int:
-        """How many more bytes of traffic that could wait should be sent now. The rest of the queue is kept
-        for other frames."""
+        """How many more bytes of non-urgent traffic may be queued now. The rest of the queue is kept for
+        other frames."""
         ...
 
     def is_connected(self, node: NodeId) -> bool: ...

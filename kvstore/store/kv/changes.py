@@ -24,8 +24,8 @@ from kvstore.store.queries import Unsigned
 LIMIT_MAX: Final = 1_000
 BYTES_MAX: Final = 4 << 20
 WHOLE_BYTES_MAX: Final = 16 << 20
-"""The most bytes of one revision with its replaced values, for an older node that cannot read it in parts. No
-frame between nodes holds more."""
+"""The largest revision, including its replaced values, that is sent to an older node that cannot read it in
+parts. No frame between nodes holds more."""
 
 RecordAt = Callable[[bytes, int], bytes | None]
 """Looks up the record of a key as of a revision."""
@@ -90,8 +90,9 @@ def read(
 def records_from(
     engine: Engine, revision: int, ordinal: int, last: int
 ) -> Iterator[tuple[int, int | None, bytes]]:
-    """Yields the change records from the one with this change through the revision `last`, each after its
-    `keys.change_place`. `last` must not be above the tablet's revision: later parts may be written ahead."""
+    """Yields the `keys.change_place` and the bytes of each change record, from the record that holds the
+    given change through the revision `last`. `last` must not be above the tablet's revision, because an
+    unfinished entry may already have written parts of a later one."""
     for key, record in engine.scan(record_key_of(engine, revision, ordinal), keys.change(last + 1)):
         yield *keys.change_place(key), record
 

@@ -10,8 +10,8 @@ A change record is deleted when the next one is older than `history_ms` or more 
 also be below the floor that etcd's clients have set, or be beyond the limits of that key space. While the
 history is larger than `BoundHistory` allows, only pins keep its oldest record.
 
-The first part of a revision that is logged in parts stands for all of them. The others are deleted before it,
-a few with each entry, and the revision counts as compacted as soon as one is gone.
+If a revision is logged in parts, its first part decides when all of them expire. The others are deleted
+before it, a few with each entry, and the revision counts as compacted as soon as one is gone.
 
 A backup may take longer than the history lasts, so it pins its revision. A pin expires unless it is renewed,
 so an abandoned backup does not block compaction for long. A pin with a name can also be released.
@@ -153,7 +153,8 @@ class Compaction:
                 head = ChangeHead(clock_ms, last_revision, count, others, offset)
                 known.append(_Record(key, first_revision, head))
             if batch.history_size is not None:
-                # Delete more after a large write, because making room for it may take many small changes.
+                # Delete more after a large write, because making room for it may mean deleting many small
+                # changes.
                 budget += min(
                     (batch.history_size.logged_bytes - offset) // _SMALL_CHANGE_BYTES, CHANGES_PER_OP
                 )

@@ -35,7 +35,7 @@ _RECORD_BYTES_PER_COST: Final = 256
 _RECORD_COST_MAX: Final = 1500
 """A huge change record counts for less than it costs, so that a page that decodes it goes on to use it."""
 _INDEXING_TIMES: Final = 2
-"""How much work a reader puts into its index for each unit that it spends without it."""
+"""For each unit of work that a reader spends on seeks, it spends this many on extending its index."""
 _INDEXING_COST_MIN: Final = 64
 _INDEXING_COST_MAX: Final = 1500
 """The least and the most work of one step of indexing. A smaller step would spend most of its time on its
@@ -285,7 +285,8 @@ def _heads(engine: Engine, start: bytes, end: bytes | None, reverse: bool) -> It
 
 
 def _marked_keys(engine: Engine, start: bytes, end: bytes | None, reverse: bool) -> Iterator[_Marked]:
-    """Yields each key in the range that has version markers, with these, or with None if they are many."""
+    """Yields (key, markers) for each key in the range that has version markers. If a key has too many,
+    `markers` is None."""
     low = keys.MARKER + keys.escaped(start)
     high = keys.MARKER_END if end is None else keys.MARKER + keys.escaped(end)
     while True:

@@ -1,8 +1,8 @@
 """Stores large values in records of their own, so that listing keys or changing a deadline needs no value.
 
-A head is the record of a key's newest version. It then holds a `records.Reference` in place of its value.
-All versions that keep the value share its record. The change that replaces the value names the record, so
-compaction deletes it together with the last version that refers to it.
+A head is the record of a key's newest version. If the value is large, the head holds a `records.Reference` in
+place of its value. All versions that keep the value share its record. The change that replaces the value
+names the record, so compaction deletes it together with the last version that refers to it.
 
 A tablet begins to do this with its first `SeparateValues`, so earlier entries replay unchanged.
 """
@@ -21,7 +21,8 @@ from kvstore.store.write_batch import WriteBatch
 
 PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 1 << 20
-"""One `SeparateValues` ends with the head that reaches either bound. They are part of the log's format."""
+"""One `SeparateValues` ends with the head that reaches either bound. The bounds are part of the log's
+format."""
 
 
 def separate(batch: WriteBatch, key: bytes, head: bytes) -> None:
@@ -62,13 +63,13 @@ def _apply_separate(batch: WriteBatch, op: SeparateValues) -> Result:
         for record_key, head in large:
             separate(batch, record_key[1:], head)
         batch.spend(PAGE_KEYS_MAX)
-        # Every replica notes this, because any of them may have to go on as the leader.
+        # Every replica notes this, because any of them may become the leader and have to continue.
         batch.wants_separation = True
     return [OK]
 
 
 def _page(heads: Iterator[tuple[bytes, bytes]]) -> tuple[list[tuple[bytes, bytes]], bytes]:
-    """Returns those of the first heads that contain a large value, and the start of the next page."""
+    """Reads one page of heads. Returns those with a large value, and the start of the next page."""
     large: list[tuple[bytes, bytes]] = []
     byte_count = 0
     for count, (record_key, head) in enumerate(heads):

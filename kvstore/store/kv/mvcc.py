@@ -49,7 +49,7 @@ RANGE_KEYS_MAX: Final = 10_000
 RANGE_BYTES_MAX: Final = 8 << 20
 """One range delete stops at these bounds, so that a single entry cannot stall the node."""
 PUTS_AT_ONCE: Final = 256
-"""The most plain puts between two chances to pause."""
+"""At most this many puts without options are applied in one call, so that a long entry can pause."""
 
 _NO_OPTIONS: Final[Mapping[str, Any]] = {}
 _UNKNOWN: Final = object()
@@ -71,8 +71,8 @@ def apply_plain_puts(
     batch: WriteBatch, ops: list[Packed], position: int, results: list[Result] | deque[Result]
 ) -> int:
     """Applies consecutive puts without options, starting at `ops[position]`. Returns the position of the
-    first op that it has left. This is the hot loop. It has the same effect as `_apply_put`, which a test
-    verifies."""
+    first op that it has not applied. This is the hot loop. It has the same effect as `_apply_put`, which a
+    test verifies."""
     writes, heads = batch.writes, batch.heads
     changed, answer, known = batch.changes.extend, results.append, heads.get
     revision = before = batch.revision

@@ -212,7 +212,7 @@ class CompactResult(Ok):
 
 
 class CompactHistory(BaseOp[CompactResult], frozen=True, tag=COMPACT_HISTORY):
-    """Deletes a slice of the expired history. It may use up a revision, by logging a change of no key."""
+    """Deletes a slice of the expired history. It may use up a revision, by logging a blank change."""
 
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
     through: Count

@@ -35,7 +35,7 @@ class BarrierResult(Ok):
 
 
 class SetBarrier(BaseOp[BarrierResult], frozen=True, tag=SET_BARRIER):
-    """Makes the shard refuse writes and stop its expiry. The fields are those of `Barrier`."""
+    """Makes the shard refuse writes and stop expiring keys. The fields are those of `Barrier`."""
 
     SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK | Runs.BEHIND_BARRIER)
     number: Positive
@@ -75,8 +75,8 @@ def _apply_lift(batch: WriteBatch, op: LiftBarrier) -> Result:
 
 
 class DecideSwitchover(BaseOp[Ok], frozen=True, tag=DECIDE_SWITCHOVER):
-    """Promotes the standby, or cancels the switchover. Both go to the shard of the standby's ledger, so only
-    the one that is applied first takes effect."""
+    """Promotes the standby, or cancels the switchover. Either decision is sent to the same shard of the
+    standby, so if the two race, only the first takes effect."""
 
     SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK | Runs.ON_STANDBY)
     number: Positive

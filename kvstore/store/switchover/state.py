@@ -34,8 +34,8 @@ class Barrier(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Decision(msgspec.Struct, frozen=True, array_like=True):
-    """What the standby has decided about switchovers. It is stored in `keys.SWITCHOVER`, in the shard of the
-    ledger."""
+    """What the standby has decided about switchovers. It is stored in `keys.SWITCHOVER`, in the shard that
+    records the mirror's progress (`StandbyLedger`)."""
 
     cancelled: int = 0
     """No switchover with this number or a lower one can promote the standby."""
