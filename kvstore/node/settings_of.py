@@ -97,6 +97,11 @@ def replica_limits(config: Config) -> ReplicaLimits:
     )
 
 
+def waiting_bytes_max(config: Config) -> int:
+    """As much may wait for admission to a shard as its leader could hold in its queue and its log."""
+    return config.limits.shard_queue_bytes_max + raft_settings(config).uncommitted_bytes_max
+
+
 def store_limits(config: Config) -> StoreLimits:
     sessions = config.sessions
     return StoreLimits(

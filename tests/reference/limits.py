@@ -173,7 +173,11 @@ GROUPS = {
             "node.replication.admission:RUNNING_BYTES_MAX",
             "the others wait",
         ),
-        ("the large writes that wait", "node.replication.admission:WAITING_BYTES_MAX", OVERLOADED),
+        (
+            "those that wait for one shard, beyond the first 32 MiB",
+            "limits.shard_queue_bytes_max",
+            f"{OVERLOADED}. Redis clients wait, and get `TRYAGAIN` at four times the sum",
+        ),
         ("writes that are queued for a shard", "limits.shard_queue_ops_max", OVERLOADED),
         ("their size", "limits.shard_queue_bytes_max", OVERLOADED),
         ("the log entry of one write", "node.settings_of:ENTRY_BYTES_MAX", TOO_LARGE),

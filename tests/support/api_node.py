@@ -84,6 +84,8 @@ class InstantRouter:
     def __init__(self, shard_count: int, limits: StoreLimits | None = None) -> None:
         self.shard_map = ShardMap(shard_count)
         self.on_split: list[Callable[[], None]] = []
+        self.admission = SimpleNamespace(spare_bytes=lambda _: 1 << 20)
+        """No write ever waits here."""
         self.splits_unanswered = 0
         """If set, the next repeatable write is applied and its answer is lost. The shards then split until
         there are this many, and the write is resent."""
@@ -198,6 +200,12 @@ class InstantRouter:
             return ReadAnswer(call.shard, value, self.clock_ms)
 
         self._run(call, answer)
+
+    def write_nothing(self, shard: ShardId, done: Done) -> None:
+        if self.held is None:
+            done(None, self.fail.get(shard))
+        else:
+            self.held.append(lambda: done(None, None))
 
     def write_then(
         self,

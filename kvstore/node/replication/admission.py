@@ -6,25 +6,38 @@ waits here, before anything is proposed. Small requests, such as keepalives and 
 
 Each shard has its own queue, so that one without a majority does not hold up the others. The oldest request
 starts first while all can finish in time. Otherwise the newest does, because it has the most time left.
+
+A slow request may be *blocked*, for example by a transaction's lock at another node, and then puts no load on
+its shard. To find out, the queue sends a *probe*, a write without effect, through the log. The requests
+that the probe overtakes stop counting as running.
 """
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import Overloaded
+from kvstore.node.replication import txn_waiters
+from kvstore.node.replication.calls import Done
+from kvstore.types import ShardId
 
 LARGE_BYTES: Final = 16 << 10
 RUNNING_BYTES_MAX: Final = 4 << 20
 """The most bytes of large requests that run at once. The shards' queues share it equally, and each may exceed
 its share by one request."""
-WAITING_BYTES_MAX: Final = 64 << 20
+PATIENT_EXCESS: Final = 4
+"""A patient queue overflows only at this multiple of the bound. At the bound itself its port stops reading
+long commands, but each connection can still deliver a command that fits into one read."""
 SWEEP_S: Final = 0.05
+PROBE_AFTER_S: Final = 0.2
+_OVERFLOW_S: Final = 1.0
+"""After an overflow, the newest request starts first for this long."""
 _RESERVED_SHARE: Final = 0.25
 """At most this share of a request's timeout is reserved for running it. The estimate comes from the previous
 request, which an election may have slowed, and that must not cause refusals afterwards."""
@@ -32,17 +45,25 @@ request, which an election may have slowed, and that must not cause refusals aft
 
 class _Write(Protocol):
     deadline: float
-    done: Callable[[Any, BaseException | None], None] | None
+    done: Done | None
 
 
 W = TypeVar("W", bound=_Write)
+
+
+class Patient(NamedTuple):
+    """Names a shard's second queue, for Redis clients, which state no deadline and may exit on an error.
+    Their timeouts restart whenever a write of the queue succeeds. The queue needs no probes, because the
+    leader hands a blocked Redis write back."""
+
+    shard: ShardId
 
 
 @dataclass(slots=True, eq=False)
 class Ticket:
     """One request. Either `start` or `refuse` is called, unless it is released first. Neither may raise."""
 
-    shard: Hashable
+    queue_name: Hashable
     byte_count: int
     deadline: float
     start: Callable[[Ticket], None]
@@ -54,36 +75,56 @@ class Ticket:
 
 @dataclass(slots=True)
 class _Queue:
+    is_patient: bool
     waiting: OrderedDict[Ticket, None] = field(default_factory=OrderedDict)
+    running: dict[Ticket, None] = field(default_factory=dict)
+    """The requests that have started and are not known to be blocked, oldest first."""
     waiting_bytes: int = 0
     running_bytes: int = 0
+    blocked_bytes: int = 0
     run_s: float = 0.0
     """How long the latest request took from its start to its release."""
-    has_overflowed: bool = False
-    """True from an overflow until the queue is empty. A Redis client does not say when it will give up, so
-    the deadlines alone may not show an overload."""
+    succeeded_at: float = -math.inf
+    overflowed_at: float = -math.inf
+    is_probing: bool = False
     is_advancing: bool = False
 
     def remove(self, ticket: Ticket) -> None:
         del self.waiting[ticket]
         self.waiting_bytes -= ticket.byte_count
-        self.has_overflowed &= bool(self.waiting)
+
+    def free_share_of(self, ticket: Ticket) -> None:
+        del self.running[ticket]
+        self.running_bytes -= ticket.byte_count
 
     def next_to_start(self, now: float) -> Ticket:
         newest = next(reversed(self.waiting))
         all_done_s = self.run_s * (1 + self.waiting_bytes / (self.running_bytes + newest.byte_count))
-        is_overloaded = self.has_overflowed or now + all_done_s > newest.deadline
-        return newest if is_overloaded else next(iter(self.waiting))
+        is_late = not self.is_patient and now + all_done_s > newest.deadline
+        return newest if is_late or now < self.overflowed_at + _OVERFLOW_S else next(iter(self.waiting))
+
+    def deadline_of(self, ticket: Ticket) -> float:
+        return ticket.deadline + (max(0.0, self.succeeded_at - ticket.since_s) if self.is_patient else 0.0)
 
     def is_too_late_for(self, ticket: Ticket, now: float) -> bool:
         reserved_s = min(max(self.run_s, 2 * SWEEP_S), _RESERVED_SHARE * (ticket.deadline - ticket.since_s))
-        return now + reserved_s > ticket.deadline
+        return now + reserved_s > self.deadline_of(ticket)
+
+    def needs_probe(self, now: float) -> bool:
+        if self.is_patient or not self.waiting or self.is_probing:
+            return False
+        return any(now - ticket.since_s >= PROBE_AFTER_S for ticket in self.running)
 
 
 class Admission:
-    def __init__(self, runtime: Runtime, waiting_bytes_max: float = WAITING_BYTES_MAX) -> None:
+    """`waiting_bytes_max` bounds each queue. `probe` gets a queue's name, and sends its probe."""
+
+    def __init__(
+        self, runtime: Runtime, waiting_bytes_max: float, probe: Callable[[Any, Done], None]
+    ) -> None:
         self._runtime = runtime
         self._waiting_bytes_max = waiting_bytes_max
+        self._probe = probe
         self._queues: dict[Hashable, _Queue] = {}
         self._is_sweeping = False
 
@@ -93,66 +134,80 @@ class Admission:
 
     def admit_write(
         self,
-        shard: Hashable,
+        name: Hashable,
         byte_count: int,
         write: W,
         send: Callable[[W], None],
         refuse: Callable[[Overloaded], None],
-    ) -> None:
+    ) -> Ticket:
         """Like `admit`, for a write that is released when its `done` is called."""
 
         def start(ticket: Ticket) -> None:
-            write.done = partial(on_answer, ticket, write.done)
+            write.deadline, write.done = ticket.deadline, partial(on_answer, ticket, write.done)
             send(write)
 
         def on_answer(ticket: Ticket, done: Any, answer: Any, error: BaseException | None) -> None:
+            if error is None:
+                self._queues[name].succeeded_at = self._runtime.now()
             self.release(ticket)
             done(answer, error)
 
-        self.admit(Ticket(shard, byte_count, write.deadline, start, refuse))
+        self.admit(admitted := Ticket(name, byte_count, write.deadline, start, refuse))
+        return admitted
 
     def admit(self, ticket: Ticket) -> None:
         """Start the request now or later, or refuse it. After its start, the caller must `release` it."""
-        queue = self._queues.setdefault(ticket.shard, _Queue())
+        name = ticket.queue_name
+        queue = self._queues.setdefault(name, _Queue(isinstance(name, Patient)))
         ticket.since_s = self._runtime.now()
         if not queue.waiting and self._has_room(queue):
             self._start(queue, ticket)
             return
         queue.waiting[ticket] = None
         queue.waiting_bytes += ticket.byte_count
-        while self.waiting_bytes > self._waiting_bytes_max:
-            longest = max(self._queues.values(), key=lambda each: each.waiting_bytes)
-            longest.has_overflowed = True
-            detail = f"more than {self._waiting_bytes_max} bytes of large writes wait on this node"
-            self._refuse(longest, next(iter(longest.waiting)), detail)
+        while queue.waiting_bytes > self._waiting_bytes_max * (PATIENT_EXCESS if queue.is_patient else 1):
+            self._overflow(queue, next(iter(queue.waiting)))
         self._sweep_later()
 
-    def wait_s(self, shard: Hashable, arriving_bytes: int) -> float:
+    def spare_bytes(self, name: Hashable) -> float:
+        """How far the queue is below its bound. The result is negative for a patient queue beyond it."""
+        queue = self._queues.get(name)
+        return self._waiting_bytes_max - (0 if queue is None else queue.waiting_bytes)
+
+    def wait_s(self, name: Hashable, arriving_bytes: int) -> float:
         """Estimate how long a request would wait behind the queue and `arriving_bytes` more."""
-        queue = self._queues.get(shard)
+        queue = self._queues.get(name)
         if queue is None or not queue.waiting:
             return 0.0
         return queue.run_s * (queue.waiting_bytes + arriving_bytes) / max(1, queue.running_bytes)
 
+    def on_client_gone(self, ticket: Ticket) -> None:
+        """Refuse a patient write if its queue is beyond the bound. Otherwise it still runs, as in Redis."""
+        queue = self._queues.get(ticket.queue_name)
+        if queue is not None and ticket in queue.waiting and queue.waiting_bytes > self._waiting_bytes_max:
+            self._overflow(queue, ticket)
+
     def release(self, ticket: Ticket) -> None:
         """Call this when the request has ended, or when its caller has given up waiting."""
-        if (queue := self._queues.get(ticket.shard)) is None:
+        if (queue := self._queues.get(ticket.queue_name)) is None:
             return
-        if ticket.is_running:
-            ticket.is_running = False
-            queue.running_bytes -= ticket.byte_count
+        if ticket in queue.running:
+            queue.free_share_of(ticket)
             queue.run_s = self._runtime.now() - ticket.since_s
+        elif ticket.is_running:
+            queue.blocked_bytes -= ticket.byte_count
         elif ticket in queue.waiting:
             queue.remove(ticket)
-        self._advance(ticket.shard, queue)
+        ticket.is_running = False
+        self._advance(ticket.queue_name)
 
     def _has_room(self, queue: _Queue) -> bool:
         return queue.running_bytes * len(self._queues) < RUNNING_BYTES_MAX
 
-    def _advance(self, shard: Hashable, queue: _Queue) -> None:
+    def _advance(self, name: Hashable) -> None:
         # Avoid recursion: a request that fails at its start is released inside the loop below, which calls
         # this again.
-        if queue.is_advancing:
+        if (queue := self._queues.get(name)) is None or queue.is_advancing:
             return
         queue.is_advancing, now = True, self._runtime.now()
         while queue.waiting and self._has_room(queue):
@@ -163,13 +218,20 @@ class Admission:
                 queue.remove(ticket)
                 self._start(queue, ticket)
         queue.is_advancing = False
-        if not queue.waiting and not queue.running_bytes:
-            del self._queues[shard]
+        if not (queue.waiting or queue.running or queue.blocked_bytes):
+            del self._queues[name]
 
     def _start(self, queue: _Queue, ticket: Ticket) -> None:
+        queue.running[ticket] = None
         queue.running_bytes += ticket.byte_count
+        ticket.deadline = queue.deadline_of(ticket)
         ticket.is_running, ticket.since_s = True, self._runtime.now()
         ticket.start(ticket)
+
+    def _overflow(self, queue: _Queue, ticket: Ticket) -> None:
+        queue.overflowed_at = self._runtime.now()
+        detail = f"{queue.waiting_bytes} bytes of large writes wait for the shard; see shard_queue_bytes_max"
+        self._refuse(queue, ticket, detail)
 
     def _refuse(self, queue: _Queue, ticket: Ticket, detail: str = "") -> None:
         queue.remove(ticket)
@@ -183,8 +245,23 @@ class Admission:
 
     def _sweep(self) -> None:
         self._is_sweeping, now = False, self._runtime.now()
-        for queue in list(self._queues.values()):
+        for name, queue in list(self._queues.items()):
             for ticket in [each for each in queue.waiting if queue.is_too_late_for(each, now)]:
                 if ticket in queue.waiting:
                     self._refuse(queue, ticket)
+            if queue.needs_probe(now):
+                self._send_probe(name, queue)
         self._sweep_later()
+
+    def _send_probe(self, name: Hashable, queue: _Queue) -> None:
+        def on_answer(_: object, error: BaseException | None) -> None:
+            queue.is_probing = False
+            for ticket in earlier if error is None else ():
+                # Blocked requests still take memory, so they have the same bound as at a shard's leader.
+                if ticket in queue.running and queue.blocked_bytes < txn_waiters.BYTES_MAX:
+                    queue.free_share_of(ticket)
+                    queue.blocked_bytes += ticket.byte_count
+            self._advance(name)
+
+        earlier, queue.is_probing = list(queue.running), True
+        self._probe(name, on_answer)

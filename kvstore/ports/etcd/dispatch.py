@@ -10,6 +10,7 @@ from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.base.runtime.promises import then
 from kvstore.errors import Overloaded
 from kvstore.node.replication.admission import Admission, Ticket
+from kvstore.node.replication.calls import Done
 from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.ports.etcd.api.header import Headers
 from kvstore.ports.etcd.api.messages import Message
@@ -30,7 +31,7 @@ from kvstore.reserved import ETCD_KEYS
 from kvstore.rules.access.caller import UNRESTRICTED
 
 _HANDLER_MODULES: Final = (auth, cluster, health, kv, leases, queues, watch)
-LARGE_BYTES: Final = 1 << 16
+LARGE_REQUEST_BYTES: Final = 1 << 16
 LARGE_WAIT_S_MAX: Final = 30.0
 WAIT_SHARE: Final = 0.5
 """A large request may wait for this share of its timeout. It needs the rest to arrive and to run."""
@@ -52,10 +53,8 @@ class EtcdPort:
         self.held = HeldBytes(max(config.limits.answers_bytes_max, 2 * config.etcd.answer_bytes_max))
         self._backend = backend
         self._open_ended: dict[EtcdCall, None] = {}
-        self._large = Admission(backend.runtime, math.inf)
+        self._large = Admission(backend.runtime, math.inf, self._probe)
         """Large requests wait here before they are decoded, which copies them. `held` bounds their memory."""
-        self._arriving: dict[EtcdCall, int] = {}
-        """The announced sizes of the large requests that have not arrived whole yet."""
         self._event_bytes = 0
         self._is_stopping = False
         self._durations = backend.metrics.histogram(
@@ -88,20 +87,17 @@ class EtcdPort:
         except Exception as error:  # noqa: BLE001 - becomes the call's status
             call.fail(error)
 
-    def on_arriving(self, call: EtcdCall, byte_count: int) -> None:
-        """Refuse a large request at its first bytes if it could not finish in time. A connection's calls
-        share it in turns, so receiving the rest would make the other calls late too."""
-        if byte_count <= LARGE_BYTES or call in self._arriving:
-            return
-        wait_s = self._large.wait_s(None, sum(self._arriving.values()))
+    def on_arriving(self, call: EtcdCall, ahead_bytes: int) -> None:
+        """Refuse a large request at its first bytes if it could not finish in time. `ahead_bytes` is the size
+        of the others that are arriving on its connection. They share the connection in turns, so receiving
+        the rest would make them late too."""
+        wait_s = self._large.wait_s(None, ahead_bytes)
         if call.timeout_s and wait_s > WAIT_SHARE * call.timeout_s:
             call.fail(Overloaded(f"other large requests would keep this one waiting for {wait_s:.1f} s"))
-        else:
-            self._arriving[call] = byte_count
-            call.on_close(lambda: self._forget_arrival(call))
 
-    def _forget_arrival(self, call: EtcdCall) -> None:
-        self._arriving.pop(call, None)
+    def _probe(self, _: None, done: Done) -> None:
+        router = self._backend.router
+        router.write_nothing(router.shard_of(ETCD_KEYS), done)
 
     def _admit(self, call: EtcdCall) -> None:
         if problem := health.level_problem(self._backend):
@@ -168,7 +164,7 @@ class EtcdPort:
     def _run(self, call: EtcdCall, handler: Handler, request: Message | None) -> None:
         if call.caller is not UNRESTRICTED and not handler.is_public:
             self._backend.guard.admit(call.caller)
-        if call.request_bytes > LARGE_BYTES and not call.method.is_open_ended:
+        if call.request_bytes > LARGE_REQUEST_BYTES and not call.method.is_open_ended:
             self._queue_large(call, handler)
         elif (work := self._begin(call, handler, request)) is not None:
             then(work, call.reply)
@@ -177,7 +173,6 @@ class EtcdPort:
         def start(ticket: Ticket) -> None:
             then(self._run_large(call, handler, ticket), call.reply)
 
-        self._forget_arrival(call)
         deadline = min(self.now() + LARGE_WAIT_S_MAX, call.started_s + (call.timeout_s or math.inf))
         ticket = Ticket(None, call.request_bytes, deadline, start, call.fail)
         call.on_close(lambda: None if ticket.is_running else self._large.release(ticket))

@@ -35,6 +35,7 @@ from kvstore.node.replication.routing.leaders import KnownLeaders
 from kvstore.node.replication.routing.read_indexes import ReadIndexes
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.store import commands, deletes
+from kvstore.store.kv.ops import Expire
 from kvstore.store.kv.queries import Changes, Revision, WantedChanges
 from kvstore.store.ops import BaseOp, Packed, R
 from kvstore.store.queries import A, Query, WaitingQuery
@@ -42,10 +43,19 @@ from kvstore.types import META_SHARD, NodeId, ShardId, Term, Token, node_of
 
 PROBE_S = 0.2
 """While a forwarded call is overdue, the other replicas are asked for their leader this often."""
+_NO_OP = commands.encode(None, [Expire(term=1 << 48, limit=1)])
+"""An `Expire` does nothing outside its term, and no shard reaches this one. Every release knows the op."""
 
 
 class Router:
-    def __init__(self, host: Host, clocks: ShardClocks, shard_map: ShardMap, waits_max: int = 10_000) -> None:
+    def __init__(
+        self,
+        host: Host,
+        clocks: ShardClocks,
+        shard_map: ShardMap,
+        waits_max: int = 10_000,
+        waiting_bytes_max: int = 64 << 20,
+    ) -> None:
         self._host = host
         self._clocks = clocks
         self._now = host.runtime.now
@@ -61,7 +71,7 @@ class Router:
         self._parked: dict[ShardId, list[Call]] = {}
         """Calls that wait until their shard has a reachable leader."""
         self._waves: Waves[Call] = Waves(host, self.dispatch)
-        self.admission = Admission(host.runtime)
+        self.admission = Admission(host.runtime, waiting_bytes_max, self.write_nothing)
         self.read_indexes = ReadIndexes(host, self._leaders)
         self._forwarder = Forwarder(host, clocks, self._leaders, self.dispatch, self._park, self._hear_sealed)
         self.on_new_link = self._forwarder.on_new_link
@@ -141,6 +151,10 @@ class Router:
             self.admission.admit_write(shard, len(command), call, self._waves.admit, call.fail)
         else:
             self._waves.admit(call)
+
+    def write_nothing(self, shard: ShardId, done: Done) -> None:
+        """Commit a command without effect, behind the writes that this node has sent to the shard."""
+        self.write_then(shard, _NO_OP, True, self._now() + DOUBT_S, done)
 
     def read_then(
         self,

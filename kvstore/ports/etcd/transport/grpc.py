@@ -29,7 +29,7 @@ from kvstore.ports.etcd.api.status import (
     request_too_large,
 )
 from kvstore.ports.etcd.call import EtcdCall
-from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.ports.etcd.dispatch import LARGE_REQUEST_BYTES, EtcdPort
 from kvstore.ports.etcd.transport.header_blocks import encode
 from kvstore.ports.etcd.transport.http2 import BACKLOG_BYTES, Http2, Limits, Socket, Stream
 from kvstore.ports.etcd.transport.json_api import JsonApi
@@ -61,6 +61,8 @@ class GrpcConnection:
         self.runtime = port.service.backend.runtime
         self.address = address
         self.client_name = client_name
+        self.arriving_bytes = 0
+        """The announced size of this connection's large requests that have not arrived whole yet."""
         self._header_bytes_max = limits.header_bytes_max
         self.http2 = Http2(socket, self.runtime, limits, port.held, self._on_stream)
 
@@ -84,7 +86,7 @@ class GrpcConnection:
 class _Channel:
     """Implements `call.Channel`, `call.PieceChannel` and `http2.Receiver`."""
 
-    __slots__ = ("_call", "_connection", "_head", "_is_gzip", "_is_started", "_stream")
+    __slots__ = ("_arriving_bytes", "_call", "_connection", "_head", "_is_gzip", "_is_started", "_stream")
 
     def __init__(self, connection: GrpcConnection, stream: Stream) -> None:
         self._connection = connection
@@ -94,6 +96,7 @@ class _Channel:
         self._call: EtcdCall | None = None
         """None if the stream is refused, or has ended."""
         self._is_started = self._is_gzip = False
+        self._arriving_bytes = 0
 
     def open(self, headers: dict[bytes, bytes]) -> None:
         connection = self._connection
@@ -151,12 +154,26 @@ class _Channel:
             raise Status(INTERNAL, f"grpc: {call.method.name} takes exactly one whole message")
         if stream.is_input_ended:
             stream.waits_since_s, call.request_bytes = None, size
+            if self._arriving_bytes:
+                self._end_arrival()
             if stream.inbox[0]:
                 call.request_bytes = max(size, self._inflated_size(memoryview(stream.inbox[-4:])))
             self._start(call)
         else:
             stream.ask_for_more()
-            call.port.on_arriving(call, size)
+            if size > LARGE_REQUEST_BYTES and not self._arriving_bytes:
+                self._begin_arrival(call, size)
+
+    def _begin_arrival(self, call: EtcdCall, size: int) -> None:
+        connection = self._connection
+        connection.port.on_arriving(call, connection.arriving_bytes)
+        self._arriving_bytes = size
+        connection.arriving_bytes += size
+        call.on_close(self._end_arrival)
+
+    def _end_arrival(self) -> None:
+        self._connection.arriving_bytes -= self._arriving_bytes
+        self._arriving_bytes = 0
 
     def on_writable(self) -> None:
         if self._call is not None:

@@ -72,7 +72,7 @@ class Parser:
         "_buffer",
         "_bytes_max",
         "_length",
-        "_missing_bytes",
+        "missing_bytes",
         "_missing_count",
         "_pieces",
         "command_bytes",
@@ -86,9 +86,9 @@ class Parser:
         self._missing_count = 0
         """The number of arguments of the current command that have not arrived yet."""
         self._length = 0
-        self._missing_bytes = 0
+        self.missing_bytes = 0
         self._pieces = bytearray()
-        """The bytes so far of a partly received argument, which has `_length` and lacks `_missing_bytes`."""
+        """The bytes so far of a partly received argument, which has `_length` and lacks `missing_bytes`."""
         self.command_bytes = 0
         """The size of the command that `take` has returned or is reading."""
 
@@ -103,17 +103,17 @@ class Parser:
         unread = len(self._buffer) - self._at
         if not self._missing_count or self.command_bytes > self._bytes_max:
             return unread
-        return unread + self.command_bytes - self._missing_bytes
+        return unread + self.command_bytes - self.missing_bytes
 
     def feed(self, piece: bytes) -> None:
         self._buffer, self._at = self._buffer[self._at :] + piece, 0
-        if not self._missing_bytes:
+        if not self.missing_bytes:
             return
-        self._at = min(self._missing_bytes, len(piece))
-        self._missing_bytes -= self._at
+        self._at = min(self.missing_bytes, len(piece))
+        self.missing_bytes -= self._at
         if self.command_bytes <= self._bytes_max:
             self._pieces += memoryview(piece)[: self._at]
-        if not self._missing_bytes:
+        if not self.missing_bytes:
             # An oversized argument is stored empty, so that `take` still sees that a command has begun.
             self._arguments.append(bytes(memoryview(self._pieces)[: self._length]))
             self._pieces = bytearray()
@@ -157,7 +157,7 @@ class Parser:
                 size = sum(map(len, arguments)) + ARGUMENT_BYTES * len(arguments)
             if not missing and not arguments and (empty := _EMPTY_REQUESTS.match(buffer, at)):
                 at = empty.end()
-        while missing and not self._missing_bytes:
+        while missing and not self.missing_bytes:
             line_end = buffer.find(b"\r\n", at, at + LINE_BYTES_MAX)
             if line_end < 0:
                 break
@@ -168,7 +168,7 @@ class Parser:
             start = line_end + 2
             at = start + length + 2
             if at > end:
-                self._length, self._missing_bytes, at = length, at - end, end
+                self._length, self.missing_bytes, at = length, at - end, end
                 if size <= bytes_max:
                     self._pieces += memoryview(buffer)[start:]
             else:

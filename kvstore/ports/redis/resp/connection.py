@@ -26,6 +26,7 @@ from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup
 from kvstore.ports.redis.resp.audit import audited, begin_act
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
 from kvstore.ports.redis.resp.held_output import HeldOutput
+from kvstore.ports.redis.resp.intake import LONG_BYTES
 from kvstore.ports.redis.resp.pipeline import CommandQueue
 from kvstore.ports.redis.resp.pubsub import LOCAL_REPORTS, PUBLISHING, Subscriber
 from kvstore.ports.redis.resp.shared_pipelines import CONNECTIONS_MIN, SMALL_BYTES, Single
@@ -161,6 +162,8 @@ class Connection:
         subscription. The next such command can then skip the checks. That is safe because a change of grants
         makes a new `Caller`."""
         self._is_input_held = self._is_input_awaited = self._has_level = self._is_dismissed = False
+        self._waits_for_room = self._has_room = False
+        """Whether the long command that is arriving waits in `intake.py`, and whether it has passed there."""
 
     # ---- events of the socket --------------------------------------------------------------------
 
@@ -423,6 +426,8 @@ class Connection:
                     if (gathered_count := gathered_count + 1) % COMMANDS_IN_A_TURN_MAX == 0:
                         await self.port.backend.turns.next()
                     continue
+            elif parser.missing_bytes > LONG_BYTES and not self._has_room:
+                await self._wait_for_room()
             if self._input:
                 piece, self.arrived_s = self._input.popleft()
                 self.input_bytes -= len(piece)
@@ -441,6 +446,19 @@ class Connection:
                 if not (self._input or self.socket.is_paused):
                     return
                 await self.pause()
+
+    async def _wait_for_room(self) -> None:
+        if not self.port.intake.has_room(self.database):
+            # The node causes this delay, so the client's time to send the command must not run out.
+            self._waits_for_room, self._is_input_awaited = True, False
+            self.socket.await_input(False)
+            self._regulate_input()
+            await self.pipeline.finish()
+            self.flush()
+            await self.port.intake.wait(self.database, self._parser.command_bytes)
+            self._waits_for_room = False
+            self._regulate_input()
+        self._has_room = True
 
     def _on_single_served(self, error: BaseException | None) -> None:
         if self._input and error is None:
@@ -466,7 +484,7 @@ class Connection:
         is_blocked = self.pipeline.is_blocked
         has_backlog = is_blocked or (self._drained is not None and self.is_trusted)
         bytes_max = BACKLOG_BYTES_MAX if has_backlog else READ_AHEAD_BYTES_MAX
-        is_held = self.input_bytes > bytes_max
+        is_held = self.input_bytes > bytes_max or (self._waits_for_room and not has_backlog)
         if is_held and is_blocked:
             self.close(Error(b"ERR more than %d bytes were sent behind a blocking command" % bytes_max))
             return
@@ -490,6 +508,7 @@ class Connection:
             return self._finish_and_close(Error(f"ERR Protocol error: {error}".encode()))
         if words is None:
             return False
+        self._has_room = False
         if self._is_input_awaited:
             self._is_input_awaited = False
             self.socket.await_input(False)

@@ -12,6 +12,7 @@ from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.ports.redis.engine.table import COMMANDS
 from kvstore.ports.redis.resp import client_commands, info, pubsub, sentinel, server, transactions, waits  # noqa: F401 - handlers
 from kvstore.ports.redis.resp.connection import Connection, Socket
+from kvstore.ports.redis.resp.intake import Intake
 from kvstore.ports.redis.resp.shared_pipelines import shareable_commands
 from kvstore.ports.redis.resp.slow_log import SlowLog
 from kvstore.ports.redis.service.checks import Checks
@@ -40,6 +41,7 @@ class RedisPort:
         self.copies = Copies(backend)
         self.key_counts = KeyCounts(backend)
         self.shareable = shareable_commands(self)
+        self.intake = Intake(backend)
         self.slow_log = SlowLog()
         self.now = backend.runtime.now
         self.started_s = self.now()

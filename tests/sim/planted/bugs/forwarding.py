@@ -50,7 +50,7 @@ def refused_write_is_sent() -> Iterator[None]:
             write.done = lambda *_: None
             send(write)
 
-        admit(self, shard, byte_count, write, send, refuse_and_send)
+        return admit(self, shard, byte_count, write, send, refuse_and_send)
 
     with patch.object(Admission, "admit_write", admit_wrongly):
         yield

@@ -1,23 +1,30 @@
 """Large writes at a cluster whose links carry only 40 of them a second."""
 
 import json
+import math
 from functools import partial
 from random import Random
 from unittest.mock import Mock, patch
 
+import pytest
+from msgspec.structs import replace
+
+from kvstore.core.wire import peer
 from kvstore.errors import OutcomeUnknown, Overloaded
 from kvstore.node.replication import admission
 from kvstore.store import commands
-from tests.sim.stages.script import N1, N2, N3, SHARD, Script
+from tests.sim.stages.bank import Bank
+from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.sim.world.redis_link import Link
 
 VALUE = b"x" * 20_000
 CAPACITY = 40
 small_window = patch.object(admission, "RUNNING_BYTES_MAX", 5 * len(VALUE))
+small_bound = patch("kvstore.node.node.waiting_bytes_max", lambda _: 10 * len(VALUE))
 
 
-def started():
-    script = Script()
+def started(**timeouts):
+    script = Script(edit=with_timeouts(**timeouts))
     script.start()
     script.run(2.0)
     script.lead(N1)
@@ -67,6 +74,97 @@ def test_redis_connections_wait_without_an_error_and_keep_their_order():
     assert replies == [["OK", len(VALUE)]] * CAPACITY
 
 
+def set_at_once(script, count):
+    replies = []
+    links = [Link(script.process(N1), Random(number), replies.append) for number in range(count)]
+    for number, link in enumerate(links):
+        link.send(["SET", number, VALUE.decode()])
+    return links, replies
+
+
+@small_window
+@small_bound
+def test_redis_clients_wait_beyond_the_bound_and_the_timeout_while_the_shard_works():
+    script = started(request_s=0.5)
+    _, replies = set_at_once(script, CAPACITY)
+    script.run(3.0)
+    assert replies == ["OK"] * CAPACITY
+
+
+@small_window
+def test_redis_clients_do_not_wait_beyond_the_timeout_for_a_shard_that_hangs():
+    script = started(request_s=0.5)
+    script.part(N1, N2, N3)
+    _, replies = set_at_once(script, CAPACITY)
+    script.run(0.7)
+    assert len(replies) == CAPACITY
+    assert {reply.split()[0] for reply in replies} == {"ERR", "TRYAGAIN"}
+
+
+@small_window
+@small_bound
+def test_writes_of_redis_clients_that_have_left_are_dropped_only_beyond_the_bound():
+    script, counts = started(), []
+    for link in set_at_once(script, CAPACITY)[0]:
+        link.close()
+    script.run(3.0)
+    Link(script.process(N1), Random(0), counts.append).send(["EXISTS", *range(CAPACITY)])
+    script.run(0.5)
+    assert counts == [5 + 9]
+
+
+@small_window
+@small_bound
+def test_beyond_the_bound_a_long_redis_command_stays_in_its_socket():
+    script, socket = started(), Mock(is_paused=False)
+    _, replies = set_at_once(script, CAPACITY)
+    script.run(0.05)
+    connection = script.process(N1).redis_port.connect(socket, ("10.0.0.9", 1))
+    connection.receive(b"EXISTS k\r\n*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$300000\r\n")
+    script.run_until(lambda: len(replies) >= 20, 2.0, "half of the writes are done")
+    socket.write.assert_called_once_with(b":0\r\n")
+    socket.hold_input.assert_called_once_with(True)
+    socket.await_input.assert_called_with(False)
+    script.run(2.0)
+    socket.hold_input.assert_called_with(False)
+    socket.await_input.assert_called_with(True)
+    connection.receive(bytes(300_000) + b"\r\n")
+    script.run(2.0)
+    socket.write.assert_called_with(b"+OK\r\n")
+
+
+@small_window
+@pytest.mark.parametrize("via", [N1, N3], ids=["at the leader", "forwarded"])
+def test_writes_that_wait_for_a_lock_do_not_hold_up_others(via):
+    bank = Bank()
+    script = bank.script
+    script.network.sift = lambda source, target, message: (
+        None if isinstance(message, peer.ForwardWrite) and message.shard == 1 else message
+    )
+    bank.transfer(N3)
+    bank.wait_until_held(0)
+    locked = [script.send(via, "PUT", f"/v1/kv/{bank.accounts[0]}", VALUE) for _ in range(12)]
+    script.run(0.05)
+    assert script.put(via, bank.key_in(0, "free"), VALUE.decode(), KV_Timeout="1s").status == 201
+    assert not any(each.is_done for each in locked)
+    script.mend()
+    bank.settle()
+    assert {each.status for each in locked} == {200}
+    assert not script.process(via).node.router.admission._queues
+
+
+def test_each_shard_takes_as_large_a_burst_as_its_setting_allows():
+    script = Script(
+        nodes=1,
+        edit=lambda config: replace(config, limits=replace(config.limits, shard_queue_bytes_max=100 << 20)),
+    )
+    script.start()
+    control, refused = script.process(N1).node.router.admission, []
+    for shard in [0, 1, 2] * 132:
+        control.admit(admission.Ticket(shard, 1 << 20, math.inf, lambda _: None, refused.append))
+    assert not refused
+
+
 @small_window
 def test_a_resent_write_that_is_refused_may_have_been_applied():
     script = started()
@@ -82,13 +180,13 @@ def test_a_resent_write_that_is_refused_may_have_been_applied():
 
 
 def test_a_shard_that_hangs_does_not_hold_up_another_or_take_its_room():
-    control, running, refused = admission.Admission(Mock(now=lambda: 0.0)), [], []
+    control, running, refused = admission.Admission(Mock(now=lambda: 0.0), 64 << 20, Mock()), [], []
     for shard in ["hangs"] * 100 + ["works"] * 10:
         control.admit(
             admission.Ticket(shard, 1 << 20, 5.0, running.append, lambda _, own=shard: refused.append(own))
         )
-    assert (control.waiting_bytes, set(refused)) == (admission.WAITING_BYTES_MAX, {"hangs"})
+    assert (control.spare_bytes("hangs"), refused) == (0, ["hangs"] * 32)
     for ticket in running:
-        if ticket.shard == "works":
+        if ticket.queue_name == "works":
             control.release(ticket)
-    assert [ticket.shard for ticket in running].count("works") == 10
+    assert [ticket.queue_name for ticket in running].count("works") == 10

@@ -7,7 +7,6 @@ import logging
 import struct
 from collections import Counter
 from random import Random
-from unittest.mock import Mock
 
 import pytest
 
@@ -445,14 +444,36 @@ def test_large_requests_run_a_few_at_a_time_and_then_have_all_their_time(node, m
     assert node.call("Range", GET).kvs[0].version == 6
 
 
-def test_a_large_request_that_would_be_late_is_refused_at_its_first_bytes(node, monkeypatch):
-    monkeypatch.setattr(admission.Admission, "wait_s", lambda *_: 2.0)
-    hasty, patient, without_timeout = (Mock(timeout_s=each) for each in (1.0, 10.0, None))
-    node.port.on_arriving(hasty, 100)
-    assert not hasty.fail.called
-    for call in (hasty, patient, without_timeout):
-        node.port.on_arriving(call, 100_000)
-    assert [call.fail.called for call in (hasty, patient, without_timeout)] == [True, False, False]
+def test_a_request_is_refused_at_its_first_bytes_only_for_uploads_on_its_own_connection(node, monkeypatch):
+    monkeypatch.setattr(admission.Admission, "wait_s", lambda _, name, ahead_bytes: ahead_bytes / 300_000)
+    slow, other, content = Peer(node), Peer(node), prefixed(pb.PutRequest(key=b"a", value=bytes(100_000)))
+
+    def is_refused(peer, stream, timeout="1S"):
+        peer.send(headers(stream, "Put", grpc_timeout=timeout) + data(stream, content[:20_000]))
+        return peer.status(stream) is not None
+
+    assert [is_refused(slow, stream) for stream in (1, 3, 5)] == [False, False, True]
+    assert not is_refused(slow, 7, "9S")
+    assert not is_refused(other, 1)
+    slow.send(reset(1) + data(3, content[20_000:], ends=True))
+    assert [is_refused(slow, stream) for stream in (9, 11)] == [False, True]
+
+
+def test_large_requests_that_wait_for_their_client_do_not_hold_up_others(node, monkeypatch):
+    monkeypatch.setattr(admission, "RUNNING_BYTES_MAX", 150_000)
+    large = pb.PutRequest(key=b"a", value=bytes(100_000))
+    node.call("Put", large)
+    node.port.held = HeldBytes(4_000_000)
+    read = pb.TxnRequest(
+        compare=[{"key": b"a", "target": 3, "value": large.value}], success=[{"request_range": GET}]
+    )
+    hoarder, writer = Peer(node, window=0), Peer(node)
+    for stream in range(1, 25, 2):
+        hoarder.send(unary(stream, "Txn", read))
+    writer.send(unary(1, "Put", large))
+    assert writer.status(1) is None
+    writer.wait(2)
+    assert writer.status(1) == (0, "")
 
 
 def test_a_large_request_does_not_wait_for_ever(node, monkeypatch):

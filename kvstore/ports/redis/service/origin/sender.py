@@ -30,7 +30,7 @@ from kvstore.errors import (
     TxnConflict,
     Unavailable,
 )
-from kvstore.node.replication.admission import LARGE_BYTES
+from kvstore.node.replication.admission import LARGE_BYTES, Patient
 from kvstore.node.replication.calls import Call, Done, UnloggedAnswer
 from kvstore.node.replication.routing.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
 from kvstore.ports.redis.engine.table import COMMANDS, Command
@@ -91,7 +91,7 @@ class _Pending(msgspec.Struct, eq=False):
     done: Done | None = None
     """Called with the pipeline's replies, or an error, when the current attempt to send it has ended."""
     end_request: Callable[[bool], None] | None = None
-    """While the pipeline is in flight, the callback that passes `end_wait` on to its request."""
+    """The callback that passes `end_wait` on to admission control or, later, to the pipeline's request."""
     ends_early: bool = False
 
     def end_wait(self, wants_reply: bool = False, /) -> None:
@@ -107,7 +107,7 @@ class _Pending(msgspec.Struct, eq=False):
         return self.on_replies is None and self.mode is not Mode.WRITES
 
     def end_attempt(self, replies: Replies | None, error: KvError | None) -> None:
-        done, self.done = self.done, None
+        done, self.done, self.end_request = self.done, None, None
         assert done is not None, "an attempt ends only once"
         done(replies, error)
 
@@ -158,15 +158,21 @@ class Sender:
         if pending.is_abandoned:
             return
         pending.done = partial(self._on_result, pending)
-        if pending.byte_count > LARGE_BYTES and pending.mode is Mode.WRITES:
-            router, send = self._backend.router, self._waves[Mode.WRITES].admit
-            shard = router.shard_of(pending.pipeline.routing_key or prefix_of(pending.pipeline.database))
-            refuse = partial(pending.end_attempt, None)
-            router.admission.admit_write(shard, pending.byte_count, pending, send, refuse)
+        # A shared pipeline consists of many clients' small writes, which never wait for admission.
+        is_large = pending.byte_count > LARGE_BYTES and not isinstance(pending.pipeline, wire.SharedPipeline)
+        if is_large and pending.mode is Mode.WRITES:
+            self._admit_large(pending)
         elif pending.mode in self._waves:
             self._waves[pending.mode].admit(pending)
         else:
             self._send_all([pending])
+
+    def _admit_large(self, pending: _Pending) -> None:
+        router, send = self._backend.router, self._waves[Mode.WRITES].admit
+        shard = router.shard_of(pending.pipeline.routing_key or prefix_of(pending.pipeline.database))
+        refuse = partial(pending.end_attempt, None)
+        ticket = router.admission.admit_write(Patient(shard), pending.byte_count, pending, send, refuse)
+        pending.end_request = lambda _: router.admission.on_client_gone(ticket)
 
     def _on_result(self, pending: _Pending, result: Replies, error: BaseException | None) -> None:
         """Answers the client, or queues the pipeline again if it has not run."""
