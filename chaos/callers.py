@@ -189,8 +189,8 @@ class Caller:
         number = self.number if process is None else process
         return self._history.invoke(number, kind, key, argument, self._now())
 
-    def complete(self, operation: Operation, outcome: Outcome, result: Any = None) -> None:
-        self._history.complete(operation, outcome, self._now(), result)
+    def complete(self, operation: Operation, outcome: Outcome, result: Any = None, error: str = "") -> None:
+        self._history.complete(operation, outcome, self._now(), result, error)
 
     # ---- one request -----------------------------------------------------------------------------
 

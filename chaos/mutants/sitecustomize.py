@@ -157,6 +157,23 @@ def holds_do_not_exclude() -> None:
     replace(StoredQueue, "due", held_first)
 
 
+def refused_writes_are_sent() -> None:
+    """A write that admission control has refused is sent all the same."""
+    from kvstore.node.replication.admission import Admission
+
+    admit = Admission.admit_write
+
+    def admit_write(self: Any, name: Any, byte_count: int, write: Any, send: Any, refuse: Any) -> Any:
+        def refuse_and_send(error: Exception) -> None:
+            refuse(error)
+            write.done = lambda *_: None
+            send(write)
+
+        return admit(self, name, byte_count, write, send, refuse_and_send)
+
+    replace(Admission, "admit_write", admit_write)
+
+
 MUTANTS: dict[str, Callable[[], None]] = {
     "reads-without-quorum": reads_without_quorum,
     "reads-anywhere": reads_anywhere,
@@ -167,6 +184,7 @@ MUTANTS: dict[str, Callable[[], None]] = {
     "entries-survive-the-term": entries_survive_the_term,
     "etcd-watches-begin-late": etcd_watches_begin_late,
     "holds-do-not-exclude": holds_do_not_exclude,
+    "refused-writes-are-sent": refused_writes_are_sent,
     "states-differ": states_differ,
     "syncs-do-nothing": syncs_do_nothing,
 }

@@ -22,6 +22,7 @@ BUGS = [
     ("local", "acknowledged-before-sync", "power", "mixed", "0.5-1"),
     ("local", "entries-survive-the-term", "pause", "cache", "2-5"),
     ("local", "holds-do-not-exclude", "kill-leader", "jobs", "2-5"),
+    ("local", "refused-writes-are-sent", "kill-leader", "burst", "2-5"),
     ("hosts", "reads-without-quorum", "cut-leader", "register", "3-5"),
     ("hosts", "acknowledged-by-one", "cut-leader", "mixed", "3-5"),
     ("hosts", "retries-run-again", "partition,flap", "counter", "2-5"),
