@@ -10,6 +10,8 @@ from kvstore.client.transport.exchange import Request
 HEAD_BYTES_MAX = 1 << 17
 CHUNK_HEAD_BYTES_MAX = 64
 _WITHOUT_BODY = (204, 304)
+_NOT_HTTP = "this is no HTTP/1.1"
+"""Programs may match this released text, because it appears in the field `tried` of errors."""
 
 
 def encode(request: Request, address: str, token: str | None = None) -> bytes:
@@ -52,7 +54,7 @@ class Response:
             head, end, data = (self._rest + data).partition(b"\r\n\r\n")
             if not end:
                 if not head.startswith(b"HTTP/"[: len(head)]):
-                    raise ValueError("this is not HTTP/1.1")
+                    raise ValueError(_NOT_HTTP)
                 if len(head) > HEAD_BYTES_MAX:
                     raise ValueError("the head of the answer has no end")
                 self._rest = head
@@ -74,7 +76,7 @@ class Response:
         first, *lines = head.decode("latin-1").split("\r\n")
         version, _, status = first.partition(" ")
         if not version.startswith("HTTP/1.") or not status[:3].isdigit():
-            raise ValueError("this is not HTTP/1.1")
+            raise ValueError(_NOT_HTTP)
         if status[0] == "1":  # an informational response, which precedes the real one
             return
         headers = self.headers

@@ -90,6 +90,11 @@ def test_what_is_no_http_is_refused(nonsense: bytes) -> None:
         Response().feed(nonsense)
 
 
+def test_another_protocol_is_refused_with_the_released_text() -> None:
+    with pytest.raises(ValueError, match=r"^this is no HTTP/1\.1$"):
+        Response().feed(b"SSH-2.0-x\r\n\r\n")
+
+
 def test_a_request_is_one_request() -> None:
     sent = encode(Request("PUT", "/v1/kv/a", {"KV-Epoch": "7"}, b"v"), "127.0.0.1:1")
     assert sent == b"PUT /v1/kv/a HTTP/1.1\r\nHost: 127.0.0.1:1\r\nKV-Epoch: 7\r\nContent-Length: 1\r\n\r\nv"
