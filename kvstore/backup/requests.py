@@ -16,12 +16,13 @@ from kvstore.base.encoding.cluster_status import ClusterRow, decode_status
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.transport import codec
+from kvstore.client.transport.exchange import Reply
 from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.core.backup.changes import Diverged, ShardPosition
 from kvstore.core.backup.messages import LeasesPage, LeasesRequest
 from kvstore.core.backup.reader import history_request
 from kvstore.core.backup.rows import KeyRow
-from kvstore.errors import Compacted, KvError
+from kvstore.errors import Compacted, KvError, NotReady
 from kvstore.reserved import REDIS
 
 IN_FLIGHT_MAX = 8
@@ -36,7 +37,17 @@ FOUNDING_PAUSE_S = 0.25
 
 
 def status_of(driver: Driver, timeout_s: float | None = None) -> ClusterRow:
-    return decode_status(driver.call(api_calls.fetch("GET", "/v1/cluster"), timeout_s), ClusterRow)
+    """Returns a member's answer to `/v1/cluster`, which has the cluster's id. Raises NotReady if only nodes
+    that are still founding or joining a cluster answer within the timeout."""
+    call = api_calls.fetch("GET", "/v1/cluster")._replace(decode=_status_of_member)
+    return decode_status(driver.call(call, timeout_s), ClusterRow)
+
+
+def _status_of_member(reply: Reply) -> Any:
+    status = codec.document(reply)
+    if decode_status(status, ClusterRow).id is None:
+        raise NotReady("the node is not a member of a cluster yet")
+    return status
 
 
 def cluster_of(driver: Driver) -> ClusterRow:

@@ -135,7 +135,8 @@ class ApiCall(NamedTuple, Generic[T]):
     method: str
     target: str
     decode: Callable[[Reply], T]
-    """Decodes a successful response, or a 404 with a code in `absent`. Raises Garbled or a KvError."""
+    """Decodes a successful response, or a 404 with a code in `absent`. Raises Garbled or a KvError. After
+    NotReady, the call is tried at the next node."""
     body: bytes = b""
     headers: tuple[tuple[str, str], ...] = ()
     key: bytes | None = None
@@ -443,6 +444,8 @@ class _Execution(Generic[T]):
             detail = str(garbled) if is_node else f"another program answers; {codec.USE_CLIENT_PORT}"
             self.note_failure(address, Failure(Fault.GARBLED, detail))
             raise _Again(None) from garbled
+        except NotReady as error:
+            return self.on_error(address, error)
         return self.on_result(address, result)
 
     def is_absence(self, reply: Reply) -> bool:

@@ -15,6 +15,7 @@ import pytest
 
 from kvstore.backup.full import copying
 from kvstore.backup.full import files as backup_files
+from kvstore.cli import exit_codes
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 from tests.support.shares import few
 from tests.unit.cli.backup.restoring import restore
@@ -341,3 +342,22 @@ def test_an_invalid_manifest_is_reported_with_exit_code_7(
         refused = run("backup", command, str(tmp_path))
         assert refused.exit_code == 7
         assert "manifest.json: " in refused.stderr
+
+
+@pytest.mark.parametrize("is_founded_in_time", [True, False])
+def test_a_backup_waits_for_the_clusters_id(
+    run: Run, filled: LiveCluster, tmp_path: Path, is_founded_in_time: bool
+) -> None:
+    status = filled.ask("GET", "/v1/cluster")
+
+    def without_id(seen: Seen) -> Answer | None:
+        is_founded = is_founded_in_time and len(filled.requests("GET", "/v1/cluster")) > 2
+        return None if is_founded or seen.target != "/v1/cluster" else Answer(200, status | {"id": None})
+
+    filled.before = without_id
+    made = run("backup", "create", str(tmp_path), "--timeout", "30s" if is_founded_in_time else "200ms")
+    if is_founded_in_time:
+        assert made.exit_code == 0, made.stderr
+        assert backup_files.read_manifest(tmp_path).cluster_id == status["id"]
+    else:
+        assert (made.exit_code, list(tmp_path.iterdir())) == (exit_codes.UNAVAILABLE, [])
