@@ -7,6 +7,7 @@ from collections.abc import Callable
 from kvstore.base.http.server import HttpServer
 from kvstore.base.runtime.gc_pauses import GcPauses
 from kvstore.core.placement import splits
+from kvstore.node.disk.layouts import Conversion
 from kvstore.node.node import Node
 from kvstore.node.peers.links import PeerLinks
 from kvstore.node.replication.replica import Replica
@@ -66,6 +67,7 @@ def scraper(
             for name, lag_s in node.change_readers.lags_s().items():
                 family.of(name).value = lag_s
         fill_quotas(metrics, node)
+        fill_conversions(metrics, node)
         findings = node.scrubber.findings
         metrics.damage_found.of().value = host.tally.damage_found
         metrics.scrub_age_seconds.of().value = max(map(findings.age_s, host.replicas.values()), default=0)
@@ -127,6 +129,12 @@ def fill_quotas(metrics: NodeMetrics, node: Node) -> None:
             metrics.quota_used.of(name, unit).value = used
             if limit is not None:
                 metrics.quota_limit.of(name, unit).value = limit
+
+
+def fill_conversions(metrics: NodeMetrics, node: Node) -> None:
+    states = list(node.layouts.conversions.values())
+    for state in Conversion:
+        metrics.storage_conversions.of(state.value).value = states.count(state)
 
 
 def _fill_watches(metrics: NodeMetrics, node: Node) -> None:

@@ -6,6 +6,8 @@ check upgrades tablets of earlier releases, and indexes the children of a split,
 
 from __future__ import annotations
 
+import logging
+from enum import Enum
 from typing import Final
 
 from kvstore.base.runtime.promises import Promise, sleep
@@ -17,7 +19,9 @@ from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
 from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import BoundHistory, SeparateValues
-from kvstore.types import META_SHARD
+from kvstore.types import META_SHARD, ShardId
+
+log = logging.getLogger(__name__)
 
 INDEXED_KEYS_MIN: Final = 512
 """A shard gets a key index only from this many keys on. Fewer are counted quickly enough by reading them."""
@@ -28,18 +32,29 @@ RETRY_S: Final = 1.0
 WRITE_S: Final = 5.0
 
 
+class Conversion(Enum):
+    """The state of a shard that has large values to separate, or keys to index."""
+
+    RUNNING = "running"
+    PAUSED = "paused"
+
+
 class Layouts:
     def __init__(self, host: Host, history_bytes: int, free_bytes_min: int) -> None:
         self._host = host
         self._history_bytes = history_bytes
         self._free_bytes_min = free_bytes_min
         self._is_busy = False
+        self.conversions: dict[ShardId, Conversion] = {}
+        """The unfinished conversions of the shards that this node leads."""
 
     def sweep(self) -> None:
         """Called on each tick."""
-        if self._is_busy or self._host.features.level < SeparateValues.SPEC.level:
+        if self._host.features.level < SeparateValues.SPEC.level:
             return
-        if any(map(self._next_op, self._host.replicas.values())):
+        replicas = self._host.replicas
+        self.conversions = {shard: state for shard, state in self.conversions.items() if shard in replicas}
+        if not self._is_busy and any(map(self._next_op, replicas.values())):
             self._is_busy = True
             detach(self._propose_in_turns())
 
@@ -56,23 +71,45 @@ class Layouts:
     def _next_op(self, replica: Replica) -> commands.Op | None:
         host, machine = self._host, replica.machine
         if replica.led_term is None or replica.shard == META_SHARD or host.is_stopped or machine.seal:
+            self.conversions.pop(replica.shard, None)
             return None
         if machine.history_bytes_max != self._history_bytes:
             return BoundHistory(self._history_bytes)
-        if host.full_nodes:
-            return None
-        # A moved value takes its space twice until the next rewrite, which must not fill a disk.
-        has_room = host.disk_guard is None or host.disk_guard.has_room_to_copy(self._free_bytes_min)
         try:
-            if has_room and machine.needs_separation():
-                return SeparateValues()
+            op, state = self._next_step(replica)
         except Fatal as error:
             replica.read_failed(error)
             host.mark_dirty(replica)
             return None
-        if machine.has_key_index or machine.key_count < INDEXED_KEYS_MIN or machine.is_closed:
-            return None
-        return IndexKeys(INDEX_STEP_KEYS)
+        if state is not self.conversions.get(replica.shard):
+            self._report(replica.shard, state)
+        return op
+
+    def _next_step(self, replica: Replica) -> tuple[commands.Op | None, Conversion | None]:
+        """Returns the op that continues the shard's conversion, and the state, which is None when done."""
+        machine, guard, is_full = replica.machine, self._host.disk_guard, bool(self._host.full_nodes)
+        # A moved value takes its space twice until the next rewrite, which must not fill a disk.
+        has_room = not is_full and (guard is None or guard.has_room_to_copy(self._free_bytes_min))
+        # `needs_separation` may read a page of keys, which is too much for each tick of a long pause.
+        stays_paused = not has_room and self.conversions.get(replica.shard) is Conversion.PAUSED
+        needs_separation = stays_paused or machine.needs_separation()
+        needs_index = not (machine.has_key_index or machine.key_count < INDEXED_KEYS_MIN or machine.is_closed)
+        if needs_separation and has_room:
+            return SeparateValues(), Conversion.RUNNING
+        if needs_index and not is_full:
+            return IndexKeys(INDEX_STEP_KEYS), Conversion.RUNNING
+        return None, Conversion.PAUSED if needs_separation or needs_index else None
+
+    def _report(self, shard: ShardId, state: Conversion | None) -> None:
+        if state is None:
+            del self.conversions[shard]
+            log.info("shard=%d layout conversion is done", shard)
+            return
+        self.conversions[shard] = state
+        if state is Conversion.PAUSED:
+            log.warning("shard=%d layout conversion is paused: a node is short of disk space", shard)
+        else:
+            log.info("shard=%d layout conversion is running: separating large values, indexing keys", shard)
 
     async def _propose(self, replica: Replica, op: commands.Op) -> bool:
         promise: Promise[Answer] = Promise()

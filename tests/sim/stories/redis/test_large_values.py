@@ -1,14 +1,18 @@
 """Commands that do not change a large value do not write it, and those that do not need it do not read it."""
 
+import re
 from unittest.mock import patch
 
 import pytest
 
 from kvstore.core.wire import peer
+from kvstore.node.disk import layouts
+from kvstore.node.telemetry.metrics import NodeMetrics
+from kvstore.server.scrape import fill_conversions
 from kvstore.store import commands
 from kvstore.store.format import keys
 from tests.sim.stages.redis_stages import OK, RedisScript, bulk, multi
-from tests.sim.stages.script import N1, N2
+from tests.sim.stages.script import N1, N2, N3
 
 LARGE = "v" * 20_000
 
@@ -89,3 +93,28 @@ def test_values_move_only_while_all_disks_have_room_and_their_old_copies_are_dro
         script.run_until(lambda: rewrite.called, 120.0, "the files are rewritten")
     rewrite.assert_called_with(b"", drops_overwritten=True)
     assert not script.machine().needs_separation()
+
+
+def test_the_leader_shows_whether_a_conversion_is_paused_running_or_done(caplog):
+    def shown(name):
+        fill_conversions(metrics := NodeMetrics(), script.process(name).node)
+        return [state for state in ("running", "paused") if metrics.storage_conversions.of(state).value]
+
+    caplog.set_level("INFO", layouts.__name__)
+    script = RedisScript()
+    files = script.cluster.machines[N2].files
+    files.capacity_bytes = script.cluster.config.storage.free_bytes_min * 3 // 2
+    script.run(3)
+    assert shown(N1) == []
+    script.say(N1, f"SET page {LARGE}")
+    script.run(1)
+    assert (shown(N1), shown(N2)) == (["paused"], [])
+    script.lead(N3)
+    script.run(3)
+    assert (shown(N1), shown(N3)) == ([], ["paused"])
+    files.capacity_bytes = None
+    script.run_until(lambda: script.process(N3).node.layouts.conversions[0].value == "running", 30.0, "room")
+    assert shown(N3) == ["running"]
+    script.run(1)
+    assert shown(N3) == []
+    assert re.findall(r"layout conversion is (\w+)", caplog.text) == ["paused", "paused", "running", "done"]
