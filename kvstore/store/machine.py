@@ -51,6 +51,7 @@ from kvstore.store.leases.apply import EndedCount
 from kvstore.store.ops import Packed
 from kvstore.store.quotas.meters import Meters
 from kvstore.store.quotas.use import Use
+from kvstore.store.redis.queries import CountRedisKeys
 from kvstore.store.restore.apply import SETTLING, Restoring
 from kvstore.store.results import SEALED, CommandResult, Result
 from kvstore.store.sessions import Sessions
@@ -101,6 +102,8 @@ class Machine:
         self._sessions = Sessions(engine)
         self._compaction = Compaction()
         self._deadlines = Deadlines(engine)
+        self.first_deadline_ms = self._deadlines.next_ms
+        """Like `next_deadline_ms`, but for readers: a partly applied entry does not move it."""
         self._intents = Intents(engine)
         self._ends = EndedCount(engine)
         self.meters = Meters(engine)
@@ -350,6 +353,7 @@ class Machine:
         """Makes the batch's changes visible to readers. The engine has already written them."""
         pending = batch.pending
         self._meta = batch.meta
+        self.first_deadline_ms = self._deadlines.next_ms
         self._hashes += batch.hashes
         if batch.events:
             self._journal.add(batch.events)
@@ -468,6 +472,8 @@ class Machine:
                 # reader of its changes could see half a transaction.
                 raise Unsupported("a standby has no change stream: follow its source")
             return unpacked.answer_with(self._engine, self._meta, self._journal, self.intents)
+        if isinstance(unpacked, CountRedisKeys):
+            return unpacked.answer(self._engine, self._meta, self.first_deadline_ms)
         return unpacked.answer(self._engine, self._meta)
 
     def use_of(self, prefix: bytes) -> Use | None:

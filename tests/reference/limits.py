@@ -601,6 +601,11 @@ GROUPS = {
             "ports.redis.service.key_counts:AGE_S_MAX",
             "the next `INFO` counts again",
         ),
+        (
+            "keys of a database whose TTLs each `INFO keyspace` counts",
+            "ports.redis.service.key_counts:REREAD_KEYS_MAX",
+            "`expires` and `avg_ttl` may have that age",
+        ),
         ("INFO's wait for them", "ports.redis.service.key_counts:WAIT_S_MAX", "it shows the last counts"),
         ("entries of a node's `SLOWLOG`", "ports.redis.resp.slow_log:ENTRIES_MAX", "the oldest is dropped"),
         ("words of each", "ports.redis.resp.slow_log:WORDS_MAX", "the others are counted"),

@@ -16,13 +16,19 @@ a row."""
 
 
 def deadlines_in(
-    engine: Engine, start: bytes, end: bytes, until_ms: int | None = None
+    engine: Engine, start: bytes, end: bytes, first_ms: int | None, until_ms: int | None = None
 ) -> dict[bytes, int] | None:
     """The deadlines of the keys in [start, end), up to and including `until_ms`. Returns None if the tablet
-    has too many deadlines in that time, of any subject."""
+    has too many deadlines in that time, of any subject.
+
+    `first_ms` is `Machine.first_deadline_ms`. The search starts there, because the tombstones of all keys
+    that have expired lie before it."""
+    if first_ms is None:
+        return {}
+    first = keys.DEADLINE + keys.number(first_ms)
     last = keys.DEADLINE_END if until_ms is None else keys.DEADLINE + keys.number(until_ms + 1)
     try:
-        rows = list(islice(engine.scan(keys.DEADLINE, last, skipped_max=SKIPPED_MAX), LISTED_MAX + 1))
+        rows = list(islice(engine.scan(first, last, skipped_max=SKIPPED_MAX), LISTED_MAX + 1))
     except TooManyDeleted:
         return None
     if len(rows) > LISTED_MAX:

@@ -24,6 +24,13 @@ class KeyPage(Fields):
     deadline_sum_ms: float
     rest: bytes | None
     """The key hash at which the next page starts, or None after the last page."""
+    total: int | None = None
+    """On the first of several pages, the keys of the whole database, if the key index can count them."""
+
+    def as_list(self) -> Packed:
+        # Releases below level 4 do not know `total`. Their clusters have no key index, so it is None there.
+        fields = super().as_list()
+        return fields[:-1] if self.total is None else fields
 
 
 @since_level(3)
@@ -38,24 +45,27 @@ class CountRedisKeys(Query[KeyPage | None], frozen=True, tag="redis_keys"):
     now_ms: Unsigned
     skipped_max: Unsigned | None
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
+    def answer(self, engine: Engine, meta: Meta, first_deadline_ms: int | None = 0) -> Packed | None:
         if engine.get(keys.HEAD + self.prefix + FLUSHING) is not None:
             return KeyPage(0, 0, 0.0, None).as_list()
         now_ms = max(self.now_ms, meta.clock_ms)
         try:
-            return (self._from_index(engine, now_ms) or self._page(engine, now_ms)).as_list()
+            return self._count(engine, first_deadline_ms, now_ms).as_list()
         except TooManyDeleted:
             return None
 
-    def _from_index(self, engine: Engine, now_ms: int) -> KeyPage | None:
+    def _count(self, engine: Engine, first_ms: int | None, now_ms: int) -> KeyPage:
         """Counts a whole database without reading its keys, unless the tablet has many deadlines."""
         start, end = self.prefix + KEYS, self.prefix + bytes([KEYS[0] + 1])
         if self.start or self.end is not None or (count := key_index.count(engine.get, start, end)) is None:
-            return None
-        if (expiring := deadlines_in(engine, start, end) if count else {}) is None:
-            return None
-        later = [due_ms for due_ms in expiring.values() if due_ms > now_ms]
-        return KeyPage(count - len(expiring) + len(later), len(later), float(sum(later)), None)
+            return self._page(engine, now_ms)
+        if (expiring := deadlines_in(engine, start, end, first_ms) if count else {}) is not None:
+            later = [due_ms for due_ms in expiring.values() if due_ms > now_ms]
+            return KeyPage(count - len(expiring) + len(later), len(later), float(sum(later)), None)
+        page = self._page(engine, now_ms)
+        if page.rest and (overdue := deadlines_in(engine, start, end, first_ms, now_ms)) is not None:
+            page.total = count - len(overdue)
+        return page
 
     def _page(self, engine: Engine, now_ms: int) -> KeyPage:
         base = keys.HEAD + self.prefix + KEYS

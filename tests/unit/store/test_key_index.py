@@ -10,6 +10,7 @@ from kvstore.store.etcd.ops import EtcdCountingTxn, EtcdLargeTxn
 from kvstore.store.etcd.queries import EtcdPage
 from kvstore.store.etcd.space import PREFIX
 from kvstore.store.etcd.tree import Delete, Put, Range, Txn, packed
+from kvstore.store.format import keys
 from kvstore.store.key_index import tree
 from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import DeleteRange
@@ -115,6 +116,22 @@ def test_redis_keys_are_counted_without_the_overdue_ones(tiny):
     with patch.object(CountRedisKeys, "_page", side_effect=AssertionError):
         assert tablet.machine.query(query) == read
     assert read[:2] == [6, 5]
+    assert len(read) == 4, "earlier releases expect four fields"
+
+
+def test_a_count_of_redis_keys_is_right_while_they_expire_and_skips_their_deleted_deadlines(tiny):
+    tablet, base = new_tablet(), prefix_of(0) + KEYS
+    machine, kept_ms = tablet.machine, tablet.clock_ms + 500
+    tablet.run(IndexKeys(100), *(commands.put(base + b"%d" % ms, b"", ttl_ms=ms) for ms in (1, 2, 3, 500)))
+    tablet.clock_ms += 10
+    query = CountRedisKeys(prefix_of(0), b"", None, tablet.clock_ms, None).packed()
+    entry = tablet.entry([commands.encode(None, [commands.Expire(tablet.term, 10)])])
+    while machine.applied < entry.index:
+        assert machine.query(query)[:2] == [1, 1]
+        machine.apply_slice([entry], work=1)
+    with patch.object(machine.engine, "scan", wraps=machine.engine.scan) as scan:
+        assert machine.query(query)[:2] == [1, 1]
+    assert [call.args[0] for call in scan.call_args_list] == [keys.DEADLINE + keys.number(kept_ms)]
 
 
 def test_the_children_of_a_split_build_their_own_index(tiny):

@@ -1,4 +1,4 @@
-"""Counts the keys of the databases for INFO, and keeps the counts, because counting reads every key."""
+"""Counts the keys of the databases for INFO, and keeps the counts, because counting may read every key."""
 
 from __future__ import annotations
 
@@ -18,6 +18,9 @@ AGE_S_MAX: Final = 1.0
 """A database's key count is cached this long, plus one second for every `KEYS_PER_S` keys that were scanned,
 so that a large database is recounted less often."""
 KEYS_PER_S: Final = 5000
+REREAD_KEYS_MAX: Final = 10_000
+"""`INFO keyspace` does not read a database with more keys again while its cached count is valid. It takes the
+number of keys from the key index, and the figures about TTLs from the cache."""
 WAIT_S_MAX: Final = 0.25
 """INFO without arguments uses the old key count once a recount has been running this long."""
 SKIPPED_MAX: Final = 10_000
@@ -32,6 +35,7 @@ class KeyCount(NamedTuple):
     expires: int
     average_ttl_ms: int
     page_count: int
+    """How many pages the figures about TTLs took. It is 0 if they come from the cache."""
 
 
 class KeyCounts:
@@ -53,7 +57,8 @@ class KeyCounts:
 
     async def exact(self, databases: Sequence[int], is_wanted: Callable[[], bool]) -> list[KeyCount | None]:
         """Counts the keys of these databases afresh, however long that takes. Raises `KvError` if a shard
-        does not answer. A count is None only if `is_wanted` has become false."""
+        does not answer. A count is None only if `is_wanted` has become false. The figures about TTLs may be
+        older (`REREAD_KEYS_MAX`)."""
         return await gather(spawn(self._count(each, is_wanted)) for each in databases)
 
     async def recent(self, databases: Sequence[int], *, is_patient: bool) -> int:
@@ -87,7 +92,7 @@ class KeyCounts:
     async def _count(self, database: int, is_wanted: Callable[[], bool]) -> KeyCount | None:
         found = await self._read(database, [b""], SKIPPED_MAX, is_wanted)
         found = found or await self._read(database, _SEGMENTS, None, is_wanted)
-        if found is not None:
+        if found is not None and found.page_count:
             self.last[database] = found
             # A page that comes from the key index counts more keys than it reads.
             read_max = found.page_count * PAGE_KEYS_MAX
@@ -113,6 +118,8 @@ class KeyCounts:
                 answer = await backend.router.read(shard, query, "linearizable", deadline, None, prefix)
                 if (page := answer.value) is None:
                     return None
+                if page.total is not None and (found := self._with_cached_ttls(database, page.total)):
+                    return found
                 if page.count and database in self.last and not self.last[database].keys:
                     # The cache says that the database is empty, but this page has keys. Forget that count.
                     del self.last[database], self._good_until_s[database]
@@ -123,3 +130,11 @@ class KeyCounts:
                 start = page.rest
         ttl_ms = sum_ms / expiring_count - answer.clock_ms if expiring_count else 0
         return KeyCount(count, expiring_count, max(0, int(ttl_ms)), page_count)
+
+    def _with_cached_ttls(self, database: int, key_count: int) -> KeyCount | None:
+        last = self.last.get(database)
+        if last is None or self._good_until_s[database] <= self._runtime.now():
+            return None
+        if min(key_count, last.keys) <= REREAD_KEYS_MAX:
+            return None
+        return KeyCount(key_count, min(key_count, last.expires), last.average_ttl_ms, 0)

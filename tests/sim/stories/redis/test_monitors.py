@@ -10,7 +10,7 @@ from kvstore.ports.redis.engine.cursors import Walk
 from kvstore.ports.redis.resp.port import RedisPort
 from kvstore.ports.redis.service import key_counts
 from kvstore.store.engine.interface import TooManyDeleted
-from kvstore.store.redis import queries
+from kvstore.store.redis import expiring, queries
 from kvstore.store.redis.queries import CountRedisKeys
 from kvstore.store.redis.space import prefix_of
 from tests.sim.stages.redis_stages import RedisScript
@@ -190,3 +190,27 @@ def test_dbsize_counts_by_the_key_index_with_its_own_writes_and_without_overdue_
         for command in ("MULTI", "DEL k1 k2", "SET k3 w", "SADD new a b", "DBSIZE"):
             client(*command.split())
         assert client("EXEC")[-1] == client("DBSIZE") == 28
+
+
+@tiny_blocks()
+def test_info_keyspace_scans_a_large_database_with_many_ttls_only_now_and_then(script, monkeypatch):
+    def counts_and_pages():
+        with patch.object(CountRedisKeys, "_page", autospec=True, side_effect=CountRedisKeys._page) as page:
+            counts = keyspace(client("INFO", "keyspace"))["db0"].partition(",avg_ttl")[0]
+        return counts, sum(call.args[0].prefix == prefix_of(0) for call in page.call_args_list)
+
+    monkeypatch.setattr(expiring, "LISTED_MAX", 5)
+    monkeypatch.setattr(queries, "PAGE_KEYS_MAX", 10)
+    monkeypatch.setattr(key_counts, "REREAD_KEYS_MAX", 20)
+    monkeypatch.setattr(Expiry, "sweep", lambda _: None)
+    client = client_of(script)
+    client.send(*(f"SET k{number} v EX 1000" for number in range(30)))
+    script.run(1.0)
+    assert counts_and_pages() == ("keys=30,expires=30", 3)
+    client.send("MSET a 1 b 2", "PEXPIRE k0 1")
+    script.run(1.0)
+    assert counts_and_pages() == ("keys=31,expires=30", 1)
+    script.run(1.0)
+    assert counts_and_pages() == ("keys=31,expires=29", 4)
+    client("DEL", *(f"k{number}" for number in range(15)))
+    assert counts_and_pages() == ("keys=17,expires=15", 2)

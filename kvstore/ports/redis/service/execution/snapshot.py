@@ -127,11 +127,11 @@ class Snapshot:
     def count(self, start: bytes, end: bytes, now_ms: int) -> tuple[int, list[bytes]] | None:
         """Counts a range with the key index, and lists its expired keys. Returns None if it must be scanned
         instead."""
-        engine = self.machine.engine
+        engine, first_ms = self.machine.engine, self.machine.first_deadline_ms
         if len(self.writes) + len(self._replaced) > CORRECTED_KEYS_MAX:
             return None
         count = key_index.count(engine.get, start, end)
-        if count is None or (overdue := deadlines_in(engine, start, end, now_ms)) is None:
+        if count is None or (overdue := deadlines_in(engine, start, end, first_ms, now_ms)) is None:
             return None
         for key in self.writes | self._replaced:
             if start <= key < end:
