@@ -85,6 +85,18 @@ async def test_writes_and_reads_survive_a_frozen_leader(cluster: LocalCluster) -
     await survive(cluster, freeze_the_leader, cycles=1)
 
 
+@pytest.mark.slow
+async def test_large_values_touches_and_counts_survive_a_kill_of_the_leader(tmp_path: Path) -> None:
+    with served_cluster(tmp_path, shards=1) as cluster:
+        async with busy(cluster, clients=8, workload="touch", timeout_s=WAIT_S) as load:
+            await load.acknowledge(400)
+            await kill_the_leader(load)
+            await load.acknowledge(200)
+    assert load.contradictions() == []
+    assert load.workload.check(load.history.operations) == []
+    assert load.workload.doubts(load.history.operations) == []
+
+
 @pytest.mark.chaos
 @pytest.mark.timeout(1800)
 async def test_fifty_kills_of_the_leader_of_a_busy_shard(cluster: LocalCluster) -> None:

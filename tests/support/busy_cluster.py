@@ -27,7 +27,7 @@ class BusyCluster:
     def __init__(self, cluster: LocalCluster, clients: int, workload: str, timeout_s: float) -> None:
         self.cluster = cluster
         self.history = History()
-        self._workload = WORKLOADS[workload]()
+        self.workload = WORKLOADS[workload]()
         self._timeout_s = timeout_s
         self.callers = [self._caller(number) for number in range(clients)]
         self._is_over = False
@@ -47,14 +47,14 @@ class BusyCluster:
         return sum(item.outcome == "unknown" for item in writes) / max(1, len(writes))
 
     async def run_client(self, caller: Caller) -> None:
-        await self._workload.client(caller, lambda: self._is_over, think_s=0.0)
+        await self.workload.client(caller, lambda: self._is_over, think_s=0.0)
 
     def finish(self) -> None:
         """Stop the load once the operations in progress have finished."""
         self._is_over = True
 
     async def read_everything(self) -> None:
-        reads = self._workload.final_reads()
+        reads = self.workload.final_reads()
         for start in range(0, len(reads), len(self.callers)):
             chunk = reads[start : start + len(self.callers)]
             await asyncio.gather(*(read(caller) for read, caller in zip(chunk, self.callers, strict=False)))
@@ -126,6 +126,7 @@ async def busy(
     load = BusyCluster(cluster, clients, workload, timeout_s)
     await load.learn_keys()
     try:
+        await load.workload.set_up(load.callers[0])
         async with asyncio.TaskGroup() as tasks:
             for caller in load.callers:
                 tasks.create_task(load.run_client(caller))
