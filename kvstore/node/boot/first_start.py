@@ -24,6 +24,20 @@ from kvstore.node.peers.handshake import Addresses
 log = logging.getLogger(__name__)
 
 
+def effective_config(written: Config, directory: DataDirectory) -> Config:
+    """Apply the founding settings to the configuration, and warn about each setting that they override.
+
+    Raises: Fatal, after unlocking the directory, if the two do not fit together."""
+    try:
+        effective, ignored = in_force(written, directory.identity)
+    except Fatal:
+        directory.release()
+        raise
+    for sentence in ignored:
+        log.warning("%s", sentence)
+    return effective
+
+
 class StartupState:
     """Keeps the file `identity` up to date. `written` is the configuration as in cluster.yaml; `effective` is
     the same with the values that were fixed when the cluster was founded."""

@@ -1,13 +1,33 @@
-"""Finds the nodes of shards that have no desired placement yet, because a split has just made them."""
+"""Tells the router on which nodes to look for each shard, also for those that a split has just made."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
 from kvstore.core.placement import ShardMap
-from kvstore.types import NodeId, ShardId
+from kvstore.core.wire.boot_messages import ShardPlan
+from kvstore.node.meta.cluster_map import ClusterMap
+from kvstore.node.replication.routing.router import Router
+from kvstore.types import NodeId, ShardId, node_of
 
 NodesByShard = Mapping[ShardId, tuple[NodeId, ...]]
+
+
+class ShardRoutes:
+    def __init__(self, router: Router, cluster_map: ClusterMap) -> None:
+        self._router = router
+        self._map = cluster_map
+        self._founding: dict[ShardId, tuple[NodeId, ...]] = {}
+
+    def adopt_founding(self, plans: tuple[ShardPlan, ...]) -> None:
+        """Note where each shard was founded. It is there for as long as it has no desired placement."""
+        self._founding = {plan.shard: tuple(map(node_of, plan.voters)) for plan in plans}
+
+    def update(self) -> None:
+        desired = {shard: placement.nodes for shard, placement in self._map.desired_placements.items()}
+        self._router.desired_nodes = with_children(
+            self._founding | desired, self._router.shard_map, self._map.splits.retired_below
+        )
 
 
 def with_children(placed: NodesByShard, shard_map: ShardMap, retired_below: int) -> NodesByShard:

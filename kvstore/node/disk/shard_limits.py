@@ -1,0 +1,14 @@
+"""Has a shard adopt the settings for history and sessions of the node that begins to lead it."""
+
+from __future__ import annotations
+
+from kvstore.node.replication.calls import Call
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+
+
+def propose_limits(host: Host, replica: Replica, timeout_s: float) -> None:
+    """Called whenever the replica's role changes."""
+    if replica.led_term is not None and (command := replica.machine.limits_to_propose()) is not None:
+        deadline = host.runtime.now() + timeout_s
+        host.propose(replica, Call(replica.shard, command, deadline, lambda answer, error: None))
