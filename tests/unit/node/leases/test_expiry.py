@@ -96,6 +96,19 @@ def test_what_is_late_goes_faster_so_that_no_writer_outruns_it() -> None:
     assert len(rates) < 9
 
 
+@pytest.mark.slow
+def test_thirty_thousand_keys_that_are_due_together_go_within_a_second() -> None:
+    group = _led()
+    node = group[N1]
+    for start in range(0, 30_000, 5_000):
+        puts = [commands.put(b"k%d" % n, b"", ttl_ms=1_000) for n in range(start, start + 5_000)]
+        node.router.write_then(ShardId(0), commands.encode(None, puts), False, node.now + 5, lambda *_: None)
+    group.run(0.9)
+    assert _count(node) == 30_000
+    group.run(1.1)
+    assert _count(node) == 0
+
+
 def test_a_leader_that_lags_behind_its_commits_waits() -> None:
     group = _led()
     _fill(group, 1, 1_000)
