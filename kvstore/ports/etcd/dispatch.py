@@ -33,8 +33,8 @@ from kvstore.rules.access.caller import UNRESTRICTED
 _HANDLER_MODULES: Final = (auth, cluster, health, kv, leases, queues, watch)
 LARGE_REQUEST_BYTES: Final = 1 << 16
 LARGE_WAIT_S_MAX: Final = 30.0
-WAIT_SHARE: Final = 0.5
-"""A large request may wait for this share of its timeout. It needs the rest to arrive and to run."""
+RESERVED_S: Final = 0.5
+"""A large request needs this much of its timeout after its wait, or half of a shorter timeout."""
 OPEN_ENDED_MAX: Final = 32_768
 """A node allows this many open streams and waiting calls, such as Lock."""
 EVENT_BYTES_PER_TURN: Final = 16 << 20
@@ -87,12 +87,12 @@ class EtcdPort:
         except Exception as error:  # noqa: BLE001 - becomes the call's status
             call.fail(error)
 
-    def on_arriving(self, call: EtcdCall, ahead_bytes: int) -> None:
-        """Refuse a large request at its first bytes if it could not finish in time. `ahead_bytes` is the size
-        of the others that are arriving on its connection. They share the connection in turns, so receiving
-        the rest would make them late too."""
-        wait_s = self._large.wait_s(None, ahead_bytes)
-        if call.timeout_s and wait_s > WAIT_SHARE * call.timeout_s:
+    def on_arriving(self, call: EtcdCall, ahead_bytes: int, ahead_s: float) -> None:
+        """Refuse a large request at its first bytes if it could not finish in time. The others that are
+        arriving on its connection have `ahead_bytes`, and need `ahead_s` to arrive. They share the connection
+        in turns, so receiving the rest would make them late too."""
+        wait_s = max(ahead_s, self._large.wait_s(None, ahead_bytes))
+        if call.timeout_s and wait_s > max(call.timeout_s - RESERVED_S, call.timeout_s / 2):
             call.fail(Overloaded(f"other large requests would keep this one waiting for {wait_s:.1f} s"))
 
     def _probe(self, _: None, done: Done) -> None:

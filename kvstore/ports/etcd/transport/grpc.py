@@ -39,6 +39,9 @@ from kvstore.ports.etcd.transport.metadata import credentials_of, timeout_s_of
 TEXT_CHARS_MAX: Final = 1000
 """An error's text is cut to this length. An escaped character takes up to 12 bytes, and the trailers must fit
 into one frame."""
+_SAMPLE_BYTES_MIN: Final = 1 << 20
+_SAMPLE_FACTOR: Final = 16
+"""A sample of a connection's speed is scaled up by at most this factor, because it may include a pause."""
 _BY_PATH: Final = {method.grpc_path.encode(): method for method in METHODS.values()}
 _CONTENT_TYPES: Final = (b"application/grpc", b"application/grpc+proto")
 _HEAD: Final = encode((b":status", b"200"), (b"content-type", b"application/grpc"))
@@ -86,7 +89,16 @@ class GrpcConnection:
 class _Channel:
     """Implements `call.Channel`, `call.PieceChannel` and `http2.Receiver`."""
 
-    __slots__ = ("_arriving_bytes", "_call", "_connection", "_head", "_is_gzip", "_is_started", "_stream")
+    __slots__ = (
+        "_arriving_bytes",
+        "_call",
+        "_connection",
+        "_head",
+        "_is_gzip",
+        "_is_started",
+        "_opened_at_bytes",
+        "_stream",
+    )
 
     def __init__(self, connection: GrpcConnection, stream: Stream) -> None:
         self._connection = connection
@@ -97,6 +109,7 @@ class _Channel:
         """None if the stream is refused, or has ended."""
         self._is_started = self._is_gzip = False
         self._arriving_bytes = 0
+        self._opened_at_bytes = connection.http2.received_bytes
 
     def open(self, headers: dict[bytes, bytes]) -> None:
         connection = self._connection
@@ -166,7 +179,12 @@ class _Channel:
 
     def _begin_arrival(self, call: EtcdCall, size: int) -> None:
         connection = self._connection
-        connection.port.on_arriving(call, connection.arriving_bytes)
+        # The input between the call's headers and its first bytes shows the speed of a busy connection.
+        sample_bytes, ahead_s = connection.http2.received_bytes - self._opened_at_bytes, 0.0
+        if sample_bytes >= _SAMPLE_BYTES_MIN:
+            sample_s = call.port.now() - call.started_s
+            ahead_s = sample_s * min(connection.arriving_bytes / sample_bytes, _SAMPLE_FACTOR)
+        connection.port.on_arriving(call, connection.arriving_bytes, ahead_s)
         self._arriving_bytes = size
         connection.arriving_bytes += size
         call.on_close(self._end_arrival)

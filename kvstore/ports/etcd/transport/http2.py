@@ -205,7 +205,7 @@ class Http2:
     ) -> None:
         """`on_stream` gets a new stream, its headers and their size. It must set the stream's `receiver`."""
         self.streams: dict[int, Stream] = {}
-        self.held_bytes = self._unsent_bytes = 0
+        self.held_bytes = self.received_bytes = self._unsent_bytes = 0
         self._meter = FrameMeter(runtime.now())
         self._reader = FrameReader(self._meter, HEADER_EXCESS * limits.header_bytes_max, runtime.now())
         self._decoder = BlockDecoder(HEADER_EXCESS * limits.header_bytes_max)
@@ -249,6 +249,7 @@ class Http2:
         if self._is_closed:
             return
         self._is_receiving = True
+        self.received_bytes += len(received)
         try:
             self._receive(received)
         except Violation as violation:

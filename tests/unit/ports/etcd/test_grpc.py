@@ -459,6 +459,17 @@ def test_a_request_is_refused_at_its_first_bytes_only_for_uploads_on_its_own_con
     assert [is_refused(slow, stream) for stream in (9, 11)] == [False, True]
 
 
+@pytest.mark.parametrize(("timeout", "is_refused"), [("2S", True), ("3S", False)])
+def test_a_request_is_refused_if_its_connection_is_too_busy_to_deliver_it_in_time(node, timeout, is_refused):
+    peer, content = Peer(node), prefixed(pb.PutRequest(key=b"a", value=bytes(1_000_000)))
+    peer.send(headers(1, "Put", grpc_timeout=timeout))
+    for stream in range(3, 23, 2):
+        peer.send(headers(stream, "Put") + data(stream, content[:200_000]))
+    peer.wait(0.4)
+    peer.send(data(1, content[:10_000]))
+    assert (peer.status(1) is not None) == is_refused
+
+
 def test_large_requests_that_wait_for_their_client_do_not_hold_up_others(node, monkeypatch):
     monkeypatch.setattr(admission, "RUNNING_BYTES_MAX", 150_000)
     large = pb.PutRequest(key=b"a", value=bytes(100_000))
