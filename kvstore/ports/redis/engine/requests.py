@@ -98,6 +98,11 @@ class Parser:
         return self._missing_count > 0 or self._at < len(self._buffer)
 
     @property
+    def is_kept(self) -> bool:
+        """False if the current command is too large, so that its bytes are discarded as they arrive."""
+        return self.command_bytes <= self._bytes_max
+
+    @property
     def held_bytes(self) -> int:
         """The bytes of input that are buffered and that `take` has not returned yet."""
         unread = len(self._buffer) - self._at

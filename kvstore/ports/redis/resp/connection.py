@@ -426,7 +426,7 @@ class Connection:
                     if (gathered_count := gathered_count + 1) % COMMANDS_IN_A_TURN_MAX == 0:
                         await self.port.backend.turns.next()
                     continue
-            elif parser.missing_bytes > LONG_BYTES and not self._has_room:
+            elif parser.missing_bytes > LONG_BYTES and parser.is_kept and not self._has_room:
                 await self._wait_for_room()
             if self._input:
                 piece, self.arrived_s = self._input.popleft()
@@ -448,17 +448,20 @@ class Connection:
                 await self.pause()
 
     async def _wait_for_room(self) -> None:
-        if not self.port.intake.has_room(self.database):
+        intake, byte_count = self.port.intake_of(self.database), self._parser.command_bytes
+        if not intake.try_reserve(self.id, byte_count):
             # The node causes this delay, so the client's time to send the command must not run out.
             self._waits_for_room, self._is_input_awaited = True, False
             self.socket.await_input(False)
             self._regulate_input()
             await self.pipeline.finish()
             self.flush()
-            await self.port.intake.wait(self.database, self._parser.command_bytes)
+            await intake.wait(self.id, byte_count)
             self._waits_for_room = False
             self._regulate_input()
         self._has_room = True
+        if not self.is_open:
+            intake.release(self.id)
 
     def _on_single_served(self, error: BaseException | None) -> None:
         if self._input and error is None:
@@ -508,7 +511,9 @@ class Connection:
             return self._finish_and_close(Error(f"ERR Protocol error: {error}".encode()))
         if words is None:
             return False
-        self._has_room = False
+        if self._has_room:
+            self._has_room = False
+            self.port.intake_of(self.database).release(self.id)
         if self._is_input_awaited:
             self._is_input_awaited = False
             self.socket.await_input(False)

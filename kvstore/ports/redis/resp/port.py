@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from functools import partial
+from functools import cache, partial
 from hashlib import blake2b
 from typing import Final
 
@@ -41,7 +41,7 @@ class RedisPort:
         self.copies = Copies(backend)
         self.key_counts = KeyCounts(backend)
         self.shareable = shareable_commands(self)
-        self.intake = Intake(backend)
+        self.intake_of = cache(partial(Intake, backend))
         self.slow_log = SlowLog()
         self.now = backend.runtime.now
         self.started_s = self.now()

@@ -4,7 +4,7 @@ import json
 import math
 from functools import partial
 from random import Random
-from unittest.mock import Mock, patch
+from unittest.mock import Mock, call, patch
 
 import pytest
 from msgspec.structs import replace
@@ -12,6 +12,8 @@ from msgspec.structs import replace
 from kvstore.core.wire import peer
 from kvstore.errors import OutcomeUnknown, Overloaded
 from kvstore.node.replication import admission
+from kvstore.ports.redis.resp.intake import ARRIVAL_S
+from kvstore.ports.redis.resp.port import RedisPort
 from kvstore.store import commands
 from tests.sim.stages.bank import Bank
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
@@ -131,6 +133,24 @@ def test_beyond_the_bound_a_long_redis_command_stays_in_its_socket():
     connection.receive(bytes(300_000) + b"\r\n")
     script.run(2.0)
     socket.write.assert_called_with(b"+OK\r\n")
+
+
+@small_bound
+def test_a_long_redis_command_holds_its_room_until_it_has_arrived_or_proves_slow():
+    script, sockets = started(), [Mock(is_paused=False) for _ in range(3)]
+    port = RedisPort(script.process(N1).api.service.backend, script.process(N1).redis.service)
+    connections = [port.connect(socket, ("10.0.0.9", 1)) for socket in sockets]
+
+    def held_after(seconds):
+        script.run(seconds)
+        return [socket.hold_input.call_args == call(True) for socket in sockets]
+
+    for connection in connections:
+        connection.receive(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$300000\r\n")
+    assert held_after(0.2) == [False, True, True]
+    connections[0].receive(bytes(300_000) + b"\r\n")
+    assert held_after(0.2) == [False, False, True]
+    assert held_after(ARRIVAL_S) == [False, False, False]
 
 
 @small_window
