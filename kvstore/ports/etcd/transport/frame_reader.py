@@ -40,7 +40,7 @@ class FrameReader:
     def __init__(self, meter: FrameMeter, block_bytes_max: int, now_s: float) -> None:
         self._meter = meter
         self._block_bytes_max = block_bytes_max
-        self._input = bytearray()
+        self._input = b""
         self._is_greeted = False
         self._block: list[Frame] = []
         """The frames of a header block that is not complete yet."""
@@ -49,11 +49,11 @@ class FrameReader:
     def read(self, received: bytes, now_s: float) -> tuple[list[Frame], bool]:
         """Add input. Return the frames for this turn of the loop, and whether to call again in the next.
         Raises: Violation."""
-        buffer, block = self._input, self._block
-        buffer += received
+        self._input += received
         frames: list[Frame] = []
         if not (self._is_greeted or self._take_preface()):
             return frames, False
+        buffer, block = self._input, self._block
         at = cost = metadata_cost = 0
         size, short = len(buffer), min(64, self._block_bytes_max - _HEAD_BYTES)
         while (start := at + _HEAD_BYTES) <= size and cost + metadata_cost < COST_PER_TURN:
@@ -65,7 +65,7 @@ class FrameReader:
             if start + length > size:
                 break
             at, cost = start + length, cost + 1
-            content = bytes(buffer[start:at])
+            content = buffer[start:at]
             # DATA and HEADERS of a stream, without padding or priority, cannot be malformed.
             if kind > HEADERS or flags > _PLAIN_FLAGS or not number:
                 content = content_of(kind, flags, number, content)
@@ -81,9 +81,9 @@ class FrameReader:
                 frames.append(frame)
         # Large headers count towards this turn's work, but cost no credit: any valid call may have them.
         self._meter.charge(cost, now_s)
-        del buffer[:at]
+        self._input = buffer[at:]
         if frames or self._waits_since_s is None:
-            self._waits_since_s = now_s if buffer or block else None
+            self._waits_since_s = now_s if self._input or block else None
         return frames, cost + metadata_cost >= COST_PER_TURN
 
     def waited_s(self, now_s: float) -> float:
@@ -95,7 +95,7 @@ class FrameReader:
             word, flags, _ = _read_head(self._input, len(PREFACE))
             if not self._input.startswith(PREFACE) or word & 0xFF != SETTINGS or flags & ACK:
                 raise Violation(PROTOCOL_ERROR, "a connection must begin with the preface and SETTINGS")
-            del self._input[: len(PREFACE)]
+            self._input = self._input[len(PREFACE) :]
             self._is_greeted = True
         return self._is_greeted
 
