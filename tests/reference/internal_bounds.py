@@ -127,7 +127,7 @@ node.watch.positions: _ORDINAL_MAX
 core.placement.auto: NODE_REPLICAS_MAX SHARD_BYTES_MAX MEMBER_S_MIN
 core.placement.balancer: LEADERS_FACTOR_MAX
 core.placement.planner: LOAD_FACTOR_MAX
-ports.etcd.transport.grpc: TEXT_CHARS_MAX
+ports.etcd.transport.grpc: TEXT_CHARS_MAX _SAMPLE_BYTES_MIN
 ports.etcd.transport.frame_reader: BLOCK_FRAMES_MAX
 ports.etcd.transport.header_blocks: TABLE_BYTES_MAX
 ports.etcd.transport.http2: FLUSH_BYTES_MAX
