@@ -32,18 +32,6 @@ Table = dict[str, tuple[str, str]]
 _SYNONYMS = (("del", "rm", "delete", "remove"), ("ls", "list"), ("put", "set"))
 """The words of a row are interchangeable: any of them runs the group's command that has one of these
 names."""
-_SUGGESTIONS = {
-    **dict.fromkeys(("del", "rm", "delete", "remove"), ("revoke", "drop")),
-    **dict.fromkeys(("put", "set", "add", "create"), ("apply", "add", "create", "set", "grant", "put")),
-    **dict.fromkeys(("status", "health", "endpoint", "info"), ("status", "cluster status")),
-    **dict.fromkeys(("keys", "scan"), ("ls",)),
-    "member": ("node",),
-    "snapshot": ("backup",),
-    "restore": ("backup restore",),
-    "expire": ("touch",),
-}
-"""Commands of other tools, with our closest commands. Those are only suggested, because they differ too much
-to be run instead."""
 
 
 def global_options(*, is_hidden: bool = False) -> list[click.Parameter]:
@@ -181,15 +169,22 @@ class Command(click.Command):
         _check_repeats(context, ordered)
         if not context.resilient_parsing and (warning := misplaced_command_warning(args, parameters)):
             output.warn(warning)
+        top_name = self.name if self.name and context.parent is context.find_root() else ""
         try:
             rest = super().parse_args(context, ordered)
         except click.NoSuchOption as error:
+            from kvstore.cli import habits
+
+            if meant := habits.OPTIONS.get((top_name, error.option_name)):
+                raise click.UsageError(f"{error.message} Did you mean {meant!r}?", context) from None
             dashes = "A key or value that begins with a dash must come after --"
             raise click.UsageError(f"{error.format_message()} {dashes}.", context) from None
         if rest and not context.resilient_parsing:
-            raise click.UsageError(
-                f"{len(rest)} argument(s) too many. A value with spaces needs quotes.", context
-            )
+            from kvstore.cli import habits
+
+            meant = habits.SET_WORDS.get(rest[0].upper()) if top_name == "put" else None
+            hint = f"Did you mean {meant!r}?" if meant else "A value with spaces needs quotes."
+            raise click.UsageError(f"{len(rest)} argument(s) too many. {hint}", context)
         return rest
 
     def invoke(self, context: click.Context) -> Any:
@@ -241,8 +236,12 @@ class LazyGroup(click.Group):
         except click.UsageError as error:
             import difflib
 
+            from kvstore.cli import habits
+
             word, names = self.own_name(arguments[0].lower()), self.list_commands(context)
-            near = [each for each in (word, *_SUGGESTIONS.get(word, ())) if each.partition(" ")[0] in names]
+            near = [
+                each for each in (word, *habits.COMMANDS.get(word, ())) if each.partition(" ")[0] in names
+            ]
             near += difflib.get_close_matches(word, names, 1)
             text = f"{error.message} Did you mean {near[0]!r}?" if near else error.message
             raise click.UsageError(text, context) from None

@@ -119,7 +119,7 @@ def get(
     Examples:
       kvctl get user/1
       kvctl get image > image.png
-      kvctl get user/1 -o json            with revision, version and media type
+      kvctl get user/1 -o json            with revision, version, type and TTL
       kvctl get user/1 --revision 7       an earlier value
     """
     with settings.client() as client:

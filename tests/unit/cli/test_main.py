@@ -10,7 +10,7 @@ import click
 import pytest
 
 from kvstore import __version__
-from kvstore.cli import exit_codes
+from kvstore.cli import exit_codes, habits
 from kvstore.cli.main import cli
 from kvstore.errors import BY_CODE
 from tests.support.kvctl import run_kvctl
@@ -256,6 +256,33 @@ def test_a_habitual_spelling_is_the_same_command(run, typed, meant):
 )
 def test_a_word_of_another_tool_suggests_the_closest_command(run, typed, meant):
     assert f"Did you mean {meant!r}?" in run(*typed.split()).stderr
+
+
+@pytest.mark.parametrize(
+    ("typed", "hint"),
+    [
+        ("get --prefix f/", "Did you mean 'ls PREFIX'?"),
+        ("get f/ --prefix", "Did you mean 'ls PREFIX'?"),
+        ("list --prefix=f/", "Did you mean 'ls PREFIX'?"),
+        ("get a -w json", "Did you mean 'get KEY -o json'?"),
+        ("TTL a", "Did you mean 'get -o json'?"),
+        ("lease timetolive 7", "Did you mean 'get -o json'?"),
+        ("set a 1 ex 60", "Did you mean 'put KEY VALUE --ttl DURATION'?"),
+        ("put a two words", "needs quotes."),
+        ("queue put a 1 ex 60", "needs quotes."),
+        ("lease get --prefix f/", "must come after --."),
+    ],
+)
+def test_a_habit_gets_only_the_hint_that_fits_its_command(run, typed, hint):
+    done = run(*typed.split())
+    assert done.exit_code == exit_codes.USAGE
+    assert done.stderr.rstrip().endswith(hint)
+
+
+def test_every_suggested_command_line_exists(run):
+    lines = {line for each in habits.COMMANDS.values() for line in each if " " in line}
+    for line in sorted({*lines, *habits.OPTIONS.values(), *habits.SET_WORDS.values()}):
+        assert run(*line.split(), "--help").exit_code == 0, line
 
 
 def test_help_lists_the_commands_under_headings(run):
