@@ -87,7 +87,7 @@ MAY_DIFFER: dict[str, Callable[[Difference, Pair], bool]] = {
     "retries": lambda found, _: found.is_loss_of("retry"),
     "rate limits and caches": lambda found, _: found.is_loss_of("counter", "cached"),
     "keys of an ended lease": _ended_leases,
-    "what is read late": _read_late,
+    "leases, users and quotas": _read_late,
 }
 
 
