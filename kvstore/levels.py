@@ -26,7 +26,8 @@ CONTINUOUS_BACKUP: Final = 3
 CORES: Final = 3
 """A machine may run extra nodes (`cores`)."""
 FINAL_REMOVALS: Final = 3
-"""A recovery marks its removals of nodes as final, and undoes those that it has missed."""
+"""A recovery marks its removals of nodes as final, and undoes earlier removals that are missing from the
+recovered meta shard."""
 METERED_BACKUP: Final = 3
 """The reads of a full backup have a bound on their work."""
 PUBSUB: Final = 3
@@ -44,7 +45,7 @@ STREAM_GROUPS: Final = 3
 """Redis streams have consumer groups, and record their highest deleted id."""
 
 BACKUP_VERSIONS: Final = 4
-"""A backup holds the versions of the HTTP API's keys, and reads leases as of its cut."""
+"""A backup holds the versions of the HTTP API's keys, and reads leases as of the same moment as the keys."""
 FLUSH_MARKS: Final = 4
 """A leader tells the client's node that a Redis script has run FLUSHDB."""
 JOB_QUEUES: Final = 4
@@ -55,7 +56,7 @@ QUEUE_QUOTAS: Final = 4
 SENTINEL: Final = 4
 """The nodes agree on the master that they name to Redis Sentinel clients."""
 TIMELINES: Final = 4
-"""Shards record ids of their history, by which a backup notices that they were set back
+"""Shards record ids of their history, by which a backup notices that a shard was reset to an earlier state
 (`store/stream/timelines.py`)."""
 UNDO: Final = 4
 """Keys of etcd and Redis can be restored into a live cluster."""

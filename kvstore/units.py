@@ -2,7 +2,8 @@
 
 A duration without a unit is in seconds, and a size without a unit is in bytes. `milliseconds_of` reads the
 durations that are accepted everywhere: "7d", "1h30m", "2 hours". The command line also accepts other
-spellings of the number (`seconds_of`), and the period of a rate limit a unit alone (`period_ms_of`).
+spellings of the number (`seconds_of`), and the period of a rate limit may be a unit without a number
+(`period_ms_of`).
 """
 
 from __future__ import annotations
@@ -21,7 +22,8 @@ _TERM: Final = re.compile(rf"({_NUMBER}) ?([a-z]*)", re.ASCII)
 _SIZE: Final = re.compile(r"([0-9]{1,15}) ?(B|KiB|MiB|GiB)?", re.ASCII)
 
 UNIT_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}
-"""The units in which durations are written. It lacks days, which earlier releases cannot read."""
+"""The units that are used to format durations. Days are left out, because earlier releases cannot parse
+them."""
 UNIT_BYTES: Final = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 _READ_UNIT_MS: Final = {
     **UNIT_MS,
@@ -34,7 +36,8 @@ _READ_UNIT_MS: Final = {
 
 
 def milliseconds_of(text: str) -> float | None:
-    """Parses a duration: a number of seconds, or numbers with falling units. None if malformed."""
+    """Parses a duration: a number of seconds, or numbers with units from largest to smallest, like "1h30m".
+    None if malformed."""
     total_ms, at, last_unit_ms = 0.0, 0, math.inf
     while match := _TERM.match(text, at):
         unit_ms = _READ_UNIT_MS.get(match[2] if at else match[2] or "s")

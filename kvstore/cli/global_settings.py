@@ -179,7 +179,8 @@ class Settings:
 
     def driver(self, default_s: float, *, is_long: bool) -> Driver:
         """Like `client`, but returns the lower-level driver, for calls that `Client` has no method for.
-        Calls without a key discover no nodes: behind a tunnel, their addresses may be another cluster's."""
+        Calls without a key use only the given endpoints. If those are tunnels, the addresses that the nodes
+        announce could lead to another cluster."""
         from kvstore.client.blocking.driver import Driver
 
         endpoints = self.endpoint_list()

@@ -80,8 +80,8 @@ def warn(text: str) -> None:
 
 
 def for_stderr(text: str, level: str) -> str:
-    """Escapes a message. Under systemd it also marks the level for the journal, and only then imports the
-    module for that."""
+    """Escapes a message. Under systemd it also marks the level for the journal. The module `systemd` is
+    imported only in that case."""
     if not os.environ.get("JOURNAL_STREAM"):
         return escaped(text)
     from kvstore.base.runtime.systemd import with_priority

@@ -39,7 +39,7 @@ class Progress:
             click.echo(_CLEARED + self.text(), nl=False, err=True)
 
     def report(self, event: Event) -> None:
-        """The callback for `kvstore.backup`."""
+        """Shows an event of a backup or restore. Pass this method to `kvstore.backup` as its callback."""
         if isinstance(event, Copied):
             self.add(*event)
         else:
@@ -61,7 +61,8 @@ class Progress:
 
 
 def show(event: Event, *, is_quiet: bool = False) -> None:
-    """The callback for `kvstore.backup` where there is no progress line."""
+    """Prints an event of a backup or restore. Commands without a progress line pass this to `kvstore.backup`
+    as its callback."""
     if isinstance(event, Trouble):
         output.warn(event.text)
     elif isinstance(event, Notice) or (isinstance(event, Note) and not is_quiet):

@@ -155,7 +155,8 @@ class ClaimQueue(NamedTuple):
     key: bytes
     """The key that shows the holder. Its shard keeps the queue."""
     value: bytes | None
-    """What others see of the holder. For None, a lock object sends the host and the process id."""
+    """The holder's name, which other clients can read. If it is None, a lock object sends the host name and
+    the process id."""
     what: str
     """The words before the name in the message of LockLost: "lock", "semaphore" or "leadership of"."""
     permits: int = 1
@@ -390,7 +391,8 @@ class HeldClaim:
         self.ttl_s = ttl_s
         self.why_lost: KvError | None = None
         self.ending: Ticket | None = None
-        """The holder's last transaction that ends the claim if it commits."""
+        """Identifies the holder's latest transaction that would end this claim by committing, such as one
+        that acknowledges a job."""
 
     @property
     def remaining_s(self) -> float:

@@ -28,8 +28,8 @@ _WATCH_MODULES: Final = (
     ),
     *("kvstore.base.encoding.api", "kvstore.core.placement", "msgpack"),
 )
-"""The modules that a watch imports lazily. They are loaded before its thread starts: if that were importing
-one during a fork, the child would wait forever for the module's lock."""
+"""The modules that a watch imports lazily. They are loaded before the watch's thread starts. If the process
+forked while that thread was importing a module, the child would wait forever for the module's lock."""
 
 log = logging.getLogger("kvstore.apps.following")
 """The logger keeps this old name, because existing programs configure it."""
@@ -61,7 +61,8 @@ class _BaseWatch(forks.PerProcess):
         self._is_refused = False
         self._restart_count = 0
         self._current_count = 0
-        """The `_restart_count` at which the watch began that has brought the copy up to date."""
+        """Which watch last brought the copy up to date, given as the value of `_restart_count` when that
+        watch began."""
         open_watches.add(self)
 
     @property
@@ -155,7 +156,8 @@ class BackgroundWatch(_BaseWatch):
             count = self._restart_count
             try:
                 self._watch = watch = self._kv.watch(**self._options)
-                # A `close` or `restart` that came before `_watch` was set could not close this watch.
+                # Check again, because a `close` or `restart` that came before `_watch` was set could not
+                # close this watch.
                 if self._end.is_set() or count != self._restart_count:
                     continue
                 with watch:
@@ -237,7 +239,8 @@ class AsyncBackgroundWatch(_BaseWatch):
         self._task.get_loop().call_soon_threadsafe(replace_task)
 
     def check_loop(self) -> None:
-        """Raise RuntimeError if the task runs in another event loop, where this one cannot wait for it."""
+        """Raise RuntimeError if the watch's task runs in another event loop than the caller's, because the
+        caller then cannot wait for it."""
         self._notice_fork()
         if self._task is not None and not self._task.done():
             self._kv._root._driver.check_loop()

@@ -89,7 +89,8 @@ class _Copy(Generic[T]):
             self.error = error
             log.warning("%s; the last good value stays in use", error)
             return
-        # Set this first, because `on_change` may read the live value, and would wait for it.
+        # Set `answered` before calling `on_change`, which may read the live value. That read would otherwise
+        # wait for `answered`.
         self.answered.set()
         if self.on_change is not None:
             try:

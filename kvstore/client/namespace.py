@@ -1,8 +1,9 @@
 """Namespaces: views of a client that put a prefix before every key and name, and take it off the results.
 
 A namespace is an instance of its client's class that has no driver. The methods in `FORWARDED` call the
-client with their arguments moved. Any other method runs on the namespace itself, so it either consists of
-forwarded methods, or fails when it reaches for the driver. No method can bypass the prefix unnoticed.
+client with the prefix added to their arguments. Any other method runs on the namespace itself, so it either
+consists of forwarded methods, or fails when it reaches for the driver. No method can bypass the prefix
+unnoticed.
 """
 
 from __future__ import annotations
@@ -39,7 +40,8 @@ FORWARDED = frozenset(
 parameters' names."""
 
 _SHOWING = tuple(prefix for prefix, reservation in RESERVED.items() if reservation.grant == "lock")
-"""The prefixes of the keys that show a lock or the like under its name."""
+"""The reserved prefixes, such as `_locks/`, under which a lock or an election appears as a key with its
+name."""
 
 
 class Namespace:

@@ -62,7 +62,8 @@ class Pending(Generic[T]):
         return self._outcome[0]
 
     def __bool__(self) -> bool:
-        # No warning if the result is true as well, because then either reading of `if pending:` is right.
+        # Do not warn if the operation's result is true as well. `if pending:` then does the right thing even
+        # if the user meant `if pending.result():`.
         if isinstance(self._outcome, tuple) and self._outcome[0]:
             return True
         return arguments.always_true("a Pending", "ask its result() after the block")
@@ -162,7 +163,8 @@ class Operation(Generic[T]):
 
 
 class QueueOperation(Operation[int]):
-    """A put into a work queue, or an acknowledgement. Its `key` only finds the queue's shard."""
+    """A put into a work queue, or an acknowledgement. Its `key` serves only to route it to the queue's
+    shard."""
 
     __slots__ = ("is_relative", "job")
 

@@ -57,7 +57,7 @@ class QueueItem:
     """An item that the caller does not hold: the result of `peek`, or a dead letter."""
 
     id: int
-    """What `put` returned."""
+    """The item's id, which `put` returned."""
     value: bytes
     """The item's bytes."""
     deliveries: int

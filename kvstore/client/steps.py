@@ -3,8 +3,9 @@
 The method is written once, as *steps*: a generator that yields the result of each call and gets its value
 back, as in `item = yield kv.get(key)`. `run` sends the result straight back, and `run_async` awaits it first.
 
-Steps do not suit a path without I/O, which they would slow down. Nor should they call a function that a cache
-has decorated: Python replaces a StopIteration that leaves a generator, and recursion would need more frames.
+Do not use steps for code without I/O, which they would slow down. Do not call a user's cached function from
+steps either. If it raised StopIteration, Python would turn that into a RuntimeError, and a recursive function
+would reach the recursion limit sooner.
 """
 
 from __future__ import annotations

@@ -65,7 +65,8 @@ def _tracer_of(provider: Any) -> Any:
 
 @contextmanager
 def _span(operation: str) -> Iterator[None]:
-    # Unlike `sys.modules`, this waits if another thread is still importing the module.
+    # Use `__import__` instead of `sys.modules`, because it waits if another thread is still importing the
+    # module.
     trace = __import__(_TRACING, fromlist=["*"])
     provider = trace.get_tracer_provider()
     if isinstance(provider, trace.ProxyTracerProvider):  # No tracer is configured.

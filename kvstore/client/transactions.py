@@ -224,7 +224,8 @@ class OptimisticTxn:
         self._writes: dict[object, Operation[Any]] = {}
         """What the next commit sends. A later write of the same key or job replaces the earlier one."""
         self._applied: dict[bytes, Item | None] = {}
-        """What earlier commits have made of the keys that they wrote."""
+        """The keys that this transaction's earlier commits have written, each with its new item, or None if
+        it was deleted."""
         self._has_applied = self._has_tried = False
         self._end: str | None = None
         """How the transaction has ended, for error messages. None while it is open."""

@@ -53,8 +53,9 @@ class JsonCodec(Generic[T]):
             raise InvalidValue(f"not a valid {self.name}: {_reason(error)}") from None
 
     def encode(self, value: T, *, with_private: bool = False) -> bytes:
-        """Refuses a value that `decode` would refuse or get wrong, so that no reader meets it. `with_private`
-        also refuses one whose private attributes, as pydantic has them, would not come back."""
+        """Return the value as JSON. A value that `decode` would refuse or decode differently is refused here,
+        so that it is never stored. With `with_private`, a pydantic model is also refused if its private
+        attributes would be lost."""
         kind: Any = self._kind
         if _is_model(kind) and not isinstance(value, kind):
             raise InvalidValue(f"expected a {self.name}, got a {type(value).__name__}")
@@ -70,8 +71,8 @@ class JsonCodec(Generic[T]):
         return stored
 
     def rewriter(self, stored: bytes, old: T) -> Callable[[T], bytes]:
-        """Return an `encode` that keeps the fields of `stored` which its decoded value `old` has ignored.
-        The caller may modify `old` afterwards."""
+        """Return a function like `encode` that preserves unknown fields: those that the JSON `stored` has,
+        but that were ignored when it was decoded into `old`. The caller may modify `old` afterwards."""
         known = self._dump(old)
 
         def encode(new: T) -> bytes:
@@ -183,7 +184,8 @@ def _is_model(kind: Any) -> bool:
 
 
 def _difference(written: Any, read: Any, with_private: bool) -> str | None:
-    """The path of the first field or item that JSON has changed, or None. A tuple may become a list."""
+    """Compare a value with what was `read` back from its JSON. Return the path of the first field or item
+    that differs, or None. A tuple that has become a list does not count as a difference."""
     if (fields := _fields(written, with_private)) is not None:
         if _unparametrized(type(written)) is not _unparametrized(type(read)):
             return ""
@@ -202,9 +204,11 @@ def _difference(written: Any, read: Any, with_private: bool) -> str | None:
 
 def _is_same(written: Any, read: Any) -> bool:
     if isinstance(written, datetime) and isinstance(read, datetime):
-        # `==` is false across zones in the hour that repeats when summer time ends.
+        # Compare the texts too. In the hour that repeats when summer time ends, `==` is false for times with
+        # different zone objects, even if they are the same moment.
         return written.isoformat() == read.isoformat() or written == read
-    # pydantic leaves a default that is text as it is, but converts the same text when it reads it.
+    # pydantic does not convert a field's default. So a default given as text is still a str in `written`, but
+    # has the field's real type in `read`.
     if isinstance(written, str) and written == str(read):
         return True
     has_no_equality = type(written) is type(read) and getattr(type(read), "__eq__", None) is _BY_IDENTITY

@@ -93,8 +93,8 @@ class Gateway:
 
 
 def _is_passable_preflight(call: GatewayCall, error: KvError) -> bool:
-    """A preflight for a refused path or method passes, so that the script can send its request and read why
-    that is refused."""
+    """Whether this is a CORS preflight that should succeed although its path or method is refused. The
+    browser then sends the real request, so that the page's script can read why it is refused."""
     try:
         return not isinstance(error, LimitReached) and is_preflight(call)
     except InvalidArgument:

@@ -23,7 +23,7 @@ Algorithm = Literal[
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA", "HS256"
 ]
 _GROUPS: Final = re.compile(r"((group|role|team)s?([-_]?(name|id)s?)?|member[-_]?of)$", re.IGNORECASE)
-"""The end of the name of a claim that has groups or roles."""
+"""Matches the names of claims that hold groups or roles, by how they end."""
 
 
 class Seconds(float):
@@ -165,8 +165,9 @@ class RouteSettings(HostSettings, frozen=True):
     pass_token: bool = False
     """Whether the backend gets the token that the gateway has verified."""
     token_from: Literal["protocol", "query", "x-api-key"] | UnsetType = UNSET
-    """Also takes the token from a WebSocket's subprotocols, or from the query parameter `access_token`. With
-    `x-api-key` only that header counts, and `Authorization` is the backend's."""
+    """`protocol` also accepts a token in a WebSocket's subprotocols, and `query` in the query parameter
+    `access_token`. With `x-api-key` only that header is checked, and `Authorization` is left for the
+    backend."""
     passport: Passport | UnsetType = UNSET
     """The form of `X-Passport`. The default is the `passport` at the top of the file."""
     sticky: str | UnsetType = UNSET
@@ -256,8 +257,8 @@ class JwtSettings(SettingsGroup, frozen=True):
     scope_claim: str = "scope"
     """The claim that has the scopes, as a list or as one text."""
     split_scopes: bool | None = None
-    """Whether one text is several scopes, separated by spaces. By default it is, unless the claim is named
-    like groups or roles."""
+    """Whether a scope claim that is a single string is split at spaces into several scopes. By default it is,
+    unless the claim's name suggests groups or roles."""
     tier_claim: str = "tier"
     """The claim that has the user's tier, by which policies choose a rate."""
     claims: tuple[str, ...] = ()

@@ -46,7 +46,8 @@ OLD_INTENT_S = 3.0
 died takes just over 2 s."""
 DETAIL_CHARS_MAX = 500
 PUT_ASIDE = "put_aside"
-"""The warning that a recovery has left copies for the operator. It does not degrade the cluster."""
+"""The name of the warning that a recovery has set old replicas aside for the operator to inspect. The cluster
+does not count as degraded because of it."""
 
 
 class Check(msgspec.Struct, frozen=True):
@@ -200,7 +201,8 @@ class Health:
             return Check("leaders_known", True)
         is_ok = any(map(self._router.leader_node, replicas)) and not self._is_joining()
         if self._config.is_supervised and (self._has_known_leaders or not self._is_joining()):
-            # A core may have a single replica, and that shard's election must not make its machine unready.
+            # On a machine with one node per core, a node may host only one replica. An election in that one
+            # shard must not make the whole machine unready.
             is_ok = is_ok or self._is_majority_of_a_shard({self._host.me, *self._status.reached()})
         return Check("leaders_known", is_ok, f"no leader known for shards {leaderless}", is_warning=is_ok)
 
@@ -277,8 +279,9 @@ class Health:
         return f"the links with {', '.join(sorted(lasting))} lose data: check this machine's network and MTU"
 
     def is_cut_off(self) -> bool:
-        """Whether this node reaches less than half of the machines with replicas, or no shard's majority, or
-        all its links lose data. It cannot tell a partition from the death of the others."""
+        """Whether this node is cut off: it reaches less than half of the machines with replicas, or does not
+        reach a majority of any shard, or all its links lose data. It cannot tell a partition from the death
+        of the other nodes."""
         reached = {self._host.me, *self._status.reached(), *self._host.frames.relays}
         machines = {machine_of(each) for nodes in self._router.desired_nodes.values() for each in nodes}
         is_minority = 2 * len(machines.intersection(map(machine_of, reached))) < len(machines)
@@ -294,8 +297,9 @@ class Health:
         return Check("restored", not closed, "a backup is being restored" if closed else "")
 
     def switches_to(self) -> str:
-        """The target of the switchover that has closed a replica of this node, or "". The node stays ready,
-        because the mirror must still reach it through a load balancer."""
+        """If a switchover has closed a replica of this node to writes, return the cluster that takes over,
+        and otherwise "". The node stays ready, because the mirror must still reach it through a load
+        balancer."""
         machines = (replica.machine for replica in self._host.replicas.values())
         return max((each.barrier.target for each in machines if each.seal is None), default="")
 

@@ -89,7 +89,7 @@ class Opening:
         self._observe = observe
         self._on_seal = on_seal
         self.is_done = False
-        """Whether the node hosts the replicas of its log."""
+        """True once the node has opened and hosts the replicas that its log lists."""
         self.done_at = 0.0
         self.first_replicas: set[tuple[ShardId, ReplicaId]] = set()
         """The replicas that the node had at its start. Only these can delay its readiness."""

@@ -15,8 +15,8 @@ from kvstore.store.format.bounds import StoreLimits
 from kvstore.types import NodeId
 
 ENTRY_BYTES_MAX = FRAME_BYTES_MAX - (512 << 10)
-"""A log entry must fit into a frame between nodes. It may be larger than any request: that of a Redis command
-holds its writes and its reply."""
+"""A log entry must fit into a frame between nodes. An entry may be larger than any request, because the entry
+of a Redis command holds both its writes and its reply."""
 
 
 def guards_peers(config: Config, me: NodeId) -> bool:
@@ -98,7 +98,8 @@ def replica_limits(config: Config) -> ReplicaLimits:
 
 
 def waiting_bytes_max(config: Config) -> int:
-    """As much may wait for admission to a shard as its leader could hold in its queue and its log."""
+    """The most bytes of writes that may wait for admission to one shard. It equals what the shard's leader
+    can hold in its queue and as uncommitted log entries."""
     return config.limits.shard_queue_bytes_max + raft_settings(config).uncommitted_bytes_max
 
 

@@ -14,15 +14,16 @@ if TYPE_CHECKING:
 
 
 class ClientProtocol(Protocol):
-    """Built from the `Backend` on every node, even if its port is off. So it imports the rest of its folder
-    only at the first need."""
+    """A protocol such as etcd's or Redis'. Every node builds it from the `Backend`, even if its port is off.
+    So an implementation imports the rest of its package only when that is first needed."""
 
     setting: ClassVar[str]
     """The field of a node's configuration that has the port's address."""
     clients: ClassVar[str]
     """What the log calls the port's clients."""
     tls_protocols: ClassVar[tuple[str, ...]]
-    """What the port offers by ALPN, if it differs from the client port."""
+    """The protocols that the port offers in the TLS handshake (ALPN), if they differ from those of the HTTP
+    port."""
     plain_paths: ClassVar[frozenset[str]]
     """The paths that the port serves without TLS too."""
     required_from_level: ClassVar[int]

@@ -22,7 +22,7 @@ REFRESH_S: Final = 5.0
 
 class NodeCertificates:
     """The certificate of each port, or None if that port has no TLS. A protocol that needs other ALPN names
-    has its own in `more`, from the files of `client`."""
+    has a separate entry in `more`, which is loaded from the same files as `client`."""
 
     def __init__(
         self,

@@ -40,7 +40,8 @@ def core_count(config: Config, me: NodeId, option: int | Literal["auto"] | None)
 
 
 def check_ports(config: Config) -> None:
-    """Raise `ConfigError` if a core's own address is also another address of the file."""
+    """Raise `ConfigError` if the address derived for one of a machine's cores collides with another address
+    in the configuration."""
     taken = {address: each.id for each in config.nodes for _, address in _addresses_of(each)}
     for row in config.nodes:
         cores = range(1, row.cores + 1) if isinstance(row.cores, int) and row.cores > 1 else ()
@@ -72,8 +73,8 @@ def run(config: Config, me: NodeId, data: str, count: int) -> int:
 
 
 def _check_start(config: Config, me: NodeId, data: str, cores: Iterable[int]) -> None:
-    """Find the mistakes that no restart would mend. The nodes cannot check the shared ports themselves: they
-    would silently share them with another kvstored."""
+    """Find the mistakes that restarting a node would not fix. The nodes cannot check the shared ports
+    themselves: they would silently share them with another kvstored."""
     check.warnings_for(config, me, data)
     DataDirectory.open(OsFiles(), data, config.cluster, me, config_file=config.file).release()
     row = config.node(me)

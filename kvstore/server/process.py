@@ -62,7 +62,8 @@ HAND_OVER_S = 0.5
 """The time that a clean stop waits for peers to take over the leaderships."""
 HURRY = signal.SIGUSR1
 """The signal by which a supervisor tells its nodes of a second request to stop. A second SIGTERM cannot mean
-that, because systemd and terminals already send the first to all children too."""
+that, because a node may get two signals for the first request: one from systemd or the terminal, and one from
+the supervisor."""
 PING_S = 1.0
 SHARE_WAIT_S = 10.0
 SHARE_POLL_S = 0.05

@@ -13,7 +13,8 @@ from kvstore.node.node import Node
 
 POLL_S: Final = 0.1
 PATIENCE_S: Final = {"caught_up": math.inf, "other_cores": 120.0}
-"""How long a check of `/readyz` may fail before the node counts as started anyway. Others get `JOIN_S`."""
+"""How long a check of `/readyz` may fail before the node counts as started anyway. Checks that are not listed
+get `JOIN_S`."""
 
 
 async def report_start(node: Node) -> None:

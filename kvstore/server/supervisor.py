@@ -40,7 +40,8 @@ RESTART_S_MAX: Final = 10.0
 """The longest pause before a restart. The pause doubles whenever a process lived for less than this."""
 FROZEN_S_MAX: Final = 5.0
 """A node is killed once its event loop has stood still this long, because it would still get connections.
-Only time counts in which none of its threads works, while a sibling runs normally."""
+The time counts only while none of the node's threads is working, and another node of the machine runs
+normally."""
 HUNG_S_MAX: Final = 60.0
 """A node whose event loop has stood still this long is killed even if it is busy, or waits for a processor or
 its disk."""
@@ -190,7 +191,7 @@ class Supervisor:
                 child.ping[0], child.silent_s, child.frozen_s = 0, 0.0, 0.0
             elif child.pid and child.silent_s is not None:
                 child.silent_s += CHECK_S
-                # /proc is read only once a ping is overdue.
+                # `is_working` reads /proc, so call it only once a ping is overdue.
                 if has_live_child and (child.silent_s <= PING_S or not is_working(child.pid)):
                     child.frozen_s += CHECK_S
                 if child.silent_s >= limit_s or child.frozen_s >= FROZEN_S_MAX:
@@ -216,7 +217,8 @@ class Supervisor:
         if code > 0:
             child.failed_at = now
         if self._is_stopping:
-            # A process that is still starting has no handlers, and the signal itself ends it.
+            # Death by a stop signal is not an error. A process that is still starting has no signal handlers
+            # yet, so the signal kills it.
             if -code not in (0, *_STOP_SIGNALS, HURRY):
                 log.error("node %s %s", child.node, ending)
                 self._exit_code = 1

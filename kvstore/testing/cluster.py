@@ -169,8 +169,9 @@ class Cluster:
 
 
 def _drain_feeds(address: str) -> None:
-    """Wait until a node has passed on the earlier changes of every shard. Its copies of the documents follow
-    the same feeds as its watches, so it is enough that a watch there sees a new change in each shard."""
+    """Wait until a node has seen all earlier changes of every shard. The node updates its copies of policies
+    and flags from the same change feeds as its watches. So it is enough to write a marker key in each shard,
+    and to wait until a watch at that node sees them all."""
     with Client(address, direct=False, timeout=READY_S_MAX) as kv:
         shard_count = len(kv.fetch("GET", "/v1/routes")["shards"])
         markers: dict[int, str] = {}

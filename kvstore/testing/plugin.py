@@ -87,8 +87,9 @@ def _kv_fork_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkSe
 
 
 def _run(server: ForkServer, node_count: int, patch: pytest.MonkeyPatch, *, rank: int) -> Iterator[Cluster]:
-    """Run a cluster, and point the environment at it and away from the developer's. Of several clusters, the
-    one with the highest rank gets the environment, in whichever order they start."""
+    """Run a cluster, and point the environment variables at it instead of at the developer's own cluster. If
+    several clusters run, the variables point at the one with the highest rank, in whichever order they
+    start."""
     from kvstore.testing.cluster import Cluster
 
     with Cluster(server, node_count) as cluster:

@@ -31,8 +31,9 @@ CLOSURES_MAX: Final = 10_000
 DEPTH_MAX: Final = 8
 """Wrappers and tuples that are nested deeper count as opaque objects."""
 DEFAULTS_MAX: Final = 3
-"""If at most this many arguments have their default value, `forget` tries every way to leave some out. With
-more, it tries leaving out all, none, and those that its own caller left out."""
+"""A call has a different cache key for each way to write it. If at most this many arguments have their
+default value, `forget` tries every way to leave some of them out. With more, it tries only three: leaving out
+all, none, and those that the caller of `forget` left out."""
 
 _ADVICE: Final = 'give each function its own name, as in cached(function, name="price/north")'
 _KEYS: Final = "_kvstore_keys"
@@ -78,7 +79,8 @@ class Keys(NamedTuple):
 
 def spellings(call: FunctionCall) -> Iterator[FunctionCall]:
     """Yield the call, and the other ways to write it: with arguments by position or by keyword, and with
-    defaults given or left out. Each has its own cache key, which programs of all releases share."""
+    defaults given or left out. Each way has its own cache key. The keys cannot be unified, because programs
+    of earlier releases use the same keys."""
     yield call
     try:
         signature = inspect.signature(call.function)
@@ -105,7 +107,8 @@ def spellings(call: FunctionCall) -> Iterator[FunctionCall]:
 
 def warn_if_impossible(call: FunctionCall) -> None:
     """Log that `forget` got arguments which the function does not take. It is not an error, because earlier
-    releases returned False. A wrapper's own signature counts, since it may add arguments."""
+    releases returned False. If the function is a wrapper, its own signature is checked, since it may add
+    arguments for the function that it wraps."""
     try:
         signature = inspect.signature(call.function, follow_wrapped=False)
     except (TypeError, ValueError):
@@ -246,8 +249,8 @@ class FunctionNames:
         return Keys(function, name, is_own=is_own)
 
     def _owns(self, name: str, objects: list[Any], *, warns: bool) -> bool:
-        """Register the objects under `name`. Returns False if a function with other objects has that name,
-        or if `CLOSURES_MAX` names are taken."""
+        """Register the objects that a function has captured under `name`. Returns False if a function with
+        other objects has that name, or if `CLOSURES_MAX` names are taken."""
         if objects and name not in self._objects:
             if len(self._objects) >= CLOSURES_MAX:
                 return False

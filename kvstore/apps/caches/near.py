@@ -131,7 +131,8 @@ class _BaseNearCache(Generic[C]):
 
     @stepwise
     def _read_anew(self, name: bytes) -> Steps[Any]:
-        """Read a key while the copies are not known to be current."""
+        """Read a key while the locally cached copies are not known to be current. During an outage, the
+        result may be an old copy."""
         copies, kept = self._copies, self._copies.for_outage(name)
         if kept is ABSENT:
             value = yield self._read(name)

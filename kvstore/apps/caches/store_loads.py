@@ -33,7 +33,8 @@ class StoreLoads(Loads[Hashable, bytes]):
         put: Callable[[bytes], None],
     ) -> bytes:
         """Return what `find` reads from the store. If that is None, call `load` and pass its result to
-        `put`. This is not written as steps, because `load` may be a cached function."""
+        `put`. Unlike `write`, this is not a generator of `Steps`, because `load` may itself call a cached
+        function."""
         # If a load is running, read the store before waiting for it: another process may have put a newer
         # value.
         if self._is_loading(key) and (found := find()) is not None:
@@ -92,7 +93,7 @@ class StoreLoads(Loads[Hashable, bytes]):
                 putting.set_result(None)
 
     def write(self, runner: Runner, keys: list[Hashable], call: Callable[[], object]) -> Steps[Any]:
-        """Make a call that puts or deletes the keys, and return its result."""
+        """Run `call`, which puts or deletes `keys`, and return its result."""
         for putting in self._outdate(keys):
             yield runner.wait(putting)  # bounded by the client's timeout
         try:

@@ -61,8 +61,8 @@ class Attributes:
 
     def _value_for(self, condition: Condition, given: Any) -> Any:
         """Convert a value for the condition. Conditions compare text, but a date or UUID has many spellings.
-        So one that equals the condition's value becomes that very text, and otherwise a text that sorts on
-        the correct side of it."""
+        So a value that equals the condition's is converted to the condition's own spelling. Any other value
+        becomes a text that sorts correctly before or after the condition's."""
         if not isinstance(given, date | UUID) or condition.operator not in _BY_VALUE:
             return plain_value(given)
         if (written := self._written.get(id(condition))) is None:
@@ -80,8 +80,8 @@ class Attributes:
 
 
 def _written_in(condition: Condition) -> dict[Any, str]:
-    """The condition's texts that are days, moments or UUIDs, by their values. A UUID's value is its number,
-    which the garbage collector need not scan."""
+    """Parse those of the condition's texts that are dates, times or UUIDs, and map each parsed value to its
+    text. A UUID is kept as an int, which the garbage collector need not scan."""
     found: dict[Any, str] = {}
     for text in condition.wanted if isinstance(condition.wanted, list) else [condition.wanted]:
         if not isinstance(text, str):

@@ -41,7 +41,8 @@ class BaseLimiter:
     """Guards `_limits` if threads share the limiter. It is never held during I/O."""
     _has_policies: threading.Event | asyncio.Event
     _check_errors: tuple[type[Exception], ...] = (KvError,)
-    """What `_combine` raises if a check fails. Any other error is the program's, and is not an outage."""
+    """What `_combine` raises if a check fails. Any other error is a fault in the calling program, and is not
+    treated as an outage."""
 
     def __init__(
         self, driver: BaseDriver, file: FilePath | None, without_policies: WithoutPolicies | None

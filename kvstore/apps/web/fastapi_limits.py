@@ -130,8 +130,8 @@ def _unless_skipped(whole: _Dependency, limits: RequestLimiter, fixed: list[Para
 
 
 class _InThisRequest:
-    """A key that equals `dependency` only for the request that made it, so that no other request, on
-    whatever thread, finds its override."""
+    """A key for `dependency_overrides` that equals `dependency` only during the request that created the key.
+    So no other request, on any thread, finds the override."""
 
     def __init__(self, dependency: _Dependency) -> None:
         self._dependency = dependency

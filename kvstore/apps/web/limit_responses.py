@@ -13,7 +13,8 @@ _STATE: Final = re.compile(r'"(?P<policy>[^"]+)";r=(?P<remaining>[0-9]{1,20});t=
 
 
 def status_of(status: int, verdict: Verdict) -> int:
-    """Return the status for a response of `on_refused`. Frameworks default to 200, which means success."""
+    """Return the status for a response of `on_refused`. 200 is the frameworks' default and would signal
+    success, so it is replaced by the verdict's status."""
     return verdict.status if status == 200 else status
 
 

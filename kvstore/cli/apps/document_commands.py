@@ -226,7 +226,8 @@ def _is_reordered(before: Document | None, after: Document | None) -> bool:
 
 
 def _field(value: Any) -> str:
-    """Formats a field as one line. A list of mappings is the rules of a target, which must stay apart."""
+    """Formats a field as one line. A list of mappings holds the alternative rules of an experiment's target,
+    so each is put in parentheses."""
     if isinstance(value, list) and value and all(isinstance(each, dict) for each in value):
         return " or ".join(f"({output.cell(each) if each else 'all'})" for each in value)
     return output.cell(value)

@@ -160,7 +160,8 @@ def reset(settings: Settings, id: str) -> None:
 
 
 def _counters(name: str, policy: Mapping[str, Any], key: str, user: str) -> list[dict[str, Any]]:
-    """Names the counters of a policy that belong to one token alone. Warns if they cannot be listed."""
+    """Returns those rate limit counters of a policy that belong to one token alone. Warns if they cannot be
+    listed."""
     by = policy.get("by", [])
     by = [by] if isinstance(by, str) else by
     if not {"key", "user"}.intersection(by):

@@ -49,8 +49,9 @@ def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
     """Take a full backup into DIRECTORY, and then record every change, until the command is stopped. `kvctl
     backup restore --at` can then restore any moment, to about a second.
 
-    After a stop or a crash, run it again: it resumes at its last cut. If the cluster has compacted the later
-    changes, it says so and begins with a new full backup. --rate applies to full backups only.
+    After a stop or a crash, run it again: it resumes at the last moment that it recorded. If the cluster has
+    compacted the later changes, it says so and begins with a new full backup. --rate applies to full backups
+    only.
 
     It connects only to the addresses that you give, so name several nodes in --endpoints.
 

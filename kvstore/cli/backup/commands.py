@@ -210,7 +210,7 @@ def restore(
 
     DIRECTORY may also be a file with a backup stream, or - for stdin. A pipe is verified while it is
     restored, and the cluster opens only if all of it was intact. From the directory of `kvctl backup follow`,
-    it restores the last cut at or before --at, and says which.
+    it restores the last recorded moment at or before --at, and prints that moment.
 
     With --prefix or --redis the cluster stays open, and keeps its other keys. The command shows what it would
     change, and asks. It leaves alone a key that changes after that, and then exits with 4. Keys always keep
@@ -262,7 +262,8 @@ def restore(
 def _restorable(
     path: Path | None, at_ms: int | None, is_partial: bool, prefix: bytes = b""
 ) -> Iterator[sources.Source]:
-    """Opens a backup or a moment of an archive. Unless it comes through a pipe, it has been verified."""
+    """Opens a backup, or the state of an archive at the time `at_ms`. The data is verified before it is
+    yielded, unless it comes through a pipe."""
     if path is not None and _is_archive(path):
         from kvstore.backup.archive import folding
 

@@ -25,7 +25,7 @@ POLL_S = 0.5
 @click.option("--wait", is_flag=True, help="Wait until NODE can stop, or for --timeout if given.")
 def can_stop(settings: Settings, node_id: str, wait: bool) -> None:
     """Check that every shard keeps a majority of up-to-date replicas if NODE stops, with all its cores.
-    Nothing is reserved, so stop one node at a time.
+    The answer assumes that no other node stops, so stop one node at a time.
 
     Exits with 0 if NODE can stop, and with 7 if not yet. Exits with 4 if waiting would not help, because the
     only shards at risk have too few copies to do without NODE.

@@ -53,7 +53,8 @@ def status(settings: Settings) -> None:
     if settings.form() != "table":
         settings.show(found)
         return
-    # The table has a line for each field that the node has sent, whatever its release.
+    # Build the table from the raw answer, so that it shows every field that the node has sent, even if the
+    # node runs another release.
     state, shown = decode_status(found, ClusterRow), dict(found)
     if "troubles" in found:
         shown["troubles"] = [f"{each.node} {each.name}: {each.detail}" for each in state.troubles]

@@ -20,7 +20,8 @@ from kvstore.rules.access import tokens
 
 POLL_S = 0.5
 STALL_S = 10.0
-"""A wait without progress is explained after this long, even if the balancer reports no obstacle."""
+"""After this long without progress, the command reports that it is still waiting, even if the balancer names
+no obstacle."""
 REQUEST_S = 15.0
 """Default of --timeout: long enough for the elections that follow the death of the node being removed."""
 
@@ -168,6 +169,6 @@ def _drain_or_remove(
 
 
 def _obstacle(rows: Iterable[NodeRow]) -> str:
-    """Returns what the balancer says that it waits for."""
+    """Returns the balancer's own description of what blocks it, or ""."""
     troubles = [each for row in rows for each in row.troubles if each.name == "placement"]
     return "; ".join(each.detail for each in troubles)

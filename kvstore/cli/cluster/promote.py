@@ -25,9 +25,10 @@ OLD_CUT_S = 30.0
 
 @click.command(cls=Command)
 def promote(settings: Settings) -> None:
-    """Make a standby writable at its last whole cut. The source's later writes are lost to it, and no mirror
-    can write to it again. This cannot be undone, and it does not stop the source: keep clients away from it.
-    While the source runs, use `kvctl cluster switchover`.
+    """Make a standby writable at its last whole cut, which is the newest consistent state that it has of the
+    source. It never gets the source's later writes, and no mirror can write to it again. This cannot be
+    undone. The source is not stopped, so keep clients away from the source. While the source runs, use
+    `kvctl cluster switchover`.
 
     If the command is interrupted, repeat it. The exit code is 7 if the cluster is not a standby, or has no
     whole cut.
@@ -61,8 +62,8 @@ def promote(settings: Settings) -> None:
 
 
 def _gets_cuts(ask: switchover.Site) -> bool:
-    """Whether a mirror still feeds the standby. It waits a moment for a new cut, unless the last one is
-    already old."""
+    """Whether a mirror still feeds the standby. To find out, this waits a moment for the standby to get a
+    newer state of the source (a *cut*), unless its last cut is already old."""
     first = ask("GET", "/v1/info", None).get("standby", {})
     if first.get("lag_s") is None or first["lag_s"] > OLD_CUT_S:
         return False

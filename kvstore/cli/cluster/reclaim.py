@@ -54,7 +54,7 @@ def reclaim(settings: Settings, keep_history: bool, force: bool) -> None:
         settings.hint(f"freed {_megabytes(found['freed_bytes'])}")
     else:
         settings.show(found)
-    # Nodes of release 0.4 send neither list.
+    # Nodes of release 0.4 send neither `spared` nor `cut_off`.
     if spared := found.get("spared"):
         click.echo(_SPARED.format(", ".join(spared)), err=True)
     if cut_off := found.get("cut_off"):

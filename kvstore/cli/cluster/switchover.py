@@ -46,7 +46,7 @@ def switchover(
     closed: repeat the command, or add --cancel, which works until the promotion.
 
     The options and tokens are those of `kvctl mirror`. The exit code is 7 if the target is refused, if a wait
-    has ended, or if it is too late to cancel. Each request may take --timeout, by default 30s here.
+    has timed out, or if it is too late to cancel. Each request may take --timeout, by default 30s here.
 
     \b
     Examples:

@@ -1,4 +1,5 @@
-"""Writes the keys of a tablet that no node has open, also of a damaged one, as `kvctl export` does."""
+"""Exports the keys of a tablet (the database of one replica) in the format of `kvctl export`. The tablet may
+be damaged, but no node may have it open."""
 
 from __future__ import annotations
 
@@ -27,7 +28,7 @@ from kvstore.store.kv import ops
 
 def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *, has_log: bool) -> None:
     """Writes the tablet's readable keys to stdout. With `has_log`, the log of `replica` is applied first;
-    None means that this log is lost.
+    a `replica` of None then means that the log is lost.
 
     Raises: Failure after the last readable key, if anything is missing; Fatal, DiskFull, OSError."""
     problems: list[str] = []

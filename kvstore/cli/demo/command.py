@@ -176,8 +176,9 @@ def _run(command: str, cluster: _Cluster) -> int:
 
 
 def _is_run_from_source() -> bool:
-    """Whether only the working directory makes kvstore importable. Otherwise the command needs no PYTHONPATH,
-    which would put this Python's packages before those of any other Python that it runs."""
+    """Whether kvstore is importable only through the working directory. Only then does the user's command get
+    a PYTHONPATH. Setting it in other cases would put this Python's packages before those of any other Python
+    that the command runs."""
     first, *others = (Path(each).resolve() for each in sys.path)
     return first == Path(kvstore.__file__).resolve().parent.parent and first not in others
 

@@ -1,4 +1,5 @@
-"""What the comparison at the end of a copy from etcd or Redis has found, and `--prune`."""
+"""Collects the differences that the final comparison of a copy from etcd or Redis finds, and implements
+`--prune`."""
 
 from __future__ import annotations
 
@@ -31,8 +32,8 @@ class Differences:
     def __init__(self) -> None:
         self._missed: list[str] = []
         self._missed_count = self._surplus_count = self._pruned_count = 0
-        # Keep the names, so that only keys that the preview has shown are deleted. They go into a file, as
-        # there may be millions.
+        # Keep the names of the surplus keys, so that `--prune` deletes only keys that its preview has shown.
+        # The names go into a file, as there may be millions.
         self._surplus = tempfile.SpooledTemporaryFile(_SPOOL_BYTES)  # noqa: SIM115
 
     def close(self) -> None:
@@ -53,8 +54,9 @@ class Differences:
         return {name: count for name, count in counts.items() if count}
 
     def settle(self, pruning: Pruning, delete: Callable[[list[bytes]], int]) -> None:
-        """Names the keys, and deletes the surplus ones on request. `delete` returns how many it has deleted.
-        A missed key shows that programs still write, so nothing is deleted then."""
+        """Prints the differing keys, and deletes the surplus ones if `pruning` asks for that. `delete`
+        returns how many keys it has deleted. If any key was missed, programs are probably still writing, so
+        nothing is deleted."""
         for line in self._missed:
             output.say(line)
         if not self._surplus_count:

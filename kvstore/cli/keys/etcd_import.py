@@ -88,7 +88,8 @@ def _store(dump: Dump, driver: Driver, progress: Progress) -> list[bytes]:
             + ", ".join(leased[:NAMED_MAX] + ["..."] * (len(leased) > NAMED_MAX))
         )
     if progress.keys and all(each.value is None for each in dump.keys):
-        # For a single key, the output of --keys-only is the same as that for an empty value.
+        # This is only a warning, because etcdctl's output with --keys-only cannot be told from that for keys
+        # whose values really are empty.
         progress.say("kvctl: stored only empty values; if the input was made with --keys-only, leave it out")
     if dump.is_cut_short:
         progress.say("kvctl: etcd has more keys than the input, which was made with --limit")
@@ -134,8 +135,9 @@ def _compare_readable(
     pruning: Pruning,
     timeout_s: float,
 ) -> int:
-    """Compares all keys, or else the prefix of the wanted ones. A key that is left out has the value None.
-    Returns the highest revision of a surplus key."""
+    """Compares all of the store's etcd keys with `wanted`. If the user may not read them all, compares only
+    those under the common prefix of `wanted`. In `wanted`, the value None marks a key that the import left
+    out. Returns the highest revision of a key that only the store has."""
     revision = 0
     for prefix in (b"", os.path.commonprefix(list(wanted)) or b""):
         try:
@@ -144,7 +146,8 @@ def _compare_readable(
                 if key in wanted:
                     if wanted.pop(key) not in (None, item.value):
                         differences.add_missed(key, "its value differs")
-                elif item.lease is None:  # A key with a lease belongs to a program that runs here.
+                elif item.lease is None:
+                    # A key with a lease belongs to a client of this store, so it is not surplus.
                     differences.add_surplus(key)
                     revision = max(revision, item.revision)
             break

@@ -62,7 +62,8 @@ _UNREADABLE = (
         "`etcdctl get --prefix '' -w json`",
     ),
 )
-"""The first bytes of foreign files, their format, and the way to import their keys."""
+"""For files of other tools: their first bytes, the name of their format, and advice on how to import their
+keys."""
 
 _PRUNE = click.option(
     "--prune", is_flag=True, help="List the keys that only the target has, ask, and delete them."
@@ -102,7 +103,8 @@ def export(
 
     Different shards may be read at different times. The export is complete only if the exit code is 0.
 
-    The keys of the Redis port leave by --to, which works like `import` with a URL, in the other direction.
+    The keys of the Redis port are exported with --to, which works like `import` with a URL, in the other
+    direction.
 
     \b
     Examples:
@@ -188,8 +190,9 @@ def _items(client: Client, prefix: bytes, timeout_s: float, progress: Progress) 
 
 
 class _FileOrUrl(click.File):
-    """Leaves a URL as text, even a wrong one: the error for a missing file would show its password.
-    HOST:PORT counts as a wrong URL, so that the error says what to write."""
+    """Opens a file, but leaves a URL as text. That includes a malformed URL, because the error "no such file"
+    would print its password. HOST:PORT is treated as a malformed URL, so that the error shows the correct
+    form."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         is_url = isinstance(value, str) and re.search(r"://|:.*@|:\d+(/\d*)?$", value)

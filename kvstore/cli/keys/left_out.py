@@ -15,7 +15,8 @@ if TYPE_CHECKING:
 
 def notes(client: Client, prefix: bytes) -> Iterator[str]:
     """Yields a sentence for each kind of data that the prefix covers and the export lacks."""
-    # A prefix covers queues by their keys or, as a namespace does, by their names.
+    # The user may expect queues in the export if the prefix matches either their stored keys, or their names,
+    # as the prefix of a client's namespace does.
     names = b"" if _overlap(prefix, QUEUES) else prefix
     if _lists_any(client, codec.query("/v1/queues", prefix=names), "queues"):
         yield "queues are not exported; `kvctl backup create` saves their items"

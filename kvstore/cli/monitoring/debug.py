@@ -97,7 +97,8 @@ class _Collector:
         self.files: dict[str, bytes] = {}
         self.problems: list[str] = []
         self._unscraped: set[str] = set()
-        """The cores whose metrics come with those of the first core of their machine that is up."""
+        """The nodes that need no scrape of their own, because the first live node of their machine returns
+        the metrics of all its cores."""
         self._settings = settings
         self._tls = settings.tls(settings.endpoint_list())
 

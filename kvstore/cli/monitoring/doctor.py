@@ -80,7 +80,7 @@ def findings_of(client: Client, settings: Settings) -> list[Finding]:
 
 
 def _examine(before: ClusterSample, client: Client, settings: Settings) -> list[Finding]:
-    # These are slow to import, and not needed for --help.
+    # These modules are imported here, because they are slow to load and --help does not need them.
     from kvstore.cli.monitoring import stored_experiments, stored_patterns
 
     time.sleep(INTERVAL_S)

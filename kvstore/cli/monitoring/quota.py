@@ -85,7 +85,7 @@ def set_(settings: Settings, name: str, **fields: Any) -> None:
 
 @quota.command()
 def ls(settings: Settings) -> None:
-    """List the quotas with their use. A use of `-` is being counted.
+    """List the quotas with their use. A use of `-` means that it is still being counted.
 
     \b
     Examples:

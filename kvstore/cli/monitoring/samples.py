@@ -38,8 +38,9 @@ def take(client: Client, settings: Settings) -> ClusterSample:
 
 
 def _address_of(machine: NodeRow) -> str:
-    """Returns the address to scrape. If some core is down, that is a live core's own address, because a
-    hanging core still gets connections to the shared one."""
+    """Returns the address to scrape. That is normally the address that the machine's cores share. If some
+    core is down, it is a live core's own address, because a hanging core still gets connections to the shared
+    address."""
     cores = machine.cores or []
     up = [each for each in cores if each.up]
     return (up[0] if 0 < len(up) < len(cores) else machine).client

@@ -21,8 +21,9 @@ CHECK: Final = "experiments"
 
 
 def check(client: Client) -> Finding:
-    """Reports the experiments that cannot work as they are written. It also names those that compare with
-    the text ON or NO, which may be meant, but which release 0.2 read from the same file as true or false."""
+    """Reports the experiments that cannot work as they are written. It also names those whose conditions
+    compare with a text like ON or NO. That may be intended, as for a country code, but release 0.2 read the
+    same words in a YAML file as true or false."""
     problems: list[str] = []
     with_codes: list[str] = []
     try:

@@ -96,7 +96,8 @@ class Lease(BaseLease[asyncio.Event]):
 
 
 class Granting(Coroutine[Any, Any, Lease]):
-    """The result of `AsyncClient.grant`: a coroutine that `async with` also takes directly."""
+    """The result of `AsyncClient.grant`: a coroutine that can be awaited, or used directly in
+    `async with`."""
 
     def __init__(self, granting: Coroutine[Any, Any, Lease]) -> None:
         self._granting = granting
@@ -133,7 +134,7 @@ class Held(BaseHeld[asyncio.Event]):
     _renewer_type = Renewer
 
     async def release(self) -> None:
-        """Like `Held.release`."""
+        """Like `Held.release` of the blocking client."""
         self._check_unreleased()
         await self.__aexit__(None, None, None)
 

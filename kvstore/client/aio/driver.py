@@ -191,7 +191,8 @@ class Driver(BaseDriver):
     async def drive(self, plan: Plan[T], effect: Send | Sleep | None = None) -> T:
         """Run a plan and return its result. `effect` is the pending effect of a plan that has already
         started."""
-        # Refuse only a new plan. One that has started must run on, to tell its callers the outcome.
+        # A closed client refuses only new plans. A plan that has started must continue, so that it can tell
+        # its callers the outcome.
         if self.connections.is_closed and effect is None:
             plan.close()
             raise Unavailable(CLOSED.detail)

@@ -203,7 +203,8 @@ class _Connection(asyncio.Protocol):
         self._waiter: asyncio.Future[None] | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are not subclasses of asyncio's.
+        # A cast is used instead of an `isinstance` check, because uvloop's transports are not subclasses of
+        # asyncio's.
         self._transport = cast("asyncio.Transport", transport)
         self._open_ones.add(self)
 

@@ -35,8 +35,8 @@ class Lock(BaseLock[Held]):
 
     _driver: Driver
 
-    # `acquire` and `release` note their caller before they are awaited, because `wait_for`, `shield` and
-    # `gather` await them in a task of their own.
+    # `acquire` and `release` are plain functions, so that they record the calling task before they are
+    # awaited. Later would be too late: `wait_for`, `shield` and `gather` may await them in another task.
 
     @overload
     def acquire(
@@ -48,16 +48,16 @@ class Lock(BaseLock[Held]):
     def acquire(
         self, blocking: bool = True, *, wait: Duration | None = None
     ) -> Coroutine[Any, Any, Held | None]:
-        """Like `Lock.acquire`."""
+        """Like `Lock.acquire` of the blocking client."""
         return self._acquire_for(_task(), blocking, wait)
 
     @returns_coroutine
     async def locked(self, *, timeout: Duration | None = None) -> bool:  # noqa: ASYNC109 - sent to the server
-        """Like `Lock.locked`."""
+        """Like `Lock.locked` of the blocking client."""
         return await self._driver.call(self._queue.is_taken(), timeout)
 
     def release(self) -> Coroutine[Any, Any, None]:
-        """Like `Lock.release`."""
+        """Like `Lock.release` of the blocking client."""
         return self._release_for(_task())
 
     async def _acquire_for(self, caller: object, blocking: bool, wait: Duration | None) -> Held | None:

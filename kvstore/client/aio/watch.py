@@ -32,8 +32,8 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
     _driver: Driver
     _is_over = False
     _probe: asyncio.Task[Event] | None = None
-    """The running probe of the node. It survives a cancelled wait, because with timeouts shorter than a round
-    trip it would otherwise never finish."""
+    """The running probe of the node. It keeps running if the caller's wait is cancelled. Otherwise it would
+    never finish for a caller whose timeouts are shorter than a round trip."""
 
     async def __aenter__(self) -> Watch:
         try:

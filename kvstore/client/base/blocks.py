@@ -30,8 +30,9 @@ class _Place(NamedTuple):
         return cls(frame, frame.f_lasti)
 
     def ends(self, entry: _Place) -> bool:
-        """Whether this exit matches `entry`. It does not if the same instruction made both calls: that is a
-        worker's loop, which serves many blocks."""
+        """Whether this exit matches `entry`. A `with` statement enters and leaves at different bytecode
+        instructions. If the same instruction made both calls, the frame is a generic loop, as in a worker
+        thread, and does not identify the block."""
         is_loop = self.instruction is not None and self.instruction == entry.instruction
         return self.scope is entry.scope and not is_loop
 
@@ -49,9 +50,10 @@ class Blocks(Generic[Held]):
     def __init__(self) -> None:
         self._open: dict[Held, _Place] = {}
         self._doubtful: set[Held] = set()
-        """The holds that were open when a block ended that could not be identified."""
+        """If a block ends and it is unclear which one it was, all holds that were open at that time go into
+        this set."""
         self._unmatched_count = 0
-        """How many of the doubtful holds' blocks have ended."""
+        """How many blocks of the holds in `_doubtful` have ended."""
 
     def enter(self, held: Held, caller: FrameType | None) -> Held:
         self._open[held] = _Place.of(caller)

@@ -247,7 +247,8 @@ class BaseClient(Generic[Scan, Watch, Lock]):
         timeout: Duration | None = None,
     ) -> Lock:
         """Return a lock with `n` permits, which that many callers may hold at once. The other arguments and
-        the errors are those of `lock`, whose names it shares: a lock is a semaphore with one permit.
+        the errors are those of `lock`. Locks and semaphores share one set of names, because a lock is a
+        semaphore with one permit.
 
         Raises:
             InvalidArgument: on acquiring, if the present holders of this name gave another `n`.

@@ -109,13 +109,13 @@ class BaseDriver(forks.PerProcess):
         raise NotImplementedError
 
     def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
-        """Run a plan that waits to win something, like a lock. A client that is closing wins nothing: the
-        call raises Unavailable. Unless the call returns, the plan that `give_up` returns runs in the
-        background, and `close` waits for it."""
+        """Run a plan that waits to acquire something, like a lock. If the client is closing, the call raises
+        Unavailable instead. A call that fails or is cancelled may still have acquired it. So the plan from
+        `give_up` then runs in the background to release it, and `close` waits for that plan."""
         raise NotImplementedError
 
     def pause(self, seconds: float) -> None:
-        """Sleep, but no longer than until `is_closing`."""
+        """Sleep for `seconds`, or until the client begins to close."""
         raise NotImplementedError
 
     @staticmethod
@@ -130,7 +130,7 @@ class OneReader:
     _process: int | None = None
 
     def __enter__(self) -> None:
-        process = forks.process()  # a reader in the parent process does not exist in a forked child
+        process = forks.process()  # A forked child must ignore a reader in its parent process.
         if self._process == process:
             raise RuntimeError("another thread or task is reading this scan or watch: give each its own")
         self._process = process
@@ -140,8 +140,9 @@ class OneReader:
 
 
 def check_pause(effect: Send | Sleep, has_paused: bool) -> bool:
-    """End a plan that outlasts its closed client by retrying after every error. A single call pauses at most
-    once more before it meets `CLOSED`, so the second pause raises. Returns the new `has_paused`."""
+    """Stop a plan that retries after every error, and so would run for ever on a closed client. After the
+    close, an ordinary call pauses at most once before it gets `CLOSED` and ends. So a second pause raises
+    Unavailable. Returns the new `has_paused`."""
     if not isinstance(effect, Sleep) or not effect.seconds:
         return has_paused
     if has_paused:

@@ -80,7 +80,8 @@ class BaseLock(Generic[Held]):
         )
 
     def _end_block(self, caller: FrameType | None) -> tuple[list[Held], KvError | None]:
-        """Return the holds to release at the end of a block, and the error if it may have lost its own."""
+        """Return the holds to release at the end of a block. Also return an error if the block's own hold may
+        have been lost."""
         possible, over = self._blocks.leave(caller)
         if not over:
             log.warning(

@@ -61,9 +61,10 @@ class Slot(NamedTuple):
     """One thread or task of `work`.
 
     A job that crashes its process also interrupts the jobs that run beside it, and would do so again if they
-    were redelivered together. So each slot holds its items with a different TTL. All of them may have expired
-    by the time a new process starts, so `work` begins by running one job at a time. That lasts until it gets
-    a first delivery or no item, and at most for one TTL."""
+    were redelivered together. So each slot holds its items with a different TTL, which makes them come back
+    one by one. But all those TTLs may have expired by the time a new process starts, so `work` begins by
+    running one job at a time. That phase ends when it gets an item that was never delivered before, when the
+    queue is empty, or after one TTL."""
 
     is_first: bool
     ttl_s: float
@@ -91,7 +92,8 @@ class BaseJob(Generic[Flag]):
 
     def __init__(self, queue: BaseQueue[Any], taken: Taken, claim: HeldClaim) -> None:
         self.id = taken.id
-        """What `put` returned. It is the same in each delivery, and no other item of the queue has it."""
+        """The item's id, which `put` returned. It is the same in each delivery, and no other item of the
+        queue has it."""
         self.value = taken.value
         """The item's bytes."""
         self.deliveries = taken.deliveries
@@ -123,7 +125,8 @@ class BaseJob(Generic[Flag]):
 
     @property
     def lost(self) -> Flag:
-        """An event that is set when the item may have gone back, because no renewal succeeded in time."""
+        """An event that is set when the item may have gone back to the queue, because no renewal succeeded in
+        time."""
         return self._renewer.lost
 
     @property
@@ -206,8 +209,8 @@ class JobCommands(BaseJob[Flag]):
         return self._settle("acknowledged", self._queue._calls.ack(self._token), timeout)
 
     def release(self, *, delay: Duration = 0, error: str = "", timeout: Duration | None = None) -> None:
-        """Give the item back. A take can get it again after `delay`. If it becomes a dead letter, that shows
-        `error`. Raises ItemLost, like `ack`."""
+        """Give the item back. A take can get it again after `delay`. If the item becomes a dead letter,
+        `error` is stored with it. Raises ItemLost, like `ack`."""
         delay_s = arguments.seconds(delay, "delay", may_be_zero=True)
         call = self._queue._calls.release(self._token, delay_s, arguments.text(error, "error"))
         return self._settle("given back", call, timeout)
@@ -228,7 +231,7 @@ class BaseQueue(Generic[Job]):
         max_deliveries: int | None = None,
     ) -> None:
         self.name = arguments.encodable_text(name, "the name of a queue")
-        """The name that `queue` was given."""
+        """The queue's name, as it was given to `kv.queue`."""
         self._driver = driver
         self._calls = QueueCalls(name and namespace + name.encode())
         self._ttl_s = arguments.seconds(ttl, "ttl")

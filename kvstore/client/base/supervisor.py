@@ -47,7 +47,8 @@ class Supervisor:
             yield self._pause(PAUSE_S)
 
     def outlast(self, error: Exception) -> Steps[None]:
-        """Raise an error of the user's code, unless it is an outage."""
+        """Handle an error of the user's code. After an outage, log it and pause, so that the caller can try
+        again. Raise any other error, and every error once `is_over`."""
         if self._is_over() or not is_outage(error):
             raise error
         self._log.warning("%s begins again, because its job met an outage: %s", self._what, error)

@@ -55,8 +55,9 @@ class BaseTransaction(OptimisticTxn):
 
     @contextmanager
     def _one_run(self) -> Iterator[None]:
-        """Wrap one run of the function given to `transact`. An error after a commit is replaced, so that no
-        caller takes the run for safe to repeat."""
+        """Wrap one run of the function given to `transact`. If the function has already committed, a later
+        `NotApplied` error is replaced, because it would wrongly tell the caller that the run is safe to
+        repeat."""
         token = _running.set(self)
         try:
             yield

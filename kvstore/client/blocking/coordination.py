@@ -35,8 +35,8 @@ class Renewer(BaseRenewer[threading.Event]):
     ) -> None:
         super().__init__(driver, claim, release, name, what)
         self.holder: Held | None = None
-        """Keeps the result of `Lock.acquire` alive. Its caller may drop it, and its finalizer would then free
-        the lock."""
+        """Keeps the result of `Lock.acquire` alive. The caller may drop that `Held` object, whose finalizer
+        would then free the lock."""
         self._end = Latch()
         self._thread: threading.Thread | None = None
 

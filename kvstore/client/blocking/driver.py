@@ -133,7 +133,8 @@ class Driver(BaseDriver):
 
     @contextmanager
     def own_pool(self) -> Iterator[Pool]:
-        """Connections for `claim` and `pause`, whose waits `close_pool` ends without closing the client."""
+        """Yield a separate connection pool to pass to `claim` and `pause`. Closing it with `close_pool` ends
+        their waits, without closing the whole client."""
         self._notice_fork()
         self._own_pools.add(pool := Pool(self._tls, self._token))
         try:
@@ -181,8 +182,8 @@ class Driver(BaseDriver):
         self._sleep(seconds, self._pool_for_claims(pool))
 
     def _sleep(self, seconds: float, pool: Pool) -> None:
-        """Sleep unless the pool is closed. Each sleep has a new latch: one that is older than gevent's patch
-        of `threading` would block all greenlets."""
+        """Sleep unless the pool is closed. Each sleep uses a new latch, because a latch created before gevent
+        patched `threading` would block all greenlets."""
         self._sleepers[bell := Latch()] = pool
         try:
             if not pool.is_closed:
@@ -203,7 +204,7 @@ class Driver(BaseDriver):
         return thread
 
     def soon(self, callback: Callable[[], None]) -> None:
-        """Call back within `SOON_S`, or when the client is closed. One thread serves all who wait."""
+        """Call back within `SOON_S`, or when the client is closed. One thread runs all such callbacks."""
 
         def wait() -> None:
             bell.wait(SOON_S)
@@ -301,7 +302,8 @@ class Driver(BaseDriver):
         """
         self._notice_fork()
         pool = pool or self._pool
-        # Refuse only a new plan. One that has started must run on, to tell its callers the outcome.
+        # A closed client refuses only new plans. A plan that has started must continue, so that it can tell
+        # its callers the outcome.
         if pool.is_closed and effect is None:
             plan.close()
             raise Unavailable(CLOSED.detail)

@@ -120,7 +120,8 @@ class Lock(BaseLock[Held]):
 
 
 def _finished(function: Callable[..., T], result: T) -> T:
-    """Return the result, unless it shows that the function's body is yet to run, and would run unguarded."""
+    """Return the result of a function that the lock decorates. Raise an error if the result, such as a
+    coroutine, shows that the function's body has not run yet, and so would run without the lock."""
     advice = "its body would run without the lock, so take the lock inside the function"
     inner = inspect.unwrap(function)
     is_lazy = inspect.isgenerator(result) or any(

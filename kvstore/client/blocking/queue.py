@@ -93,8 +93,9 @@ class Queue(QueueCommands[Job]):
 
         Args:
             wait: return None if no item comes within this time. By default, wait forever.
-            timeout: how long the cluster may be unavailable meanwhile. Without `wait` it gives a warning:
-                write `wait=math.inf` if you mean that.
+            timeout: how long the cluster may be unavailable meanwhile. Giving it without `wait` causes a
+                warning, because it does not limit the wait for an item. Write `wait=math.inf` to wait
+                forever.
         """
         return self._job_of(self._take(wait, timeout))
 

@@ -49,8 +49,8 @@ OVERDUE = Failure(Fault.TIMED_OUT, "although the node answers probes")
 
 class Pending:
     """Lets a plan do something else while a request is open. If no response has begun after `quiet_s`, the
-    driver leaves the connection here and reports QUIET. The next Send with this object sends nothing, and
-    goes on waiting. The plan must close it."""
+    driver stores the open connection in this object and reports QUIET. The next `Send` with this object sends
+    nothing, and goes on waiting for the same response. The plan must close this object."""
 
     def __init__(self, quiet_s: float) -> None:
         self.quiet_s = quiet_s

@@ -158,7 +158,8 @@ class ApiCall(NamedTuple, Generic[T]):
     """For a long poll: builds the URL path with query, and the body, for the remaining seconds of the
     wait."""
     place_probe: Probe | None = None
-    """Set for a long poll that has a place in a lock's queue: how its node is probed."""
+    """How to check that the node is still working during a long poll. It is set only for a call that waits in
+    a lock's queue."""
     on_identity: Callable[[Ticket], None] | None = None
     """Is called with each identity under which the write is sent."""
     uses_leader_epoch: bool = False

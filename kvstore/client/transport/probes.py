@@ -17,8 +17,8 @@ LAST_LOOK_S = 0.25
 """How long to keep waiting after a failed probe, because the response may have arrived meanwhile, or be on
 its way."""
 SILENCE_S_MAX = 30.0
-"""A long poll is sent again after this time even if its probes pass. Its connection alone may be dead, or a
-load balancer may pass the probes to other nodes."""
+"""A long poll is sent again after this time even if its probes pass. Passing probes prove little: the poll's
+own connection may be dead, or a load balancer may pass the probes to other nodes."""
 UNAVAILABLE = (502, 503, 504)
 MANY_PERMITS = 16
 """A semaphore with more permits than this is too costly to read as a probe, because the answer lists its
@@ -33,16 +33,17 @@ class Probe(NamedTuple):
 
 
 READY = Probe("/readyz", UNAVAILABLE, interval_s=4.0, timeout_s=1.0)
-"""The probe for long polls and watches. They are cheap to move, so they leave any node that is not ready."""
+"""The probe for long polls and watches. These are cheap to restart elsewhere, so the client leaves any node
+that is not ready."""
 ALIVE = Probe("/livez", (), interval_s=2.0, timeout_s=3.0)
 """The probe for long work. It asks only whether the node is alive, because such work is costly to repeat,
-keeps the node busy, and may be what makes it ready."""
+keeps the node busy, and may be needed before the node can become ready."""
 
 
 def of_lock(path: str, permits: int) -> Probe:
-    """The probe for a lock's waiter reads the lock, which shows that the node reaches the shard. If it is
-    free, the waiter has missed its turn. The interval is short, because a lock is kept for its next holder
-    for one TTL at most."""
+    """Return the probe for a caller that waits for a lock. The probe reads the lock, which shows that the
+    node can reach the lock's shard. It also fails if the lock is free, because the waiter has then missed its
+    turn. The interval is short, because a lock is kept for its next holder for one TTL at most."""
     if permits > MANY_PERMITS:
         return READY._replace(interval_s=2.0)
     return Probe(path, (404, *UNAVAILABLE), interval_s=2.0, timeout_s=1.0)
@@ -67,8 +68,9 @@ class Probing:
     def __init__(self, routes: Routes, probe: Probe, *, has_place: bool) -> None:
         self._routes, self._probe, self._has_place = routes, probe, has_place
         self._earlier: Pending | None = None
-        """An abandoned attempt that holds the caller's place in a queue until a later one has passed a probe.
-        If its node is alive after all, it would give up that place when the connection closes."""
+        """An abandoned attempt whose connection stays open until a later attempt has passed a probe. If the
+        old node is alive after all, closing that connection sooner would make it give up the caller's place
+        in the lock's queue."""
 
     def send(self, send: Send, now: float) -> Generator[Send, Event, Event]:
         """Like `yield send`, but times out early if a probe fails."""

@@ -41,7 +41,8 @@ class Shard(NamedTuple):
     leader: str | None
     """The id of the leader's node, if known."""
     candidates: tuple[str, ...] = ()
-    """The nodes with a replica, if the answering node has none and so may not have heard of the leader."""
+    """The nodes that have a replica of the shard. They are listed only if the node that sent these routes has
+    no replica itself, and so may not know the leader."""
 
 
 class _Suspect(NamedTuple):
@@ -146,8 +147,8 @@ class Routes:
         return True
 
     def is_probe_due(self, address: str, now: float) -> bool:
-        """Whether the caller should probe the node. Returning True counts as a probe, so that many waits at a
-        healthy node share one."""
+        """Whether the caller should probe the node. Returning True counts as a probe, so that the many calls
+        that wait at a healthy node share one probe."""
         last = self._probed_at.get(address)
         if last is not None and now - last < PROBE_GAP_S_MIN and address not in self._suspects:
             return False

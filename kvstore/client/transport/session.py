@@ -99,7 +99,8 @@ class Ticket:
         self._session.answered_by = address
 
     def keep_open(self) -> None:
-        """Have the store keep the write's result until one more call of `finish`."""
+        """Make the store keep the write's result for longer: `finish` must now be called one more time before
+        the result is released."""
         self._user_count += 1
 
     def finish(self) -> None:

@@ -194,7 +194,8 @@ class BackendConnection(asyncio.Protocol):
     # --- events of the transport ------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transports are not subclasses of asyncio's.
+        # A cast is used instead of an `isinstance` check, because uvloop's transports are not subclasses of
+        # asyncio's.
         self._transport = cast("asyncio.Transport", transport)
 
     def pause_writing(self) -> None:

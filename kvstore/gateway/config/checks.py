@@ -167,14 +167,14 @@ def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
 
 
 def idle_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
-    """Find the settings that have no effect, where that changes nothing for requests. They only get a
-    warning."""
+    """Find the settings that have no effect and are harmless, because requests are handled as intended
+    anyway. They only get a warning."""
     yield from ((where, problem) for where, problem, is_missed in _without_effect(parsed) if not is_missed)
 
 
 def _without_effect(parsed: Settings) -> Iterator[tuple[str, str, bool]]:
-    """Yield the path and problem of routes and backends without effect, and whether requests fare
-    differently for that."""
+    """Yield the path and problem of routes and backends without effect, and whether requests are therefore
+    handled differently than the file intends."""
     yield from _unreachable_routes(parsed)
     used = {route.backend for route in parsed.routes}
     used |= {section.backend for page in parsed.pages.values() for section in page.sections.values()}

@@ -35,8 +35,8 @@ MAY_BE_EMPTY: Final = (
     *("routes.idempotency", "routes.request_headers", "routes.response_headers"),
     "pages.*.sections.*.fallback.**",
 )
-"""The settings that may be left blank. Do not add one whose default admits more callers than a value
-would."""
+"""The settings that may be left blank. A blank setting takes its default, so do not add a setting whose
+default admits more callers than an explicit value would."""
 _UNSET_MEANS: Final = {"address_limit": "no limit", "cors": "the gateway's own `cors`"}
 _ROUTE: Final = re.compile(r"(.+?)=(https?://[^,]+)")
 
@@ -89,7 +89,8 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
 
 
 def _defaulted(parsed: Settings, path: Path) -> tuple[str, str]:
-    """The warning for a field without a value. Raises ConfigError where the default would trust strangers."""
+    """The warning for a field without a value. Raises ConfigError instead for a field like `issuer`, whose
+    default would weaken a security check."""
     name = str(path[-1])
     if name in ("issuer", "audience", "ca") or not hasattr(parsed, str(path[0])):
         raise blank_error(parsed.file, path)
@@ -99,8 +100,8 @@ def _defaulted(parsed: Settings, path: Path) -> tuple[str, str]:
 
 
 def _blank_variables(parsed: Settings, environment: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Find the blank variables that leave a check of tokens off. They are not refused, because Compose passes
-    a variable that is not set as a blank one."""
+    """Find the blank variables that turn off the check of a token's issuer or audience. They are not refused,
+    because Compose passes a variable that is not set as a blank one."""
     for variable, name, text in conversion.variables_of(environment, PREFIX):
         if not text and name in ("jwt_issuer", "jwt_audience"):
             setting = name.removeprefix("jwt_")

@@ -176,7 +176,8 @@ class _Relay:
     def _next_target(self, is_stale: bool) -> Target:
         if self.sticky is None:
             return self._proxy.backend.choose(self._proxy.now(), self._tried)
-        # If only an idle connection had been closed, retry at the same URL, so that the session stays there.
+        # If the attempt failed only because the backend had closed an idle connection, retry at the same URL,
+        # so that the session stays there.
         return self._target if is_stale else self.sticky.choose(self._call, self._proxy.now(), self._tried)
 
     def _is_stale(self, failure: KvError) -> bool:

@@ -66,8 +66,8 @@ class Routes(Generic[T]):
 
 
 def in_order(patterns: Iterable[Pattern], hosts: Mapping[Pattern, str]) -> list[Pattern]:
-    """The order in which patterns are tried: as given, except that one for HEAD moves before one for GET that
-    would take all its requests."""
+    """The order in which patterns are tried: as given, except that a HEAD pattern moves before any GET
+    pattern that would otherwise match all its requests."""
     ordered: list[Pattern] = []
     for pattern in patterns:
         at = len(ordered)

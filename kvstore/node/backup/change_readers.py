@@ -26,7 +26,8 @@ class ChangeReaders:
         self._records = records
         self._map = cluster_map
         self._cut_at: dict[str, float] = {}
-        """When each change reader's newest restorable cut began, by this node's clock."""
+        """For each change reader, when its newest cut (the latest consistent state that it can restore) was
+        begun, by this node's clock."""
         self._known_at: dict[str, float] = {}
         """When this node learned of each change reader. Without a report, its lag counts from then."""
         host.register({ChangeReaderSeen: self._on_seen})
@@ -44,8 +45,8 @@ class ChangeReaders:
         return {name: now - self._cut_at.get(name, since) for name, since in self._known_at.items()}
 
     def behind(self, moment: float) -> list[str]:
-        """Returns the change readers that may still lack changes from before `moment`, because they have
-        reported no later cut."""
+        """Returns the change readers that may still lack changes from before `moment`, because they have not
+        reported storing a later state."""
         return [name for name in self._known_at if self._cut_at.get(name, moment) <= moment]
 
     async def enrol(self, name: str, deadline: float) -> None:

@@ -1,4 +1,5 @@
-"""Finds a cut in which every transaction is whole or absent. It only reads, so no transaction has to wait.
+"""Finds a *cut*: a state of all shards that includes each transaction wholly or not at all. This only reads,
+so no transaction has to wait.
 
 Shards commit transactions in different orders, so under steady load every choice of one revision per shard
 may include only half of some transaction. This cut therefore adds single later revisions: the missing parts
@@ -77,8 +78,8 @@ async def _attempt(router: Router, runtime: Runtime, deadline: float) -> list[Sh
                 for each in commits[shard]
                 if each.txid in taken and revisions[shard] <= each.before < each.after
             ),
-            # An idle replica answers with the clock of its last tick, which may be old, so take the later of
-            # the two.
+            # An idle replica answers with the clock of its last tick, which may be old, so use the router's
+            # estimate of the shard's clock if that is later.
             max(answers[shard].clock_ms, router.clock_of(shard) or 0),
             last[shard].applied,
             last[shard].leases_changed_at,

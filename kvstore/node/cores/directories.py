@@ -1,7 +1,9 @@
-"""The data directories of a machine's extra nodes: `cores/2`, `cores/3` and so on in that of the main node.
+"""The data directories of a machine's extra nodes: `cores/2`, `cores/3` and so on inside the main node's data
+directory.
 
-The main node creates and deletes them, and the supervisor runs a process for each that belongs to a member.
-The two exchange nothing else. All functions block.
+The main node creates and deletes these directories, and the supervisor runs a process for each directory that
+belongs to a cluster member. The main node and the supervisor communicate only through them. All functions
+block.
 """
 
 from __future__ import annotations
@@ -46,8 +48,8 @@ def identity_of(files: Files, data: str, core: int, machine: NodeId) -> Director
 
 
 def vacate(files: Files, data: str, core: int, node: NodeId | None) -> None:
-    """Move the directory of a removed node out of its core's place, unless its process still runs. `node`
-    is None if the directory has no readable identity."""
+    """Rename the directory of a removed node, so that a new node can use its core. Do nothing if the node's
+    process still runs. `node` is None if the directory has no readable identity."""
     name = node or f"core-{core}-{files.entropy(4).hex()}"
     path, moved = directory_of(data, core), join(data, CORES, REMOVED_PREFIX + name)
     try:
@@ -66,8 +68,8 @@ def vacate(files: Files, data: str, core: int, node: NodeId | None) -> None:
 
 
 def delete_vacated(files: Files, data: str, replaced: Collection[NodeId]) -> None:
-    """Delete the directories of removed nodes that hold no replicas. One with a log is kept, since that may
-    have the last copy of some writes, unless its node was `replaced` without a recovery."""
+    """Delete the directories of removed nodes that hold no replicas. A directory with a log is kept, since
+    the log may have the last copy of some writes, unless its node was `replaced` without a recovery."""
     for name in _names_in(files, join(data, CORES)):
         path, node = join(data, CORES, name), name.removeprefix(REMOVED_PREFIX)
         if node == name or _has_replicas(files, path):

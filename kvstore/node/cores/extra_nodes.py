@@ -78,7 +78,8 @@ class ExtraNodes:
             self._start_if_needed()
 
     def _start_if_needed(self) -> None:
-        # Removed nodes count too, because a crash may have interrupted the deletion of their files.
+        # Extra nodes that were removed are also a reason to check, because a crash may have interrupted the
+        # deletion of their files.
         had_extras = any(is_extra(each) and machine_of(each) == self._host.me for each in self._map.nodes)
         if not self._is_checking and (self._config.is_supervised or had_extras):
             self._is_checking = True
@@ -106,8 +107,8 @@ class ExtraNodes:
         await self._drain(
             missing & self._map.never_started(), "it has never run, and has no usable directory"
         )
-        # Keep the missing nodes while any directory is damaged: it may belong to one of them, and the
-        # operator may still repair it.
+        # Do not drain the nodes whose directory is missing while any directory is damaged. The damaged
+        # directory may belong to one of them, and the operator may still repair it.
         if not damaged:
             advice = "if it had a shard's only replica, stop the machine and put it back under a free number"
             await self._drain(missing, f"its directory is missing from {join(self._data, CORES)}; {advice}")
@@ -133,8 +134,8 @@ class ExtraNodes:
             )
 
     def _read_directories(self) -> tuple[dict[int, DirectoryIdentity], list[int], list[int]]:
-        """Return the identity of each core, the cores whose identity is damaged, and the surplus cores that
-        have none."""
+        """Return the identity of each core, the cores whose identity is damaged, and the cores beyond the
+        configured number whose directory has no identity."""
         found, damaged, empty = {}, [], []
         for core in extra_cores(self._files, self._data):
             try:
@@ -160,8 +161,9 @@ class ExtraNodes:
                 log.warning("node %s will be removed once other nodes have its shards: %s", node, reason)
 
     def _id_for(self, core: int, found: Mapping[int, DirectoryIdentity]) -> NodeId:
-        """Return the id of an interrupted attempt, or else one that was never used. If the cluster map is
-        outdated and the id is taken, the admission fails, and a later check chooses again."""
+        """Choose the node id for a new extra node. Reuse the id of an interrupted attempt to add it, or else
+        take an id that was never used. If the cluster map is outdated and the id is taken, the admission
+        fails, and a later check chooses again."""
         if earlier := found.get(core):
             record = self._map.nodes.get(earlier.node)
             if record is None or (record.directory == earlier.directory.hex() and record.state != REMOVED):

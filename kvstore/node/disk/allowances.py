@@ -3,7 +3,7 @@ delete needs space at first, because it copies the old value into the history.
 
 Each allowance is a share of what is free at a measurement, and lasts until the next one. So deletes slow down
 as the disk fills, and leave its last bytes alone. `DiskGuard` spends the allowances. Below feature level 4 a
-leader knows only that of its own disk.
+leader knows only the allowance of its own disk.
 """
 
 from __future__ import annotations
@@ -17,19 +17,20 @@ from kvstore.node.replication.host import Host
 from kvstore.types import META_SHARD, LogIndex, ShardId, node_of
 
 SHORT_TIMES: Final = 16
-"""A disk is short of space below this many times `free_bytes_min`. By default that is more than deletes can
-copy between two measurements."""
+"""A disk counts as short of space if it has less free than `free_bytes_min` times this. With the default
+settings, that is more than deletes can copy into the history between two measurements."""
 SHARE: Final = 16
 BUSY_SHARE: Final = 512
 """The leaders' allowances add up to the free space divided by `SHARE`. While the node rewrites its files or
-catches up, it is divided by `BUSY_SHARE`, so that only small deletes go on."""
+catches up, the free space is instead divided by `BUSY_SHARE`, so that only small deletes go on."""
 TINY_BYTES: Final = 1024
 """The smallest allowance. It is too small to free a disk, but lets clients delete the keys of locks and
 elections."""
 BUSY_S: Final = 10.0
 OPTIONAL_SHARE: Final = 4
-"""If a majority of a shard has room, deletes ignore the allowance of a node that has been busy for `BUSY_S`,
-or has less free than `free_bytes_min` divided by this. Puts do not wait for such a node either."""
+"""A node's allowance becomes optional if the node has been busy for `BUSY_S`, or its free space is below
+`free_bytes_min` divided by this. Deletes ignore an optional allowance if a majority of their shard has room.
+Puts do not wait for such a node either."""
 
 
 class Allowances:

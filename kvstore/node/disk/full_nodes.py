@@ -1,8 +1,8 @@
 """Tracks which nodes have a nearly full disk, and keeps the leaderships away from them.
 
 A full node stays a follower, so it still counts for a majority. But its disk may run out at any moment, which
-would stop a shard that it leads, and not one that it follows. Below feature level 3 nodes do not hear of
-other disks, so a full node keeps its leaderships and refuses the writes that add data.
+would stop the shards that it leads, while those in which it only follows would go on. Below feature level 3
+nodes do not hear of other disks, so a full node keeps its leaderships and refuses the writes that add data.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvstore.types import NodeId, ReplicaId, node_of
 log = logging.getLogger(__name__)
 
 NOTICE_S: Final = 2.5
-"""A node counts as full for this long after its latest notice."""
+"""A node counts as full for this long after its latest report of a full disk."""
 LAG_ENTRIES_MAX: Final = 64
 """A new leader may be at most this many entries behind, because writes wait while it catches up."""
 

@@ -1,4 +1,5 @@
-"""Has the shards that this node leads adopt `history.bytes`, separate large values, and index their keys.
+"""Updates how the shards that this node leads store their data. It makes them adopt the setting
+`history.bytes`, move large values into separate records, and build an index of their keys.
 
 All three need feature level 4, which a cluster may reach at any time, so leaders keep checking. The same
 check upgrades tablets of earlier releases, and indexes the children of a split, which inherit no key index.
@@ -24,10 +25,11 @@ from kvstore.types import META_SHARD, ShardId
 log = logging.getLogger(__name__)
 
 INDEXED_KEYS_MIN: Final = 512
-"""A shard gets a key index only from this many keys on. Fewer are counted quickly enough by reading them."""
+"""A shard gets a key index only if it has at least this many keys. Fewer keys are counted quickly enough by
+reading them."""
 INDEX_STEP_KEYS: Final = 8192
 REST_S: Final = 0.02
-"""The pause after each op, in which other writes have the node to themselves."""
+"""The pause after each op of a conversion, which leaves time for other writes."""
 RETRY_S: Final = 1.0
 WRITE_S: Final = 5.0
 
@@ -86,11 +88,14 @@ class Layouts:
         return op
 
     def _next_step(self, replica: Replica) -> tuple[commands.Op | None, Conversion | None]:
-        """Returns the op that continues the shard's conversion, and the state, which is None when done."""
+        """Returns the next op of the shard's conversion, if any, and the conversion's state. The state is
+        None once the conversion is done."""
         machine, guard, is_full = replica.machine, self._host.disk_guard, bool(self._host.full_nodes)
-        # A moved value takes its space twice until the next rewrite, which must not fill a disk.
+        # A large value that is moved to its own record is on disk twice until the tablet's files are
+        # rewritten. So move values only while all disks have room.
         has_room = not is_full and (guard is None or guard.has_room_to_copy(self._free_bytes_min))
-        # `needs_separation` may read a page of keys, which is too much for each tick of a long pause.
+        # `needs_separation` may read a page of keys. Skip it while the conversion stays paused for lack of
+        # room, or that read would repeat on every tick.
         stays_paused = not has_room and self.conversions.get(replica.shard) is Conversion.PAUSED
         needs_separation = stays_paused or machine.needs_separation()
         needs_index = not (machine.has_key_index or machine.key_count < INDEXED_KEYS_MIN or machine.is_closed)

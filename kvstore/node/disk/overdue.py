@@ -1,7 +1,8 @@
 """Makes the shards that this node leads delete their expired history and sessions.
 
-Every entry does some of that work, so this matters when the writes stop, as they do on a full disk.
-While a disk is full, the change readers lose their pins.
+Applying any log entry does some of that work, so this module matters when the writes stop, as they do on a
+full disk. While a disk is full, expired history is deleted even if a change reader (an archiver or a mirror)
+has asked to keep it.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from kvstore.types import META_SHARD
 LOOK_S_MIN: Final = 1.0
 LOOK_S_MAX: Final = 60.0
 REST_S: Final = 0.02
-"""The pause after each slice, in which other writes have the shard to themselves."""
+"""The pause after each cleanup op, which leaves time for other writes."""
 WRITE_S: Final = 5.0
 
 

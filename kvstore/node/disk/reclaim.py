@@ -5,7 +5,8 @@ tablets and to shorten its log. A node finishes that work even if the operator h
 
 A change reader needs a new full copy if history is deleted that it has not read. So a shard
 keeps its history while a change reader is behind, unless a disk is full or the operator insists.
-The readers' pins cannot decide that, because those of an idle shard expire.
+Whether a reader is behind is judged by its reports. Its *pins* (requests to keep history) would not show
+that, because they expire in an idle shard.
 """
 
 from __future__ import annotations
@@ -32,7 +33,8 @@ WATCHES_S: Final = 1.0
 CHANGE_READERS_S: Final = 10.0
 """The longest wait for the change readers to store the changes that are about to be deleted."""
 REPORT_S: Final = 1.0
-"""A margin for the time that a change reader's report travels, which makes its cut seem newer than it is."""
+"""A margin for the network delay of a change reader's report. That delay makes the reader seem more up to
+date than it is."""
 WAIT_S: Final = 5.0
 """The longest wait for one slice of a shard's history, for a node's size, and for a reader to catch up."""
 ANSWER_S: Final = 0.5

@@ -1,11 +1,12 @@
 """Rewrites the files of tablets, so that deleted records give their disk space back.
 
-A tablet is the database of one replica. The storage engine rewrites its files as new writes push them down,
+A tablet is the database of one replica. The storage engine compacts its files only as new writes arrive,
 which is too late for a tablet that has become quiet, and for a disk that is full.
 
-A delete first takes space, because it copies the value into the history. So while a disk is filling, large
-deletes wait whenever an eighth of what was free has been used, until a rewrite has dropped the first copies.
-The rewrite itself needs room for what has been written since the previous one.
+A delete first takes space, because it copies the value into the history, and the original stays on disk until
+a rewrite. So while a disk is filling, large deletes pause each time an eighth of the free space has been
+used, until a rewrite has dropped the originals. The rewrite itself needs room for what has been written since
+the previous rewrite.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from kvstore.store.machine import Machine
 
 DELETED_SHARE_MIN: Final = 0.25
 TABLET_BYTES_MIN: Final = MIB
-"""While the disk has room, only tablets of this size and with this share of deletions are rewritten."""
+"""While the disk has room, a tablet is rewritten only if it has at least `TABLET_BYTES_MIN` bytes, and
+deletions make up at least `DELETED_SHARE_MIN` of it."""
 REST_S_MIN: Final = 1.0
 REST_TIMES: Final = 4
 """On a full disk, a pass over the tablets is followed by a rest this many times as long."""

@@ -1,4 +1,5 @@
-"""Has a shard adopt the settings for history and sessions of the node that begins to lead it."""
+"""When this node becomes a shard's leader, makes the shard adopt this node's settings for history and
+sessions."""
 
 from __future__ import annotations
 

@@ -72,7 +72,8 @@ class Tablets:
         self.tablets = join(data, "tablets")
         self.snapshots = join(data, "snapshots")
         self._unexplained: dict[str, Key] = {}
-        """The directories that were kept at the start only because the log may have lost their replica."""
+        """The tablet directories that the log does not account for. They were kept at start-up only because
+        the log may have lost the records of their replicas."""
 
     def check(self, recovered: Recovered, *, is_member: bool) -> None:
         """Refuse to start if files are unmounted, inaccessible or from another storage engine. They would
@@ -156,7 +157,8 @@ class Tablets:
             log.warning("debris could not be removed: %s", explained(error))
 
     def unexplained(self, key: Key) -> list[str]:
-        """Return the kept directories that become debris once the log has this replica."""
+        """Return the directories in `_unexplained` that can be deleted once the creation of the replica `key`
+        is logged."""
         return [name for name, (shard, at) in self._unexplained.items() if shard == key[0] and at <= key[1]]
 
     def untracked(self, recovered: Recovered) -> list[Key]:
@@ -234,7 +236,8 @@ class Tablets:
     def _stored_index(self, path: str) -> int:
         """Return the applied index of a closed tablet, or 0 if it was never flushed."""
         check_kind(self._files, path, self._engines.kind)
-        # Without the engine's marker file, `verify` tells an incomplete tablet from a new one.
+        # If the engine's marker file is missing, the tablet is either new or incomplete. `verify` tells
+        # which.
         if not kinds_of(self._files, path) and not self._engines.verify(path):
             return 0
         (meta,) = self._engines.read(path, [keys.META])

@@ -31,7 +31,7 @@ class TrimSettings(msgspec.Struct, frozen=True):
     memory_log_bytes_max: int = MIB
     """Bytes of log that stay in memory after a trim, summed over all shards."""
     age_s: float = 300.0
-    """A log entry, or a cached key that is not used, stays for this long, and for at most twice as long."""
+    """A log entry, or an unused cached key, stays in memory for between one and two times this long."""
 
 
 class Trim:

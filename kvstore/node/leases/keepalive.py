@@ -53,7 +53,8 @@ SLICE: Final = 100
 POLL_S: Final = 0.1
 
 Generation = tuple[bytes, int]
-"""A lease id, and which generation (life) of that lease to renew, or `ANY_GENERATION`."""
+"""A lease id, and the generation to renew or `ANY_GENERATION`. Generations tell apart successive leases with
+the same id."""
 _Outcomes = dict[Generation, Renewal | KvError | None]
 
 

@@ -209,8 +209,8 @@ class Copies:
         self._host.runtime.in_thread(work, done, thread="store")
 
     def _make_way(self, shard: ShardId, old: Replica | None, tail: LogTail) -> bool:
-        """Checks that the successor may replace this node's replica. Returns False if that has changed since
-        the copy began."""
+        """Checks that the successor may replace this node's replica. Returns False if this node's replica has
+        changed since copying began."""
         hosted = self._host.replicas.get(shard)
         if hosted is None:
             return old is None

@@ -54,7 +54,7 @@ class Loss(NamedTuple):
 
 class LossSurvey:
     """The copies and the quarantined replicas on all nodes that will run again. `shard_map` and
-    `retired_below` are the most that any of them knows of splits."""
+    `retired_below` reflect the latest splits that any of those nodes knows of."""
 
     def __init__(
         self,
@@ -116,9 +116,10 @@ class LossSurvey:
         return found
 
     def _unborn(self, shard: ShardId) -> set[ReplicaId]:
-        """The replicas of a child that survivors can still make from its parent. They count as living, or
-        they could later form a majority beside the recovered replica. Each has the id of its parent, which
-        must have the seal, or be able to get it from a leader."""
+        """Returns the replicas of `shard` that do not exist yet, but that surviving nodes can still create by
+        splitting its parent. They count as alive, or they could later form a majority beside the recovered
+        replica. Each has the id of the parent replica that would create it. That parent replica must have the
+        seal in its log, or be able to get it from a leader."""
         parent = self.shard_map.parent_of(shard)
         if parent is None or parent < self._retired_below or parent not in self.held:
             return set()
@@ -129,8 +130,9 @@ class LossSurvey:
 
 
 def _not_superseded(copies: Sequence[ReplicaCopy], shard_map: ShardMap) -> list[ReplicaCopy]:
-    """Leaves out the copies from before an earlier recovery of their shard, or of an ancestor that has not
-    split since. A sealed ancestor proves nothing: the seal in a recovered log names the old voters."""
+    """Leaves out the copies that an earlier recovery has replaced. That may be a recovery of their own shard,
+    or of an ancestor that has not split since. Sealed ancestors are ignored, because the seal in a recovered
+    log still names the old voters."""
     newest: dict[ShardId, ReplicaCopy] = {}
     for copy in sorted(copies, key=lambda each: (_newest(each), each.is_sealed)):
         newest[copy.shard] = copy
@@ -161,7 +163,8 @@ def _has_majority(voters: Sequence[ReplicaId], living: Collection[ReplicaId]) ->
 
 def bytes_needed(losses: Iterable[Loss]) -> Counter[NodeId]:
     """Estimates the disk space that recovering takes on each node. A new tablet shares the files of its copy,
-    and gets the rest of the log twice: as keys and as history. A part of an ancestor is written anew."""
+    and gets the rest of the log twice: as keys and as history. A shard that is cut out of an ancestor's copy
+    shares no files, so its data is written anew."""
     needed = Counter[NodeId]()
     for loss in losses:
         for copy in filter(None, (loss.copy, *loss.others)):

@@ -9,7 +9,8 @@ lost in others.
 If a shard has split and only a copy from before the split is left, that parent is recovered in place of its
 children, and `open` seals it again.
 
-Every node that any survivor knows of is asked for its copies, so the plan is the same through each of them.
+Every node that any survivor knows of is asked for its copies, so the plan is the same whichever survivor
+makes it.
 
 Progress is stored only in the shards, so after any crash the steps can be repeated from any node.
 """
@@ -106,8 +107,8 @@ class Recovery:
         """Finds the lost shards, and changes nothing.
 
         Raises: InvalidArgument for an unknown node; NodeRefused if a node in `dead` answers or another does
-        not, or if a disk lacks room; NotReady while a lost shard still hears a leader, a survivor makes
-        children, or this node has just started; Unsupported below feature level 1."""
+        not, or if a disk lacks room; NotReady while a lost shard still hears a leader, a survivor is
+        splitting a shard, or this node has just started; Unsupported below feature level 1."""
         if PLACEMENT_PREFIX in self._host.features.meta_keys:
             raise Unsupported("recovery needs feature level 1, and this cluster was never upgraded to it")
         if self._host.me in dead:
@@ -165,7 +166,7 @@ class Recovery:
 
     async def _canvass(self) -> Canvass:
         """Asks this node, the nodes that it knows of, those that they know of, and so on. A node that was
-        down may lack later members in its map, or take a member for one that is still joining."""
+        down may lack later members in its map, or believe that a full member is still joining."""
         replies: dict[NodeId, CopiesReply] = {}
         known, asked, removed = {self._host.me}, set[NodeId](), set[NodeId]()
         while nodes := sorted(known - asked - removed):
@@ -197,7 +198,8 @@ class Recovery:
     async def _take_some(
         self, plan: RecoveryPlan, dead: Collection[NodeId], revision: int, deadline: float
     ) -> list[Loss]:
-        """Recovers the meta shard if it is lost, and else all the other lost shards. Returns these."""
+        """Recovers the meta shard if it is lost, and else all the other lost shards. Returns the losses that
+        it has recovered."""
         gone = [each.shard for each in plan.losses if each.copy is None]
         if gone:
             raise NodeRefused(
@@ -238,7 +240,8 @@ class Recovery:
         form a second majority. Returns the revision of its record."""
 
         def wanted(held: bytes | None) -> bytes | None:
-            # The meta shard may have been recovered from before the node joined.
+            # The node may have no record, if the meta shard was recovered from a copy made before the node
+            # joined.
             record = self._map.nodes.get(node, _UNKNOWN_NODE) if held is None else decode_node(held)
             is_final = self._host.features.level >= levels.FINAL_REMOVALS
             removed = replace(record, state=REMOVED, is_leaving=False, is_final=is_final)

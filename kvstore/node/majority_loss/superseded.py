@@ -1,9 +1,10 @@
-"""Takes replicas out of service that a recovery has superseded (`repair/lineage.py`), but did not know of at
-the time.
+"""Takes old replicas out of service that a recovery has replaced (`repair/lineage.py`) without knowing that
+they still existed.
 
-One such replica hears no leader, and is found as an orphan. But several can form a majority, and would serve
-the old data beside the recovered shard. So the leader of a recovered shard shows its replica's id to every
-node that gets a link to it. It does so by a `MembershipQuestion`, which earlier releases can read too.
+A single such replica hears no leader, and is found as an orphan. But several can form a majority, and would
+serve the old data beside the recovered shard. So the leader of a recovered shard sends its replica's id,
+which reveals the recovery, to every node that connects to it. It uses a `MembershipQuestion` for that, which
+earlier releases can read too.
 """
 
 from __future__ import annotations

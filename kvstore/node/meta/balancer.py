@@ -169,8 +169,8 @@ class Balancer:
         shard_map, led = self._router.shard_map, newest_leaders(statuses)
         observed = self._observe(led, statuses)
         for shard in sorted({shard for status in statuses.values() for shard in status.damaged_tablets}):
-            # Leave the leader of this shard alone, because a damaged replica would give the leadership
-            # straight back.
+            # Do not move this shard's leadership for now. It might go to the damaged replica, which would
+            # give it straight back.
             self._handed_over[shard] = self._host.runtime.now()
         auto_shards = self._auto_shards(shard_map, observed)
         if self._map.splits != self._splits_seen[0] or not self._is_splitting():
@@ -339,7 +339,8 @@ class Balancer:
             before = self._last_leaders.get(shard, group.leader)
             if before != group.leader and before in group.live and shard not in self._handed_over:
                 # The old leader is alive, so an operator may have asked for this transfer: do not undo it.
-                # Keep the meta shard too, because its next leader would not know that.
+                # Leave the meta shard's leader in place too, because the balancer runs there, and on another
+                # node it would not know of the transfer.
                 self._handed_over[shard] = self._handed_over[META_SHARD] = now
         known = self._last_leaders | {shard: group.leader for shard, group in observed.groups.items()}
         self._last_leaders = {shard: node for shard, node in known.items() if shard in observed.desired}

@@ -15,8 +15,9 @@ A node without a record may still be a member: founders write theirs after the f
 removed node is kept forever. A desired placement is only a goal; the shard's committed Raft configuration
 decides where its replicas really are.
 
-A removal lasts, unless a recovery continues the meta shard from a copy that lacks it. So if a node is a
-member at a later revision than one at which this map shows it as removed, this map is *superseded*.
+A node's removal is permanent, unless a recovery continues the meta shard from a copy that lacks the removal.
+So if this map shows a node as removed, and a map with a later revision shows it as a member, there has been a
+recovery. This map is then *superseded*.
 """
 
 from __future__ import annotations
@@ -203,8 +204,9 @@ class ClusterMap:
         return [each for each in self.present() if each != node and machine_of(each) == node]
 
     def effective(self, node: NodeId) -> NodeRecord:
-        """Return the node's record, with what an extra node inherits from its main node: the place, and a
-        drain or a removal. So one write changes a whole machine, even nodes that are added meanwhile."""
+        """Return the node's record, with what an extra node inherits from its main node: the host and zone,
+        and any drain or removal. So one write changes a whole machine, even nodes that are added
+        meanwhile."""
         record = self.nodes[node]
         main = self.nodes.get(machine_of(node), record)
         if main is record or record.state == REMOVED:
@@ -217,7 +219,7 @@ class ClusterMap:
         return replace(record, state=main.state, is_leaving=main.is_leaving)
 
     def never_started(self) -> set[NodeId]:
-        """Return the nodes that have not reported a first start, and are meant to hold no replica."""
+        """Return the nodes that have not reported a first start, and are in no shard's desired placement."""
         joining = {node for node, record in self.nodes.items() if record.state == JOINING}
         return joining.difference(*(placement.nodes for placement in self.desired_placements.values()))
 

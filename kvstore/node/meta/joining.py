@@ -77,7 +77,7 @@ def welcome(
 
 
 def settings_for(config: Config, supported: int) -> dict[str, Any]:
-    """The settings without those that a release with this highest feature level does not know."""
+    """Return the settings, except those unknown to a release whose highest feature level is `supported`."""
     settings = as_tree(config)
     if supported < levels.SPLITS:
         settings["shards"] = config.shards

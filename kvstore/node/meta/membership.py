@@ -113,7 +113,8 @@ class Membership:
     async def keep(self, node: NodeId, deadline: float) -> None:
         """Cancel a drain or an unfinished removal. The node gets its share of the replicas again.
 
-        Raises: as `drain`. NodeRefused means that an extra node would go on draining."""
+        Raises: as `drain`. NodeRefused means that `node` is an extra node whose drain cannot be cancelled on
+        its own."""
         machine = machine_of(node)
         if node != machine and (record := await self._current(node, deadline)):
             main = await self._current(machine, deadline)

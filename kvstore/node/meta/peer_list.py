@@ -31,7 +31,8 @@ class PeerList:
         self._on_newcomer = on_newcomer
 
     def update(self) -> None:
-        """Adopt the members of the cluster map, and tell the removed ones before they are dropped."""
+        """Make the cluster map's members the peers. Before a removed node is dropped, tell it of its
+        removal."""
         for node in filter(self._map.has_removed, self._host.peers):
             self._peer_settings.forget(node)
             self.tell_if_removed(node)

@@ -45,8 +45,8 @@ class MetaRecords:
         unless: Callable[[], Awaitable[bool]] | None = None,
     ) -> int:
         """Write `wanted(current value)` unless that is None, and retry if another writer came in between.
-        Returns the key's resulting revision, or 0 if the key does not exist. `unless` is asked between
-        each read and its write, and can call the write off.
+        Returns the key's resulting revision, or 0 if the key does not exist. `unless` is called between each
+        read and its write. If it returns True, nothing is written.
 
         Raises: KvError, if the shard does not answer. The outcome of the write may then be unknown."""
         while True:

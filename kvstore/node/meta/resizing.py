@@ -42,7 +42,8 @@ class Progress(NamedTuple):
     replication: int
     """The number of voters that each shard should have."""
     replication_pending: list[ShardId]
-    """The shards, including the meta shard, whose voter count differs or that have no leader to report it."""
+    """The shards, including the meta shard, whose number of voters differs from the replication factor, or
+    that have no leader to report that number."""
     waiting: list[str]
     """Messages for operators that say what the splits wait for."""
 

@@ -36,7 +36,8 @@ PAUSE_MS: Final = 1000
 """How long a shard refuses new transactions so that its prepared ones can finish. If some remain, as after a
 coordinator's crash, the seal is tried again later."""
 PAUSE_GAP_S: Final = 2.0
-"""After a pause that did not lead to a seal, transactions run for this long before the next pause."""
+"""Transactions may be paused so that a shard can be sealed. If the seal still fails, they run for this long
+before they are paused again."""
 POLL_S: Final = 0.01
 
 OBSTACLES: Final = {
@@ -101,7 +102,8 @@ class Splitter:
     # ---- the seal --------------------------------------------------------------------------------
 
     async def seal(self, shards: Sequence[ShardId], led: Mapping[ShardId, LedShard]) -> None:
-        """Seal the shards in order, and stop at the first that refuses. Their voters must have copies."""
+        """Seal the shards in order, and stop at the first that refuses. Each shard's voters must already have
+        copied its data for the two children."""
         refusal = None
         for shard in shards:
             try:
@@ -116,7 +118,8 @@ class Splitter:
         self.refusal = refusal
 
     async def _seal(self, shard: ShardId, voters: tuple[ReplicaId, ...]) -> int:
-        """Try to seal, and return the obstacle. Pause transactions only if nothing else is in the way."""
+        """Try to seal the shard, and return the code of what prevents that, if anything. If prepared
+        transactions are the only obstacle, pause new transactions and try again."""
         obstacle = (await self._write(shard, Seal(voters))).obstacle
         if obstacle != HAS_PREPARED or self._runtime.now() < self._no_pause_until:
             return obstacle

@@ -1,4 +1,5 @@
-"""The part of the balancer that keeps leaders off sick nodes and bad links, and in their zones."""
+"""The part of the balancer that moves leaderships away from unhealthy nodes and bad links, and into the
+preferred zones."""
 
 from __future__ import annotations
 
@@ -16,7 +17,8 @@ log = logging.getLogger(__name__)
 TRANSFERS_MAX: Final = 32
 """One check of the balancer moves at most this many leaderships away from unfit nodes."""
 RETRY_S: Final = 10.0
-"""Pause between the transfers of one shard, because one that fails blocks writes for an election timeout."""
+"""The pause between two leadership transfers of one shard. It is needed because a failed transfer blocks
+writes for an election timeout."""
 
 
 class Steering:
@@ -44,7 +46,7 @@ class Steering:
         pinned: Container[ShardId],
         now: float,
     ) -> bool:
-        """Score the nodes and ask for transfers. Return whether more may soon follow."""
+        """Score the nodes and ask for leadership transfers. Return whether more transfers may soon follow."""
         in_zones = self._in_zones(observed)
         self._score(statuses, in_zones, now)
         penalized, suspected = self.penalized, self.penalties.suspected.keys()

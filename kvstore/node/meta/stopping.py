@@ -33,7 +33,7 @@ class ShardAtRisk(msgspec.Struct, frozen=True):
 def shards_at_risk(
     stopping: Set[NodeId], desired: Mapping[ShardId, Sequence[NodeId]], before: Statuses, after: Statuses
 ) -> list[ShardAtRisk]:
-    """Return those shards of `desired` that may not serve without the nodes `stopping`."""
+    """Return those shards of `desired` that might become unavailable if the nodes in `stopping` stop."""
     led_before, led_after = newest_leaders(before), newest_leaders(after)
     found = []
     for shard, nodes in sorted(desired.items()):

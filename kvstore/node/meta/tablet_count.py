@@ -1,4 +1,5 @@
-"""Estimates how many tablets a node will have open, so that its process can divide its open files."""
+"""Estimates how many tablets a node will have open, so that its process can divide its limit on open files
+among them."""
 
 from __future__ import annotations
 

@@ -102,7 +102,8 @@ class Upgrade:
             for node, status in sorted(statuses.items())
             if status.supported < level
         }
-        # A node whose join has failed holds nothing. If it starts later, the handshake checks its release.
+        # A node that has never started, as after a failed join, holds no data and need not answer. If it
+        # starts later, the handshake checks its release.
         silent = sorted(set(self._host.peers) - statuses.keys() - self._map.never_started())
         if too_old or silent:
             raise _refusal(level, too_old, silent)

@@ -71,7 +71,8 @@ class Hosting:
         self.is_open = False
         """Whether the log has been recovered. Until then, no replica may be created or destroyed."""
         self.make_way: Callable[[Replica], bool] = lambda replica: False
-        """Called when a replica in service is to get a successor. True if it has quarantined the replica."""
+        """Called when a replica that is still in service is about to be replaced by a new one. Returns True
+        if it has quarantined the old replica."""
         host.register({peer.CreateReplica: self._on_create, peer.DestroyReplica: self._on_destroy})
 
     def ending(self) -> Iterator[Replica]:
@@ -140,8 +141,8 @@ class Hosting:
 
     def succeed(self, old: Replica | None, successor: RecoveredReplica, then: Callable[[], None]) -> None:
         """Create the replica with which a shard continues after losing its majority. Its tablet must be
-        durable, and have all the data of `old`, which it replaces. `then` is called once that is durable in
-        the log."""
+        durable, and have all the data of `old`, which it replaces. `then` is called once the replacement is
+        durable in the log."""
         created = successor.created
         assert created is not None, "a successor was created"
         replaced = [] if old is None else [(old.shard, old.incarnation)]
@@ -171,9 +172,10 @@ class Hosting:
             return
         is_leader = hosted is not None and hosted.incarnation == key[1] and hosted.led_term is not None
         if is_leader and supersedes(key[1], 0) and not message.is_superseded:
-            # Ignore the order. It may come from a leader that a recovery has superseded, which before release
-            # 0.4 answers the recovered leader in this way (`majority_loss/superseded.py`). If this leader was
-            # really removed, it will step down and ask again.
+            # This replica leads a recovered shard, so ignore the order to destroy it. The order may come from
+            # the leader from before the recovery: up to release 0.3, that is how such a leader answers the
+            # message of `majority_loss/superseded.py`. If this replica was really removed, it will step down
+            # and ask again.
             return
         if self.destroy(key, puts_aside=message.is_superseded):
             self._on_end(message.shard, node)

@@ -124,8 +124,8 @@ def _add_learner(configuration: Configuration, node: NodeId, instead: tuple[Repl
 def _replaced_by(
     node: NodeId, configuration: Configuration, desired: Sequence[NodeId], view: PeerView
 ) -> tuple[ReplicaId, ...]:
-    """Return the voters that a new voter on `node` replaces. One on another core of the same machine goes
-    first, so that no machine has two votes."""
+    """Return the voters that a new voter on `node` replaces. A voter on another core of the same machine is
+    replaced first, so that no machine has two votes."""
     for voter in configuration.voters:
         if node_of(voter) not in desired and machine_of(node_of(voter)) == machine_of(node):
             return (voter,)

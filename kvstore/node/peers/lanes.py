@@ -3,8 +3,8 @@
 A link has one connection for each *lane*, or class of traffic. At each periodic *check*, a probe is sent on
 every lane that has carried data since the previous check. Heartbeats stand in for probes on the control lane,
 so an idle link costs nothing. Once a probe is overdue, the peer is asked on all lanes and through third nodes
-how many bytes have arrived. A thin link shows progress, and is left alone. A lane without progress has
-*stalled*, and is dialled again.
+how many bytes have arrived. A link that is merely slow shows progress, and is left alone. A lane without
+progress has *stalled*, and is dialled again.
 
 A new connection proves little if large packets are lost. So a link counts as stalled until a large probe has
 passed. That probe takes the snapshot lane, where it blocks neither heartbeats nor calls.
@@ -41,7 +41,7 @@ FRESH_CHECKS: Final = 3
 RELAYS_TRIED: Final = 2
 SUSPICIOUS_STALLS: Final = 2
 """With this many stalled links, the fault may be this machine's, so its other links get a large probe.
-Otherwise relayed calls would find the bad ones, one after another."""
+Otherwise each further bad link would be noticed only when calls are relayed over it and get lost."""
 PADDING: Final = bytes(10_000)
 """Makes a probe larger than a jumbo frame, so that it needs packets of the full size."""
 
@@ -68,7 +68,8 @@ class Link:
     is_broken: bool = False
     """Whether the direction to the peer is down or has stalled."""
     complained_at: int = 0
-    """When the peer last said that the direction from it is broken."""
+    """The check at which the peer last reported that its direction of the link, towards this node, is
+    broken."""
     probes: dict[int, int] = field(default_factory=dict)
     """The number of the peer's last probe on each lane."""
     reported_at: int = 0
@@ -94,11 +95,13 @@ class Lanes:
         self.congested: dict[NodeId, int] = {}
         """The peers whose append lane delivers, but late, each with the check that last showed it."""
         self.on_loss: Callable[[NodeId], None] = lambda node: None
-        """Called when calls to a peer or its replies were probably lost, and another way is open."""
+        """Called when calls to a peer or its replies were probably lost, and can now be resent over a new
+        connection or another route."""
         host.register({LaneProbe: self.on_probe, LaneReport: self.on_report})
 
     def unlinked_of(self, node: NodeId) -> tuple[NodeId, ...]:
-        """Return the nodes to which `node`, which must be in `broken`, says it has no working link."""
+        """Return the nodes to which `node` has no working link, by its own report. `node` must be in
+        `broken`."""
         return self._links[node].unlinked
 
     def is_sound(self, node: NodeId) -> bool:
@@ -128,7 +131,8 @@ class Lanes:
         is_connected, was_broken = self._transport.is_connected(node), link.is_broken
         link.is_broken = link.is_stalled or not is_connected
         if not is_connected and not was_broken:
-            # The peer may have died since its last report. Only a new one shows that it runs.
+            # The peer may have died since its last report. Forget that report, so that the peer counts as
+            # running only after a new one.
             link.reported_at = 0
         is_overdue = any(out.waits_since for out in link.lanes.values())
         is_doubted = is_overdue or link.is_broken or not is_answering or self._is_fresh(link.complained_at)
@@ -158,8 +162,9 @@ class Lanes:
             out.waits_since = out.moved_at = self._number
 
     def _probe_relays(self, node: NodeId, link: Link) -> None:
-        """Ask through the relay that answered last time, or else through a few at random. Other cores
-        of the two machines share their network, so they are asked only if there is no third machine."""
+        """Probe `node` through the relay that answered last time, or else through a few random nodes. Nodes
+        on this machine or on `node`'s use the same network as the broken link, so they are chosen only if
+        there is no third machine."""
         ends = machine_of(self._host.me), machine_of(node)
         if link.relay is not None and link.relayed_at >= self._number - 1:
             relays = [link.relay]
@@ -205,7 +210,8 @@ class Lanes:
             self._redial(node, lane, link.lanes[lane])
         if not link.is_stalled:
             link.is_stalled = link.is_broken = True
-            # A small probe that is still on its way must not count as the large one.
+            # Only a large probe may end the stall. Stop waiting for any small probe that is still on its way,
+            # so that its arrival is not mistaken for that of the large probe.
             link.lanes[Lane.SNAPSHOT].waits_since = 0
             self._probe_relays(node, link)
             if sum(each.is_stalled for each in self._links.values()) == SUSPICIOUS_STALLS:
@@ -240,8 +246,8 @@ class Lanes:
         else:
             log.info("calls are relayed: node=%s through=%s", node, relay)
             relays[node] = relay
-        # Do this also when relaying ends, because a relay whose own link broke has dropped the calls that it
-        # got.
+        # Resend the waiting calls also when relaying ends, because a relay whose own link broke has dropped
+        # the calls that it got.
         self.on_loss(node)
 
     def _is_fresh(self, moment: int) -> bool:

@@ -32,7 +32,8 @@ CALLS: Final = frozenset(
 )
 """The messages that may be relayed."""
 SMALL_FRAME_BYTES: Final = 8 << 10
-"""A relay drops larger frames while its own link is backed up, to keep room for its own shards."""
+"""While its own link is backed up, a relay drops frames above this size, to keep room for the traffic of its
+own shards."""
 
 
 class Relay:

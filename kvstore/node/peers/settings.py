@@ -58,7 +58,8 @@ class PeerSettings:
             self._differences[node] = differences
             log.warning("settings of node %s: %s", node, "; ".join(differences) or "as here again")
         election_ms = theirs.get(ELECTION, "")
-        # The same margin that `base/config/checks.py` requires between a node's own two settings.
+        # Our leader lease may be at most 90% of the peer's election timeout. `base/config/checks.py` requires
+        # the same margin between a node's own two settings.
         if election_ms.isdecimal() and self._lease_ms * 10 <= int(election_ms) * 9:
             self.vouched.add(node)
         else:

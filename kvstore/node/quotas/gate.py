@@ -39,8 +39,9 @@ COUNT_PAUSE_S: Final = 0.002
 SURVEY_S: Final = 1.0
 SURVEY_PAUSE_S: Final = 0.01
 RECENT_S: Final = 0.05
-"""For a Redis command, a survey of the other shards counts as fresh up to this age. Such a command is resent
-instead of held, so no survey would ever be newer than its arrival."""
+"""For a Redis command, a survey of the other shards counts as fresh up to this age. Other writes are held
+until a survey has begun after their arrival. A Redis command is resent instead, and so arrives anew each
+time: by that rule no survey would ever be fresh enough."""
 HELD_SHARE: Final = 0.8
 """A write waits for a decision for at most this share of the time to its deadline. Then it fails as not
 applied."""
@@ -75,8 +76,8 @@ _WAIT: Final = Verdict(Outcome.WAIT)
 
 class _Held(NamedTuple):
     since: int
-    """The number of the node's latest survey of other shards when the write arrived. Only a later one can
-    refuse it."""
+    """The number of the node's latest survey of other shards when the write arrived. The write may be refused
+    only on the figures of a later survey."""
     until_s: float
     prefixes: set[bytes]
 
@@ -91,12 +92,13 @@ class _Books:
         self.charges: dict[object, list[tuple[QuotaLedger, Use]]] = {}
         """The growth that was admitted but is not applied yet, for each call or group of Redis commands."""
         self.failed: dict[object, int] = {}
-        """A write that ended without an answer may still be applied. This has the log index until which each
-        stays charged."""
+        """The writes that ended without an answer, each with a log index. Such a write may still take effect,
+        so it stays charged until that index is applied."""
         self.held: dict[Call, _Held] = {}
         self.held_bytes = 0
         self.awaited: set[bytes] = set()
-        """The prefixes of the held writes. Later writes queue behind these."""
+        """The prefixes of the quotas for which writes are being held. Later writes under these quotas queue
+        behind the held ones."""
         self.is_retry_due = False
 
     def hold(self, call: Call, held: _Held) -> None:
@@ -257,7 +259,8 @@ class QuotaGate:
         return self._decide(books, group, [growth], since, is_move)
 
     def end_group(self, replica: Replica, group: object) -> None:
-        """Releases the group's charges. Call it once the group's op is applied, or cannot be in this term."""
+        """Releases the group's charges. Call it once the group's op is applied, or can no longer be applied
+        in this term."""
         if replica in self._books:
             self._release(self._books[replica], group)
 

@@ -40,7 +40,7 @@ class UseSurvey(NamedTuple):
 class QuotaLedger:
     def __init__(self, name: str, quota: Quota, share: float) -> None:
         """`share` is this shard's fraction of the hash tokens, or 1 if all keys of the quota are in this
-        shard. Then other shards need not be asked."""
+        shard. In the latter case, other shards need not be asked."""
         self.name = name
         self.quota = quota
         self.is_alone = share == 1
@@ -65,7 +65,8 @@ class QuotaLedger:
         return None
 
     def is_fresh(self, since: int) -> bool:
-        """Whether the survey began after the one with the number `since`."""
+        """Whether the latest survey began after survey number `since`. Always true if all keys of the quota
+        belong to this shard."""
         return self.is_alone or (self.survey is not None and self.survey.number > since)
 
     def may_admit(self, used: Use, growth: Use, since: int, is_move: bool) -> bool:

@@ -1,4 +1,4 @@
-"""Tells the replicas from before a recovery from those after it.
+"""Distinguishes replicas created before a recovery from those created after it.
 
 Replica ids contain a counter, the *incarnation*, which rises by one with each new replica of a shard and is
 inherited by its children. A recovery makes it jump. A replica from before the jump is *superseded*: it may

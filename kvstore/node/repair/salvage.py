@@ -25,7 +25,7 @@ class Remains:
     def __init__(self, stored: Engine) -> None:
         self._stored = stored
         self.lost: list[tuple[bytes, bytes]] = []
-        """The start and the end of each range that a read has left out."""
+        """The start and the end of each key range that a read has skipped because it is damaged."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._stored, name)
@@ -45,8 +45,8 @@ class Remains:
 def with_log(
     remains: Remains, replica: RecoveredReplica | None, warn: Callable[[str], None]
 ) -> tuple[Engine, int]:
-    """Returns the tablet with its log applied, and the shard's clock. `warn` is told which of these writes
-    may be missing, or may have had another result.
+    """Returns the tablet with its log applied, and the shard's clock. `warn` is told which of the log's
+    writes may be missing, or may have had another result.
 
     Raises: DiskFailed."""
     engine, exact_until = Overlay(remains), 0

@@ -79,7 +79,8 @@ class TabletWriter:
         with ExitStack() as cleanup:
 
             def scratch() -> str:
-                # No replica has incarnation 0, so the next start removes what a crash leaves.
+                # Name the scratch directory after incarnation 0, which no replica has. If a crash leaves it
+                # behind, the next start then removes it.
                 name = self._tablets.fresh_name(shard, Incarnation(0))
                 cleanup.callback(self._tablets.discard, name)
                 return self._tablets.path(name)

@@ -53,8 +53,8 @@ class _Credit(msgspec.Struct):
     left_bytes: int
 
     def covers(self, byte_count: int) -> bool:
-        """Whether a delete of this size may run. It may overdraw the credit, since one that is larger than a
-        whole allowance would otherwise wait for ever."""
+        """Whether a delete of this size may run. It may use more than `left_bytes`, since a delete that is
+        larger than a whole allowance would otherwise wait for ever."""
         return byte_count <= self.left_bytes or (self.left_bytes > 0 and not self.allowance.is_busy)
 
 
@@ -63,12 +63,13 @@ class _Delete(msgspec.Struct):
     term: Term | None
     call: Call
     sizes: Iterator[int]
-    """The part of the estimate that is not in `byte_count` yet."""
+    """Yields the sizes of the deleted keys that have not been added to `byte_count` yet."""
     byte_count: int = 0
 
 
 class _Staged(msgspec.Struct):
-    """What the mirror of one epoch has staged through this leader while the standby was full."""
+    """Sums up the rows that a mirror has sent through this leader while this standby's disk was full. The
+    sums start again when the mirror's epoch changes."""
 
     epoch: bytes = b""
     added_bytes: int = 0
@@ -94,8 +95,8 @@ class DiskGuard:
         host.disk_guard = self if self._credits or host.full_nodes or self._router.is_read_only else None
 
     def on_allowance(self, node: NodeId, allowance: DeleteAllowance) -> None:
-        # Subtract what deletes overdrew of the last allowance, because the node may have measured its disk
-        # before applying them.
+        # If deletes have used more than the previous allowance, subtract the excess from the new one, because
+        # the node may have measured its disk before it applied those deletes.
         overdraft = min(0, self._credits[node].left_bytes) if node in self._credits else 0
         left_bytes = max(0, allowance.byte_count + overdraft)
         self._credits[node] = _Credit(allowance, self._host.runtime.now(), left_bytes)
@@ -157,8 +158,9 @@ class DiskGuard:
         return isinstance(op, SetLimits)
 
     def _frees_standby(self, replica: Replica, op: Stage) -> bool:
-        """Whether a full standby accepts these mirrored rows. It applies whole cuts, so it gets deletes only
-        together with the source's other writes. Those may add at most half of what the deletes free."""
+        """Whether a standby with a full disk accepts these mirrored rows. A standby applies all of the
+        source's changes up to a consistent point together, so it cannot take only the deletes. The other
+        writes are therefore accepted if they add at most half of what the deletes free."""
         if self._staged.epoch != op.mark[:8]:
             self._staged = _Staged(op.mark[:8])
         staged = self._staged
@@ -179,7 +181,7 @@ class DiskGuard:
     # ---- deletes ---------------------------------------------------------------------------------
 
     def _credits_of(self, replica: Replica) -> dict[NodeId, _Credit]:
-        """The credits that the shard's deletes are charged to."""
+        """The remaining allowances, by node, from which this shard's deletes are subtracted."""
         if replica.shard == META_SHARD:
             return {}
         router, me = self._router, self._host.me
@@ -192,8 +194,8 @@ class DiskGuard:
         }
 
     def _sizes(self, replica: Replica, call: Call, ops: list[BaseOp[Ok]]) -> Iterator[int]:
-        """Yields the sizes of what the ops would delete. A large expiry or end of a lease gets a lower limit,
-        and its sender asks for the rest later."""
+        """Yields the sizes of what the ops would delete. If an op that expires keys or ends a lease would
+        delete too much, its limit on keys is lowered. Its sender deletes the rest with later ops."""
         machine, clock_ms = replica.machine, replica.stamp_ms(self._host.runtime.now())
         sizes = (size for op in ops for size in deletes.copied_bytes(machine, op, clock_ms))
         if len(ops) != 1 or not isinstance(op := ops[0], Expire | Ended):
@@ -210,7 +212,8 @@ class DiskGuard:
         call.payload = commands.encode(None, [replace(op, limit=max(1, count))])
 
     def _lets_pass(self, delete: _Delete) -> bool:
-        """Charges the delete and returns True, or else holds or fails it."""
+        """Subtracts the delete's size from the allowances and returns True. If the delete cannot run now,
+        holds or fails it and returns False."""
         charged = self._credits_of(delete.replica)
         if not charged:
             return True

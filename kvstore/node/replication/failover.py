@@ -2,8 +2,8 @@
 
 A link goes down at once when the peer's process dies. But a proxy can also reset it while the leader serves
 reads on its lease. So a follower first waits until its *promise* is over: the time for which leaders have
-asked it to elect no other (`leader_lease.py`). Only that wait is needed for safety. The others spare a living
-leader and avoid split votes. docs/internals/raft.md has the argument.
+asked it to elect no other (`leader_lease.py`). Only that wait is needed for safety. The other waits in this
+module avoid deposing a live leader, and avoid split votes. docs/internals/raft.md has the argument.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ REDIAL_S = 0.06
 """No campaign begins until the link has been down for this long. A link that was only reset is dialled again
 before that (`LinkSettings.retry_min_s`)."""
 SKEW_S = 0.01
-"""The first campaign begins this long after the promise is over, because other voters promised later."""
+"""The first campaign begins this long after the promise is over, because the other voters' promises may end
+slightly later."""
 RANK_S = 0.1
-"""The time between the first campaigns of a shard's voters."""
+"""A shard's voters start their first campaigns one after another, this far apart, to avoid split votes."""
 RETRY_S = 0.05
 """The shortest pause before a second campaign. Further pauses double, up to half an election timeout."""
 

@@ -4,9 +4,9 @@ The leader confirms its leadership in numbered *rounds* of messages. A voter tha
 other leader for a while. So once a quorum has answered a round, the lease counts from the time at which that
 round was sent, not from the arrival of the answers.
 
-Each message says for how long its receiver must keep that *promise* even if their link goes down: until every
-lease that the rounds sent so far can give is over. A promise delays the failover (`failover.py`), so rounds
-ask for a lease only while it is in use, and for a short one.
+Each message says for how long its receiver must keep that *promise*, even if its link to the leader goes
+down. That time covers every lease that can result from the rounds sent so far. A promise delays the failover
+(`failover.py`), so the leader asks only for short leases, and only while calls are using them.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ SLOWEST_PACE = 0.9
 class Round(NamedTuple):
     left_at: float
     lease_s: float
-    """The length of the lease that a quorum's answers give, which may be 0."""
+    """How long the lease lasts if a quorum answers this round. It is 0 if the round asks for no lease."""
 
 
 class LeaderLease:
@@ -62,7 +62,8 @@ class LeaderLease:
         return was_unused
 
     def needed_s(self, now: float, renewal_s: float) -> float:
-        """The length of a lease that lasts until a round that is sent `renewal_s` later has been answered."""
+        """How long a lease must be to last until its renewal, which is sent `renewal_s` later, has been
+        answered. Returns 0 while the lease is not in use."""
         return renewal_s + max(OVERLAP_S, 2 * self._round_s) if now < self.in_use_until else 0.0
 
     def round_left(self, number: int, now: float, lease_s: float) -> None:

@@ -36,7 +36,8 @@ class Questions(Generic[Reply]):
         return number
 
     def expect(self, runtime: Runtime, timeout_s: float, silence: Exception) -> tuple[int, Promise[Reply]]:
-        """Return the id for a request to one node, and a promise of its reply, which fails with `silence`."""
+        """Return the id for a request to one node, and a promise of its reply. The promise fails with the
+        error `silence` after `timeout_s`."""
         promise = Promise[Reply]()
         timer = runtime.call_later(timeout_s, promise.fail, silence)
         promise.on_done(lambda _: timer.cancel())

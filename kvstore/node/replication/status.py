@@ -15,7 +15,7 @@ from kvstore.types import NodeId, ShardId, node_of
 
 ASK_S = 0.5
 """How long `ask_all` waits for a slow peer before it returns without that peer's status. The longest
-round trip is added, up to as much again."""
+round-trip time to a peer is added, but the total is at most twice this."""
 
 
 def led_shard(replica: Replica) -> LedShard:
@@ -35,7 +35,8 @@ def led_shard(replica: Replica) -> LedShard:
 
 
 def last_cut(replicas: Iterable[Replica]) -> tuple[str, int] | None:
-    """The source's name and the Unix time of the newest cut, if some of these replicas are standbys."""
+    """If some of these replicas belong to a standby, return the name of the source cluster, and the Unix time
+    of the newest consistent state (cut) that they have from it."""
     machines = (each.machine for each in replicas if each.machine.is_standby and each.machine.seal is None)
     return max(((each.standby.source, each.standby.cut_ms) for each in machines), default=None)
 

@@ -17,8 +17,8 @@ from kvstore.types import NodeId, node_of
 log = logging.getLogger(__name__)
 
 LASTING_CHECKS: Final = 3
-"""A link counts as lost after this many checks. If a new connection can fix it, that happens sooner
-(`peers/lanes.py`)."""
+"""A link counts as lost once it has been broken for this many checks. That leaves `peers/lanes.py` time to
+repair it with a new connection."""
 
 
 def step_down_if_stuck(host: Host) -> None:
@@ -30,7 +30,8 @@ def step_down_if_stuck(host: Host) -> None:
 
 
 def is_stuck(host: Host, configuration: Configuration) -> bool:
-    """Whether this node lacks working links to a majority, and another voter has them without this node."""
+    """Whether this node lacks working links to a majority, while another voter has links to a majority that
+    does not include this node."""
     lanes = host.lanes
     lost = {node for node in lanes.unlinked if lanes.broken.get(node, LASTING_CHECKS) >= LASTING_CHECKS}
     return not _has_quorum_without(configuration, lost) and any(

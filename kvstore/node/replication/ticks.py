@@ -16,8 +16,8 @@ class Ticks:
         self.delay, self.recent_delays = Peak(), Recent()
         """Seconds by which recent ticks were late."""
         self.steady_s = 0.0
-        """The time of the last tick, on a clock that counts only what the ticks' timers have waited. It may
-        be slow, but a jump of the node's clock does not make it fast."""
+        """The time of the last tick, on a clock that only adds up the delays of the ticks' timers. This clock
+        may fall behind real time, but does not run ahead if the node's clock jumps."""
         self._began_at = self._due_at = self._stalled_at = self._backlog_until = 0.0
 
     def start(self, now: float) -> None:

@@ -4,8 +4,9 @@ A write whose result was LOCKED had no effect. It waits at the leader, and is pr
 arrival when locks are released. Meanwhile its keys are *claimed*: a later prepare that needs them must wait
 or fail. Otherwise a steady stream of transactions could starve the write.
 
-A prepare that is still behind other writes after half its time leaves the line. Otherwise, in a line longer
-than the timeout, each would reach the front with no time left for its other shards, and none would commit.
+A prepare that is still behind other writes after half of its timeout leaves the line. Otherwise, if the line
+took longer than the timeout, each prepare would reach the front with no time left for its other shards, and
+none would commit.
 
 A read waits only for the transactions that had locked its keys when it arrived. Later transactions were
 undecided at that time, so the read may be ordered before them. At the deadline, reads and writes fail with

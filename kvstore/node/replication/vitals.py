@@ -40,7 +40,8 @@ class VitalsMeter:
         self._seqs[node] = seq
 
     def round_trips_s(self, reached: Collection[NodeId]) -> dict[NodeId, float]:
-        """The shortest of the recent round trips to each peer, which has waited least in queues."""
+        """The shortest of the recent round trips to each peer. The shortest is used because it includes the
+        least queueing."""
         now = self._host.runtime.now()
         return {node: min(times) for node in reached if (times := self._round_trips[node].read(now))}
 

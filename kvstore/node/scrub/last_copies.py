@@ -1,7 +1,8 @@
 """When the replication factor is lowered, delays the removal of a replica until those that stay have been
 scrubbed.
 
-With fewer than three voters a damaged one cannot be rebuilt, and the removed one may be the intact one.
+With fewer than three voters, a damaged replica cannot be rebuilt. Without the scrub, the shard might give up
+its only intact replica.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ class LastCopies:
         self._checks: dict[tuple[ShardId, tuple[ReplicaId, ...]], bool] = {}
 
     def are_intact(self, shard: ShardId, staying: Sequence[ReplicaId]) -> bool:
-        """Whether a scrub has just found these replicas intact. Otherwise one begins: ask again later."""
+        """Whether a scrub has just found these replicas intact. If there is no recent result, this starts a
+        scrub and returns False, so ask again later."""
         if not self._host.features.may_ask_scrubs:
             return True
         key = shard, tuple(staying)

@@ -64,7 +64,8 @@ def checksums(tablets: Tablets, path: str) -> Reading:
 
 
 def digest(tablets: Tablets, path: str, entries: Sequence[Entry]) -> Reading:
-    """Verifies the checksums too. The result is a hash of all records, as they would be after `entries`."""
+    """Like `checksums`, but the result is a hash of all records, as they would be after applying
+    `entries`."""
     content = sha256()
     with closing(tablets.open_read_only(path)) as stored:
         yield from stored.reload()
@@ -74,8 +75,8 @@ def digest(tablets: Tablets, path: str, entries: Sequence[Entry]) -> Reading:
             entries = entries[len(machine.apply_slice(entries[:64], wants_results=False)) :]
             yield None
         for page in walks.pages(engine):
-            # Leave out the configuration: founders of different releases may have encoded the same one
-            # differently.
+            # Leave out the Raft configuration. If the cluster was founded by nodes of different releases,
+            # they may have encoded the same configuration differently.
             compared = (pair for pair in page if pair[0] != keys.CONFIGURATION)
             content.update(b"".join(map(msgspec.msgpack.encode, compared)))
             yield None

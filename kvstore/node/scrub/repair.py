@@ -176,8 +176,8 @@ def healthy_voters(led: LedShard, statuses: Statuses) -> list[ReplicaId]:
 
 
 def _first_in_line(led: LedShard, statuses: Statuses) -> NodeId | None:
-    """Return the node whose turn it is to be repaired: one that is already rebuilding its voter, or else the
-    first by id with a damaged one."""
+    """Return the node whose replica is to be repaired next. A node that is already rebuilding its replica
+    comes first, and then the node with the lowest id whose replica is damaged."""
     nodes = [node for node in map(node_of, led.voters) if node in statuses]
     rebuilding = [node for node in map(node_of, led.learners) if node in nodes]
     return min(

@@ -101,8 +101,9 @@ class Scrubber:
         is_wanted: Callable[[], bool],
         entries_after: Callable[[LogIndex], Awaitable[Sequence[Entry]]] | None = None,
     ) -> bytes:
-        """Scrub a replica that is in service, and update its `damage`. With `entries_after`, which gets the
-        checkpoint's index, return the digest of an intact tablet after these entries.
+        """Scrub a replica that is in service, and update its `damage`. If `entries_after` is given, it is
+        called with the checkpoint's log index, and returns later entries. The result is then the tablet's
+        digest with those entries applied, provided that the tablet is intact.
 
         Raises: Unavailable, if the scrub ended without a result."""
         runtime, tablets, machine = self._host.runtime, self._tablets, replica.machine

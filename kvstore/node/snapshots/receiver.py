@@ -75,9 +75,9 @@ class Fetch:
         self.leftovers: tuple[SnapshotManifest, set[ChunkId]] | None = None
         """The manifest and the written chunks of an earlier snapshot that was fetched into this directory."""
         self.created: set[str] = set()
-        """Contains the directory's path once this fetch, or an earlier one that it continues, has created it.
-        They share the set, because that disk work may still be queued. A directory that existed before must
-        never be removed."""
+        """Holds the directory's path once this fetch, or an earlier fetch that it continues, has created the
+        directory. Only then may the directory be removed. The two fetches share one set, because the earlier
+        fetch's disk work may still be queued."""
         self.is_prepared = False
         """The directory exists and holds only the files in the manifest."""
         self.is_gone = False
@@ -90,7 +90,8 @@ class Fetch:
         self.round = 0
         self.missing: deque[ChunkId] = deque()
         self.asked: dict[ChunkId, tuple[int, float]] = {}
-        """The turn and the time of each unanswered request."""
+        """For each requested chunk that has not arrived: the request's sequence number (its *turn*), and when
+        it was sent."""
         self.writing: set[ChunkId] = set()
         self.written: set[ChunkId] = set()
         self.bytes_done = 0

@@ -31,7 +31,8 @@ class SnapshotSettings(msgspec.Struct, frozen=True):
     window_chunks: int = 8
     """Maximum number of chunks per fetch that are requested or being written."""
     retry_s: float = 1.0
-    """The shortest silence of a sender after which a request is repeated. It doubles up to three times."""
+    """A request is repeated once the sender has been silent for at least this long. The wait doubles with
+    each repeat, at most three times."""
     stall_s: float = 30.0
     """The time without progress after which a fetch is abandoned."""
     keep_s: float = 120.0
@@ -71,11 +72,12 @@ class Flow:
         """How many chunks each fetch may request at once. It grows while chunks arrive within `retry_s`, and
         shrinks otherwise."""
         self.answered_turn = 0
-        """The newest request that was answered. The sender answers in order, so older ones are lost."""
+        """The sequence number of the newest request that was answered. The sender answers in order, so any
+        older request that is still unanswered was lost."""
         self._heard_at = self._probed_at = 0.0
         self._probe_count = 0
         self._chunk_s = 0.0
-        """How long a chunk has lately taken. On a thin link that is more than `retry_s`."""
+        """How long a chunk has recently taken to arrive. On a slow link that may be more than `retry_s`."""
 
     def on_answer(self, turn: int, asked_at: float, now: float) -> None:
         self.answered_turn = max(self.answered_turn, turn)

@@ -105,7 +105,8 @@ class Births:
                 self._campaign(child, child.core.term, ASK_AGAIN_S)
 
     def _campaign(self, child: Replica, first_term: Term, wait_s: float) -> None:
-        """Ask for pre-votes until an election begins. Other nodes drop them until they have the child."""
+        """Ask for pre-votes until an election begins. Other nodes drop these requests until they have created
+        their own replica of the child."""
         host, core = self._host, child.core
         if host.is_stopped or host.replicas.get(child.shard) is not child or core.term != first_term:
             return

@@ -178,7 +178,8 @@ class Copy:
         """Stop copying, and remove the halves that the caller has not taken out of `engines`."""
         if self.step is Step.ENDED:
             return
-        # While the halves are still being opened, the caller cannot have taken either.
+        # Find the children's tablets (halves) that no replica has taken over. While they are still being
+        # opened, that is both of them.
         unused = self.halves if self.step is Step.OPENING else tuple(self.engines)
         self.step = Step.ENDED
         self.parent.note_halves(are_ready=False)

@@ -34,7 +34,8 @@ REST_S_MIN: Final = 0.001
 
 
 class LocalSplits:
-    """Runs this node's splits. `lacks_room(byte_count)` says why copies of that size do not fit, or ""."""
+    """Runs this node's splits. `lacks_room(byte_count)` returns the reason why copies of that size do not fit
+    on the disk, or "" if they fit."""
 
     def __init__(
         self,

@@ -1,9 +1,9 @@
 """Destroys this node's replicas of retired shards, once it is sure that their keys exist elsewhere.
 
 The meta shard says that a shard is retired. But a node may learn that long afterwards, when the children have
-lost all their replicas, or were recovered from an older copy. So unless the children are here, they are asked
-first. While one does not answer, the replica stays, and a recovery can use it. If one has been recovered
-since, the replica is put aside."""
+lost all their replicas, or were recovered from an older copy. So unless this node hosts the children, it
+first queries them. While a child does not answer, the parent's replica stays, so that a recovery can use it.
+If a child has been recovered since the split, the parent's replica is put aside for the operator."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ from kvstore.store.restore.queries import FindRestore
 
 ANSWER_S: Final = 2.0
 _RECOVERY_ID: Final = re.compile(rb".+/(\d+)")
-"""Extracts from the id of a shard's last recovery the incarnation of the replica that it created."""
+"""Matches the id of a shard's last recovery. The group is the incarnation of the replica that the recovery
+created."""
 
 
 class Retirement:

@@ -20,7 +20,8 @@ class ShardRoutes:
         self._founding: dict[ShardId, tuple[NodeId, ...]] = {}
 
     def adopt_founding(self, plans: tuple[ShardPlan, ...]) -> None:
-        """Note where each shard was founded. It is there for as long as it has no desired placement."""
+        """Note on which nodes each shard was founded. The router looks for a shard on those nodes until the
+        shard has a desired placement."""
         self._founding = {plan.shard: tuple(map(node_of, plan.voters)) for plan in plans}
 
     def update(self) -> None:

@@ -16,8 +16,8 @@ from kvstore.reserved import GATEWAY
 WINDOW_S: Final = 10.0
 """Rates cover the current window and the one before it."""
 THINNING: Final = 64
-"""After every this many samples in a window, the mean gap between samples grows by one. So a quiet node
-counts every use, and the work of a busy one grows only with the square root of its load."""
+"""Each time a window has taken this many more samples, the mean gap between samples grows by one. So a quiet
+node counts every use, and the work of a busy one grows only with the square root of its load."""
 KEYS_MAX: Final = 512
 """A window tracks this many keys. Beyond that, the less used half is forgotten."""
 KEY_BYTES_MAX: Final = 256
@@ -111,7 +111,7 @@ def _hottest(counts: Counts) -> list[tuple[bytes, list[int]]]:
 
 def _shown(key: bytes) -> bytes:
     """Returns the part of a key that may be shown. The gateway's keys are derived from its clients' tokens,
-    so only their folder is."""
+    so they are cut off after their folder."""
     if key.startswith(GATEWAY):
         return key[: max(len(GATEWAY), key.find(b"/", len(GATEWAY), KEY_BYTES_MAX) + 1)]
     return key[:KEY_BYTES_MAX]

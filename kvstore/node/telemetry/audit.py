@@ -33,7 +33,7 @@ even if their details differ."""
 BURSTS_MAX: Final = 1_000
 KEPT_LINES_MAX: Final = 1_000
 FACT_CHARS_MAX: Final = 256
-"""The lines kept in memory cut each detail to this length. The written log is not cut by it."""
+"""The lines kept in memory cut each detail to this length. This limit does not apply to the written log."""
 
 
 @dataclass(slots=True, eq=False)
@@ -48,7 +48,7 @@ class Act:
     address: str
     facts: dict[str, Any] = field(default_factory=dict)
     totals: Counter[str] = field(default_factory=Counter)
-    """Numbers that a summary of repeats adds up, such as `deleted`."""
+    """Counts such as `deleted`. When repeated acts are summarized in one line, these are added up."""
     outcome: str = UNKNOWN
     is_itemized: bool = False
     """Whether a successful act gets its own line even beyond `BURST_LINES_MAX`."""
@@ -70,7 +70,7 @@ class Act:
     def end_with(self, result: object) -> None:
         """End the act: as a failure if `result` is an exception, and else as a success."""
         if isinstance(result, WrongRoute | ConfirmRequired):
-            self.skip()  # The client repeats the request, at another node or confirmed.
+            self.skip()  # The client will retry at another node, or with a confirmation.
         elif isinstance(result, BaseException):
             self.end(result.code if isinstance(result, NotApplied) else UNKNOWN)
         else:
@@ -92,7 +92,7 @@ class Act:
 
 @dataclass(slots=True)
 class _Burst:
-    """What one user has done from one address within `QUIET_S`."""
+    """The audited acts of one user from one address, within one period of `QUIET_S`."""
 
     ends_s: float
     line_counts: Counter[str] = field(default_factory=Counter)
@@ -165,7 +165,8 @@ class AuditLog:
         return AuditReply(request.id, uptime_s, tuple(found[-request.limit :]))
 
     def close(self) -> None:
-        """Write the lines that are due, because the node stops."""
+        """Write all pending lines. Call this when the node stops. Acts that are still running get an unknown
+        outcome."""
         for act in list(self.running):
             act.end(UNKNOWN)
         for burst in self._bursts.values():

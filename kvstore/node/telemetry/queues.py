@@ -29,7 +29,7 @@ RETURNED_COUNTED_MAX: Final = 5000
 """One scrape counts at most this many items whose hold or delay has ended, divided equally among the queues.
 Further ones are reported as held."""
 _UNREADABLE: Final = (KvError, Fatal)
-"""A shard that is being restored or is damaged must not fail the scrape."""
+"""The errors of reading a shard that is being restored or is damaged. They must not fail the scrape."""
 
 
 class _Queue(NamedTuple):

@@ -26,7 +26,8 @@ class PeerSurvey(Generic[Reply]):
 
     def ask_all(self, request: Any, wait_s: float) -> Promise[dict[NodeId, Reply | None]]:
         """Send the request, with a new `id`, to all nodes. The result has None for a node that does not
-        answer in time, and for all peers while the cluster's feature level lacks the request."""
+        answer in time, and for all peers while the cluster's feature level does not allow this type of
+        request."""
         host = self._host
         replies = {**dict.fromkeys(host.peers), host.me: self._report(request)}
         is_known = type(request) not in host.features.messages

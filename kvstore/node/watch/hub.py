@@ -55,7 +55,8 @@ class Watches:
         self.tails: dict[Tail, None] = {}
         self.feeds: dict[ShardId, Feed] = {}
         self.holding: dict[Watcher | Tail, None] = {}
-        """The tails that have handed over a part of a revision, and wait for the next page."""
+        """The tails (`tail.py`) that have given their reader only a part of a revision, and wait for the next
+        page of changes."""
         self.touched: dict[Watcher | Tail, None] = {}
         """Watches with events that have not been written to their stream yet."""
         self.event_count = 0

@@ -63,8 +63,8 @@ class ChangeSource:
         ordinal: int = 0,
     ) -> None:
         """Read a page of changes starting at `revision`. A local replica answers at once, with None if it has
-        no such changes yet. A remote read answers later, and with `wait` it is a long poll. That ends
-        with any change, or with `skip` only with a change of a key that the options name.
+        no such changes yet. A remote read answers later, and with `wait` it is a long poll. The poll ends at
+        the next change. With `skip`, it ends only when a key named in the options changes.
 
         With `prev` or an `ordinal`, the page may end inside a revision. It leaves out the first `ordinal`
         changes, unless it comes from another node below `levels.REVISIONS_IN_PARTS`."""
@@ -85,7 +85,8 @@ class ChangeSource:
             return
         now = self._now()
         done = _unpacked(lambda answer, error: self._heard(answer, error, arrived))
-        # A waiting read may be moved to a later revision, for which the ordinal would be wrong.
+        # Do not long-poll from the middle of a revision. A waiting read may be moved on to a later revision,
+        # where `ordinal` would skip the wrong changes.
         if wait and not ordinal:
             self._is_skipping = skip and "keys" in options and self._router.may_ask(WantedChanges)
             if self._is_skipping:

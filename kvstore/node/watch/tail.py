@@ -136,12 +136,13 @@ class Tail:
         if event.revision != self._prev_revision:
             self._prev_revision, self._prev_bytes = event.revision, 0
         self._prev_bytes += len(event.prev and event.prev.value or b"")
-        # The copy shares `encoded` with the original.
+        # `replace` makes a shallow copy, so both events share the cache `encoded`.
         return event if self._prev_bytes <= PREV_BYTES_MAX else replace(event, prev=None)
 
     def compacted(self, subscription: Subscription, oldest: int) -> None:
         if self._batch:
-            # The cursor has skipped changes, so its position does not show that a revision is complete.
+            # The cursor has jumped over compacted changes, so its position does not prove that the collected
+            # revisions are complete. Use the subscription's own position instead.
             self._hand_over(self._subscription.at)
         if not self.is_closed:
             self._watches.compacted_count += 1

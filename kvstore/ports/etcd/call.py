@@ -37,7 +37,7 @@ class Channel(Protocol):
 
     @property
     def has_room(self) -> bool:
-        """True if so little waits to be sent that a large answer may be added."""
+        """True if the backlog of unsent bytes is small enough to add a large answer."""
 
     def take(self) -> Message | None:
         """Return the client's next message if it is complete. Raises: Status, if it is malformed."""
@@ -45,10 +45,11 @@ class Channel(Protocol):
     def send(self, message: Message) -> None: ...
 
     def encode_event(self, event: Message) -> bytes:
-        """Return a piece for `send_events`. Pieces may be concatenated."""
+        """Encode one watch event for `send_events`. Encoded events may be concatenated."""
 
     def send_events(self, response: Message, pieces: list[bytes]) -> None:
-        """Send a WatchResponse that has no events yet, with these encoded ones."""
+        """Send the WatchResponse `response`, which has no events yet, together with the encoded events in
+        `pieces`."""
 
     def finish(self, last: Message | None, failure: Status | None) -> None:
         """End the call. A unary call has either a `last` message or a `failure`."""
@@ -56,7 +57,8 @@ class Channel(Protocol):
 
 @runtime_checkable
 class PieceChannel(Protocol):
-    """A channel that can send a unary answer while it is being made. `finish` then has no `last`."""
+    """A channel that can send the single answer of a call in pieces, while it is still being built. In that
+    case `finish` is called without a `last` message."""
 
     def begin_message(self, byte_count: int) -> None: ...
 
@@ -148,8 +150,8 @@ class EtcdCall:
 
     @property
     def deadline(self) -> float:
-        """The deadline for waiting for the shard. As in etcd, a longer client timeout does not extend it.
-        Each step of a stream gets a new one."""
+        """The time until which this call may wait for the shard. As in etcd, a longer client timeout does not
+        extend it. For a stream, the wait is counted from now, so each step gets the full time."""
         port = self.port
         if self.method.streams_responses:
             return port.now() + port.request_s
@@ -189,7 +191,9 @@ class EtcdCall:
         return response
 
     def resume(self, step: Callable[[T], None], value: T | None, error: BaseException | None) -> None:
-        """Run the next step of a plain handler. With `step` bound, this is a `Done` that never raises."""
+        """Continue a handler that uses callbacks: pass `value` to `step`, or fail the call with `error` if
+        there is no value. This never raises, so `partial(call.resume, step)` can serve as a `Done`
+        callback."""
         if value is None:
             self.fail(error)
         elif self.is_open:

@@ -1,8 +1,8 @@
 """Bounds the memory of all connections of the port together: their open calls, requests and unsent answers.
 
-Back-pressure comes first: large reads wait for `has_room` before they begin and for `admit` when they are
-built, and watches pause while `is_crowded`. What cannot wait, such as a request that is arriving, may pass
-`bytes_max`. Then single calls are ended.
+Where possible, calls wait for memory: a large read waits for `has_room` before it begins and for `admit` once
+its answer is built, and watches pause while `is_crowded`. Data that cannot wait, such as an arriving request,
+may push the total above `bytes_max`. Then `enforce` ends calls until the total fits again.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class HeldBytes:
 
     async def admit(self, count: int, sleep: Callable[[], Awaitable[None]]) -> None:
         """Wait, in the order of arrival, until an answer of this size fits and leaves some room for requests.
-        The caller must hand it to its connection in the same turn."""
+        The caller must then hand the answer to its connection without yielding to the event loop."""
         self._built.append(ticket := object())
         try:
             while self._built[0] is not ticket or (
@@ -70,7 +70,8 @@ class HeldBytes:
             self.enforce()
 
     def enforce(self) -> None:
-        """Above the limit, end calls of the largest connection. Free extra memory, so that this is rare."""
+        """While the total is above the limit, end calls of the connection that holds the most. Each step asks
+        for 1/32 of the limit to be freed, so that the limit is not reached again at once."""
         if self.total > self._bytes_max and not self._is_shedding:
             self._is_shedding = True
             reason = f"requests and unread answers take over {self._bytes_max} bytes (answers_bytes_max)"

@@ -1,4 +1,4 @@
-"""The routes with which `kvctl backup restore --etcd` sets keys back."""
+"""The routes with which `kvctl backup restore --etcd` restores keys to an earlier state."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def etcd_undo(undo: Callable[[], Undo], exchange: Exchange) -> None:
 
 @routes.add("GET", "/v1/etcd/leases/{id}", answers={200: ("", LeaseAlive)}, errors=(501, 503, 504))
 async def etcd_lease(undo: Callable[[], Undo], exchange: Exchange, encoded_id: str) -> None:
-    """Check whether a lease of the etcd port still exists. Its id is as a backup has it."""
+    """Check whether a lease of the etcd port still exists. Give its id in the form that backups use."""
     if not (number := lease_number(api.percent_decoded(encoded_id, "the lease"))):
         raise InvalidArgument("expected the id of a lease: {etcd} and 16 hexadecimal digits")
     exchange.reply(LeaseAlive(alive=await undo().is_alive(exchange, number)))

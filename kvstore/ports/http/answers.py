@@ -33,8 +33,8 @@ def send_results(
     clock_ms: int | None,
 ) -> None:
     """Answer 200 with `content`, in pieces if it is large. `content["results"]` is an iterable of `count`
-    entries, and `again` makes the same once more. `held`, the answer's share of the memory budget, is
-    released once the answer is sent."""
+    entries, and `again` produces the same entries a second time. `held`, the answer's share of the memory
+    budget, is released once the answer is sent."""
     is_long = count > RESULTS_AT_ONCE and exchange.request.may_stream
     if held.count > answer_budget.SMALL_BYTES or is_long:
         head += exchange.head(clock_ms)

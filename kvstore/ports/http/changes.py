@@ -28,7 +28,8 @@ routes = Routes()
 
 @routes.add("POST", "/v1/changes", body=CutRequest, answers={200: ("", CutAnswer)}, errors=_ERRORS[1:])
 async def changes_cut(exchange: Exchange) -> None:
-    """Take a cut of all shards that splits no transaction. It changes no key, and delays no request."""
+    """Take a cut: a consistent state of all shards that splits no transaction. It changes no key, and delays
+    no request."""
     exchange.reply(await exchange.service.changes.cut(exchange, exchange.body(CutRequest, "a CutRequest")))
 
 
@@ -87,6 +88,7 @@ async def report_follower(exchange: Exchange, encoded_name: str) -> None:
 
 @routes.add("DELETE", "/v1/followers/{name}", errors=(404, 501, 503, 504, 507), audit="follower remove")
 async def retire_follower(exchange: Exchange, encoded_name: str) -> None:
-    """Retire a change reader that has stopped for good. Its lag and its pins are dropped."""
+    """Retire a change reader that has stopped for good. Its lag is no longer reported, and history is no
+    longer kept for it."""
     await exchange.service.changes.retire(exchange, api.path_text(encoded_name, "the name"))
     exchange.reply({})

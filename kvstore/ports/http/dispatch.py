@@ -205,7 +205,8 @@ class Api:
                     raise
 
     def _only_reads(self, exchange: Exchange) -> bool:
-        """Whether a POST is as harmless as a GET. A request with an identity may leave a record."""
+        """Whether a POST is as harmless as a GET. A request with one of the `IDENTITY` headers is not,
+        because its result may be stored for retries."""
         request = exchange.request
         if any(name in request.headers for name in IDENTITY):
             return False

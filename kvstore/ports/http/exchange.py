@@ -51,7 +51,7 @@ _encode_msgpack = msgspec.msgpack.Encoder().encode
 
 class UnencodedResponse(Response):
     """A large answer to a request inside `/v1/requests`, where it waits for its turn. Its values may be six
-    times as long in JSON, so `parts` encodes them only as they are sent. They add up to `byte_count`."""
+    times as long in JSON, so `parts` encodes them only as they are sent. The parts add up to `byte_count`."""
 
     __slots__ = ("byte_count", "parts")
 

@@ -25,8 +25,8 @@ class _Request(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Claim(_Request):
-    """A request for a lock. By default it does not wait, and its value is empty. With more than one of
-    `permits` the lock is a semaphore, which that many callers may hold at once."""
+    """A request for a lock. By default it does not wait, and its value is empty. If `permits` is above 1, the
+    lock is a semaphore, which that many callers may hold at once."""
 
     permits: int = 1
 
@@ -50,7 +50,8 @@ class OneHolder(TypedDict):
 
 
 class Holder(OneHolder):
-    """The holder. A semaphore shows its oldest one here, and also has `permits` and all `holders`."""
+    """The holder of a lock. For a semaphore, these fields describe the oldest holder, and `permits` and all
+    `holders` are added."""
 
     waiting: int
     permits: NotRequired[int]

@@ -18,7 +18,8 @@ _NOT_FOR_SALE: Final = re.compile(
 """Hosts that public DNS does not resolve: single labels, IP addresses, and names in private domains (RFC
 6761, RFC 6762 G, RFC 8375)."""
 _AUTHENTICATED: Final = b64encode(b"authenticate").decode()
-"""How the gateway's X-Proxy-State begins for a caller with a token: base64 encodes three bytes at a time."""
+"""The gateway's header X-Proxy-State begins with this text if the caller has a token. The 12 bytes are a
+multiple of three, so their base64 form does not depend on what follows them."""
 
 
 def refuse_cross_origin(headers: Headers) -> None:

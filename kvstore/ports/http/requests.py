@@ -145,7 +145,8 @@ class _Answers:
         body = b"" if request.method == "HEAD" else response.body
         encoded = _encode((request.number, response.status, response.head, body))
         if isinstance(response, UnencodedResponse):
-            # Replace the empty body by the header of the real one.
+            # `encoded` ends with an empty body, which takes 2 bytes in MessagePack. Replace them by the type
+            # and length of the real body, whose parts follow.
             encoded = encoded[:-2] + _BIN_32 + response.byte_count.to_bytes(4)
             self._unsent.append(_cut(chain([encoded], response.parts)))
             self._held.add(response.byte_count)

@@ -75,8 +75,8 @@ class Route(NamedTuple):
     only_reads: Callable[[Any], bool] | None = None
     """For a POST: whether an exchange changes nothing, so that a browser may send it under any host name."""
     audit: str = ""
-    """For an administrative or bulk-destructive route, the action in its audit line. The line's `subject` is
-    the argument in the path. The handler may add facts to `Exchange.act`."""
+    """For an administrative or bulk-destructive route, the name of the action in its line of the audit log.
+    The line's `subject` is the argument in the path. The handler may add facts to `Exchange.act`."""
 
 
 class Routes(list[Route]):

@@ -50,7 +50,8 @@ async def mirror(exchange: Exchange) -> None:
     errors=_ERRORS,
 )
 async def promote(exchange: Exchange) -> None:
-    """Make a standby writable at its last whole cut. Repeat the request until the answer says `done`."""
+    """Make a standby writable at the last consistent state that it has received. Repeat the request until the
+    answer says `done`."""
     try:
         after = bytes.fromhex(exchange.query.get("after", b"").decode())
     except ValueError:
@@ -80,7 +81,8 @@ async def switchover_source(exchange: Exchange) -> None:
     audit="cluster switchover",
 )
 async def step_source(exchange: Exchange) -> None:
-    """Close this cluster to writes for a switchover, or reopen it after the standby has cancelled that."""
+    """Close this cluster to writes for a switchover, or reopen it after the standby has cancelled the
+    switchover."""
     step = exchange.body(SourceStep, "a SourceStep")
     exchange.act.note(step=step.step, target=step.target)
     exchange.reply(await exchange.service.switchovers.step_source(exchange, step))

@@ -1,4 +1,4 @@
-"""The route with which `kvctl backup restore --redis` sets keys back."""
+"""The route with which `kvctl backup restore --redis` restores keys to an earlier state."""
 
 from __future__ import annotations
 

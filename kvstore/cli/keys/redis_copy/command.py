@@ -77,7 +77,7 @@ def export_to(
 
 
 def _database_of(other: Server, named: Server | None, option: int | None) -> int:
-    """Returns the number of the port's database."""
+    """Returns the number of the database to use on kvstore's Redis port."""
     given = {option, None if named is None else named.database}
     chosen = [each for each in given if each is not None] or [other.database or 0]
     if len(chosen) > 1:
@@ -88,7 +88,8 @@ def _database_of(other: Server, named: Server | None, option: int | None) -> int
 
 
 def _port(settings: Settings, named: Server | None, database: int, timeout_s: float, option: str) -> Database:
-    """Connects to the Redis port. What the URL of `option` lacks comes from kvctl's settings."""
+    """Connects to the Redis port. `named` is the URL that was given with `option`, if any. Whatever it leaves
+    out is taken from kvctl's settings."""
     if named is None:
         token, tls = settings.token() or "", settings.tls(settings.endpoint_list())
         found = [

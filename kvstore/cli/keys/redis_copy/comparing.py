@@ -14,7 +14,8 @@ from kvstore.cli.keys.redis_copy.source import Readable, names_of
 from kvstore.cli.progress import Progress
 
 TOLERANCE_MS = 2000
-"""Deadlines may differ by this much, plus the time between their two readings."""
+"""A key's expiry times in the source and the target may differ by this much, plus the time that passed
+between reading the two."""
 
 
 class Comparer:
@@ -87,7 +88,7 @@ class Comparer:
         if kind == b"hash" and hash(name) in self._copier.expiring_hashes:
             is_equal = self._has_all_fields(name)
         elif kind == b"stream" and isinstance(self._target.exchange([[b"XINFO", b"GROUPS", name]])[0], Error):
-            # Below feature level 3, a stream has nothing but its entries.
+            # A cluster below feature level 3 has no consumer groups, so compare only the stream's entries.
             is_equal = _are_equal(kind, *(elements.entries_of(side, name) for side in sides))
         else:
             is_equal = _are_equal(kind, *(elements.reader(side, kind, name)() for side in sides))
@@ -108,8 +109,8 @@ class Comparer:
         if _are_near(ttl_ms, copied_ms, _tolerance_ms(began_at)):
             return None
         if may_correct and 0 < ttl_ms < copied_ms:
-            # Correct the deadline: if the write was delayed, as by an election, the copy would expire that
-            # much later.
+            # Correct the copy's TTL. A TTL counts from its write, so if that was delayed, for example by an
+            # election, the copy would expire too late.
             self._target.exchange([[b"PEXPIRE", name, b"%d" % ttl_ms]])
             return self._deadline_difference(name, may_correct=False)
         return "its deadline differs"

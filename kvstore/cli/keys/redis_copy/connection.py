@@ -109,7 +109,8 @@ class Connection:
                     room_bytes = self._room_bytes
                 replies.append(reply)
         except OSError as error:
-            # Redis says why it closes a connection, for example in protected mode.
+            # Before Redis closes a connection, it may send the reason as an error reply, for example in
+            # protected mode. Prefer that text to the socket's error.
             reason = replies[-1].text if replies and isinstance(replies[-1], Error) else error.strerror
             raise Unavailable(f"{self.server}: {reason or error}") from error
         except ValueError:

@@ -1,7 +1,8 @@
 """Copies keys so that each appears whole or not at all, and so that every step can be repeated.
 
 Small keys are read by one command and replaced by one transaction, many in a pipeline. A stream or a large
-collection is built under a temporary name that expires, and is renamed if a second reading equals the first.
+collection is built under a temporary name that expires, and gets its real name only if reading the source key
+again shows that it has not changed.
 """
 
 from __future__ import annotations
@@ -121,8 +122,8 @@ class Copier:
 
     def _build(self, key: Key, draft: _Draft) -> None:
         name, kind = key
-        # Stay well below the limit, because the store writes more than it is sent: each member of a sorted
-        # set twice, and whole pages.
+        # Stay well below the limit, because the store writes more than it is sent: it writes each member of a
+        # sorted set twice, and rewrites whole pages of a collection's tree.
         piece_bytes = min(BYTES_AT_ONCE, self.target.write_bytes_max // 8)
         read = elements.reader(self.source, kind, name)
         count = difference = 0
@@ -142,7 +143,7 @@ class Copier:
 
 
 class _Draft:
-    """A temporary key. It never exists without a deadline, so that it ends even if kvctl is killed."""
+    """A temporary key. It always has a TTL, so that it disappears even if kvctl is killed."""
 
     def __init__(self, target: Database) -> None:
         self.name = temporary_name()

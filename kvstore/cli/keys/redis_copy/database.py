@@ -1,4 +1,5 @@
-"""A database at whichever of its servers answers: the Redis port, or the Redis that an export fills."""
+"""A connection to a Redis database that moves to another of its servers if one fails. The database is either
+on kvstore's Redis port, or in the Redis that an export writes to."""
 
 from __future__ import annotations
 
@@ -45,7 +46,8 @@ class Database:
         self._connection: Connection | None = None
         self.write_bytes_max = 0
         self.unfinished: list[bytes] = []
-        """The temporary keys in use. They are deleted after a change of node."""
+        """The temporary keys in use. If the connection moves to another node, they are deleted, because the
+        interrupted work starts over."""
         self._connect(
             port_option and f"check that the nodes run, or name the port: {port_option} redis://HOST:PORT"
         )
@@ -104,7 +106,8 @@ class Database:
             self.unfinished.clear()
 
     def retrying(self, work: Callable[..., _Result], *arguments: Any) -> _Result:
-        """Calls `work`, and again with the next node if one fails. It must be safe to repeat at any point."""
+        """Calls `work`. If the node fails, connects to the next node and calls `work` again. So `work` must
+        be safe to repeat, wherever it was interrupted."""
         for _ in range(_ATTEMPTS_MAX):
             try:
                 return work(*arguments)
@@ -129,7 +132,7 @@ class Database:
 
     def exchange(self, commands: Sequence[Words]) -> list[Any]:
         """Sends a pipeline, and repeats it at another node if needed, so the commands must be safe to repeat.
-        The port's cursors are valid at every node."""
+        That includes SCAN, because a cursor of the Redis port is valid at every node."""
         return self.retrying(self._exchange_once, commands)
 
     def _exchange_once(self, commands: Sequence[Words]) -> list[Any]:

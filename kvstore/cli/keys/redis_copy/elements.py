@@ -145,7 +145,8 @@ def fingerprint(kind: bytes, index: int, element: Element) -> int:
 
 def reader(source: Readable, kind: bytes, name: bytes) -> Callable[[], Iterator[Element]]:
     """Returns a function that yields the elements of a key of any size, or raises Changed or LeftOut.
-    Every reading of a stream ends where the first did, so that appending to it is not a change."""
+    For a stream, each call of that function stops at the same entry as the first call, so that entries
+    appended meanwhile do not count as a change."""
     if kind == b"stream":
         first_facts = cache(lambda: fields_of(ask(source, b"XINFO", b"STREAM", name)))
         return partial(_stream, source, name, first_facts)
@@ -219,7 +220,8 @@ def _ranked(source: Readable, kind: bytes, name: bytes) -> Iterator[Element]:
 def _stream(source: Readable, name: bytes, first_facts: Callable[[], dict[bytes, Any]]) -> Iterator[Element]:
     """Yields the commands that rebuild a stream. Redis 6 does not report the counts of added and read entries
     or the highest deleted id, so those get defaults."""
-    # The groups are read first, so that none has been delivered an entry beyond `last_id`.
+    # Read the consumer groups before the stream's `last_id`. Otherwise a group could refer to a newer entry,
+    # which is not copied.
     groups = [fields_of(each) for each in ask(source, b"XINFO", b"GROUPS", name)]
     facts = first_facts()
     length, last_id = facts[b"length"], facts[b"last-generated-id"]
@@ -237,7 +239,8 @@ def _stream(source: Readable, name: bytes, first_facts: Callable[[], dict[bytes,
     is_plain = length and not groups and facts[b"last-entry"][0] == last_id
     if not is_plain or added_count != length or deleted_id != b"0-0":
         yield b"XSETID", last_id, b"ENTRIESADDED", b"%d" % added_count, b"MAXDELETEDID", deleted_id
-    # This comes last, because Redis 8 lowers a group's count to that of the entries added so far.
+    # Set each group's count of read entries last, because Redis 8 caps that count at the number of entries
+    # added to the stream so far.
     for group in groups:
         if (read_count := group.get(b"entries-read")) is not None:
             yield (
@@ -257,8 +260,9 @@ def entries_of(source: Readable, name: bytes) -> Iterator[Element]:
 def _entries_and_claims(
     source: Readable, name: bytes, groups: list[bytes], length: int, last_id: bytes
 ) -> Iterator[Element]:
-    """An entry can be pending although it was deleted, but XCLAIM takes only one that exists. So such an
-    entry is added, claimed and removed again."""
+    """Yields the commands that add a stream's entries and make them pending in their groups. An entry can be
+    pending although it was deleted, but XCLAIM accepts only an existing entry. So such an entry is added,
+    claimed and removed again."""
 
     def entries() -> Iterator[tuple[int, Element]]:
         rows = _rows(_Pages(source), lambda start, count: [b"XRANGE", name, start, last_id, b"COUNT", count])
@@ -289,7 +293,8 @@ def _entries_and_claims(
             id_ = commands[0][4]
             yield b"XADD", id_, b"", b""
             yield from commands
-            # Trimming, unlike XDEL, leaves the highest deleted id as it is.
+            # Remove the entry with XTRIM where possible, because XDEL would raise the stream's highest
+            # deleted id.
             yield (b"XTRIM", b"MAXLEN", b"0") if is_empty else (b"XDEL", id_)
 
 

@@ -26,7 +26,8 @@ class Readable(Protocol):
     def server(self) -> Server: ...
 
     def exchange(self, commands: Sequence[Words]) -> list[Any]:
-        """Returns the replies, among them the errors that concern only one command. Raises Failure."""
+        """Sends a pipeline and returns its replies. An error that concerns only one command is returned as
+        that command's reply. Other errors raise Failure."""
 
 
 class Source:
@@ -46,7 +47,7 @@ class Source:
 
     def prepare(self, *, must_be_current: bool) -> None:
         """Checks what kind of server this is, and selects the database."""
-        # Ask both ways, because every user may send HELLO, while INFO may be denied.
+        # Ask with both HELLO and INFO, because every user may send HELLO, while INFO may be denied.
         hello, replication = self.exchange([[b"HELLO", b"2"], [b"INFO", b"replication"]])
         facts = fields_of(hello) if isinstance(hello, list) else {}
         if facts.get(b"mode") == b"cluster":

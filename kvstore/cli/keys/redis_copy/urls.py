@@ -17,7 +17,8 @@ _FORM = "redis[s]://[[USER]:PASSWORD@]HOST[:PORT][/DATABASE], with special chara
 _TLS_FILES = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")
 """The names that redis-py gives these files in a URL."""
 _TLS_CHECKS = {"ssl_cert_reqs": ("required", "cert_required"), "ssl_check_hostname": ("true", "yes", "1")}
-"""The values of redis-py and Celery that ask for the checks that kvctl always makes."""
+"""URL parameters of redis-py and Celery, with the values that turn certificate checks on. They are accepted,
+because kvctl always makes these checks."""
 _PARAMETERS = ("db", "username", "password")
 _CLIENT_OPTIONS = re.compile(
     "socket_(timeout|connect_timeout|keepalive)|retry_on_timeout|health_check_interval|max_connections|timeout"

@@ -201,8 +201,9 @@ class Forwarder:
         return reads
 
     def on_new_link(self, node: NodeId) -> None:
-        """Have the calls that wait for `node` resent, because its old link may have lost replies: reads by
-        the next sweep, and writes with an identity once they are overdue."""
+        """Schedule a resend of the calls that wait for `node`, because its old link may have lost replies.
+        Reads are resent by the next sweep. Writes with a request identity are resent once they are
+        overdue."""
         for forward in self._forwards.values():
             if forward.node == node and forward.call.wait_until is None:
                 forward.due = min(forward.due, forward.doubt_at) if forward.call.is_write else self._now()

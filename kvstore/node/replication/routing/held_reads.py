@@ -1,7 +1,8 @@
 """Holds back another node's large reads while the link to it is backed up.
 
 A full link drops frames, including those of Raft and the replies to writes. Keeping the answers would take
-unbounded memory, so an answer without room is discarded, and its read runs again once there is room.
+unbounded memory, so an answer that does not fit on the link is discarded, and its read runs again once there
+is room.
 """
 
 from __future__ import annotations

@@ -51,8 +51,9 @@ class KnownLeaders:
             self._deposed[shard] = node, replica.core.term
 
     def set_hint(self, shard: ShardId, node: object) -> None:
-        """Record that `node` led the shard a moment ago. Anything but another node's id clears the hint:
-        with an outdated hint at this node, calls would wait for ever for a replica that has left."""
+        """Record that `node` led the shard a moment ago. Anything but another node's id clears the hint. A
+        hint must never name this node: if it became outdated, calls would wait for ever for a replica that
+        has left."""
         if isinstance(node, str) and node != self._host.me:
             self._hints[shard] = NodeId(node)
         else:

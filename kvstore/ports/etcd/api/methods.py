@@ -35,7 +35,8 @@ class Method(NamedTuple):
     is_open_ended: bool
     """True if a call may last for as long as the client likes, as a watch or a lock request does."""
     audit: str
-    """For an administrative or bulk-destructive method, the action in the lines of `EtcdCall.begin_act`."""
+    """For an administrative or bulk-destructive method, the name of the action in the audit log (see
+    `EtcdCall.begin_act`)."""
 
 
 def _method(
@@ -47,8 +48,8 @@ def _method(
     waits: bool = False,
     audit: str = "",
 ) -> Method:
-    """Declare a method. `messages` is the prefix of its message names, if that is not its own name, and
-    `takes` that of its request alone."""
+    """Declare a method. Its messages are called `<name>Request` and `<name>Response`, after the method.
+    `messages` replaces `<name>` in both, and `takes` replaces it only in the request."""
     name = full_name.partition("/")[2]
     request = getattr(pb, f"{takes or messages or name}Request")
     response = getattr(pb, f"{messages or name}Response")

@@ -87,6 +87,6 @@ def request_too_large() -> Status:
 
 
 def over_limit(reason: str) -> Status:
-    """Return the status of a call that a limit cut off. It is UNAVAILABLE, as for a lost connection: a write
-    may have happened, and clients resume a watch."""
+    """Return the status of a call that a limit cut off. The code is UNAVAILABLE, as for a lost connection, so
+    that clients know that a write may have happened, and resume their watches."""
     return Status(UNAVAILABLE, f"kvstore: {reason}")

@@ -29,9 +29,9 @@ handlers = Handlers()
 ROWS_PER_STEP: Final = 1000
 BYTES_PER_STEP: Final = 1 << 21
 CHUNK_BYTES: Final = 1 << 20
-"""A message of a RangeStream has at most this much, unless it has a single key."""
+"""One message of a RangeStream holds at most this many bytes of rows, unless a single row is larger."""
 MESSAGE_BYTES_MAX: Final = 2047 << 20
-"""Protobuf's limit is 2 GiB, for the keys and the header together."""
+"""The largest answer. It is a little below protobuf's limit of 2 GiB, which includes the header."""
 _ROW_BYTES: Final = 24
 """The approximate bytes that a row's revisions, version and lease add to a message."""
 _OPERANDS: Final = dict(enumerate(("version", "create_revision", "mod_revision", "value", "lease")))
@@ -132,7 +132,8 @@ async def txn(call: EtcdCall, request: Message) -> Message:
 
 @handlers.add("Compact")
 async def compact(call: EtcdCall, request: Message) -> Message:
-    """Ignores `physical`: old versions are unreadable as soon as this answers, which is all it asks for."""
+    """Compacts the history. The flag `physical` is ignored: it asks that old versions be unreadable once the
+    call is answered, which is always so here."""
     with call.begin_act().note(revision=request.revision):
         revision = await call.service.keys.compact(call, request.revision)
     return pb.CompactionResponse(header=call.header(revision))
@@ -187,8 +188,9 @@ def _audit(call: EtcdCall, request: tree.Tree, response: object) -> None:
 
 
 async def _send_in_pieces(call: EtcdCall, channel: PieceChannel, cursor: RangeCursor) -> None:
-    """Sends one RangeResponse without holding it. Its length comes first, so the range is read twice, at the
-    same revision. Protobuf merges messages that are concatenated."""
+    """Sends one RangeResponse without holding all of it in memory. gRPC sends a message's length first, so
+    the range is read twice at the same revision: to measure it, and to send it. Each piece is a RangeResponse
+    itself, and protobuf decodes concatenated messages as one."""
     byte_count = 0
 
     def measure(chunk: Message, _: bool) -> None:

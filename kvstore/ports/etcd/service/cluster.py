@@ -41,7 +41,8 @@ class Cluster:
         self._space = space
 
     async def metrics(self, credentials: Credentials) -> bytes:
-        """The node's metrics, for the same callers as on the client port."""
+        """Returns the node's metrics. The caller needs the same permission as for the metrics on the HTTP
+        port."""
         caller = await self._backend.access.authenticate(credentials)
         if caller is not UNRESTRICTED:
             self._backend.guard.admit(caller)
@@ -69,7 +70,8 @@ class Cluster:
         self._backend.guard.require_user(context)
         state = await self._space.state(context.deadline, "stale")
         shard = self._space.shard
-        # The cores of a machine must name the same leader, although at most one has a replica.
+        # A machine may run a node on each core. All of them must report the same leader, but at most one has
+        # a replica of the shard, so they ask for the leader.
         has_cores = self._backend.config.is_supervised
         leader = await self._view.ask_for_leader(shard) if has_cores else self._view.leader_of(shard)
         return ShardState(state.revision, leader, *await self._view.extent_of(shard))

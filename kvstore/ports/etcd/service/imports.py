@@ -76,8 +76,8 @@ class Imports:
     def _check_revision(self, context: Context, revision: int) -> None:
         require_write(context.caller, b"\x00", TO_THE_END)
         self._backend.guard.check_level(EtcdAdvance.SPEC.level, "raising the revision")
-        # A restore, a recovery or a promotion starts its revisions at this value, so no earlier revision may
-        # reach it.
+        # A restore, a recovery or a promotion derives its first revision from the wall clock, as `allowed`
+        # does. An imported revision must stay below that value, or revisions could later go backwards.
         allowed = int(self._backend.runtime.wall_s()) * REVISIONS_PER_S
         if revision >= allowed:
             raise TooLarge(

@@ -50,7 +50,8 @@ from kvstore.store.results import Result
 
 SMALL_VALUE_BYTES: Final = 4096
 STEP_OPS: Final = 16
-"""A Txn may yield to the event loop after each this many operations. A smaller one never yields."""
+"""A Txn may yield to the event loop each time it has handled this many operations. A Txn with fewer never
+yields."""
 RANGE_DELETE_S_MAX: Final = 30.0
 """A request that deletes a range waits this long for the shard, because a large one takes seconds."""
 
@@ -113,9 +114,12 @@ class Keys:
         reading: Reading | None = None,
         result: TreeResult | None = None,
     ) -> Ran:
-        """Runs a tree of structs. With `is_serializable`, any replica may answer one that only reads. A
-        caller that goes on to build a large answer passes its own `reading`, and with it any `result` that
-        `try_get_then` has read for `root`."""
+        """Runs a Range, Put, Delete or Txn. With `is_serializable`, any replica may answer a request that
+        only reads.
+
+        `reading` tracks the answer's time and memory. A caller that goes on to build a large answer passes
+        its own. If `try_get_then` has already read a `result` for `root`, the caller passes that too.
+        """
         if reading is not None and result is not None:
             return await self._answer_read(context, root, result, reading, is_serializable)
         if reading is None and not _is_small_put(root):
@@ -231,8 +235,9 @@ class Keys:
             self._read_then(Txn([], [*requests], []), min(deadlines), False, partial(self._on_gets, gets))
 
     def _on_gets(self, gets: list[_Get], result: TreeResult | None, error: BaseException | None) -> None:
-        """Answers the gets that were read together. So that none fails because of another, a get is read
-        again alone if it has time left after an error, or if the others' values left no room for its own."""
+        """Answers the gets that were read together. No get may fail because of another, so a get is repeated
+        on its own in two cases: the shared read failed and the get still has time, or the other values left
+        no room for its value."""
         if result is None:
             for get, deadline, done in gets:
                 if self._backend.runtime.now() < deadline:
@@ -256,8 +261,9 @@ class Keys:
         return promise
 
     def _read_then(self, root: Tree, deadline: float, is_serializable: bool, done: Done[TreeResult]) -> None:
-        """Reads at the leader if a serializable read finds the local replica behind. Go's STM learns a
-        revision at one node and reads it at another, and fails if that is called a future revision."""
+        """Reads at the leader if a serializable read finds the local replica behind. The transaction helper
+        (STM) of etcd's Go client needs this: it may learn a revision from one node and read at that revision
+        from another, and it fails on the error "future revision"."""
         consistency = "linearizable"
         if is_serializable:
             consistency, done = "stale", partial(self._on_stale, root, deadline, done)
@@ -280,8 +286,9 @@ class Keys:
         self._space.write_with_others(EtcdTxn(put), deadline, partial(_on_result, done))
 
     async def _write(self, op: EtcdTxn, deadline: float) -> TreeResult:
-        """Writes an op. A resent op gets its first result, which the shard may have stored only in part. In
-        that case the op runs again, provided that it wrote nothing."""
+        """Writes an op. The shard answers a resent op with the stored result of its first attempt, but that
+        result may lack the response. In that case the op runs again, provided that the first attempt wrote
+        nothing."""
         while True:
             result = op.result_of(await self._space.write(op, deadline))
             if result.boxed[0] is not None:

@@ -40,8 +40,8 @@ class LeaderProbe:
     async def _probe(self) -> None:
         self._is_probing = True
         while self._listeners:
-            # Check the links too: one that drops large packets lets this small read pass, but not a watch's
-            # changes.
+            # Check the network links too. A link that drops large packets lets this small read pass, but not
+            # a watch's changes.
             if self._view.loses_data or not await self._finds_leader(self._runtime.now() + LEADERLESS_S):
                 listeners, self._listeners = self._listeners, {}
                 for on_lost in listeners.values():
@@ -57,7 +57,8 @@ class LeaderProbe:
                 return True
             except KvError:
                 if self._runtime.now() >= deadline:
-                    # Reads also wait while a large entry is applied, which is no reason to end a stream.
+                    # The read may have timed out only because a large log entry is being applied. That is no
+                    # reason to end a stream, so check directly whether the leader is reachable.
                     return await self._view.reaches_leader(self._space.shard)
                 await sleep(self._runtime, min(PROBE_S, deadline - self._runtime.now()))
             else:

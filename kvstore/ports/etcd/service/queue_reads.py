@@ -27,7 +27,8 @@ class QueueReads:
         self._line = line
         self._ranges = Ranges(backend, space)
         self._next: dict[Range, Promise[Found] | None] = {}
-        """For each queue that is being read, the next read, if a waiter has asked for one."""
+        """For each queue that is being read now: the promise of the following read, or None if no waiter has
+        asked for another read yet."""
 
     def read(self, context: Context, key: bytes, range_end: bytes) -> Promise[Found]:
         """Returns the keys without values, oldest first, from a read that begins after this call. `context`

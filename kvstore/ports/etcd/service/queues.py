@@ -61,8 +61,9 @@ class Queues:
             require_write(context.caller, *_range_of(name))
             lease = (await self._leases.grant(step, DEFAULT_TTL_S)).number
         key = b"%b/%x" % (name, lease)
-        # An existing key keeps its place but is written again. That cancels the withdrawal of an earlier
-        # call, which could otherwise arrive late and delete the key of a holder.
+        # If the key exists already, it keeps its place in the queue, but is written again. Its new revision
+        # makes the `_withdrawal` of an earlier call fail, which could otherwise arrive late and delete the
+        # key while this call holds the lock.
         join: list[tree.Tree] = [Put(key, value, lease), Range(key)]
         joined = await self._keys.run(step, Txn([_is_empty(name)], join, join))
         mine = KeyValue(*joined.response.responses[1].rows[0])
@@ -162,8 +163,9 @@ def _is_kept(place: Place) -> Compare:
 
 
 def _withdrawal(name: bytes, mine: KeyValue) -> Txn:
-    """Deletes a contender's key, unless another call with the same lease may hold the lock through it: a
-    later call that has rewritten the key, or an earlier one if the key is first in the queue."""
+    """Returns a Txn that deletes a contender's key. Calls with the same lease share one key, so the key stays
+    if another call may hold the lock. That is so if a later call has rewritten the key, or if an earlier call
+    created it and it is first in the queue."""
     leave: tree.Tree = Delete(mine.key)
     if mine.version > 1:
         is_first = Compare(*_range_of(name), tree.CREATE, tree.GREATER, mine.create_revision - 1)

@@ -55,7 +55,7 @@ class RangeCursor:
                 self._note()
                 return []
         room = request.limit - self._row_count
-        # A page has one row beyond its limit, which shows whether there are more.
+        # A page includes one row more than its limit, if there is one. That row shows that the range goes on.
         limit = max(room, 1) if request.limit > 0 else 0
         wanted = replace(request, key=self._rest, limit=limit, count_only=only_counts)
         page = await ranges.page(wanted, self._revision, reading.deadline)

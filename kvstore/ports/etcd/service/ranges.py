@@ -30,8 +30,9 @@ KEYS_MAX: Final = 1 << 20
 SORTED_AT_ONCE: Final = 10_000
 REVISIONS_PER_KEY: Final = 10
 REVISIONS_MIN: Final = 10_000
-"""A count is updated from the change log if it is at most `REVISIONS_MIN` revisions old, or at most
-`REVISIONS_PER_KEY` for each of its keys. For an older one, reading the keys is likely to be quicker."""
+"""A cached key count of a range is brought up to date from the change log if it is at most `REVISIONS_MIN`
+revisions old, or at most `REVISIONS_PER_KEY` times its number of keys. If it is older, counting the keys
+again is likely to be quicker."""
 
 
 class Found(Struct, frozen=True):
@@ -50,11 +51,12 @@ class Ranges:
         self._backend = backend
         self._space = space
         self._counts: dict[tuple[int, bytes, bytes], int] = {}
-        """Caches the key counts of recent long ranges and of their unread rests, by revision, key and range
-        end. Every answer includes the count of its whole range, which would otherwise be recounted for each
-        concurrent client and for each page."""
+        """Caches the key counts of recent long ranges and of their remaining, unread parts, by revision, key
+        and range end. Every answer includes the count of its whole range, which would otherwise be recounted
+        for each concurrent client and for each page."""
         self._latest: dict[tuple[bytes, bytes], tuple[int, int]] = {}
-        """The revision and the result of the latest count of recent long ranges."""
+        """For each recent long range (key, range end): the revision at which its keys were last counted, and
+        that count."""
         self._bounds_bytes_max = 2 * backend.limits.key_bytes_max + 2
         self._small_bytes = min(UNQUEUED_BYTES, backend.config.etcd.answer_bytes_max)
 
@@ -63,15 +65,16 @@ class Ranges:
         return _bytes_of(rows) <= self._small_bytes
 
     def complete_if_small(self, request: Range, first: RangeResponse) -> Found | None:
-        """Like `complete`, if the first page is the whole range and is small."""
+        """Does the work of `complete` if the first page is small and holds the whole range. Otherwise returns
+        None."""
         if first.rest is not None or not self.is_small(first.rows):
             return None
         rows, has_more = selection.finish(request, first.rows)
         return Found(first.revision, rows, first.count, has_more)
 
     async def complete(self, request: Range, first: RangeResponse, reading: Reading) -> Found:
-        """Adds the rows to what `reading` holds. Raises: TooLarge, Overloaded, MustWait, or the error of a
-        read."""
+        """Reads the rest of a range after its `first` page, and charges the rows' memory to `reading`.
+        Raises: TooLarge, Overloaded, MustWait, or the error of a read."""
         revision = request.revision if request.revision > 0 else first.revision
         rows, count, rest, may_derive = list(first.rows), first.count, first.rest, True
         self._hold(reading, _bytes_of(rows), len(rows))
@@ -98,7 +101,8 @@ class Ranges:
         return Found(first.revision, rows, count, has_more)
 
     def note(self, request: Range, revision: int, count: int, last: bytes | None, row_count: int) -> None:
-        """Remembers the count of a long range. `last` is the last key of an answer that has more."""
+        """Caches the key count of a long range. If the answer stopped before the end of the range, `last` is
+        its last key."""
         key, range_end = request.key, request.range_end
         # Never cache a count of 0: a restore may add keys to an empty shard without raising its revision.
         if not count or len(key + range_end) > self._bounds_bytes_max:
@@ -111,8 +115,8 @@ class Ranges:
             _remember(self._counts, (revision, last + b"\x00", range_end), count - row_count)
 
     async def known_count(self, request: Range, revision: int, reading: Reading) -> int | None:
-        """Returns the count of a range if that needs no reading of its keys: it is remembered, or follows
-        from an earlier one and the changes since."""
+        """Returns the key count of a range if it is cached, or can be computed from an earlier count and the
+        changes since. Returns None if the keys must be read."""
         key, range_end = request.key, request.range_end
         known = self._counts.get((revision, key, range_end))
         if known is not None or (key, range_end) not in self._latest:

@@ -21,7 +21,7 @@ READ_S_MAX: Final = 300.0
 """Limits a whole read, including its time in the queue. Each wait for the shard has `timeouts.request_s`."""
 RUNNING_MAX: Final = 4
 SMALL_BYTES: Final = 1 << 16
-"""An answer up to this size never waits for its client."""
+"""An answer up to this size is built even if its client is slow to read earlier answers."""
 POLL_S: Final = 0.02
 """A short queue is checked this often for clients that have caught up or disconnected."""
 
@@ -33,7 +33,7 @@ class Client(Protocol):
 
     @property
     def has_room(self) -> bool:
-        """Whether so little waits to be sent that a large answer may be added."""
+        """Whether the backlog of unsent bytes is small enough to add a large answer."""
 
 
 class MustWait(Exception):
@@ -105,7 +105,8 @@ class Reading:
         self._ends_s = backend.runtime.now() + max(READ_S_MAX, self._request_s)
         self._page_count = 0
         self.may_wait = True
-        """False for a request that cannot begin again, because it writes."""
+        """False for a request that writes. A request that waits in line must start over afterwards, which a
+        write cannot do."""
         self.byte_count = 0
         """The bytes of the keys and values read so far."""
         self.held = AnswerBytes(backend.answers)
@@ -156,7 +157,7 @@ class Reading:
             await self.sleep()
 
     def after_page(self) -> None:
-        """Call this once the page is counted. Raises: MustWait."""
+        """Call this after adding a page's size to `byte_count`. Raises: MustWait."""
         if self.byte_count > SMALL_BYTES:
             self._claim(is_long=False)
 
@@ -175,8 +176,8 @@ class Reading:
             await self.wait()
 
     def _claim(self, *, is_long: bool) -> None:
-        """Takes a place among the large reads, or raises MustWait. A short read needs none while memory is
-        plentiful."""
+        """Registers this read as one of the running large reads, or raises MustWait if it has to queue. A
+        short read skips this while memory is plentiful."""
         backend = self._backend
         is_plentiful = self.has_room and backend.answers.held_bytes < backend.limits.answers_bytes_max // 4
         if self.may_wait and (is_long or not is_plentiful) and not self._line.try_enter(self):

@@ -19,7 +19,8 @@ WAIT_S: Final = 0.04
 FULL_COUNT: Final = 16
 """Once this many renewals wait, they are sent at once."""
 PAUSE_S: Final = 1.0
-"""If a wait has gathered no second renewal, renewals are sent without waiting for this long."""
+"""If a renewal was delayed and no other joined it, delaying does not pay. Renewals are then sent at once for
+this long."""
 
 
 class Renewals(Generic[T]):

@@ -1,4 +1,5 @@
-"""Sets etcd's keys back, for `kvctl backup restore --etcd`. This works without the etcd port."""
+"""Restores etcd's keys to an earlier state, for `kvctl backup restore --etcd`. This works without the etcd
+port."""
 
 from __future__ import annotations
 

@@ -265,7 +265,8 @@ class Watch:
         self.tail.begin(revision, newest)
 
     def shows_prev(self, event: Event) -> bool:
-        """Whether to send the previous value. For an event at the compaction floor it counts as compacted."""
+        """Whether to send the previous value. If the history is compacted up to the event's revision, the
+        previous value counts as compacted too, and is left out."""
         return self.wanted.has_prev and event.prev is not None and event.revision > self._floor
 
     def send_progress(self) -> None:

@@ -10,7 +10,8 @@ FRAME_BYTES_MAX: Final = 16_384
 """HTTP/2's default limit of a frame's payload. The node keeps to it in both directions."""
 FIRST_WINDOW_BYTES: Final = 65_535
 LARGEST: Final = (1 << 31) - 1
-"""The largest stream id and the largest window. As a mask, it clears the reserved bit before either."""
+"""The largest stream id and the largest window. As a mask, it clears the reserved bit that precedes both
+fields in a frame."""
 
 # Frame types.
 DATA, HEADERS, PRIORITY, RST_STREAM, SETTINGS = range(5)

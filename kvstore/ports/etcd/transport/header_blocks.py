@@ -1,7 +1,7 @@
 """HTTP/2's compressed headers (HPACK, RFC 7541).
 
-`hpack` encodes, and has the Huffman code and the static table. The loop over a request's fields is here,
-because `hpack`'s own takes longer than reading a key does.
+The package `hpack` supplies the encoder, the Huffman code and the static table. The decoder is written here,
+because that of `hpack` takes longer than reading a key does.
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ _KNOWN_BLOCKS: Final = 16
 _KNOWN_BLOCK_BYTES: Final = 32
 _SHORT_BYTES: Final = 7
 _decode_short = lru_cache(1024)(decode_huffman)
-"""Caches the decoding of short values, mainly `grpc-timeout`, which varies among few. Tokens are too long to
-get into this cache."""
+"""Caches the decoding of short values, mainly `grpc-timeout`, which has few distinct values. Tokens are too
+long to get into this cache."""
 
 
 def encode(*fields: tuple[bytes, bytes]) -> bytes:
@@ -45,7 +45,8 @@ class BlockDecoder:
         self._table_bytes = 0
         self._table_bytes_max = TABLE_BYTES_MAX
         self._known: dict[bytes, tuple[dict[bytes, bytes], int]] = {}
-        """Short blocks, decoded with the current table. Each change of the table begins a new dictionary."""
+        """Caches the decoded form of short blocks. It is valid only for the current table, so each change of
+        the table replaces it by an empty dictionary."""
 
     def decode(self, block: bytes) -> tuple[dict[bytes, bytes], int]:
         """Return the last value of each name, which the caller must not change, and the size of all fields.

@@ -163,8 +163,9 @@ class _Channel:
         self.call.abandon(status.CANCELLED)
 
     def on_end_of_input(self) -> None:
-        """Give the call the ordinary time to answer. A closed connection cannot be told from a half-closed
-        one, whose client still waits for the answer."""
+        """Handle the end of the client's input. The client may have gone, or may have closed only its sending
+        side and still wait for the answer. The two look alike, so an ordinary call gets the usual time to
+        answer. An open-ended call, such as a watch, is cancelled."""
         call, request_s = self.call, self._port.request_s
         if call.method.is_open_ended:
             call.fail(Status(status.CANCELLED, "context canceled"))

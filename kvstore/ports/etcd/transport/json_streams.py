@@ -84,7 +84,8 @@ class JsonStream:
         self._give_up()
 
     def _give_up(self) -> None:
-        """Tell the handler in the next turn of the event loop, because this may run inside another call."""
+        """Abandon the request. Its handler is told only in the next turn of the event loop, because this may
+        run inside another call."""
         request, self._request = self._request, None
         self._runtime.call_soon(self._tell_handler, request)
 

@@ -18,7 +18,7 @@ from kvstore.ports.etcd.transport.metadata import credentials_of
 from kvstore.store.etcd.queries import EtcdState
 
 READS_S: Final = 2.0
-"""The time for the reads of one probe."""
+"""All reads of one health probe together may take this long."""
 _NO_STORE: Final = b"Cache-Control: no-store\r\n"
 _TEXT: Final = b"Content-Type: text/plain; charset=utf-8\r\nX-Content-Type-Options: nosniff\r\n" + _NO_STORE
 

@@ -23,7 +23,8 @@ class Kind(Enum):
 
 
 class Route(IntFlag):
-    """Marks a stored message as one of SPUBLISH or as a keyspace notification. The values are on disk."""
+    """Marks a stored message as sent by SPUBLISH, or as a keyspace notification. The values are stored on
+    disk, so they must not change."""
 
     SHARD = 1
     KEYSPACE = 2

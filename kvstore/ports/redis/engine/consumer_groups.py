@@ -32,8 +32,9 @@ PURGED_MAX: Final = 200
 _PURGING_BYTES_MAX: Final = 256 << 10
 """A MULTI or script that has written this much skips the cleanup of deleted consumers, to stay in limits."""
 _JUMP_MS: Final = 2000
-"""A restore can make the shard's clock jump ahead, which must not count as consumers' idle time. A gain of
-this much on the wall clock, between two writes of a consumer group, is taken for such a jump."""
+"""A restore can make the shard's clock jump ahead, which must not count as consumers' idle time. A jump is
+assumed if, between two writes of a consumer group, the shard's clock has advanced this much more than the
+wall clock."""
 _OPEN_CONSUMERS_MAX: Final = 256
 _PAGE_ENTRIES: Final = 500
 _NUMBER_BYTES: Final = 6

@@ -108,7 +108,8 @@ class Database:
         self.has_run_script = False
         """True once the current MULTI has run a script."""
         self.is_read_only = False
-        """True on a standby and behind a write barrier, where expired keys are hidden but not deleted."""
+        """True on a standby and on a cluster that a switchover has closed to writes. There, expired keys are
+        hidden but not deleted."""
         self.keeps_scripts = True
         """True only for database 0, which stores the loaded scripts."""
         self.attached_scripts: dict[bytes, bytes] = {}
@@ -118,7 +119,8 @@ class Database:
         self.work = 0
         self.freed_work = 0
         """The work spent in this Raft log entry on deleting B+ tree pages left over by commands like LTRIM.
-        That cleanup stops at `tree.FREED_WORK_MAX`. Each tree edit lowers this, so the cleanup keeps up."""
+        That cleanup stops at `tree.FREED_WORK_MAX`. Each tree edit lowers this counter, which allows more
+        cleanup, so that the cleanup keeps up with the edits."""
         self.written_bytes = 0
         self._counted_bytes: dict[bytes, int] = {}
         """For each written key, the bytes that it has added to `written_bytes`."""
@@ -129,7 +131,8 @@ class Database:
     def find(self, name: bytes, is_brief: bool = False) -> Record | None:
         """Returns a key's record, whose value starts with its `Kind`. Deletes the key if it has expired.
 
-        With `is_brief` the value may be cut short, and is good only for its `Kind`, `drop` and `replace`."""
+        With `is_brief` the value may be cut short, so use it only to read its `Kind`, or to pass it to `drop`
+        or `replace`."""
         key = layout.key_of(name)
         record = self.records.get(key, is_brief)
         if record is None:

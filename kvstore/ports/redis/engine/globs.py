@@ -10,8 +10,8 @@ from kvstore.ports.redis.engine.replies import TooLarge
 
 PATTERN_BYTES_MAX: Final = 1024
 _PREFIX: Final = re.compile(rb"[^*?\[\\]{0,128}")
-"""Matches the part of a pattern before its first wildcard. It is cut at 128 bytes, because a name needs one
-lookup for each length in use."""
+"""Matches the part of a pattern before its first wildcard. It is cut at 128 bytes, because `PatternIndex`
+looks a name up once for each distinct prefix length."""
 
 
 class PatternIndex:

@@ -133,8 +133,9 @@ class NotifyingDatabase(Database):
         return existed
 
     def drop_expired(self, name: bytes, value: bytes) -> None:
-        # The replicas also delete expired keys by themselves, and send `expired` then. Reading this key makes
-        # our commit conflict with such a deletion, so that the event is sent only once.
+        # Deletes an expired key. The replicas also delete expired keys by themselves, and send `expired`
+        # then. Reading this key makes our commit conflict with such a deletion, so that the event is sent
+        # only once.
         self.records.get(layout.key_of(name))
         before, self._before = self._before, None
         super().drop_expired(name, value)

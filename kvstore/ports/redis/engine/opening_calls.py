@@ -22,7 +22,8 @@ from kvstore.ports.redis.engine.lua_messages import Run
 _READ_BYTES_MAX: Final = 4096
 """Only this much of a source is read, because that is done on the event loop."""
 _GLOBALS: Final = (b"redis", b"KEYS", b"ARGV", b"tonumber")
-"""The forms mean something else once a local variable has one of these names."""
+"""The recognized statements rely on these global names. Parsing stops at a local variable that hides one of
+them."""
 
 _OPERAND: Final = re.compile(
     rb"""'[^'\\]*+' | "[^"\\]*+" | (?:KEYS|ARGV)\[[1-9]\d{0,3}\] | (?:0|-?[1-9]\d{0,13})\b | [A-Za-z_]\w*+""",
@@ -76,7 +77,8 @@ def find(source: bytes) -> OpeningCalls:
 
 
 def commands_of(calls: OpeningCalls, run: Run) -> Iterator[list[bytes]]:
-    """Fills in the keys and arguments of `run`. Stops before a call that lacks one, since Lua refuses it."""
+    """Yields the calls as commands, with the keys and arguments of `run` filled in. Stops before a call that
+    uses a missing key or argument, because that call fails in Lua."""
     given = run.arguments, run.keys
     for call in calls:
         try:
@@ -87,7 +89,8 @@ def commands_of(calls: OpeningCalls, run: Run) -> Iterator[list[bytes]]:
 
 
 def _operand(text: bytes, variables: dict[bytes, _Operand | None]) -> _Operand | None:
-    """Returns None if only running the script would show the value."""
+    """Parses an operand into a constant, or a reference to `KEYS` or `ARGV`. Returns None if its value is
+    known only when the script runs."""
     if text[0] in b"'\"":
         return text[1:-1]
     if text.endswith(b"]"):

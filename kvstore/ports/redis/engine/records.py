@@ -47,7 +47,8 @@ class Records(Protocol):
 
     def publish(self, channel: bytes, message: bytes, route: int = 0, /) -> int:
         """Sends the message once the writes are committed. Returns the number of subscribers on the client's
-        node. PUBLISH replies with it only below feature level 3, and otherwise counts those of all nodes."""
+        node. Below feature level 3, that number is PUBLISH's reply. From level 3 on, PUBLISH counts the
+        subscribers of all nodes instead."""
 
     def notify(self, name: bytes, event: bytes, route: int, /) -> None:
         """Sends a keyspace notification for `name` after the commit, in order with published messages."""

@@ -88,7 +88,8 @@ class Parser:
         self._length = 0
         self.missing_bytes = 0
         self._pieces = bytearray()
-        """The bytes so far of a partly received argument, which has `_length` and lacks `missing_bytes`."""
+        """The bytes received so far of an incomplete argument. Its full size is `_length`, and
+        `missing_bytes` are still to come."""
         self.command_bytes = 0
         """The size of the command that `take` has returned or is reading."""
 

@@ -26,7 +26,8 @@ _RANK_BITS: Final = 50
 _HEADER_BYTES: Final = 16
 _DENSE_BYTES: Final = _HEADER_BYTES + REGISTERS * 6 // 8
 _LONGEST_SPARSE: Final = 3000
-"""Redis' default for `hll-sparse-max-bytes`."""
+"""A sketch that would be longer than this in the sparse encoding is stored dense. This is Redis' default for
+`hll-sparse-max-bytes`."""
 _CORRUPTED: Final = "INVALIDOBJ Corrupted HLL object detected"
 
 _BASE64: Final = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/"

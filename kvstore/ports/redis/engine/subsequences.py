@@ -1,4 +1,4 @@
-"""Finds the longest common subsequence of two strings, and among several the same one as Redis.
+"""Finds the longest common subsequence of two strings. If there are several, it picks the same one as Redis.
 
 The usual table has a row for each byte of `a` and a column for each byte of `b`. Here a row is one integer,
 whose bits mark the columns where the length grows, and a few operations on it give the next row (Hyyrö,

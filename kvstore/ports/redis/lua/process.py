@@ -31,7 +31,8 @@ from kvstore.ports.redis.lua.frames import LENGTH_BYTES, Log, Ready, frame
 log = logging.getLogger("kvstore.lua.process")
 
 _QUICK_ANSWER_MS: Final = 1
-"""The node blocks up to this long for Lua's answer, which usually beats a round of the event loop."""
+"""The node blocks up to this long for Lua's answer, because that is usually quicker than a turn of the event
+loop."""
 _BLOCKING_S_MAX: Final = 0.004
 """After blocking the event loop for this long, the node waits for the Lua process asynchronously."""
 _FRAME_BYTES_MAX: Final = 9 << 20

@@ -49,7 +49,8 @@ class Sandbox:
         self._compiled: dict[bytes, tuple[Any, bytes]] = {}
         self._compiled_bytes = 0
         self._answered: list[tuple[RedisCall, bytes]] = []
-        """The calls that the node has run already and the script has yet to make, the next one last."""
+        """The calls that the node has run ahead of the script, with their replies. They are in reverse order,
+        so the script's next call is at the end."""
         self._lua = lua = LuaRuntime(
             encoding=None,
             register_eval=False,

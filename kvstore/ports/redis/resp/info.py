@@ -125,7 +125,8 @@ def _command_stats(port: RedisPort) -> Fields:
 
 def _replication(port: RedisPort) -> Fields:
     """Returns INFO's replication fields. A standby cluster reports itself as a replica, without an offset.
-    So does a source that a switchover has closed, because load balancers send writes to any master."""
+    So does a cluster that a switchover has closed to writes, because load balancers send writes to any
+    master."""
     standby, target = port.backend.view.standby(), port.backend.view.switches_to()
     if not standby and not target:
         return {"role": "master"}

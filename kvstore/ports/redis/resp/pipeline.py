@@ -130,7 +130,8 @@ class CommandQueue:
         return True
 
     def take_shareable(self) -> list[bytes] | None:
-        """If the queue holds just one command, and that may share a pipeline, remove and return it."""
+        """If the queue holds just one command, and it may share a pipeline with commands of other
+        connections, remove and return it."""
         database = self._connection.database
         if len(self._replies) != 1 or self._byte_count > SMALL_BYTES or database == NATIVE_DB:
             return None

@@ -51,13 +51,13 @@ class Subscriber:
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in Kind}
         self.count = 0
         self._local: dict[bytes, float] = {}
-        """The subscribed Sentinel channels that so far get only this node's own announcements and no
-        published messages, each with the time of its SUBSCRIBE."""
+        """The subscribed Sentinel channels that are still *local*, each with the time of its SUBSCRIBE. A
+        local subscription gets this node's own announcements, but no published messages yet."""
         self._is_joining = False
         self._starts: Starts | None = None
         self._left_s: OrderedDict[tuple[Kind, bytes], float] = OrderedDict()
-        """When recent subscriptions ended, oldest first. A time is kept as long as a SUBSCRIBE that arrived
-        before it may still be queued."""
+        """When recent subscriptions ended, oldest first. An entry is kept for as long as a SUBSCRIBE that
+        arrived before that end may still be queued."""
 
     @property
     def protocol(self) -> int:
@@ -102,8 +102,8 @@ class Subscriber:
         return starts.at(began_s)
 
     def add(self, kind: Kind, name: bytes, after: Revisions | None) -> None:
-        """Subscribes from the revisions `after` on. Without them, only this node's announcements arrive until
-        `_join` has found the start."""
+        """Subscribes to the messages published after the revisions `after`. If `after` is None, only this
+        node's Sentinel announcements arrive, until `_join` has found the revisions to start from."""
         if name not in self.names[kind]:
             if kind is Kind.CHANNEL and name == SWITCH:
                 self._connection.port.master.want()
@@ -172,7 +172,8 @@ class Subscriber:
 
     async def _join(self, joined: Promise[None]) -> None:
         """Makes the local subscriptions get published messages too, if the user has the grant for that. It
-        keeps trying in an outage, because Sentinel's clients must stay subscribed just then."""
+        keeps trying in an outage, because Sentinel's clients must stay subscribed during an outage in
+        particular."""
         if self._is_joining:
             return
         connection, port = self._connection, self._connection.port

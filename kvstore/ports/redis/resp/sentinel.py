@@ -1,5 +1,5 @@
-"""The command SENTINEL and its announcements. This node answers alone; `service/master.py` chooses the
-master."""
+"""The command SENTINEL and its announcements. This node answers without asking other nodes, and
+`service/master.py` chooses the master."""
 
 from __future__ import annotations
 
@@ -22,7 +22,8 @@ CHANNELS: Final = frozenset(
     b"+switch-master +sdown -sdown +odown -odown +sentinel +slave +reboot +slave-reconf-done "
     b"+replica-reconf-done".split()
 )
-"""The channels to which Sentinel's clients subscribe. That needs neither a grant nor a majority."""
+"""The channels to which Sentinel's clients subscribe. Subscribing to them needs no grant, and works even if
+the cluster has no majority."""
 
 
 @handles("sentinel|get-master-addr-by-name")
@@ -76,7 +77,8 @@ def announce(port: RedisPort, old: NodeId, new: NodeId) -> None:
         for text in texts if subscriber.count else ():
             if SWITCH in subscriber.names[Kind.CHANNEL]:
                 subscriber.on_message(encode(Push([b"message", SWITCH, text]), connection.protocol))
-            # Lettuce listens with this pattern. Other programs expect only their own messages from it.
+            # The Java client Lettuce listens for Sentinel's announcements with the pattern `*`. Other clients
+            # with that pattern expect only published messages, so they get no announcement.
             if b"*" in subscriber.names[Kind.PATTERN] and b"Lettuce" in connection.labels["lib-name"]:
                 subscriber.on_message(encode(Push([b"pmessage", b"*", SWITCH, text]), connection.protocol))
 

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from kvstore.ports.redis.resp.port import RedisPort
 
 CONNECTIONS_MIN: Final = 4
-"""Commands share pipelines only from this many connections on. With fewer, gathering them costs more than it
-saves."""
+"""Commands share pipelines only if there are at least this many connections. With fewer, gathering them costs
+more than it saves."""
 SMALL_BYTES: Final = 800
 """Only a command up to this size may share a pipeline. It is within the lowest possible
 `redis.write_bytes_max`."""
@@ -56,7 +56,8 @@ class ShareableCommand(msgspec.Struct, frozen=True):
 
 
 def shareable_commands(port: RedisPort) -> dict[bytes, ShareableCommand]:
-    """Returns the shareable commands by name, in lower and in upper case. Reads do not wait for writes."""
+    """Returns the shareable commands by name, in lower and in upper case. Reads and writes are gathered
+    separately, so that reads do not wait for writes."""
     gatherers = [Gatherer(port.backend.runtime, partial(_send_all, port), GATHER_S) for _ in range(2)]
     reads, writes = (Waves[Single](each, each.add) for each in gatherers)
     shareable = {}

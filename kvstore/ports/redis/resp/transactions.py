@@ -51,11 +51,13 @@ class Transaction:
         self.watches: dict[tuple[int, bytes], int] = {}
         """The shard's revision at the time of each WATCH, by database and key."""
         self.is_watch_broken = False
-        """A WATCH returned an error. EXEC must abort: the client may have sent it before seeing that."""
+        """True if a WATCH returned an error. EXEC must then abort, because the client may have sent EXEC
+        before it saw the error."""
         self.byte_count = 0
 
     def on_refused(self, name: bytes, error: CommandError) -> Reply:
-        """Note that a command was refused, and return its error reply. An oversized one has no `name`."""
+        """Note that a command was refused, and return its error reply. For an oversized command, `name` is
+        empty."""
         if name == b"exec":
             self.clear()
             return Error(b"%b: %b" % (_DISCARDED.encode(), error.reply.text.removeprefix(b"ERR ")))

@@ -1,4 +1,5 @@
-"""WAIT and WAITAOF. A replica syncs before it acknowledges, so both count the same replicas."""
+"""WAIT and WAITAOF. A replica syncs a write to disk before it acknowledges it, so both commands count the
+same replicas."""
 
 from __future__ import annotations
 

@@ -94,7 +94,8 @@ class _Journal:
 
     def reply_to(self, request: SubscribersRequest) -> SubscribersReply:
         # A peer that missed changes which `_compact` has dropped must copy the subscriber counts from the
-        # start. One that began copying after the last compaction has no use for those changes, and may go on.
+        # start. A peer that began copying after the last compaction does not need those changes, and may
+        # continue.
         may_go_on = request.position >= self._floor or request.floor == self._floor
         after = request.position if request.process == self.process and may_go_on else 0
         start = end = bisect_right(self._rows, after, key=itemgetter(0))
@@ -150,7 +151,8 @@ class _Wait(NamedTuple):
 
 
 class Census:
-    """Tracks all nodes' subscriber counts. `host` is None without peers. This node began at `started_s`."""
+    """Tracks all nodes' subscriber counts. `host` is None if this node has no peers. `started_s` is when this
+    node started."""
 
     def __init__(self, backend: Backend, host: Host | None, started_s: float) -> None:
         self._backend = backend

@@ -96,7 +96,8 @@ def is_admitted(caller: Caller) -> bool:
 
 
 def may_publish(caller: Caller, feature_level: int) -> bool | tuple[int, ...]:
-    """Returns whether the caller may use pub/sub, or the databases whose key events alone it is denied."""
+    """Returns whether the caller may use pub/sub. If it may, except for the keyspace notifications of some
+    databases, returns the numbers of those databases instead."""
     if caller.is_observed:
         return True
     if not caller.rights.may(PUBSUB):

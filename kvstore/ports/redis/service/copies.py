@@ -26,15 +26,16 @@ class Copies:
     async def wait(
         self, databases: Collection[int], wanted: int, deadline: float, is_waiting: Callable[[], bool]
     ) -> int:
-        """Waits until `wanted` voters besides one have all writes that these databases have acknowledged so
-        far, or until the deadline. Returns how many are known to have them."""
+        """Waits until `wanted` + 1 voters have all writes that these databases have acknowledged so far, or
+        until the deadline. Returns how many voters are known to have them, less one: Redis does not count the
+        master."""
         runtime, view, pause_s = self._backend.runtime, self._backend.view, FIRST_PAUSE_S
         goals: dict[tuple[ShardId, Term], int] = {}
         leaders: dict[ShardId, LedShard] = {}
 
         def count_in(shard: ShardId) -> int:
-            # An acknowledged write is on a majority. If the number of voters is even, assume one fewer, since
-            # one may have been added after the write.
+            # An acknowledged write is on a majority. If the number of voters is even, assume one voter fewer,
+            # since a voter may have been added after the write.
             count = max(0, view.voter_count(shard) - 1) // 2
             if (led := leaders.get(shard)) and led.term >= view.term_of(shard):
                 matches = dict(led.matches)
@@ -58,9 +59,9 @@ class Copies:
         return sorted({router.shard_of(prefix_of(each)) for each in databases})
 
     async def _ask(self, deadline: float) -> dict[ShardId, LedShard]:
-        """Returns the leaders' reports from the next round of questions, which all waiting clients share. The
-        round under way is not used, since it may have begun before the write. Returns nothing at the
-        deadline."""
+        """Returns the leaders' reports from the next poll of the leaders, which all waiting clients share. A
+        poll that is under way is not used, since it may have begun before the client's write. Returns an
+        empty dict at the deadline."""
         runtime, found = self._backend.runtime, Promise[dict[ShardId, LedShard]]()
         self._next = self._next or Promise()
         self._next.on_done(lambda answered: found.resolve(answered.result()))

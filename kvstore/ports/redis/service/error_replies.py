@@ -31,7 +31,7 @@ def reply_for(error: BaseException) -> bytes:
 
 
 def outcome_of(reply: bytes) -> str:
-    """Returns the outcome for the audit line of a command. An empty reply stands for none."""
+    """Returns the outcome for the audit line of a command. An empty `reply` means that no reply arrived."""
     if not reply or reply.startswith(b"-ERR outcome unknown"):
         return UNKNOWN
     if reply.startswith(b"-ERR only databases"):

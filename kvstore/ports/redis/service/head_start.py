@@ -1,4 +1,5 @@
-"""Saves round trips to the Lua process, by running a script's opening calls before Lua starts the script.
+"""Saves round trips to the Lua process, by running the `redis.call`s at the start of a script (its *opening
+calls*) before Lua starts the script.
 
 These calls are certain, not guessed, so nothing has to be undone. Lua then runs the whole script unchanged,
 and takes their replies from the request.
@@ -17,19 +18,23 @@ from kvstore.ports.redis.engine import opening_calls
 from kvstore.ports.redis.engine.lua_messages import Finished, LuaAnswer, LuaRequest, RedisCall, Resume, Run
 
 _AHEAD_BYTES_MAX: Final = 64 << 10
-"""A call is left to Lua if its command, with the earlier commands and replies, is larger than this."""
+"""A call is not run ahead of the script if its command, together with the earlier commands and replies, is
+larger than this."""
 _KNOWN_SCRIPTS_MAX: Final = 256
 _KNOWN_BYTES_MAX: Final = 4 << 20
-"""All scripts are forgotten when there are more, or when their sources are larger together."""
+"""The cache of scripts' opening calls is cleared when it exceeds its limit on the number of scripts, or this
+total size of their sources."""
 
 
 class HeadStart:
-    """Stands before an interpreter's `ask`, and gives the same answers."""
+    """Wraps an interpreter's `ask`. It gives the same answers, but produces a script's opening calls itself,
+    without asking Lua."""
 
     def __init__(self, ask: Callable[[LuaRequest], Promise[LuaAnswer]]) -> None:
         self._ask = ask
         self._known: dict[bytes, opening_calls.OpeningCalls] = {}
-        """The opening calls by source. A script must have run once, which proves that it compiles."""
+        """The opening calls of each script, by its source. A script is added only after it has run once,
+        which proves that it compiles."""
         self._known_bytes = 0
         self._steps: Generator[RedisCall | Run, bytes, None] | None = None
         """Not None while a script's opening calls run."""
@@ -61,7 +66,8 @@ class HeadStart:
 
 
 def _steps_of(run: Run, calls: opening_calls.OpeningCalls) -> Generator[RedisCall | Run, bytes, None]:
-    """Yields each opening call and receives its reply. At last it yields the request for Lua."""
+    """Yields each opening call and receives its reply. Finally it yields the `Run` request for Lua, which
+    includes those replies."""
     answered, byte_count = [], 0
     for words in opening_calls.commands_of(calls, run):
         byte_count += sum(map(len, words))

@@ -19,8 +19,8 @@ AGE_S_MAX: Final = 1.0
 so that a large database is recounted less often."""
 KEYS_PER_S: Final = 5000
 REREAD_KEYS_MAX: Final = 10_000
-"""`INFO keyspace` does not read a database with more keys again while its cached count is valid. It takes the
-number of keys from the key index, and the figures about TTLs from the cache."""
+"""If a database has more keys than this, `INFO keyspace` does not scan it again while its cached count is
+valid. INFO then takes the number of keys from the key index, and the figures about TTLs from the cache."""
 WAIT_S_MAX: Final = 0.25
 """INFO without arguments uses the old key count once a recount has been running this long."""
 SKIPPED_MAX: Final = 10_000
@@ -35,7 +35,8 @@ class KeyCount(NamedTuple):
     expires: int
     average_ttl_ms: int
     page_count: int
-    """How many pages the figures about TTLs took. It is 0 if they come from the cache."""
+    """How many pages were read to compute the figures about TTLs. It is 0 if those figures come from the
+    cache."""
 
 
 class KeyCounts:
@@ -94,7 +95,8 @@ class KeyCounts:
         found = found or await self._read(database, _SEGMENTS, None, is_wanted)
         if found is not None and found.page_count:
             self.last[database] = found
-            # A page that comes from the key index counts more keys than it reads.
+            # The count is cached for longer the more keys were read. Estimate that number from the pages,
+            # because a page that uses the key index counts more keys than it reads.
             read_max = found.page_count * PAGE_KEYS_MAX
             read_count = max(min(found.keys, read_max), read_max - PAGE_KEYS_MAX)
             self._good_until_s[database] = self._runtime.now() + AGE_S_MAX + read_count / KEYS_PER_S

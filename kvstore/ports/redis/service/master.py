@@ -1,9 +1,12 @@
-"""Chooses the machine that all nodes name to Sentinel's clients as the *master*.
+"""Chooses the machine that all nodes report to Sentinel's clients as the *master*.
 
 Every node serves every command, so the choice is only a hint and needs no consensus. But the nodes should
-agree: a client of a frozen node moves only when another node announces that this one was replaced. So the
-nodes with a Redis port tell each other their fitness and their choice, and the highest epoch wins. A choice
-stays until a fitter machine exists, so nothing switches back. There is none until a client asks.
+agree, because a client of a frozen node moves only when another node announces that the frozen node was
+replaced. So the nodes with a Redis port tell each other their `Fitness` and their choice. Choices are
+numbered by an *epoch*, and the highest epoch wins.
+
+The master changes only when a fitter machine exists, so a recovered machine does not take the role back. No
+master is chosen until a client asks for one.
 """
 
 from __future__ import annotations
@@ -36,15 +39,16 @@ class Fitness(IntEnum):
 
     CUT_OFF = 0
     SILENT = 1
-    """The machine is not heard. That ranks above CUT_OFF: if this node is cut off, such a machine may be with
-    the majority."""
+    """This node hears nothing from the machine. That ranks above CUT_OFF, because if this node is cut off, a
+    silent machine may still be connected to the majority."""
     STOPPING = 2
     UNREADY = 3
     READY = 4
 
 
 class Master:
-    """This node's view of the master. It names none before `check_periodically`, or without a `node`."""
+    """This node's view of the master. It reports no master until `check_periodically` is called, or if `node`
+    is None."""
 
     def __init__(self, backend: Backend, node: Node | None) -> None:
         self._backend = backend
@@ -59,8 +63,8 @@ class Master:
         """If no check has run by this time, the process was frozen for so long that its clients have moved to
         another node."""
         self._patience_checks = 1.5 * self._silence_s / CHECK_S
-        """How many checks a problem may last before it counts, which is longer than an election. Time is
-        counted in checks, so that a pause of this process does not look like an outage."""
+        """How many checks a problem may last before this node reacts. That is long enough for an election to
+        finish. Time is counted in checks, so that a pause of this process does not look like an outage."""
         self._unready_checks = self._patience_checks
         self._check_count = self._cut_off_checks = 0
         self._own = Fitness.CUT_OFF
@@ -78,8 +82,8 @@ class Master:
         this node is cut off."""
         self.on_switch: Callable[[NodeId, NodeId], None] = lambda old, new: None
         self.on_stranded: Callable[[float], None] = lambda since_s: None
-        """Called with a time, when the clients that have connected since then should move to another node, or
-        may already have."""
+        """A callback that takes a time. It is called when the clients that have connected since that time
+        should move to another node, or may already have moved."""
 
     def want(self) -> None:
         """Notes that a client uses Sentinel, and chooses a master if there is none yet."""
@@ -131,7 +135,8 @@ class Master:
         self._own = self._measure(node)
         self._decide()
         if not self._was_master and self._own is not Fitness.CUT_OFF:
-            # The others may have chosen this node during a silence that it has not noticed yet.
+            # This node may have lost contact without noticing it yet, and the other nodes may meanwhile have
+            # reported it as the master. So recent clients may have been sent here by Sentinel.
             self._sent_here_from_s = now_s - self._patience_checks * CHECK_S
         self._cut_off_checks = self._cut_off_checks + 1 if self._own is Fitness.CUT_OFF else 0
         if self._cut_off_checks > self._patience_checks:

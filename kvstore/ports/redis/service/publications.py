@@ -1,10 +1,11 @@
-"""Finds the messages that were published while a SUBSCRIBE waited, so that it can begin at its arrival.
+"""Finds the messages that were published while a SUBSCRIBE waited, so that the subscription can begin at the
+time when the command arrived.
 
 A subscription starts at revisions that are read from the leaders. That read may return seconds after the
 command arrived, during an election or behind other subscriptions. So each leader remembers when it proposed
-messages, and tells which it has proposed in the last so many seconds. Only durations travel, so the nodes'
-clocks need not agree. The time that the question travels makes the start later, never earlier: a subscriber
-gets no message that was acknowledged before its command arrived.
+messages, and can be asked for those of the last N seconds. Nodes exchange only durations, so their clocks
+need not agree. The request's network delay can only make the start later, so a subscriber gets no message
+that was acknowledged before its command arrived.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from kvstore.types import NodeId
 COMMITS_MAX: Final = 10_000
 """A node remembers this many commits with messages for each database."""
 ASK_S: Final = 0.25
-"""A question is repeated after this time, and then after twice as long each time."""
+"""An unanswered request to a leader is repeated after this time. The wait doubles with each repeat."""
 
 
 class Commit(NamedTuple):
@@ -79,7 +80,7 @@ class Publications:
         self._runtime = backend.runtime
         self._host = host
         self._commits: dict[int, deque[Commit]] = defaultdict(lambda: deque(maxlen=COMMITS_MAX))
-        """What this node has proposed, by database."""
+        """The commits with published messages that this node has proposed as a leader, by database."""
         self._questions = Questions[PublishedReply](last_id=int.from_bytes(backend.fresh_bytes(6)))
 
     def on_commit(self, written: Container[bytes], proposed_s: float, revision: int) -> None:
@@ -98,8 +99,8 @@ class Publications:
             self._host.post(node, Lane.CONTROL, PublishedReply(message.id, rows))
 
     async def since(self, moment_s: float, deadline: float) -> list[Commit]:
-        """Returns what the leaders have proposed after that moment, with times on this node's clock.
-        Raises `Unavailable` if a leader has not answered by the deadline."""
+        """Returns the commits with published messages that the leaders have proposed after `moment_s`, with
+        times on this node's clock. Raises `Unavailable` if a leader has not answered by the deadline."""
         host, runtime, wait_s = self._host, self._runtime, ASK_S
         replies: dict[NodeId, PublishedReply] = {}
         asked_s: dict[int, float] = {}

@@ -5,7 +5,7 @@ Channels belong to no database, but a message is stored in a record of its publi
 that continues through splits and changes of leader, and neither loses nor repeats a change.
 
 A subscription begins when its command arrived (`publications.py`). If later messages have been delivered by
-then, the tail goes back, and the other subscriptions skip what they have had.
+then, the tail rereads them, and the other subscriptions skip the messages that they have already received.
 
 `start_of` checks the permission to subscribe. The port ends a subscription whose user loses it later.
 """
@@ -45,7 +45,8 @@ HELD_BYTES_MAX: Final = 64 << 20
 """A node's subscriptions may use this much memory. Each counts as its name plus `_SUBSCRIPTION_BYTES`."""
 _SUBSCRIPTION_BYTES: Final = 400
 _PROMPT_S: Final = 0.005
-"""If the revisions are read this soon after a SUBSCRIBE, another trip to the leaders would gain nothing."""
+"""If the current revisions are read this soon after a SUBSCRIBE arrived, the subscription starts at them.
+Asking the leaders what was published in so short a time would gain nothing."""
 
 Revisions = Sequence[int]
 """One revision for each database, indexed by the database's number."""
@@ -66,7 +67,8 @@ class Subscriber(Protocol):
 
 @dataclass(slots=True)
 class _Position:
-    """How far one subscription has come. A *batch* is the messages of one revision of one database."""
+    """Records up to where one subscription has received messages. A *batch* is the messages of one revision
+    of one database."""
 
     after: list[int]
     """For each database, the revision at which the subscription began, or that of its last message."""
@@ -96,7 +98,8 @@ class Subscriptions:
         """For each database, the revision up to which its messages have been delivered to the subscribers."""
         self._counted: dict[int, object] = {}
         """The databases that may hold undelivered messages from this node's clients to its subscribers.
-        `catch_up` waits for them and removes the entry, unless a newer PUBLISH has replaced its token."""
+        Each PUBLISH stores a new marker object as the value. `catch_up` waits for the messages, and then
+        removes the entry unless its marker has changed meanwhile."""
         self._count = backend.metrics.gauge(
             "kv_redis_subscriptions", "Subscriptions to Redis channels and patterns."
         ).of()
@@ -107,8 +110,8 @@ class Subscriptions:
     # ---- subscribing -----------------------------------------------------------------------------
 
     async def start_of(self, context: Context, arrived_s: float) -> Starts:
-        """Finds where the subscriptions begin that have arrived since `arrived_s`.
-        Raises `CommandError` if it lacks permission, or a shard cannot be read."""
+        """Finds the start revisions for the SUBSCRIBEs that have arrived since `arrived_s`. Raises
+        `CommandError` if the caller lacks permission, or a shard cannot be read."""
         Checks(self._backend).check_command(context.caller, 0, [b"subscribe", b""])
         router, now = self._backend.router, self._backend.runtime.now
         read_s = now()

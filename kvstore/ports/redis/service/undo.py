@@ -1,4 +1,5 @@
-"""Sets keys of a Redis database back, for `kvctl backup restore --redis`. This works without the port."""
+"""Restores keys of a Redis database to an earlier state, for `kvctl backup restore --redis`. This works even
+if the Redis port is off."""
 
 from __future__ import annotations
 

@@ -20,8 +20,8 @@ from kvstore.types import NodeId
 
 COMMANDS_MAX: Final = 1000
 FLUSHED: Final = b"|flushed\r\n"
-"""From `levels.FLUSH_MARKS` on, this precedes the reply to a command in which a script has run FLUSHDB.
-The client's node removes it, and writes the audit line, because only that node knows the user."""
+"""From `levels.FLUSH_MARKS` on, this marker precedes the reply to a command in which a script has run
+FLUSHDB. The client's node removes it, and writes the audit line, because only that node knows the user."""
 NATIVE_DB: Final = 16
 """The number of the Redis database whose keys are the ordinary keys that the HTTP API also serves."""
 
@@ -71,7 +71,8 @@ class Pipeline(msgspec.Struct, frozen=True, array_like=True):
     protocol: Literal[2, 3]
     commands: Annotated[list[CommandOrMulti], Meta(min_length=1, max_length=COMMANDS_MAX)]
     receivers: dict[bytes, int] = {}
-    """Subscribers per channel on the client's node: PUBLISH's reply until all nodes are upgraded."""
+    """The number of subscribers of each channel on the client's node. PUBLISH replies with this number until
+    all nodes are upgraded to count across the cluster."""
     may_publish: bool | tuple[int, ...] = True
     """Whether the caller may use pub/sub channels, also from a script. From feature level 3 this may instead
     list the databases that the caller may not access: it may then use all channels except those of these

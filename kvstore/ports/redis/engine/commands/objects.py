@@ -90,7 +90,8 @@ def _estimate(database: Database, pages: Iterable[list[int]], count: int, size: 
 def _estimate_in_order(
     database: Database, sizes_between: Callable[[int, int], Iterable[list[int]]], count: int, size: int
 ) -> Work[int]:
-    """Cuts a sequence of `size` items into equal parts, and estimates each from the items in its middle."""
+    """Cuts a sequence of `size` items into equal parts, and estimates the bytes of each part from a sample in
+    its middle."""
     byte_count, parts = 0, min(count, _PLACES)
     for part in range(parts):
         start, stop = size * part // parts, size * (part + 1) // parts

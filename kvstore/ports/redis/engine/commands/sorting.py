@@ -154,7 +154,8 @@ def _number(weight: bytes | None) -> float:
 
 
 def _look_up(database: Database, pattern: bytes, element: bytes) -> bytes | None:
-    """Reads the string `prefix*suffix` or the field `prefix*suffix->field`, with the element for `*`."""
+    """Reads the string `prefix*suffix` or the field `prefix*suffix->field`, where `*` is replaced by
+    `element`."""
     if pattern == b"#":
         return element
     database.work += (len(pattern) + len(element)) // 1024

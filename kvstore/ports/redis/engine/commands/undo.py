@@ -21,14 +21,14 @@ from kvstore.ports.redis.engine.table import INTERNAL, NO_KEYS, Arguments, Comma
 NAME: Final = b"undo"
 RACED: Final = b"RACED"
 STAGE_MS: Final = 600_000
-"""A stage expires this long after its latest part."""
+"""A stage (the temporary key of a restore in parts) expires this long after its latest part was written."""
 
 _decode: Final = msgpack.Decoder(RedisChange).decode
 
 
 def undo(database: Database, arguments: Arguments) -> Work[Reply]:
-    """Applies the `RedisChange` that is its only argument. If it has a `revision`, the caller must WATCH the
-    key since then."""
+    """Applies the `RedisChange` that is its only argument. If the change has a `revision`, the caller must
+    use WATCH to ensure that the key is unchanged since that revision."""
     change = _decode(arguments[0])
     if not change.stage or change.value is not None:
         yield from _replace(database, change)

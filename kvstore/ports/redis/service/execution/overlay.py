@@ -64,11 +64,12 @@ class Overlay:
         was none. A published message adds (the key under which messages are stored, True)."""
         self._merged_to = 0
         self._merged_keys: set[bytes] = set()
-        """`merge` shrinks the undo log by dropping a command's repeated writes to one key. It has got as far
-        as the index `_merged_to`, and has met `_merged_keys` on the way."""
+        """`merge` shrinks the undo log by dropping a command's repeated writes to one key. It has processed
+        the log up to the index `_merged_to`, and `_merged_keys` are the keys that it has seen so far."""
         self._published: dict[bytes, list[messages.Message]] = {}
         self._unchanged: dict[bytes, bytes] = {}
-        """The large values that commands have written although their keys had them already."""
+        """By key, the large values that a command has written although the key already had exactly that
+        value."""
         self._prefix = b""
         self._hidden: tuple[bytes, ...] = ()
         self.ordinary_keys: dict[bytes, None] = {}
@@ -309,7 +310,8 @@ class Overlay:
         return None if head is None else records.value_bytes(head)
 
     def unchanged_values(self, mark: int) -> list[tuple[bytes, bytes]]:
-        """Returns the keys written since the savepoint `mark` that were touched, with their stored values."""
+        """Returns (key, stored value) for each key written since the savepoint `mark` whose large value a
+        command rewrote unchanged."""
         if not self._unchanged:
             return []
         return [(key, self._unchanged[key]) for key in self.keys_written(mark) if key in self._unchanged]

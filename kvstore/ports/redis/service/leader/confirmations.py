@@ -4,7 +4,8 @@ An element that is popped for a client that has gone is lost, and a frozen or cu
 a disconnect. So the leader first answers `Waiting`, which makes the client's node resend the request at once.
 The running batch of commands waits for the resend, so blocked clients are still served in order and before
 the next command. If the node stays silent, its client is skipped until the request is resent.
-The first question of a batch covers all clients that the batch is likely to serve (`forecast.py`)."""
+The first time that a batch needs a confirmation, it asks for those of all clients that the batch is likely to
+serve (`forecast.py`)."""
 
 from __future__ import annotations
 
@@ -35,8 +36,9 @@ class Confirmations:
         self._ask = ask
         self._commit_number = 0
         self._ahead_count = 0
-        """Where the forecast has missed a blocked client, this many clients queued behind it are checked with
-        it. The number starts at 0 in each batch, and about doubles with each round trip."""
+        """If a blocked client needs a confirmation that `forecast.py` did not predict, this many clients
+        queued behind it are confirmed in the same round trip. The number starts at 0 in each batch, and about
+        doubles with each round trip."""
         self._silent: set[NodeId] = set()
         self._awaited: tuple[PendingRequest, Promise[None]] | None = None
 
@@ -83,7 +85,8 @@ class Confirmations:
     def on_resent(self, pending: PendingRequest, wait: Wait) -> None:
         self._silent.discard(pending.request.origin)
         # The resend proves that the client is connected, but only for the current batch. If the client has
-        # already lost its turn, let it count for the next batch, or a slow link would starve the client.
+        # already lost its turn, let the resend count for the next batch, or a slow link would starve the
+        # client.
         wait.confirmed_for_commit = self._commit_number + wait.is_skipped
         wait.is_skipped = False
         self.stop_awaiting(pending)

@@ -14,7 +14,7 @@ from kvstore.ports.redis.service.wire import COMMANDS_MAX, NATIVE_DB, Command, M
 from kvstore.store.redis.space import prefix_of
 
 _SCRIPT_KEYS: Final = 16
-"""A script is expected to add an element to each of this many of its keys."""
+"""The forecast assumes that a script adds one element to each of its keys, up to this many keys."""
 
 
 def likely_served(requests: Iterable[PendingRequest], waiters: Waiters) -> Iterator[PendingRequest]:

@@ -225,8 +225,9 @@ class GroupCommit:
         False if the command finds nothing or cannot run now.
 
         Asking the client's node costs a round trip, so that is done only once the command has found
-        something. A client that is already in doubt is skipped before its command runs: undone writes count
-        towards the batch's size limit, so it could fill every batch and starve the clients behind it."""
+        something. A client that is already suspected to be gone is skipped before its command runs. Undone
+        writes count towards the batch's size limit, so such a client could otherwise fill every batch and
+        starve the clients behind it."""
         mark = self._overlay.mark()
         if not self._replay(pending):
             if self._confirmations.turns_down(pending, wait):

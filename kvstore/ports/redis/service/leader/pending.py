@@ -142,7 +142,8 @@ class Waiters:
         self.ready.update((key, None) for key in keys if key in self.by_key)
 
     def all_after(self, key: bytes, pending: PendingRequest) -> Iterator[PendingRequest]:
-        """Yields the requests blocked on `key` behind `pending`. Add or remove none while iterating."""
+        """Yields the requests blocked on `key` behind `pending`. The caller must not add or remove requests
+        while iterating."""
         yield from self.by_key[key].irange_key(pending.order, None, (False, True))
 
     def next_after(self, key: bytes, pending: PendingRequest | None) -> PendingRequest | None:

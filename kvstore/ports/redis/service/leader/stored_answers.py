@@ -17,8 +17,8 @@ from kvstore.store.kv import history
 from kvstore.store.machine import Machine
 
 _SHOWN: Final = slice(1, None)
-"""The part of a stored value that is sure to appear in a reply: all but the first byte, which may be the
-key's type."""
+"""The part of a stored value that is sure to appear in a reply: all but the first byte, which may hold the
+key's type instead of data."""
 
 
 class Abridged(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -26,7 +26,8 @@ class Abridged(msgspec.Struct, frozen=True, array_like=True, tag=3):
 
     revision: int
     parts: list[tuple[bytes, bytes]]
-    """Each is a piece of the answer, and the key whose value at `revision` follows that piece."""
+    """Pairs of a literal piece of the answer and a key. In the full answer, that key's value at `revision`
+    follows the piece."""
     end: bytes
 
 
@@ -35,8 +36,8 @@ _unpack: Final = msgspec.msgpack.Decoder(Ran | Abridged).decode
 
 def abridge(answer: bytes, revision: int, values: Iterable[tuple[bytes, bytes]]) -> bytes:
     """Replaces values in the answer by their keys. `values` has the keys with their values at `revision`, in
-    the order in which they may appear. The search stops at the first that is missing, so it passes over the
-    answer only once."""
+    the order in which they may appear. The search stops at the first value that it does not find, so that the
+    answer is scanned only once."""
     parts, start = [], 0
     for key, value in values:
         shown = value[_SHOWN]
@@ -57,7 +58,7 @@ def restore(stored: bytes, machine: Machine) -> bytes | None:
     pieces = []
     for piece, key in found.parts:
         if (head := history.record_at(machine.engine, key, found.revision)) is None:
-            # A split gave the key to the other child.
+            # The shard has split since, and the key is now in the other new shard.
             return None
         pieces += [piece, records.value_and_attributes(head, machine.engine)[0][_SHOWN]]
     return b"".join([*pieces, found.end])

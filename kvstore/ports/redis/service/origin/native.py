@@ -55,7 +55,8 @@ class NativeSender:
         self._sender = sender
         self._scans = NativeScans(backend)
         self._routing_keys: dict[ShardId, bytes] = {}
-        """One key of each shard. Routing all its pipelines by that key lets them travel in one request."""
+        """One key of each shard. Routing all pipelines for a shard by the same key lets them travel in one
+        request."""
         limits = backend.limits
         self._parts_max = max(1, min(limits.answer_bytes_max // limits.value_bytes_max, COMMANDS_MAX))
         """At most this many commands are sent at once, as each may return a value of the largest size."""

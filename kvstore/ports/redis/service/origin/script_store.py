@@ -118,8 +118,9 @@ class _Sources:
     async def _in_multi(
         self, words: list[bytes] | bytes, attached: dict[bytes, bytes] | None
     ) -> list[bytes] | bytes:
-        """Prepares one command of a MULTI. SCRIPT LOAD and EXISTS run now in database 0, and become replies.
-        SCRIPT FLUSH cannot, as the MULTI may still abort, so it is left in for the shard to refuse."""
+        """Prepares one command of a MULTI. SCRIPT LOAD and SCRIPT EXISTS run now in database 0, and are
+        replaced by their replies. SCRIPT FLUSH cannot run early, as the MULTI may still abort, so it is left
+        in for the shard to refuse."""
         await self._slices.pause()
         if _is_eval(words):
             return await self._with_source(words, attached)

@@ -32,7 +32,8 @@ _Aggregate: TypeAlias = Callable[[float, float], float]
 _Scores: TypeAlias = dict[bytes, float]
 
 _MEMBER_OVERHEAD_BYTES: Final = 48
-"""A stored member takes at least this many bytes besides its name. Used to refuse a large result early."""
+"""A stored member takes at least this many bytes besides its name. The figure serves to refuse a large result
+early."""
 _REPLIED_OVERHEAD_BYTES: Final = 6
 _SCANNED_PER_LOOKUP: Final = 5
 """Looking up one member takes about as long as scanning this many."""

@@ -56,8 +56,9 @@ class _Delivery:
     def add(self, entry: bytes | tuple[bytes, list[bytes] | NullArray]) -> bool:
         """Adds a stream entry, or only its id, to the reply. Returns False if it does not fit.
 
-        The first entry is always added, unless other streams are in the reply already (`may_be_empty`). Then
-        it may exceed the size limit by half, so that their backlog does not starve this stream."""
+        The first entry is always added, unless other streams are in the reply already (`may_be_empty`). In
+        that case the first entry is added if the reply stays within 1.5 times the usual limit, so that the
+        other streams' backlog does not starve this stream."""
         database = self._database
         fields = entry[1] if isinstance(entry, tuple) and isinstance(entry[1], list) else []
         size_bytes = _ENTRY_BYTES + sum(map(len, fields)) + _FIELD_BYTES * len(fields)

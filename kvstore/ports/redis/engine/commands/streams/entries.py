@@ -23,7 +23,8 @@ from kvstore.ports.redis.engine.stream import (
 from kvstore.ports.redis.engine.table import Arguments, command, wrong_arity
 
 APPROXIMATE_STEP: Final = 100
-"""Trimming with `~` removes a multiple of this many entries, or all, as Redis drops whole blocks of 100."""
+"""Trimming with `~` removes a multiple of this many entries, or all entries, because Redis drops whole blocks
+of 100."""
 APPROXIMATE_LIMIT: Final = 100 * APPROXIMATE_STEP
 """Trimming with `~` removes at most this many entries if the command has no LIMIT."""
 
