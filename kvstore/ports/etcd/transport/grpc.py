@@ -185,6 +185,9 @@ class _Channel:
             sample_s = call.port.now() - call.started_s
             ahead_s = sample_s * min(connection.arriving_bytes / sample_bytes, _SAMPLE_FACTOR)
         connection.port.on_arriving(call, connection.arriving_bytes, ahead_s)
+        if not call.is_open:
+            connection.http2.narrow_window()
+            return
         self._arriving_bytes = size
         connection.arriving_bytes += size
         call.on_close(self._end_arrival)

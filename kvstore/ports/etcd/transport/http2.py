@@ -38,6 +38,7 @@ CROWDED_WRITE_S: Final = 5.0
 """This timeout replaces `Limits.write_s` while other calls wait for the memory that a stream holds."""
 STREAM_WINDOW_BYTES: Final = 1 << 20
 CONNECTION_WINDOW_BYTES: Final = 1 << 23
+NARROW_WINDOW_BYTES: Final = 1 << 21
 BACKLOG_BYTES: Final = 1 << 16
 """A stream with more unsent bytes is backed up. Streams also take turns after sending this many."""
 FLUSH_BYTES_MAX: Final = 1 << 19
@@ -224,7 +225,7 @@ class Http2:
         self._ends_when_idle = self._is_closed = self._has_new_limit = False
         self._streams_max = STREAMS_MAX
         self._lasting_count = 0
-        self._written_bytes = 0
+        self._written_bytes = self._narrow_until_bytes = 0
         self._unread_since_s = runtime.now()
         self._last_id = 0
         self._reset_ids: dict[int, None] = {}
@@ -377,6 +378,11 @@ class Http2:
             raise Violation(frames.PROTOCOL_ERROR, f"stream {number} is not one that the client has opened")
         return self.streams.get(number)
 
+    def narrow_window(self) -> None:
+        """Allow less input in flight for a while. Under overload most of it belongs to refused calls, and
+        reading it would take the time that the accepted ones need."""
+        self._narrow_until_bytes = self.received_bytes + 4 * CONNECTION_WINDOW_BYTES
+
     def count_lasting(self) -> None:
         self._lasting_count += 1
         self._has_new_limit |= self._lasting_count > self._streams_max - STREAMS_MAX // 2
@@ -492,7 +498,9 @@ class Http2:
             room -= self._send_some(stream)
             if was_backed_up and stream.outbox.size <= BACKLOG_BYTES:
                 drained.append(stream)
-        if (increment := CONNECTION_WINDOW_BYTES - self._receive_window) > CONNECTION_WINDOW_BYTES // 2:
+        is_narrow = self.received_bytes < self._narrow_until_bytes
+        window = NARROW_WINDOW_BYTES if is_narrow else CONNECTION_WINDOW_BYTES
+        if (increment := window - self._receive_window) > window // 2:
             self._output += frame(frames.WINDOW_UPDATE, 0, 0, increment.to_bytes(4))
             self._receive_window += increment
         self._written_bytes += FLUSH_BYTES_MAX - room

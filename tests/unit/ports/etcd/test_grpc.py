@@ -470,6 +470,17 @@ def test_a_request_is_refused_if_its_connection_is_too_busy_to_deliver_it_in_tim
     assert (peer.status(1) is not None) == is_refused
 
 
+def test_after_a_refused_upload_the_connections_window_is_narrow_for_a_while(node, monkeypatch):
+    monkeypatch.setattr(admission.Admission, "wait_s", lambda *_: 2.0)
+    peer, large, windows = Peer(node), pb.PutRequest(key=b"a", value=bytes(1_000_000)), []
+    peer.send(headers(1, "Put", grpc_timeout="1S") + data(1, prefixed(large)[:100]))
+    for stream in range(3, 75, 2):
+        peer.send(unary(stream, "Put", large))
+        windows.append(peer.http2._receive_window)
+    assert max(windows[8:32]) <= http2.NARROW_WINDOW_BYTES < windows[-1]
+    assert peer.status(73) == (0, "")
+
+
 def test_large_requests_that_wait_for_their_client_do_not_hold_up_others(node, monkeypatch):
     monkeypatch.setattr(admission, "RUNNING_BYTES_MAX", 150_000)
     large = pb.PutRequest(key=b"a", value=bytes(100_000))
