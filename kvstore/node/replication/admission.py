@@ -82,6 +82,8 @@ class _Queue:
     waiting_bytes: int = 0
     running_bytes: int = 0
     blocked_bytes: int = 0
+    abandoned_bytes: int = 0
+    """The size of the patient writes whose clients have given up during the current overflow."""
     run_s: float = 0.0
     """How long the latest request took from its start to its release."""
     succeeded_at: float = -math.inf
@@ -165,7 +167,11 @@ class Admission:
             return
         queue.waiting[ticket] = None
         queue.waiting_bytes += ticket.byte_count
-        while queue.waiting_bytes > self._waiting_bytes_max * (PATIENT_EXCESS if queue.is_patient else 1):
+        if ticket.since_s > queue.overflowed_at + _OVERFLOW_S:
+            queue.abandoned_bytes = 0
+        # If many clients time out, waiting spares them no error, and their reconnects would swamp the node.
+        may_exceed = queue.is_patient and queue.abandoned_bytes < self._waiting_bytes_max / 2
+        while queue.waiting_bytes > self._waiting_bytes_max * (PATIENT_EXCESS if may_exceed else 1):
             self._overflow(queue, next(iter(queue.waiting)))
         self._sweep_later()
 
@@ -185,6 +191,7 @@ class Admission:
         """Refuse a patient write if its queue is beyond the bound. Otherwise it still runs, as in Redis."""
         queue = self._queues.get(ticket.queue_name)
         if queue is not None and ticket in queue.waiting and queue.waiting_bytes > self._waiting_bytes_max:
+            queue.abandoned_bytes += ticket.byte_count
             self._overflow(queue, ticket)
 
     def release(self, ticket: Ticket) -> None:
