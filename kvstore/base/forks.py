@@ -25,8 +25,8 @@ from kvstore.errors import OutcomeUnknown
 now_s: Callable[[], float] = (
     partial(time.clock_gettime, time.CLOCK_MONOTONIC) if sys.platform == "linux" else partial(time.monotonic)
 )
-"""The clock for timeouts, with the time of `time.monotonic` and of event loops. It keeps running while a test
-freezes `time.monotonic`, as freezegun does, so that a timeout still ends."""
+"""The clock for timeouts. It shows the same time as `time.monotonic` and event loops. But it keeps running
+when a test freezes `time.monotonic`, as freezegun does, so that timeouts still expire."""
 
 _PIDS: Final = 1 << 32
 _generation = 0

@@ -62,8 +62,9 @@ class Pattern:
             f"/{_ANY if each == '*' or is_placeholder(each) else _decoded(each)}"
             for each in (written[:-1] if self.is_open_ended else written)
         )
-        """The canonical path with its wildcards. A node may hold 64 MiB of patterns, and regular expressions
-        would take 25 times as much memory, and minutes to compile."""
+        """The canonical path, with `_ANY` for each wildcard. It is a plain string and not a regular
+        expression, because a node may hold 64 MiB of patterns. Regular expressions would take 25 times as
+        much memory, and minutes to compile."""
         self.prefix = self._shape.partition(_ANY)[0]
         """The common prefix of all canonical paths that the pattern covers."""
 

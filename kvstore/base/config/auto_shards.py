@@ -4,16 +4,20 @@ from typing import Final
 
 AUTO: Final = "auto"
 AUTO_SHARDS_MIN: Final = 4
-"""One shard would be faster, but programs would come to rely on one order of all changes, which ends with the
-first split."""
+"""A single shard would be faster. But it puts all changes into one order, and programs that came to rely on
+that order would break at the first split."""
 AUTO_SHARDS_MAX: Final = 1024
 
 
 def shards_for(node_count: int, replication: int) -> int:
-    """Return the largest power of two up to the number of nodes, or twice that if a node would have no
-    replica. More shards would spread more evenly, but fewer writes would share a log entry, which costs more.
+    """Return the largest power of two that does not exceed the number of nodes, doubled if some node would
+    otherwise have no replica. The result stays between `AUTO_SHARDS_MIN` and `AUTO_SHARDS_MAX`.
 
-    While every node holds every shard, a split relieves none of them."""
+    More shards would spread the load more evenly, but cost more than they gain, because fewer writes would
+    share a log entry.
+
+    While every node holds every shard, more shards would not reduce the load of any node, so the minimum is
+    used."""
     if node_count <= replication:
         return AUTO_SHARDS_MIN
     count = 1 << (node_count.bit_length() - 1)

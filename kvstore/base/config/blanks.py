@@ -1,4 +1,4 @@
-"""Rejects YAML fields that have no value, as `target:` has once its lines are commented out.
+"""Rejects YAML fields that have no value, such as a `target:` whose nested lines are all commented out.
 
 Such a field must not count as left out, because its default often means "all" or "any". An explicit `null` is
 intended, and is accepted.

@@ -1,4 +1,5 @@
-"""Derives the configuration of each node of a machine with several cores from the machine's one row."""
+"""Derives the configurations of a machine's nodes, one for each core, from the machine's single entry in the
+list of nodes."""
 
 from typing import Final
 
@@ -13,7 +14,8 @@ PEER_PORTS_OFFSET: Final = 100
 
 def own_addresses(row: NodeConfig, core: int) -> tuple[str, str]:
     """Return the client and the peer address that only the node of this core has. Cores count from 1."""
-    # The default depends on the client port, so that a cluster on one IP address needs no `core_ports`.
+    # The default range of ports is derived from the client port. So machines that share one IP address get
+    # different ranges without setting `core_ports`.
     base = row.core_ports or 17400 + 2 * PEER_PORTS_OFFSET * ((split_address(row.client)[1] - 7401) % 50)
     peer = row.peer if core == 1 else with_port(row.peer, base + PEER_PORTS_OFFSET + core)
     return with_port(row.client, base + core), peer

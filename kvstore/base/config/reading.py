@@ -21,7 +21,8 @@ _PATHS = (*SINGLE_VALUES, "browser_hosts", *(path for path, _, _ in describe_set
 SETTABLE = {path.replace(".", "_"): path for path in _PATHS}
 """The path of each setting, by the name of its environment variable (in lower case, without the prefix)."""
 MAY_BE_EMPTY = ("nodes.resp", "nodes.etcd", "nodes.bind", "tls.client", "tls.client.ca", "tls.peer")
-"""Besides whole sections, the settings that count as left out if they have no value."""
+"""The settings that may be left blank in the file, and then count as left out. Whole sections may be blank
+too."""
 _IN_FILE_ONLY = ("nodes", "tls", "auth")
 _OPTIONS = (
     "config",

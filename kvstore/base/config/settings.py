@@ -352,9 +352,11 @@ class Config(SettingsGroup, frozen=True):
     has_auto_shards: bool = False
     """The file says `shards: auto`. The field `shards` then holds the founding number."""
     has_script_ms_max: bool = False
-    """Whether the file or a variable sets `redis.script_ms_max`, which then bounds a script's whole time."""
+    """Whether the file or an environment variable sets `redis.script_ms_max`. If so, that setting bounds the
+    total running time of a script."""
     has_lease_ms: bool = False
-    """Whether the file or a variable sets `timeouts.lease_ms`, which then fixes the length of every lease."""
+    """Whether the file or an environment variable sets `timeouts.lease_ms`. If so, every leader lease has
+    exactly that length."""
     file: str = "cluster.yaml"
     """The name of the configuration file, for messages."""
     variables: dict[str, str] = {}
@@ -362,10 +364,11 @@ class Config(SettingsGroup, frozen=True):
     unused: tuple[str, ...] = ()
     """Warnings about environment variables that look like settings but have no effect."""
     own_client: str = ""
-    """If this node shares its client ports with others on its machine: the address that only it has."""
+    """A client address that reaches only this node. It is set if the node shares its usual client ports with
+    the other nodes of its machine."""
     own_host: str = ""
-    """The value of `--host`, which the node announces. It is kept apart from the node's row in the file, on
-    which the seeds must agree."""
+    """The value of `--host`, which the node announces to the cluster. It is not merged into the node's entry
+    in `nodes`, because all seed nodes must have the same entries."""
     own_zone: str = ""
     """The value of `--zone`, which is used like `own_host`."""
 

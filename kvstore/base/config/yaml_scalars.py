@@ -63,8 +63,9 @@ def _schema_of(kind: inspect.Type) -> Schema:
 def intended_value(
     text: str, value: bool | float, expected: Expected, words: frozenset[str], *, is_among_text: bool
 ) -> tuple[Any, bool]:
-    """Return the intended value of `text`, which YAML 1.1 reads as `value`, and whether it needs a warning.
-    It does if it may mean something else, and if release 0.2, which followed YAML 1.1, acted on `value`.
+    """Return the intended value of `text`, which YAML 1.1 reads as `value`, and whether it needs a warning. A
+    warning is needed if the text is ambiguous. It is also needed if the result changes what the file did
+    under release 0.2, which followed YAML 1.1.
 
     `words` holds `YES` and `OFF` if they occur in the file. `is_among_text` is True in a list that has
     strings."""

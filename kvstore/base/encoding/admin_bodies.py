@@ -67,8 +67,8 @@ class Restore(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MirrorClaim(msgspec.Struct, forbid_unknown_fields=True, tag_field="step", tag="claim"):
-    """The step with which a mirror begins or resumes. From then on, the steps of earlier claims are
-    refused."""
+    """The request with which a mirror begins or resumes feeding a standby. From then on, the standby refuses
+    requests that belong to an earlier claim."""
 
     source_id: Annotated[str, Meta(pattern=r"\A[0-9a-f]{1,64}\Z")]
     source: Annotated[str, Meta(pattern=r"\A[ -~]{1,255}\Z")]
@@ -89,10 +89,10 @@ class MirrorFeed(msgspec.Struct, forbid_unknown_fields=True, tag_field="step", t
     cut: list[Any] | None = None
     """Set if this batch completes a cut, which is a consistent state of the source."""
     position: Annotated[bytes, Meta(max_length=1 << 20)] = b""
-    """With a cut: its position in the change stream, which the next `claim` returns so that a mirror can
-    resume."""
+    """Sent only with `cut`: the cut's position in the change stream. The standby returns it to the next
+    `claim`, so that a mirror can resume there."""
     records: dict[bytes, bytes] | None = None
-    """With a cut: all of the source's meta records, if they have changed."""
+    """Sent only with `cut`: all of the source's meta records (such as users), if they have changed."""
 
 
 def check_fields(request: NewNode | Resize | Recover | Restore) -> None:

@@ -254,7 +254,8 @@ def _bad_field(where: str, problem: str) -> InvalidArgument:
 
 
 def named_bytes(name: str, value: bytes, into: dict[str, Any], is_msgpack: bool = False) -> dict[str, Any]:
-    """Add bytes to an object, and return it. JSON has them as text, or else as base64 under `name_b64`."""
+    """Add `value` to the dictionary `into` under `name`, and return the dictionary. For JSON the value is
+    added as text or, if it is not UTF-8, as base64 under `name` plus `_b64`."""
     try:
         into[name] = value if is_msgpack else value.decode()
     except UnicodeDecodeError:

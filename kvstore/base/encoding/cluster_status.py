@@ -116,8 +116,8 @@ class ClusterRow(msgspec.Struct, frozen=True):
     shards: int
     nodes: int
     nodes_down: list[NodeId]
-    """The machines that are down. If only some cores of a machine are, they are listed in `troubles`
-    instead."""
+    """The machines that are down. A machine of which only some cores are down is not listed here; those cores
+    appear in `troubles`."""
     replication: int
     node: NodeId
     """The answering node."""

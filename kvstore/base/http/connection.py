@@ -292,7 +292,8 @@ class Connection(tcp.Connection):
         self.refuse(Unavailable("this node has as many connections as it may", limit="connections_max"))
 
     def expire(self) -> None:
-        """If no byte of a request has arrived, abort the connection without a response."""
+        """End a wait for input that has timed out. If no byte of a request has arrived, abort the connection
+        without a response."""
         self.listener.dropped += 1
         if self.is_in_head and self._reader.head_bytes == 0:
             self.abort()
@@ -314,7 +315,8 @@ class Connection(tcp.Connection):
         if self._upgrade is not None:
             self._upgrade.end()
             transport.resume_reading()
-        # When the server stops, the peer may still be sending requests, so linger in that case too.
+        # Lingering means discarding input for a while before closing, so that unread input does not reset the
+        # connection. It is also needed when the server stops, since the peer may still be sending requests.
         self.is_lingering = self.is_lingering or self._is_stopping
         if self.is_lingering:
             self._half_close(transport)

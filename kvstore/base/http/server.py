@@ -40,9 +40,11 @@ class HttpLimits(ListenerLimits, frozen=True):
     pipeline_max: int = 32
     """How many requests of one connection may wait for their responses."""
     header_s: float = 10.0
-    """Time allowed for the request line and headers, from the connect or a later request's first byte."""
+    """Time allowed for the request line and headers. For a connection's first request it counts from the
+    connect, and for a later request from its first byte."""
     body_bytes_min: int = 65_536
-    """A streamed upload need only deliver this much in each `body_s`."""
+    """A streamed upload has no overall deadline. It must only deliver this many bytes in every `body_s`
+    seconds."""
 
 
 def _consistent(limits: HttpLimits) -> HttpLimits:
@@ -114,7 +116,8 @@ class HttpServer(Listener):
                 exchange.respond(Response(*problem(error)))
 
     def status_line(self, status: int) -> bytes:
-        """Build and cache a response's first lines. They contain the date, so each sweep clears the cache."""
+        """Build and cache a response's first lines. They contain the date, so the server's periodic sweep
+        clears the cache."""
         line = b"HTTP/1.1 %d %b\r\n%bX-Content-Type-Options: nosniff\r\nCache-Control: no-cache\r\n" % (
             status,
             reason_of(status).encode(),

@@ -17,7 +17,8 @@ from kvstore.base.runtime.protocols import Runtime
 GATHER_S = 0.005
 """Work is postponed for at most this long because more keeps arriving."""
 WRITES_MIN = 8
-"""A wave with fewer unanswered writes than this does not hold back new writes."""
+"""A *wave* is a group of writes that are released together. It holds back new writes only while at least this
+many of its own writes are unanswered."""
 HOLD_S = 0.02
 """A wave holds back new writes for at most this long, in case one of its shards is slow."""
 
@@ -54,8 +55,8 @@ def when_quiet(passes: _Passes, run_pass: Callable[[], None], until: float, seen
 
 
 class Gatherer(Generic[T]):
-    """Passes the items of one turn of the event loop to `send` together. For up to `wait_s` it also takes
-    those of the following turns, as long as each brings more."""
+    """Collects the items that arrive in one turn of the event loop, and passes them to `send` as one list.
+    With `wait_s`, it goes on collecting for up to that long, until a turn brings no new item."""
 
     def __init__(self, runtime: Runtime, send: Callable[[list[T]], object], wait_s: float = 0.0) -> None:
         self.runtime = runtime
@@ -82,14 +83,18 @@ class Gatherer(Generic[T]):
 class _Wave:
     ends_at: float
     pass_count: int
-    """The number of passes when the wave began. New writes join the wave until the next pass."""
+    """The value of `_Passes.pass_count` when the wave began. New writes join the wave for as long as that
+    count is unchanged."""
     open_count: int = 0
 
 
 class Waves(Generic[W]):
-    """Releases writes in groups, called waves, because clients that are answered at different times would
-    keep causing many small entries. While many writes of a wave are unanswered, new ones are held until they
-    outnumber the unanswered ones two to one."""
+    """Releases writes in groups, called waves, so that they share log entries. Without waves, clients that
+    are answered at different times would also send their next writes at different times, each in a small
+    entry.
+
+    While many writes of a wave are unanswered, new writes wait. They are released once there are twice as
+    many waiting writes as unanswered writes, or after `HOLD_S` at the latest."""
 
     def __init__(self, passes: _Passes, dispatch: Callable[[W], None]) -> None:
         self._passes = passes

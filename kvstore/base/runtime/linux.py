@@ -26,7 +26,8 @@ def is_working(pid: int) -> bool:
         stats = [(thread / "stat").read_bytes() for thread in Path(f"/proc/{pid}/task").iterdir()]
     except OSError:
         return True
-    # The state follows the name, which is in parentheses and may hold any character.
+    # In each `stat` file, the letter of the thread's state follows its name in parentheses. The name may hold
+    # any character, so search from the right. S means sleeping, and T and t mean stopped.
     return any(stat.rpartition(b") ")[2][:1] not in (b"S", b"T", b"t") for stat in stats)
 
 

@@ -148,7 +148,8 @@ def exposition_of(metrics: Iterable[Metric]) -> bytes:
 
 
 def merged(expositions: Iterable[bytes]) -> bytes:
-    """Join expositions whose series differ in a label. The format wants each family's lines together."""
+    """Join several texts in the Prometheus format into one. A label must tell their series apart. The lines
+    are regrouped, because the format requires all lines of a metric family to be adjacent."""
     families: dict[bytes, list[bytes]] = {}
     for text in expositions:
         for family in (b"\n" + text).split(b"\n# HELP ")[1:]:

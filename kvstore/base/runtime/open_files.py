@@ -16,11 +16,13 @@ PEER_FILES = 8
 TABLET_FILES = 6
 """The files of an open tablet apart from its table (SST) files: lock, logs, manifest, directories."""
 TABLES_MIN, TABLES_MAX = 10, 54
-"""Bounds on the open table files per tablet. RocksDB accepts no fewer than the minimum. The maximum holds
-about 800 MiB; in a larger tablet, reads would reopen files all the time."""
+"""Bounds on the number of RocksDB's table files that each tablet keeps open. RocksDB accepts no fewer than
+`TABLES_MIN`. `TABLES_MAX` files hold about 800 MiB; with only that many, a larger tablet would have to reopen
+files all the time."""
 SPARE_TABLES_MAX = 2000
-"""How many further table files a tablet may keep open if the process has descriptors to spare. The tablets
-share only a quarter of the spare ones, because an open tablet keeps its share when others are added."""
+"""How many further table files a tablet may keep open if the process has descriptors to spare. Only a quarter
+of the spare descriptors is divided among the tablets. The rest is left for tablets that are added later,
+because a tablet that is already open does not give any back."""
 CONNECTIONS_MIN = 32
 BACKLOG_MIN, BACKLOG_MAX = 32, 1024
 

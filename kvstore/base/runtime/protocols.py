@@ -67,7 +67,8 @@ class Transport(Protocol):
     def is_connected(self, node: NodeId) -> bool: ...
 
     def sent_bytes(self, node: NodeId, lane: Lane) -> int:
-        """A count that changes whenever the lane to `node` is given a frame."""
+        """A counter that changes whenever a frame is queued for `node` on this lane (one of the connections
+        to that node)."""
         ...
 
     def received_bytes(self, node: NodeId, lane: Lane) -> int:

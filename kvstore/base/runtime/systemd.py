@@ -30,9 +30,9 @@ def report(status: str, *, has_started: bool = True) -> bool:
 
 
 def with_priority(text: str, level: str, descriptor: int = 2) -> str:
-    """Mark each line with the level if `descriptor` leads to the journal, which removes the marks. That
-    JOURNAL_STREAM is set does not prove this, because a process whose output is redirected inherits it
-    too."""
+    """Prefix each line with its log level in systemd's notation, if `descriptor` is connected to the journal.
+    The descriptor is compared with the file that JOURNAL_STREAM names, because a process whose output is
+    redirected inherits that variable too."""
     if stream := os.environ.get("JOURNAL_STREAM"):
         with suppress(OSError):
             found = os.fstat(descriptor)

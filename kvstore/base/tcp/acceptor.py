@@ -26,7 +26,8 @@ class Acceptor:
         self._loop.add_reader(self._socket.fileno(), self._accept)
 
     async def close(self) -> None:
-        """Stop accepting, and wait until each accepted socket has its protocol."""
+        """Stop accepting, and wait until each socket that was already accepted has been handed to its
+        protocol object."""
         self._loop.remove_reader(self._socket.fileno())
         self._socket.close()
         if self._opening:
@@ -37,7 +38,8 @@ class Acceptor:
             try:
                 accepted, _address = self._socket.accept()
             except OSError:
-                # The backlog is empty, or descriptors have run out, which the loop's own server handles.
+                # Either no connection is waiting, or the process has run out of descriptors. The event loop's
+                # own server, which accepts from the same socket, deals with the second case.
                 return
             task = self._loop.create_task(self._open(accepted))
             self._opening.add(task)

@@ -12,12 +12,14 @@ if TYPE_CHECKING:
     from kvstore.base.tcp.listener import Listener
 
 KEEPALIVE_S: Final = 30
-"""Where connections may be idle for ever, TCP checks after this time whether the peer is still there."""
+"""On a port without an idle timeout, TCP keepalive checks after this many idle seconds whether the peer is
+still there."""
 
 
 class Connection(asyncio.Protocol):
-    """A connection that waits for its peer is listed in `Listener.slow`, and the listener enforces the
-    deadline. A lingering connection has sent its last response, and discards input before it closes."""
+    """The base class of a client's connection. While it waits for its peer, it is listed in `Listener.slow`,
+    and the listener enforces the deadline. It is *lingering* if it has sent its last response, and only
+    discards input until it closes."""
 
     def __init__(self, listener: Listener) -> None:
         self.listener = listener
@@ -33,8 +35,8 @@ class Connection(asyncio.Protocol):
         self.since_s = 0.0
         """When the current wait for the peer, or the idle time, began."""
         self.unread_bytes = 0
-        """While writing is paused: the size of the write buffer at time `since_s`, to measure the peer's
-        reading."""
+        """The size of the write buffer at the time `since_s`. While writing is paused, comparing it with the
+        present size shows how much the peer has read since."""
         self.address = ""
         self.client_name = ""
         """The common name of the peer's certificate, or empty."""
@@ -93,8 +95,8 @@ class Connection(asyncio.Protocol):
         self.hang_up(is_dropped=True)
 
     def stop(self) -> None:
-        """The listener begins to stop. An idle connection stays open until `end_idle` is called, because
-        closing it at once would lose a request that is in transit."""
+        """Called when the listener begins to stop. An idle connection stays open until `end_idle` is called,
+        because closing it at once would lose a request that is in transit."""
 
     def end_idle(self) -> None:
         """Close the connection if it has no request in progress."""
@@ -113,7 +115,8 @@ class Connection(asyncio.Protocol):
             self.listener.slow.pop(self, None)
 
     def account(self, held_bytes: int) -> None:
-        """Report the memory that the peer's input takes. This may drop any connection of the port."""
+        """Tell the listener how many bytes of input this connection now holds. If the port's total is then
+        too high, the listener drops a connection, which may be this one."""
         listener = self.listener
         listener.buffered_bytes += held_bytes - self.buffered_bytes
         self.buffered_bytes = held_bytes
@@ -157,5 +160,6 @@ class Connection(asyncio.Protocol):
         self.listener.linger(self)
 
     def _open_transport(self) -> asyncio.Transport | None:
-        """uvloop raises on the use of a closed transport, but reports the loss only in its next turn."""
+        """Return the transport, or None if it is closing or gone. The check is needed because uvloop raises
+        on the use of a closed transport, but calls `connection_lost` only in the next turn of the loop."""
         return None if self.transport is None or self.transport.is_closing() else self.transport

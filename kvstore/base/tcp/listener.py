@@ -61,7 +61,8 @@ class TlsPort(msgspec.Struct, frozen=True):
 
 
 class Listener:
-    """A protocol subclasses this and `Connection`, and implements `_new_connection`."""
+    """The base class of a port's server. Each protocol subclasses both `Listener` and `Connection`, and
+    implements `_new_connection`."""
 
     def __init__(self, limits: ListenerLimits) -> None:
         self.limits = limits
@@ -77,7 +78,8 @@ class Listener:
         self._connections: dict[Connection, None] = {}
         self._addresses: Counter[str] = Counter()
         self._sharing = [self]
-        """The listeners that share the caps on connections. The first one's limits count."""
+        """The listeners whose connections are counted together, against the limits of the first listener in
+        this list."""
         self._lingering: dict[Connection, None] = {}
         self._servers: list[asyncio.Server] = []
         self._acceptors: list[Acceptor] = []
@@ -192,7 +194,8 @@ class Listener:
         newcomer.refuse_busy()
 
     def replace(self, old: Connection, new: Connection) -> None:
-        """Pass an open socket on to a connection of another protocol, which has the same `address`."""
+        """Hand the open socket of `old` over to `new`, a connection that speaks another protocol. Both must
+        have the same `address`."""
         assert old.transport is not None
         old.stop_waiting_for_peer()
         new.transport, new.since_s = old.transport, old.since_s

@@ -32,7 +32,8 @@ _NO_USER: Final = ("TARGETING_KEY_MISSING", "context.targetingKey must be text t
 
 
 _Rule = dict[str, dict[str, Any] | str | float]
-"""Attributes with their conditions, and `traffic` with a share."""
+"""A targeting rule. It maps each attribute of a user to the conditions on it, and may map `traffic` to the
+share of matching users that take part."""
 
 
 class WeightedValue(TypedDict):

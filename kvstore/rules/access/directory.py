@@ -34,8 +34,8 @@ class User(msgspec.Struct, frozen=True):
 
 
 class Mirrored(msgspec.Struct, frozen=True):
-    """The users, roles and tokens that a standby got from its source and does not have itself, as of the cut
-    `mark`."""
+    """Lists the users, roles and tokens that a standby has only because it copied them from its source.
+    `mark` identifies the state of the source from which they were copied."""
 
     mark: bytes = b""
     users: frozenset[str] = frozenset()
@@ -103,8 +103,8 @@ class Directory(msgspec.Struct, frozen=True):
         return self._checked(changed)
 
     def with_own_mode(self, mode: str) -> Directory:
-        """Set a standby's own mode of authentication. Its source's mode stays in force while that is
-        stricter."""
+        """Set the mode of authentication that a standby's own administrator has chosen. The mode in force is
+        the stricter of this mode and the source's mode."""
         return replace(self.with_mode(mode), mode=_stricter(mode, self._last_mirrored().source_mode))
 
     def with_user(self, name: str, roles: Iterable[str], tokens: Mapping[str, str]) -> Directory:
@@ -175,8 +175,9 @@ class Directory(msgspec.Struct, frozen=True):
         return self._checked(Directory(mode, users, backup.roles | self.roles))
 
     def following(self, source: Directory, mark: bytes) -> Directory:
-        """Replace what a standby has from its source by the source's users, roles and tokens at a later cut.
-        The standby keeps its own, and takes the stricter of the two modes. Raises: as `merged`."""
+        """Return a standby's directory, updated to the newer state `source` of the mirrored cluster. The
+        users, roles and tokens that were copied earlier are replaced, and those created on the standby itself
+        stay. The stricter of the two modes of authentication applies. Raises the same errors as `merged`."""
         if self.has_followed(mark):
             return self
         old = self._last_mirrored()

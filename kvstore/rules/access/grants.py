@@ -15,8 +15,8 @@ from kvstore.reserved import ETCD, ETCD_KEYS, RESERVED, prefix_end
 ADMIN: Final = "admin"
 OF_ETCD: Final = ("etcd-read", "etcd-write")
 SCOPED: Final = ("read", "write", "lock", "queue", "cache", *OF_ETCD)
-"""Kinds of grant that take a scope: a prefix of keys, of names of locks or queues, or of etcd's keys; or a
-cache's name."""
+"""The kinds of grant that take a scope. For `cache` the scope is a cache's name. For the others it is a
+prefix of keys, of lock names, of queue names or of etcd's keys."""
 REDIS_DATABASES: Final = 16
 PUBSUB: Final = "redis-pubsub"
 OF_REDIS: Final = ("redis", PUBSUB)

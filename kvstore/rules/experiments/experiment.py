@@ -63,14 +63,15 @@ class Definition(NamedTuple):
     enabled: bool | None = None
     """Whether the experiment is switched on. None if the document does not say, which also means on."""
     rule_traffic: tuple[int | None, ...] = ()
-    """For each rule, the traffic that replaces `traffic`, or None. Empty if no rule has its own."""
+    """Each rule's own share of traffic, or None for a rule that uses the experiment's `traffic`. The tuple is
+    empty if no rule has a share of its own."""
 
     @property
     def rules(self) -> tuple[Rule, ...]:
         return (self.target, *self.alternatives)
 
     def by_traffic(self) -> dict[int, list[Rule]]:
-        """The rules by the traffic that applies to them, in the order of the document."""
+        """Group the rules by the share of traffic that applies to them, keeping the order of the document."""
         rules: dict[int, list[Rule]] = {}
         for rule, own in zip_longest(self.rules, self.rule_traffic):
             rules.setdefault(self.traffic if own is None else own, []).append(rule)
@@ -144,8 +145,9 @@ class Experiment:
         # strings and integers.
         self._forced_places = {user: at for at, (_, users) in enumerate(definition.force) for user in users}
         self._targets: list[tuple[Target, list[int], Variant]] = []
-        """For each traffic share, from the highest: its rules, the ends of the variants' ranges, and the
-        result if no user is given."""
+        """One tuple for each share of traffic, the highest share first. It holds the rules with that share,
+        the bucket at which each variant's range ends, and the variant to return if the caller names no
+        user."""
         for traffic, rules in sorted(definition.by_traffic().items(), reverse=True):
             if sole is not None and traffic == BUCKETS:
                 without_user = Variant(sole.name, values[sole.name], "match")

@@ -89,16 +89,17 @@ def _stored_form(definition: Definition) -> dict[str, Any]:
         try:
             parse_definition(stored)
         except InvalidArgument:
-            pass  # The carriers or the forced users exceed a bound, so no client could read it.
+            # The extra variants or the forced users make the document too large for any client to read.
+            pass
         else:
             return stored
     return document_of(Definition((definition.off_variant._replace(weight=1), *carriers), traffic=0))
 
 
 def _for_level_2(definition: Definition) -> Definition:
-    """Approximate the definition for clients that know neither `ends_with` nor the traffic of a rule. Of the
-    rules without `ends_with`, the first whose traffic is above 0 gives the traffic of the experiment. Those
-    with less are dropped."""
+    """Approximate the definition for clients that know neither the operator `ends_with` nor rules with their
+    own share of traffic. Rules that use `ends_with` are dropped. The first share above 0 among the remaining
+    rules becomes the traffic of the whole experiment, and rules with a smaller share are dropped too."""
     known = [
         (rule, definition.traffic if own is None else own)
         for rule, own in zip_longest(definition.rules, definition.rule_traffic)
@@ -107,15 +108,17 @@ def _for_level_2(definition: Definition) -> Definition:
     traffic = next((share for _, share in known if share), 0)
     rules = [rule for rule, share in known if share >= traffic]
     near = definition._replace(traffic=traffic, target=(), alternatives=(), rule_traffic=())
-    # Users who are left out get the first variant. That is safe only if it is the variant for "off".
+    # Users whom the approximation leaves out get the first variant. That is safe only if the first variant is
+    # the one for "off". Otherwise, switch the experiment off for these clients.
     if definition.off_variant is not definition.variants[0]:
         return near._replace(enabled=False)
     return near._replace(target=rules[0], alternatives=tuple(rules[1:])) if rules and all(rules) else near
 
 
 def _for_level_1(definition: Definition) -> Definition | None:
-    """Approximate a definition of level 2. Keep only the first rule that compares no versions. Exclude
-    forced users whom the split could give another variant. Return None if old clients must treat the
+    """Approximate a definition of feature level 2 for the clients of level 1. Only the first rule that
+    compares no version numbers is kept. These clients cannot force a user into a variant, so forced users are
+    excluded if hashing might give them a different variant. Return None if these clients must treat the
     experiment as off."""
     rule = next((rule for rule in definition.rules if not any(c.operator in VERSIONS for c in rule)), None)
     if definition.enabled is False or rule is None:

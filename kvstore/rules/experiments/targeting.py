@@ -19,8 +19,8 @@ class Condition(NamedTuple):
 
 Rule = tuple[Condition, ...]
 Convert = Callable[[Condition, Any], Any]
-"""A function that converts an attribute's value for a condition that cannot compare its type
-(`types_for`)."""
+"""A function that converts an attribute's value if its type is not one that the condition can compare (see
+`types_for`)."""
 
 PLAIN: Final = str | int | float
 COLLECTION: Final = list | tuple | set | frozenset
@@ -95,8 +95,9 @@ def _contains(wanted: Any) -> Meets:
 
 
 def _not(ready: Callable[[Any], Meets]) -> Callable[[Any], Meets]:
-    """A condition that excludes values. It also excludes a list that has one of them, and whatever it cannot
-    compare, because that may stand for one of them."""
+    """Negates an operator, as `not_in` negates `in`. A list meets the negated condition only if none of its
+    elements is excluded. A value of a type that cannot be compared never meets it, because that value might
+    represent an excluded value."""
 
     def negated(wanted: Any) -> Meets:
         is_excluded = ready(wanted)

@@ -142,7 +142,8 @@ def _can_be_met(conditions: dict[str, Any]) -> bool:
     if AFFIXES & conditions.keys():
         needs_text.add(True)
     if "contains" in conditions and needs_text:
-        # Comparisons and affixes never match a list. So the value is text, and contains only text.
+        # `contains` works on lists and on text, but the other conditions here never match a list. So the
+        # value must be text, and then what it contains must be text too.
         if not isinstance(conditions["contains"], str):
             return False
         needs_text.add(True)

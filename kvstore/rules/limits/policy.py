@@ -66,8 +66,9 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     """True if the policy only counts and reports, and never refuses or delays a request."""
 
     def limit(self, revision: int, rate: int | None = None, period_ms: int | None = None) -> Limit:
-        """The policy's limit. If another `rate` is given, the burst is scaled in proportion. With another
-        period it is at least the policy's burst or the whole `rate`, whichever is less."""
+        """Return the policy's limit, or the limit for an override with its own `rate` and `period_ms`. The
+        burst is scaled in proportion to the rate. If the period differs from the policy's, the burst is at
+        least the smaller of the policy's burst and `rate`."""
         rate, period_ms = self.rate if rate is None else rate, period_ms or self.period_ms
         if not rate:
             return Block(self.algorithm, 0, period_ms, 0, revision)
@@ -133,9 +134,12 @@ def levels_needed(document: Mapping[str, Any]) -> dict[str, int]:
 
 
 def stored_form(policy: Policy) -> dict[str, Any]:
-    """The document to store. Programs of earlier releases cannot read `100/day` in `rates`, and would drop
-    the whole policy in an outage. So they get a cautious rate for the policy's period, and the real one
-    stands under a tier that nobody has."""
+    """Return the document to store, in a form that programs of earlier releases can read.
+
+    They cannot parse an override with its own period, like `100/day`, and would drop the whole policy in an
+    outage. So such an override is stored twice. Under its own name it is converted to a cautious rate for the
+    policy's period. The real rate is stored under a made-up tier that matches no caller, where `as_written`
+    finds it."""
     document = document_of(policy)
     for selector, period_ms in policy.periods_ms.items():
         rate = policy.rates[selector] or 0
