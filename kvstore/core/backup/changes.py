@@ -27,8 +27,8 @@ class StreamLost(Compacted):
 
 class Diverged(StreamLost):
     """The cluster has lost changes that the consumer has already copied, for example because its disks were
-    set back to a snapshot. Below feature level 4 this can be detected only until new writes have reached the
-    old revisions again, so the consumer must record that it happened."""
+    set back to a snapshot. The consumer must store the fact, because the error may not come again: below
+    feature level 4 the only sign is that revisions have gone back, and new writes soon raise them again."""
 
     title = "the cluster has lost changes that were copied: it was set back, restored or recovered"
 
@@ -43,7 +43,8 @@ class ShardPosition(msgspec.Struct, frozen=True, array_like=True):
     """Revisions above `revision` that also belong to the cut, in ascending order. Each is this shard's part
     of a transaction that the cut includes in another shard."""
     lease_mark: int | None = None
-    """The log index up to which the reader knows the shard's leases. None if it must list them all again."""
+    """The index in the shard's log up to which the reader has seen all changes of leases. None means that the
+    reader must list all leases again."""
     timeline: int = 0
     """Identifies the history that the revisions belong to, so that a reader notices if the cluster was set
     back (`store/stream/timelines.py`). It is 0 below feature level 4."""
@@ -74,8 +75,9 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
         return cls(manifest.cluster_id, tuple(shards))
 
     def origins(self, shards: list[int]) -> list[ShardPosition | None]:
-        """Returns, for each of `shards`, its position here, or the position of the shard that it was split
-        from, or None if there is neither. `shards` must list all shards of another cut, in order."""
+        """Returns where to resume each of `shards`: at the shard's own entry in this position, or else at the
+        entry of the shard that it was split from. It is None if neither exists. `shards` must list all shards
+        of another cut, in order."""
         known = {each.shard: each for each in self.shards}
         parent_of = ShardMap(len(shards) - shards[0], shards[0]).parent_of
 
@@ -85,7 +87,8 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
         return [origin(shard) for shard in shards]
 
     def without_timelines(self) -> Position:
-        """Returns a copy without timelines. Release 0.4 drops them when it reads and stores a position."""
+        """Returns a copy with each shard's `timeline` set to 0. That is how a position looks after release
+        0.4, which does not know the field, has read and stored it."""
         return replace(self, shards=tuple(replace(each, timeline=0) for each in self.shards))
 
     def has_reached(self, other: Position) -> bool:
@@ -130,8 +133,9 @@ class Keys(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class Leases(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """Leases that were granted or got an owner, as a backup's rows, and the ids of those that have ended.
-    Either may repeat what is known. Renewals are left out, since a restored lease gets its whole TTL."""
+    """Changes of leases. `rows` has the leases that were granted or got an owner, in the form of a backup's
+    rows. `ended` has the ids of the leases that have ended. Both lists may repeat changes that the consumer
+    already has. Renewals are left out, since a restored lease gets its whole TTL."""
 
     rows: list[Row]
     ended: list[bytes] = []
@@ -150,8 +154,8 @@ class Cut(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Marks a consistent state: the items up to here contain each transaction either whole or not at all.
 
     It has every write that was acknowledged before `begun_ms`, and none that began after `time_ms`. Both are
-    Unix times by the reader's clock. So the last cut with `time_ms` at or before some moment has no mistake
-    that was made after that moment."""
+    Unix times by the reader's clock. So to undo a mistaken write, restore the last cut whose `time_ms` is
+    before that write."""
 
     begun_ms: int
     time_ms: int

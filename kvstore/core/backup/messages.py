@@ -10,8 +10,8 @@ CHANGE_READER_NAME: Final = r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}"
 
 Number = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 2)]
 Revisions = Annotated[list[Number], msgspec.Meta(max_length=1024)]
-"""The revisions of a shard's `ahead`. Each is one of the latest commits that a replica keeps in memory, which
-bounds their number."""
+"""A list of revisions like `ShardCut.ahead`. Each belongs to a recent commit that a replica still has in
+memory. A replica remembers at most 1024 commits, so the list cannot be longer."""
 
 
 class CutRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -32,7 +32,8 @@ class ShardCut(msgspec.Struct, frozen=True):
     leases_changed_at: int
     """A reader whose last `lease_mark` is at least this high already knows the shard's present leases."""
     timeline: int = 0
-    """Names the history that the revisions belong to. It is 0 below feature level 4."""
+    """An id for the history that the revisions belong to, by which a reader notices if the shard was set back
+    to an earlier state. It is 0 below feature level 4."""
 
 
 class CutAnswer(msgspec.Struct, frozen=True):
@@ -47,8 +48,9 @@ class CutAnswer(msgspec.Struct, frozen=True):
 
 
 class KeysRequest(CutRequest, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Asks for the changes from `revision` through `until`, without the first `ordinal` changes of
-    `revision`, without the revisions `skip`, and with the later revisions `ahead`."""
+    """Asks for a shard's changes from `revision` through `until`. The first `ordinal` changes of `revision`
+    are left out, and so are the revisions in `skip`. The revisions in `ahead`, which lie beyond `until`, are
+    added."""
 
     revision: Number
     until: Number
@@ -97,7 +99,8 @@ class HistoryRequest(CutRequest, frozen=True, forbid_unknown_fields=True):
 
 class HistoryAnswer(msgspec.Struct, frozen=True):
     diverged: list[int]
-    """The shards whose history lacks their point: they were set back to an earlier state."""
+    """The shards whose history does not contain the point that the request gave for them. These shards were
+    set back to an earlier state."""
 
 
 class Report(CutRequest, frozen=True, forbid_unknown_fields=True):
@@ -107,7 +110,8 @@ class Report(CutRequest, frozen=True, forbid_unknown_fields=True):
     """Pairs of shard and revision. The changes after these revisions are kept for five minutes."""
 
 
-# These two describe change readers. They keep the names under which OpenAPI has published them.
+# In the next two structs, a "follower" is a reader of the change stream, not a Raft follower. The names stay
+# because they are published in the OpenAPI description.
 class Follower(msgspec.Struct, frozen=True):
     name: str
     lag_ms: int

@@ -22,8 +22,9 @@ class Pace:
 
     def rest_s(self, took_s: float, row_count: int, byte_count: int, cost: int = 0) -> float:
         """Return the pause after a read that took `took_s`. A read at the usual speed needs no pause, except
-        for the bandwidth limit. A slower read suggests other load, and the pause grows with the delay.
-        `cost` is the work of reading old versions, in rows, which explains a delay without other load."""
+        for the bandwidth limit. A slower read suggests other load, and the pause grows with the delay. `cost`
+        is the node's extra work for finding old versions, expressed as a number of rows. The time for that
+        work does not count as delay."""
         work = 1 + row_count + byte_count / ROW_BYTES
         self._quickest = min(took_s / work, took_s / work if self._quickest is None else self._quickest)
         late_s = took_s - USUAL_FACTOR * self._quickest * (work + cost)

@@ -49,18 +49,19 @@ RENEW_S: Final = 60.0
 """How often the reader renews its pins, which keep unread changes from being compacted. A pin lasts five
 times as long."""
 RENEW_REVISIONS: Final = 10_000
-"""A pin is moved forward early once it is this many revisions behind the stored cut, so that a busy shard
-keeps no more history than usual."""
+"""A pin is moved forward without waiting for `RENEW_S` once it is this many revisions behind what the
+consumer has stored. Otherwise the pin would make a busy shard keep more history than usual."""
 COPY_S_MAX: Final = 86_400.0
 """The longest time for which pins are renewed before the first cut, while the full backup is copied."""
 PAGES_AT_ONCE: Final = 8
-"""Shards are read side by side, so that the lag is not a round trip for each of them."""
+"""How many pages are requested in parallel. Reading the shards one by one would add a round trip for each
+shard to the reader's lag."""
 
 _Answer = TypeVar("_Answer")
 _Body = TypeVar("_Body", bound=CutRequest)
 _Unread = tuple[ShardCut, int, _Body]
-"""A page that is still to be read: the shard of the cut, the shard to ask (its child, if it has split since),
-and the request."""
+"""A page that is still to be read, as (the shard's entry in the cut, the id of the shard to ask, the
+request). If the shard has split since the cut, the shard to ask is one of its children."""
 
 
 class Request(NamedTuple):
@@ -124,8 +125,9 @@ class Reader:
             starts, page_count = _starts(self._position, cut), self._page_count
             if any(at.timeline != end.timeline for at, end in zip(starts, cut.shards, strict=True)):
                 yield from self._check_history(self._position)
-                # Read all leases and meta records again. A cluster that was set back may have lost only
-                # those, and the check of its history would not show that.
+                # A shard's timeline has changed, so the cluster may have been set back. The check above
+                # compares only the revisions of keys, and would not notice lost leases or meta records. So
+                # read all of those again.
                 starts, self._meta_revision = [replace(each, lease_mark=None) for each in starts], None
             marks = yield from self._leases(starts, cut)
             if marks is None:
@@ -133,8 +135,8 @@ class Reader:
                 self._position = replace(self._position, shards=unlisted)
                 continue
             digest = yield from self._records(cut.meta_revision)
-            # The leases and records just read may be newer than the cut's keys, so take the cut's time only
-            # now.
+            # A cut must contain no write that began after its `time_ms`. The leases and records just read may
+            # be newer than the cut's keys, so that time is read from the clock only now.
             time_ms = max(time_ms + 1, math.ceil(self._now_s() * 1000))
             yield from self._keys(starts, cut)
             shards = (
@@ -156,7 +158,8 @@ class Reader:
             try:
                 [answer] = yield from _ask([request], HistoryAnswer)
             except NotFound as error:
-                # The cluster was set back to a release without timelines.
+                # The route is missing although the cluster had it before. So the cluster was set back to an
+                # older release.
                 raise Diverged from error
             if answer.diverged:
                 raise Diverged
@@ -243,8 +246,9 @@ class Reader:
             self._restorable_ms = cut.begun_ms
 
     def report(self) -> Steps[None]:
-        """Tells the cluster the lag, and renews the pins that are due. Run it to its end before the pins of
-        the full backup are released, then after each `confirm`, and every few seconds. Raises: as `steps`."""
+        """Tells the cluster the reader's lag, and renews the pins that are due. The first report must be
+        complete before the full backup releases its own pins, or unread changes could be compacted. After
+        that, report after each `confirm` and every few seconds. Raises the same errors as `steps`."""
         now_s, stored, restorable_ms, page_count = (
             self._now_s(),
             self._stored,
@@ -278,8 +282,9 @@ class Reader:
             return False
         if self._newest is None:
             return now_s - self._opened_s < COPY_S_MAX
-        # Renew the pin only if the shard has changed and the reader makes progress. An idle shard is spared
-        # the writes, and a stuck consumer cannot keep history forever.
+        # Renew the pin only if the shard has changed, since renewing costs a write that an idle shard does
+        # not need. Also require that pages were read since the last renewal, so that a stuck consumer cannot
+        # keep the history forever.
         return self._newest.get(stored.shard) != pin.revision and self._page_count != pin.page_count
 
 

@@ -54,8 +54,8 @@ class LeaseRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 def has_numbers(key: bytes, backup_format: int) -> bool:
-    """Whether a backup of this format stores the key's revision, create revision and version. Redis' clients
-    see none."""
+    """Whether a backup of this format stores the key's revision, create revision and version. They are never
+    stored for Redis keys, because Redis clients cannot see these numbers."""
     if backup_format >= VERSIONS_FORMAT:
         return not key.startswith(REDIS)
     return backup_format == 2 and key.startswith(ETCD_KEYS)

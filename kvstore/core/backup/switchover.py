@@ -14,19 +14,21 @@ from kvstore.core.placement.hashing import SHARDS_MAX
 _ClusterId = Annotated[str, Meta(pattern=r"\A[0-9a-f]{1,64}\Z")]
 _Count = Annotated[int, Meta(ge=0, le=1 << 62)]
 Ends = Annotated[list[tuple[_Count, _Count, _Count]], Meta(max_length=SHARDS_MAX)]
-"""Each shard of the source, with a revision and a log index after which its data no longer changes."""
+"""The final position of each shard of the closed source, as (shard, revision, log index). The shard's data
+does not change after that position."""
 
 
 class _Step(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     source_id: _ClusterId
     target_id: _ClusterId
-    """Each side checks its own id, because an address may lead to the other site by now."""
+    """The ids of the source and of the standby. The cluster that receives the step checks its own id, because
+    the address that was used may lead to the other cluster by now."""
     number: Annotated[int, Meta(ge=1, le=1 << 53)]
 
 
 class SourceStep(_Step, frozen=True):
     step: Literal["close", "reopen"]
-    """Send `reopen` only after the standby has cancelled this number."""
+    """Send `reopen` only after the standby has cancelled the switchover with this `number`."""
     target: Annotated[str, Meta(pattern=r"\A[ -~]{1,255}\Z")]
     """The standby's name, for messages."""
 

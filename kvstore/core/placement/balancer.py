@@ -75,7 +75,8 @@ def starting_map(observed: Observation) -> Placement:
         start[shard] = desired
         if group is None:
             continue
-        # A move to a silent node may wait for it, unless that holds up a node that is leaving.
+        # Normally a move to a node that does not answer just waits for that node. But if one of the shard's
+        # voters is leaving the cluster, waiting would delay its removal, so the move counts as stuck.
         targets = staying_nodes if staying_nodes.issuperset(group.voters) else staying_nodes - observed.silent
         if _is_stuck(desired, group, targets):
             staying = (node for node in desired if node in group.voters)
@@ -174,8 +175,9 @@ def next_transfer(
     if len(plan.keys() - {META_SHARD}) == 1:
         # With one data shard, balancing gains nothing, and clients may have been placed near its leader.
         return None
-    # With several cores, ignore the idle meta shard: each core leads so few shards that it would distort the
-    # counts.
+    # If machines run a node on each of several cores, leave the nearly idle meta shard out of the counts.
+    # Each node then leads very few shards, so one idle shard would make its leader look much busier than it
+    # is.
     idle = {META_SHARD} if any(is_extra(member.node) for member in observed.members) else set()
     pinned = {*pinned, *idle}
     led = Counter(group.leader for shard, group in observed.groups.items() if shard not in idle)
@@ -210,8 +212,9 @@ def _is_moving(desired: Sequence[NodeId], group: ObservedShard) -> bool:
 def _substitutes(
     observed: Observation, kept: Set[NodeId], planned: NodeId, loads: Counter[NodeId]
 ) -> list[NodeId]:
-    """The nodes that can join `kept` in place of the silent node `planned`, the best first. They share a host
-    with `kept` only if `planned` does."""
+    """Return the nodes that could take the replica meant for `planned`, a node that does not answer, the best
+    first. `kept` has the nodes of the shard's other replicas. A substitute may share a host with one of those
+    only if `planned` does too."""
     holders = [each for each in observed.members if each.node in kept]
     hosts, zones = {each.host for each in holders}, Counter(each.zone for each in holders)
     may_share_host = any(each.node == planned and each.host in hosts for each in observed.members)

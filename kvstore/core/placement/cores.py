@@ -1,4 +1,5 @@
-"""Turns a placement on machines into one on their nodes, of which a machine has one for each core.
+"""Chooses a core for each replica that the planner has placed on a machine. A machine runs one node for each
+core.
 
 The busiest core limits a machine's speed, so there is no slack here: the numbers of data replicas on the
 cores of a machine differ by at most one. The meta shard is nearly idle, and does not count.
@@ -83,8 +84,8 @@ class Machines:
 
 class _Leaders:
     """Gives each machine its fair share of leaders, while each node keeps the fair share that
-    `spread_leaders` gave it. A core's share is often below one, so rounding for each node alone could leave
-    all leaders on one machine."""
+    `spread_leaders` gave it. Balancing the nodes alone is not enough: a node's share is often less than one
+    leader, and the nodes whose share is rounded up could all be on one machine."""
 
     def __init__(self, holders: Holders, leaders: Mapping[ShardId, NodeId]) -> None:
         self._holders = holders
@@ -104,8 +105,9 @@ class _Leaders:
         return {shard: node for node, shards in self._led.items() for shard in shards}
 
     def _next_chain(self, rounded: Callable[[Fraction], int]) -> list[Move]:
-        """Search breadth-first for transfers from a machine above its rounded share to one below. A machine
-        on the way may receive a leadership on one core, and pass one on from another."""
+        """Find a chain of leadership transfers from a machine that leads more than its rounded share of
+        shards to a machine that leads less. The search is breadth-first. A machine in the middle of the chain
+        may gain a leadership on one core and give up a leadership on another core."""
         surplus = {
             machine: sum(len(self._led[node]) for node in cores)
             - rounded(sum((self._share[node] for node in cores), Fraction(0)))

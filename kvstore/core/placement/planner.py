@@ -58,8 +58,8 @@ def plan_placement(
     """Return the nodes of every data shard and of the meta shard, each shard's preferred leader first.
 
     `current` is the placement to start from; its nodes that are not in `members` are dropped. With fewer
-    members than `replication`, every member holds every shard. Only `movable` shards even out small
-    imbalances."""
+    members than `replication`, every member holds every shard. To even out small imbalances, only the shards
+    in `movable` may be moved."""
     assert members, "a placement needs members"
     present = current or {}
     staying = [member for member in members if not member.is_leaving]
@@ -191,8 +191,9 @@ class _Draft:
                     break
 
     def even_out(self, movable: Set[ShardId]) -> None:
-        """Move replicas from nodes above their rounded share to nodes below it. A node gives only if all its
-        shards are `movable`, so that no move undoes or compensates for a manual one."""
+        """Move replicas from nodes that hold more than their rounded share to nodes that hold less. A node
+        gives up replicas only if all its shards are `movable`. Otherwise an operator may have moved a shard
+        there by hand, and the planner must not undo or offset that choice."""
         if not movable:
             return
         givers = {node for node, held in self.held.items() if held <= movable}

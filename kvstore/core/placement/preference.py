@@ -23,8 +23,8 @@ def ranks(group: ObservedShard, found: Container[Symptom], in_zones: Container[N
     live = sorted({*group.live, group.leader})
 
     def having(kind: str) -> Collection[NodeId]:
-        """Return the voters with this symptom, or none if every majority includes one: then commits wait for
-        it wherever the leader is."""
+        """Return the voters with this symptom. If half of the voters or more have it, return none: every
+        majority then includes an affected voter, so moving the leader would not speed up commits."""
         nodes = [node for node in live if Symptom(kind, (node,)) in found]
         return nodes if 2 * len(nodes) < len(group.voters) else ()
 
@@ -44,7 +44,8 @@ def ranks(group: ObservedShard, found: Container[Symptom], in_zones: Container[N
 def unequal_shards(
     observed: Observation, found: Collection[Symptom], in_zones: Container[NodeId]
 ) -> set[ShardId]:
-    """Return the shards whose voters differ in rank. The plan's preferred leaders do not apply to them."""
+    """Return the shards in which some voters are more fit to lead than others (see `Rank`). For these shards
+    the balancer ignores the leader that the placement plan prefers."""
     marked = {node for each in found for node in each.nodes}
     marked |= {member.node for member in observed.members if member.node not in in_zones}
     return {
@@ -61,9 +62,11 @@ def transfers(
     in_zones: Container[NodeId],
     pinned: Container[ShardId],
 ) -> Iterator[tuple[ShardId, NodeId]]:
-    """Yield transfers of leadership to voters of a better rank, and those that spread the leaders over the
-    best voters by weight. `pinned` shards get only the first kind. A symptom that is only `suspected` costs a
-    leader nothing, but counts against a candidate. The meta shard comes last."""
+    """Yield (shard, new leader) for each leadership that should move, with the meta shard last.
+
+    A leadership moves to a voter with a better rank. Unless the shard is `pinned`, it also moves between
+    voters of equal rank, to spread the leaders by the nodes' weights. A symptom that is only `suspected` does
+    not count against the present leader, but does count against a possible successor."""
     weights = {member.node: member.weight for member in observed.members if not member.is_leaving}
     led = Counter(group.leader for shard, group in observed.groups.items() if shard != META_SHARD)
     doubts = {*penalized, *suspected}

@@ -1,7 +1,8 @@
 """Scores nodes against their peers, to find the nodes and links that leaders should avoid.
 
-A *symptom* is what one round of reports shows. If it lasts, it earns a *penalty*, which outlasts it by a
-delay that doubles with each relapse. Penalties only steer transfers (`preference.py`); elections ignore them.
+A *symptom* is a problem, such as a slow disk, that one round of the nodes' reports shows. A lasting symptom
+earns a *penalty*. The penalty stays for a while after the symptom has gone, and that time doubles whenever
+the symptom returns. Penalties only steer transfers of leadership (`preference.py`); elections ignore them.
 """
 
 from collections import Counter
@@ -16,13 +17,15 @@ SLOW_DISK, FAR, FLAPPING, BAD_LINK = "slow_disk", "far", "flapping", "bad_link"
 
 FACTOR: Final = 3
 FLOOR_US: Final = 20_000
-"""A node is slow or far if it takes `FACTOR` times as long as the median of its peers, and this much more."""
+"""A node counts as slow (for disk syncs) or far (for round trips) if its time exceeds `FACTOR` times the
+median of its peers, plus this many microseconds."""
 LAGS_EXCUSED: Final = 4
-"""This many delays of the event loop are not counted against a sync or a round trip. They come from load,
-which would follow the leaders to any other node."""
+"""Before nodes are compared, this multiple of a node's event loop delay is subtracted from its sync and
+round-trip times. That delay is caused by load, and moving the leaders away would only move the load to
+another node."""
 CONFIRM_S: Final = 8.0
-"""How long a symptom must last to earn a penalty. This is longer than one hiccup stays in a node's
-measurements."""
+"""How long a symptom must last to earn a penalty. A single brief stall drops out of a node's measurements in
+less time than this, and so earns no penalty."""
 DELAY_S: Final = 30.0
 DELAY_S_MAX: Final = 960.0
 """The longest time for which leaders avoid a node that has recovered."""

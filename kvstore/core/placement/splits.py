@@ -26,9 +26,11 @@ class Splits(msgspec.Struct, frozen=True):
     is_auto: bool = False
     """The balancer raises `wanted` as nodes and data are added (`auto.py`)."""
     copy_below: int = 0
-    """Shards with lower ids are to be copied by their voters. This decreases if `wanted` is lowered."""
+    """The voters of each shard with an id below this number should copy its data into its two children, to
+    prepare the split. The number decreases if `wanted` is lowered."""
     sealed: int = 0
-    """Shards with lower ids are sealed. This may lag behind the shards' own logs."""
+    """Shards with an id below this number are sealed: they have split, and never change again. A shard
+    records its seal in its own log first, so this number may lag behind."""
     retired_below: int = 0
     """The replicas of the shards with lower ids are no longer needed."""
 
@@ -123,7 +125,8 @@ def retirement_waits_for(shard: ShardId, shard_map: ShardMap, observed: Observat
     """Return what keeps a sealed shard from being retired, or "" if nothing does.
 
     A majority is not enough: a voter that has missed the seal can get it only from the sealed shard."""
-    # A child is itself sealed only if the meta shard was recovered from an old copy.
+    # The descendants are normally the shard's two children. A child can already have split again only if the
+    # meta shard was recovered from an old copy.
     for child in shard_map.descendants_of(shard):
         group = observed.groups.get(child)
         if group is None:

@@ -147,7 +147,8 @@ class Core:
         """Whether this leader's heartbeats are paused. The host sets it when `can_be_quiet` is true, and the
         core clears it when there is work again."""
         self.is_reluctant = False
-        """Whether to campaign only after every other voter has had its turn."""
+        """If set, this replica waits an extra `election_ticks_max` before it starts an election, so that the
+        other voters get to try first."""
         self._start_clocks()
         self._start_leader_state()
         self._start_outbox()
@@ -276,7 +277,8 @@ class Core:
 
     @property
     def is_bound(self) -> bool:
-        """Whether this replica refuses to help elect another leader than the one that it hears."""
+        """Whether this replica refuses to help elect a new leader: either it leads itself, or it has recently
+        heard a leader and promised not to vote."""
         return self.is_leader or (self.promise_left > 0 and not self.is_released)
 
     @property
@@ -496,14 +498,16 @@ class Core:
             self.election_timeout = min(self.election_timeout, soonest)
 
     def rank_after(self, lost: ReplicaId | None, turn: int) -> int | None:
-        """This replica's place among the voters that may succeed the leader `lost`, or None. `turn` rotates
-        their order, so that the new leaders of many groups end up on different nodes."""
+        """Return this replica's position, from 0, in the order in which the voters try to replace the leader
+        `lost`. Return None if it is not one of those voters. `turn` rotates the order, so that the new
+        leaders of many groups end up on different nodes."""
         successors = [voter for voter in self.configuration.voters if voter != lost]
         return (successors.index(self.me) + turn) % len(successors) if self.me in successors else None
 
     def release(self) -> None:
-        """Allow votes and `campaign` until a leader is heard again. The caller must know that no lease relies
-        on any reply since this replica's start. The wait after a start (`is_fresh`) stays in force."""
+        """End this replica's promise not to vote: it may vote and campaign until it hears a leader again. The
+        caller must know that no leader still holds a read lease based on a reply that this replica has sent
+        since it started. A replica that has only just started (`is_fresh`) still refuses votes."""
         self.is_released = True
 
     def wake(self) -> None:
@@ -544,7 +548,8 @@ class Core:
             self.trace("commit")
 
     def bind(self) -> None:
-        """Restart the election timer and the promise, because the leader has been heard."""
+        """Call when the leader has been heard. Restarts the election timer, and renews this replica's promise
+        to grant no vote for `election_ticks_min`."""
         self.elapsed = 0
         self.promise_left = self.settings.election_ticks_min
         self.is_released = False

@@ -174,8 +174,9 @@ def on_append_reply(core: Core, message: AppendReply) -> None:
     if index > core.log.last_index:
         return  # no correct follower of this term sends this
     if index > peer.match:
-        # The link counts as congested only if a heartbeat has overtaken this append. Distance or a slow disk
-        # would delay both alike.
+        # A late reply counts as a sign of congestion only if the peer has already answered a heartbeat that
+        # was sent after this append. A long distance or a slow disk would delay the heartbeat as much as the
+        # append.
         is_overtaken = message.round < peer.round
         peer.acknowledged(index, core.ticks - core.settings.queue_ticks if is_overtaken else 0)
     elif index < peer.match or peer.state is not ProgressState.PROBE:

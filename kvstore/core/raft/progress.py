@@ -68,8 +68,8 @@ class Progress:
         """(last index, bytes, tick of sending) of each unanswered AppendRequest with entries."""
         self.inflight_bytes = 0
         self.window_bytes = WINDOW_BYTES_MIN
-        """The soft bound on `inflight_bytes`. It follows what the link carries, because forwarded calls and
-        the appends of other shards wait behind these bytes."""
+        """The soft bound on `inflight_bytes`. It adapts to the link's throughput, because any excess would
+        queue on the link, and delay forwarded calls and the appends of other shards."""
         self.snapshot: SnapshotMeta | None = None
         """The snapshot offered to the member. In the SNAPSHOT state it is None until the node has made
         one."""
@@ -107,8 +107,9 @@ class Progress:
         self.inflight_bytes += bytes_count
 
     def acknowledged(self, index: LogIndex, queued_before_tick: int = 0) -> None:
-        """Advance `match` and free the window up to `index`. The window grows, unless the appends were
-        sent before `queued_before_tick`: then it halves in each round trip."""
+        """Record that the member has all entries up to `index`, and adjust `window_bytes`. An append that was
+        sent before the tick `queued_before_tick` has queued too long, and shrinks the window by half of the
+        append's size. Any other append may grow the window."""
         self.match = index
         if self.next <= index:
             self.next = index + 1
@@ -118,8 +119,8 @@ class Progress:
             if tick < queued_before_tick:
                 self.window_bytes = max(WINDOW_BYTES_MIN, self.window_bytes - bytes_count // 2)
             elif self.window_bytes < 2 * self.inflight_bytes:
-                # Grow the window only while it is in use, since an unused one does not show what the link can
-                # carry.
+                # Grow the window only while more than half of it is in use. Quick replies at a lower load do
+                # not show that the link can carry more.
                 self.window_bytes += bytes_count
             self.inflight_bytes -= bytes_count
 

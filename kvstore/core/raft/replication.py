@@ -78,7 +78,8 @@ def _replicate(core: Core, peer: Progress) -> bool:
         prev_index = peer.next - 1
         upto = log.last_index
         if (
-            # A repeated probe carries no entries, because those of the first may still be on their way.
+            # A repeated probe carries no entries, because the entries of the first probe may still be on
+            # their way.
             (is_probing and peer.is_poked)
             or len(peer.inflight) >= settings.inflight_messages_max
             or peer.inflight_bytes >= peer.window_bytes

@@ -39,7 +39,8 @@ waits about 20 ms."""
 
 
 def stuck(index: Index, idle: Collection[Key]) -> set[Key]:
-    """The quarantined and `idle` replicas. They never flush, and must not block the reclaiming of the log."""
+    """Return the replicas that are quarantined or in `idle`. They never flush their tablets, and so never
+    release their log entries. Reclaiming old segments must not wait for them."""
     return {*idle, *(key for key, replica in index.replicas.items() if Quarantined in replica.newest)}
 
 

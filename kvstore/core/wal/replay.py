@@ -69,8 +69,8 @@ class Recovered:
     oldest_segment: int = 0
     """Segments with lower numbers are garbage left by a crash."""
     has_just_lost_track: bool = False
-    """Whether the damage that may have erased replicas is new: the log has not been opened for writing
-    since."""
+    """Whether this replay has found new damage that may have erased whole replicas from the log. Damage is
+    new if the log has not been opened for writing since it happened."""
 
 
 @dataclass(slots=True)
@@ -105,7 +105,8 @@ class ReplayedReplica:
             return False
         index.number = number
         if first < self.floor and (last := first + entry_count(payload) - 1) < self.floor:
-            # A truncation may have left earlier entries, which must not stay in front of the gap.
+            # This record lies wholly below `floor`, so its entries are skipped. Drop any earlier entries that
+            # a truncation has left, or the skipped entries would leave a hole in the list.
             self.entries.clear()
             index.last = last
             return True

@@ -40,8 +40,8 @@ _CHECKSUM_AT: Final = HEADER_BYTES - _CHECKSUM.size
 _WRITTEN_BEFORE: Final = 1
 """Flag: every block of the file has been written before, so writing zeros ahead would gain nothing."""
 _ZEROS: Final = bytes(16 << 10)
-"""Zeros are written in small pieces. Linux would cache a large write in large pages, and then count a whole
-page as written for each small batch in it."""
+"""A segment is filled with zeros in pieces of this size. After one large write, Linux would cache the file in
+large pages, and would later count a whole large page as written for each small batch of the log."""
 
 _NAME = re.compile(r"wal-(\d{16})\.log")
 _SPARE = re.compile(r"spare-(\d{16})\.log")

@@ -44,8 +44,9 @@ class Wal:
         self._checksum = tail.checksum or 0
         self._last_segment = tail.segment
         self._copies_from = tail.segment + 1
-        """The newest segment that an ordinary append has begun. It and later segments may hold mostly entries
-        that `reclaim` has copied."""
+        """The number of the newest segment that was begun by an ordinary append, not by `reclaim`. The
+        segments from this number on may consist mostly of entries that `reclaim` has just copied, and which
+        it must not copy over and over."""
         self._since_inventory = 0
         self._poisoned: str | None = None
         self.sync_count = 0
@@ -105,8 +106,9 @@ class Wal:
         """Release each replica's entries below its index in `needed`, and drop the segments that this frees.
 
         A replica that is not in `needed` keeps all its entries. `idle` replicas will release nothing before a
-        restart, so their entries are copied regardless of size, but not again before appends have filled
-        another segment. Return True if the read budget ran out and another call is needed.
+        restart, so their entries are copied to the end of the log regardless of size. The same entries are
+        copied again only after appends have filled another segment. Return True if the read budget ran out
+        and another call is needed.
 
         Raises: as `append`; Corrupt, if live entries have become unreadable."""
         self._refuse_if_poisoned()

@@ -11,7 +11,8 @@ Name = Annotated[NodeId, Meta(min_length=1, max_length=128)]
 
 
 class LaneProbe(msgspec.Struct, frozen=True, array_like=True, tag=130):
-    """Asks for a LaneReport. Its arrival shows that its lane has delivered what was sent before it."""
+    """Asks for a LaneReport, to test a lane, which is one of the three connections to a peer. If the probe
+    arrives, the lane has also delivered everything that was sent before the probe."""
 
     number: int
     lane: Annotated[int, Meta(ge=0, le=2)]
@@ -29,7 +30,7 @@ class LaneReport(msgspec.Struct, frozen=True, array_like=True, tag=131):
     probes: tuple[int, int, int]
     """For each lane, the number of the last probe that arrived without a relay."""
     byte_counts: tuple[int, int, int]
-    """For each lane, a count that changes whenever bytes arrive, also inside a frame."""
+    """For each lane, a count that changes whenever bytes arrive, even if they do not complete a frame."""
     unlinked: tuple[Name, ...]
     """The peers with which the sender has no working link."""
 

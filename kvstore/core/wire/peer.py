@@ -76,8 +76,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
     speaks_tls: bool = False
     """The sender's client address uses TLS."""
     member_at: int = 0
-    """The revision of the sender's copy of the meta shard, if that does not show the sender as removed.
-    Otherwise 0."""
+    """The revision of the meta shard at which the sender, by its own copy of that shard, was still a member.
+    It is 0 if that copy shows the sender as removed."""
 
 
 class ReplicaHashes(msgspec.Struct, frozen=True, array_like=True):
@@ -125,8 +125,9 @@ class RaftMessages(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Sent with an AppendReply: no reads are waiting at the sender's replica, so the leader may delay telling
     it about a new commit index."""
     promise_ms: Annotated[int, Meta(ge=0, lt=1 << 32)] | None = None
-    """Sent with an AppendRequest or a Heartbeat: for this long, a broken link to the sender is no reason to
-    elect another leader, because its lease may rely on the receiver. None means a whole election timeout."""
+    """Sent with an AppendRequest or a Heartbeat. For this long the receiver must not help elect another
+    leader, even if its link to the sender breaks, because the sender's read lease may rely on that. None
+    means a whole election timeout."""
 
 
 class ForwardWrite(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -209,7 +210,8 @@ class LedShard(msgspec.Struct, frozen=True, array_like=True):
     applied: LogIndex
     keys: int
     joint: tuple[tuple[ReplicaId, ...], ...] | None = None
-    """The new and the old voters of a joint configuration, or else empty. None before release 0.5."""
+    """While the shard's members are changing (Raft's joint configuration), the new and the old voters.
+    Otherwise it is empty. Releases before 0.5 do not send the field, which leaves it None."""
 
 
 class SnapshotFetch(msgspec.Struct, frozen=True, array_like=True):
@@ -264,8 +266,8 @@ class StatusReply(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """The shards whose replica is in `hosted` although its tablet is damaged."""
     vitals: Vitals | None = None
     penalties: tuple[Penalty, ...] = ()
-    """The nodes and links that leaders avoid. Only a node that has run the balancer in the last hour sends
-    any."""
+    """The nodes and links that leaders should avoid. This is empty unless the sender has run the balancer in
+    the last hour."""
 
 
 class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag=21):
@@ -314,8 +316,8 @@ class DestroyReplica(msgspec.Struct, frozen=True, array_like=True, tag=26):
     shard: ShardId
     replica: ReplicaId
     is_superseded: bool = False
-    """Whether the shard was recovered without this replica. Its data must then be put aside before it is
-    destroyed."""
+    """Whether the shard was recovered from a lost majority without this replica. The replica's data must then
+    be kept on disk for the operator when the replica is destroyed."""
 
 
 class MembershipQuestion(msgspec.Struct, frozen=True, array_like=True, tag=31):
@@ -374,7 +376,8 @@ class ReplicaCopy(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
     """Its node has or once had replicas of both children, and will never make them again."""
     stored_bytes: int = 0
     unflushed_bytes: int = 0
-    """The size of the log entries that the tablet's files lack. `stored_bytes` is the size of those files."""
+    """The size of the log entries that have not been flushed to the tablet's files yet. `stored_bytes` is the
+    size of those files."""
 
 
 class CopiesReply(msgspec.Struct, frozen=True, array_like=True, tag=41):
@@ -406,7 +409,8 @@ class TakeCopy(msgspec.Struct, frozen=True, array_like=True, tag=42):
     """The revision above which the shard reopens at once. 0 keeps the shard closed until its open
     transactions are decided."""
     ancestor: ShardId | None = None
-    """If no copy of the shard is left: the shard whose copy on the receiver has its keys."""
+    """Set if no copy of the shard itself is left. It names a shard from which this shard was split, and whose
+    copy on the receiver supplies the keys instead."""
 
 
 class CopyTaken(msgspec.Struct, frozen=True, array_like=True, tag=43):
@@ -452,8 +456,9 @@ class ReclaimRequest(msgspec.Struct, frozen=True, array_like=True, tag=61):
 
     id: RequestId
     compacted: tuple[tuple[ShardId, int], ...] | None
-    """If not None, the receiver rewrites its files, once for each `id`. It first waits a moment for its
-    replicas of these shards to delete their history below these revisions."""
+    """Pairs of shard and revision, or None to ask only for the sizes. With pairs, the receiver waits a moment
+    for its replica of each shard to delete the history below that revision, and then rewrites its files to
+    free the space. A repeated request with the same `id` causes no second rewrite."""
 
 
 class ReclaimReply(msgspec.Struct, frozen=True, array_like=True, tag=62):
@@ -479,7 +484,8 @@ class DeleteAllowance(msgspec.Struct, frozen=True, array_like=True, tag=63):
     is_busy: bool
     """If set, no command may exceed what is left of `byte_count`. Otherwise the last one may overdraw it."""
     is_optional: bool
-    """If set, a shard whose majority has room ignores this allowance."""
+    """If set, a leader ignores this allowance for a shard in which a majority of the replicas have enough
+    disk space."""
 
 
 class ActivityRequest(msgspec.Struct, frozen=True, array_like=True, tag=70):
@@ -507,7 +513,7 @@ class ActivityReply(msgspec.Struct, frozen=True, array_like=True, tag=71):
     id: RequestId
     hot_keys: tuple[HotKey, ...]
     slow_requests: tuple[tuple[float, SlowRequest], ...]
-    """Each slow request, after the number of seconds since it ended."""
+    """Pairs of the seconds since a slow request ended, and that request."""
 
 
 class ChangeReaderSeen(msgspec.Struct, frozen=True, array_like=True, tag=80):
@@ -522,8 +528,9 @@ class SubscribersChanged(msgspec.Struct, frozen=True, array_like=True, tag=90):
 
 
 class SubscribersRequest(msgspec.Struct, frozen=True, array_like=True, tag=91):
-    """Asks for the changes of the receiver's subscriber counts (`ports/redis/service/census.py`). The other
-    fields are those of the last reply that the sender took, or 0, and acknowledge it."""
+    """Asks for the changes of the receiver's subscriber counts (`ports/redis/service/census.py`). The fields
+    after `id` are copied from the last reply that the sender has accepted, and so acknowledge that reply.
+    They are 0 if there was none."""
 
     id: RequestId
     process: int
@@ -537,9 +544,11 @@ class SubscribersReply(msgspec.Struct, frozen=True, array_like=True, tag=92):
     """A random number that identifies the sender's process. Positions from different processes cannot be
     compared."""
     floor: int
-    """The sender has forgotten the removals up to this position."""
+    """The sender no longer remembers which subscriptions were removed up to this position in its list of
+    changes."""
     after: int
-    """The rows are the changes after this position, up to `position`. With 0 they replace the whole copy."""
+    """`rows` has the changes after this position, up to `position`. If this is 0, the rows replace the
+    receiver's whole copy of the counts."""
     position: int
     is_complete: bool
     """Whether the receiver's copy of the counts is now complete, and may be trusted for a while. If not, it
@@ -549,7 +558,8 @@ class SubscribersReply(msgspec.Struct, frozen=True, array_like=True, tag=92):
 
 
 class SiblingReadiness(msgspec.Struct, frozen=True, array_like=True, tag=100):
-    """Tells another node of the sender's machine why the sender is not ready. Empty if it is."""
+    """Tells another node on the sender's machine whether the sender is ready. `problem` says why it is not,
+    and is empty if it is ready."""
 
     problem: Text
 

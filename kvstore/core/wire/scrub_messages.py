@@ -12,7 +12,8 @@ Detail = Annotated[str, Meta(max_length=DETAIL_CHARS_MAX)]
 
 
 class ScrubRequest(msgspec.Struct, frozen=True, array_like=True, tag=120):
-    """Starts a scrub, or asks how far it is. The receiver ends a scrub that is no longer asked for."""
+    """Starts a scrub (a check of all data of a replica), or asks for its progress. The sender must keep
+    repeating the request, or the receiver ends the scrub."""
 
     id: int
     shard: ShardId
@@ -30,8 +31,8 @@ class ScrubRequest(msgspec.Struct, frozen=True, array_like=True, tag=120):
 class ScrubReply(msgspec.Struct, frozen=True, array_like=True, tag=121):
     id: int
     index: LogIndex | None = None
-    """The log index of the comparison. Until a request has named it, the lowest index for which the sender
-    can make a digest."""
+    """The log index at which the replicas are compared. If no request has named that index yet, this is
+    instead the lowest index for which the sender can make a digest."""
     digest: Annotated[bytes, Meta(max_length=64)] | None = None
     """The hash of the replica's records. It is None until the scrub has ended, and empty if no comparison was
     asked for."""
