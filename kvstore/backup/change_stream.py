@@ -60,7 +60,8 @@ class ChangeStream:
         return self
 
     def __exit__(self, *_: object) -> None:
-        """Stops reading. The pins are left to expire, so that a restarted reader still finds its changes."""
+        """Stops reading. The pins that keep unread changes from compaction are not released but left to
+        expire, so that a restarted reader still finds those changes."""
         self.stop()
         self._threads.shutdown(wait=False)
         self._is_closed = True
@@ -87,7 +88,7 @@ class ChangeStream:
         while not self._is_closed:
             self._report_due.wait(REPORT_S)
             self._report_due.clear()
-            # Errors can be ignored here: if one lasts, the thread that reads the stream gets it too.
+            # Errors can be ignored here, because a lasting error also hits the thread that reads the stream.
             with suppress(KvError):
                 list(self._run(self._reader.report(), lambda _: None))
 

@@ -15,8 +15,8 @@ SKEW_S = 3.0
 
 
 def measure_skew_ms(driver: Driver, report: OnEvent) -> int:
-    """Returns how far this machine's clock is ahead of a node's, and warns unless that is 0. The caller must
-    correct its times by it."""
+    """Returns how far this machine's clock is ahead of a node's clock, and reports a warning unless the
+    result is 0. The caller must correct its own times by the result."""
     sent_s = _now_s()
     call = ApiCall(Kind.READ, "GET", "/v1/cluster", lambda reply: skew_ms_in(reply, sent_s, _now_s()))
     if skew_ms := driver.call(call, None):

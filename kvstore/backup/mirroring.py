@@ -38,8 +38,9 @@ FULL_TRIES = 10
 """After a standby with a full disk has refused a step this many times, the mirror starts over with a newer
 cut, whose deletes may free space there."""
 NEWER_CUTS = 300
-"""The mirror starts over at most this many times in a row, which takes about an hour. Each time renews its
-pins, and the source must not keep its history forever."""
+"""How many times in a row the mirror may start over because the standby's disk is full. That many rounds take
+about an hour. The limit exists because each round renews the mirror's pins, which keep the source from
+deleting its old history."""
 
 
 class Mirror:
@@ -49,7 +50,7 @@ class Mirror:
         self._may_recopy = may_recopy
         self._report = report
         self._reader_name = ""
-        """This mirror's name at the source."""
+        """The name under which this mirror is registered at the source as a reader of its changes."""
         self._refused_cuts = 0
 
     def run(self) -> NoReturn:
@@ -71,8 +72,9 @@ class Mirror:
             try:
                 if position:
                     self._say(f"resuming after the standby's cut of {_moment(cut_ms)}")
-                    # Clearing the digest makes the stream send the meta records again. A standby that got
-                    # them under release 0.4 has not stored the source's mode of authentication.
+                    # Clearing the digest makes the stream send the meta records again. That is needed if the
+                    # standby received them while it ran release 0.4, which did not store the source's mode of
+                    # authentication.
                     with self._stream(replace(position_of(position), records_digest=b"")) as stream:
                         self._follow(stream, feeder)
                 else:
@@ -130,7 +132,7 @@ class Mirror:
         position. It does so by committing the standby's cut again, with `is_diverged` set."""
         if claimed.get("position"):
             position = replace(position_of(claimed["position"]), is_diverged=True)
-            # A standby of release 0.4 does not tell when its cut ended.
+            # A standby of release 0.4 does not return `until_ms`, so the present time is used instead.
             cut = Cut(claimed["cut_ms"], claimed.get("until_ms") or _now_ms(), position)
             self._feed(Feeder(claimed["id"], claimed["epoch"], is_full=False), [cut])
 
@@ -154,7 +156,8 @@ class Mirror:
 
         with self._stream(position) as stream:
             copied = copier.copy(unfinished, open_part)
-            # The copied leases and records may be newer than the keys, so the cut's time is taken only now.
+            # A cut must contain no write that began after its end time. The copied leases and records may be
+            # newer than the keys, so that time is read from the clock only now.
             self._feed(feeder, [Records(records), Cut(begun_ms, _now_ms(), position, skew_ms)])
             self._say(f"the standby has a full copy of {copied.keys} keys; following the source")
             self._follow(stream, feeder)
@@ -178,8 +181,9 @@ class Mirror:
     def _send(self, step: Step, *, may_give_up: bool = False) -> dict[str, Any]:
         """Repeats the step until the standby has done it.
 
-        Raises: StandbyRefused, TargetError. Raises DiskFull after `FULL_TRIES` refusals if `may_give_up`, and
-        at once if the step's cut is already committed, since a new claim can then complete it."""
+        Raises: StandbyRefused, TargetError. With `may_give_up`, it raises DiskFull after `FULL_TRIES`
+        refusals for a full disk. If the standby has already committed the step's cut, it raises DiskFull at
+        the first refusal, because the mirror's next `claim` step can finish applying that cut."""
         is_troubled, is_committed, full_count = False, False, 0
         while True:
             headers = (("Content-Type", codec.MSGPACK), api_calls.ACCEPT_MSGPACK)
@@ -207,8 +211,8 @@ class Mirror:
                 if is_troubled:
                     self._say("the standby answers again")
                 return answer
-            # The step is repeated with all its rows, because the standby may lose them if it is set back
-            # meanwhile.
+            # The standby ran out of time, so the loop sends the step again. The rows are sent again too,
+            # because the standby would lose them if it were set back to an earlier state meanwhile.
             is_committed = "cut" in step
 
     def _say(self, text: str) -> None:

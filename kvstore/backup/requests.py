@@ -73,8 +73,8 @@ def new_backup_id(cluster: ClusterRow) -> str | None:
 
 
 def release(driver: Driver, shard: int, backup_id: str | None) -> None:
-    """Releases the backup's pin, so that the shard may compact and split again. If that fails, the pin
-    expires."""
+    """Tells the shard that the backup no longer needs its old revisions, so that the shard may compact and
+    split again. Errors are ignored, because the backup's pin on those revisions also expires by itself."""
     if backup_id is not None:
         with suppress(KvError):
             target = codec.query(f"/v1/backup/{shard}/keepalive", id=backup_id)
@@ -108,7 +108,8 @@ def records(driver: Driver, revision: int | None = None) -> Iterator[list[Any]]:
 
 
 def leases_at(driver: Driver, cluster_id: str, shard: int, mark: int) -> Iterator[list[Any]]:
-    """Yields pages of a shard's leases as of a cut's `lease_mark`. Raises Compacted if it has split."""
+    """Yields pages of a shard's leases as they were at a cut. `mark` is the shard's `lease_mark` in that cut.
+    Raises Compacted if the shard has split."""
     target = f"/v1/changes/{shard}/leases"
     headers = (api_calls.JSON_BODY, api_calls.ACCEPT_MSGPACK)
     after: bytes | None = b""
@@ -168,14 +169,15 @@ def page(
     *,
     has_cost: bool = False,
 ) -> ApiCall[tuple[list[Any], bytes | None, int]]:
-    """The call returns the items, the `after` of the next page, and the page's `cost`. Ask for the cost only
-    from `levels.BACKUP_IDS` on; it is 0 otherwise."""
+    """Builds the call that reads one page of a shard's backup. The call returns the items, the `after` of the
+    next page, and the node's extra work for reading old versions. That work is 0 unless `has_cost` is set,
+    which needs the feature level `levels.BACKUP_IDS`."""
 
     def decode(reply: Any) -> tuple[list[Any], bytes | None, int]:
         fields = codec.document(reply)
         return fields["items"], fields["next"], fields.get("cost", 0)
 
-    # Older nodes do not know the parameter.
+    # Leave out `format` if it is 1, because older nodes do not know this parameter.
     named_format = None if backup_format == 1 else backup_format
     cost = 1 if has_cost else None
     target = codec.query(

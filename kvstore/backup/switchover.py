@@ -1,5 +1,6 @@
-"""Switches from a cluster to its standby without losing a write, or cancels that. It keeps no state of its
-own, so either can be repeated after any interruption. `docs/internals/standby.md` explains the steps."""
+"""Switches from a cluster to its standby without losing a write, or cancels such a switchover. This module
+keeps no state of its own, so a switchover or a cancellation can be run again after any interruption.
+`docs/internals/standby.md` explains the steps."""
 
 from __future__ import annotations
 
@@ -34,7 +35,8 @@ class Switchover:
         self._clock = clock
         self._say = say
         self.may_be_closed = False
-        """Whether the source may refuse writes by now. The operator must hear of that after a failure."""
+        """Whether the source may already have been closed to writes. If the switchover then fails, the
+        operator must be told that writes may be refused."""
 
     def run(self, wait_s: float, *, ignores_locks: bool = False) -> tuple[SourceState, TargetState]:
         """Carries out the switchover, and returns once the standby accepts writes. Each phase may wait for
@@ -101,8 +103,8 @@ class Switchover:
         return source, target
 
     def _wait_for_mirror(self, target: TargetState, wait_s: float) -> None:
-        """Waits until the standby has got two new cuts. They show that the mirror runs and has caught up, so
-        that writes will stop only briefly."""
+        """Waits until the standby has received two new cuts (consistent states) from the mirror. That shows
+        that the mirror runs and has caught up, so the switchover will stop writes only briefly."""
         self._say("waiting for the mirror to catch up")
         cuts = {target.cut_ms}
         for _ in self._looks(wait_s, "the standby gets no new cuts", _CHECK_MIRROR):
@@ -195,7 +197,8 @@ def _check_unpromoted(target: TargetState) -> None:
 
 
 def promote(standby: Site) -> dict[str, Any]:
-    """Makes a standby writable at its last whole cut, and returns the last answer."""
+    """Makes a standby writable, with the last consistent state that it has fully received. Repeats the
+    request until the promotion is done, and returns the final answer."""
     found: dict[str, Any] = {"done": False, "after": ""}
     while not found["done"]:
         query = f"?after={found['after']}" if found["after"] else ""

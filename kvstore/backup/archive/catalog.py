@@ -40,14 +40,15 @@ class Catalog:
         self.directory = directory
         self.problems: list[str] = []
         self.splice_count = 0
-        """How many of `problems` are intact files that mix two histories of the cluster. Fetching the archive
-        again does not fix those."""
+        """How many of `problems` are about files that are intact, but mix data from before and after the
+        cluster was set back to an earlier state. Fetching the archive again does not fix such a problem."""
         self.manifests: dict[Full, Manifest] = {}
         """The intact full backups."""
         self.runs: list[list[Restorable]] = []
         """The restorable files, grouped into runs without a gap in time. Each run gives one of `spans`."""
         self.overlaps: set[tuple[Full, Full]] = set()
-        """Pairs of successive full backups where either can restore the first moment of the later one."""
+        """Pairs (older, newer) of successive full backups whose restorable times overlap: the earliest moment
+        of the newer backup can also be restored from the older backup."""
         self.bytes = 0
         self._on_block = on_block
         self._suspects = suspects
@@ -92,7 +93,8 @@ class Catalog:
         fulls = [full for full in listed if self._is_intact(full)]
         if found and not listed and not is_beginning:
             self.problems.append(f"{series.name}: its full backup is missing")
-        # Files before the first backup are left over from a deletion.
+        # Skip the files of changes that precede the oldest full backup. They are left over from the deletion
+        # of an older backup.
         first = expected = listed[0].replays_from if listed else found[0].number if found else 0
         usable: list[Full] = []
         after: Position | None = None
@@ -157,8 +159,9 @@ class Catalog:
                 for item in reader.items():
                     self._count(len(getattr(item, "rows", ())), 0)
         except Corrupt as error:
-            # A file that is still being written has no trailer, which is normal. But if the next file is
-            # finished, this copy of the archive should have the finished form of this one too.
+            # A file that is still being written has no trailer, so the error is normal for it. But files are
+            # finished in order. So if the next file is finished, the finished version of this file is missing
+            # from this copy of the archive, and that is a problem.
             if is_finished or file._replace(number=file.number + 1).path.exists():
                 self.problems.append(str(error))
             return reader.span if reader else None, False, None

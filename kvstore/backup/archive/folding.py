@@ -45,8 +45,9 @@ _decode = msgspec.msgpack.Decoder(Row).decode
 
 @contextmanager
 def opened(directory: Path, time_ms: int | None, report: OnEvent, prefix: bytes = b"") -> Iterator[Moment]:
-    """Opens the last cut at or before this time, or the newest one, with the keys below `prefix`. All files
-    that it needs have then been read and are intact. Raises BackupError."""
+    """Opens the archive at its last cut (consistent state) at or before `time_ms`, or at its newest cut if
+    that is None. Only the keys below `prefix` are included. When the block begins, all files that the cut
+    needs have been read and found intact. Raises BackupError."""
     suspects = frozenset[Path]()
     told = set[str]()
     while True:
@@ -166,8 +167,8 @@ class Moment:
         after: Position | None = None
         for number in range(self._found.full.replays_from, last.number + 1):
             file = ChangeFile(last.series, number)
-            # Suspect the previous file too: the catalog must read both to see that this one does not continue
-            # it.
+            # If this file does not begin where the previous file ends, the catalog must read both files to
+            # notice the mismatch. So list both as possibly damaged.
             self.reading = frozenset({file.path, ChangeFile(last.series, number - 1).path})
             with file.reader(after) as reader:
                 for item in reader.items():
@@ -233,7 +234,8 @@ class Moment:
 
 
 def _by_clock(row: KeyRow, clock_ms: int, clock_of: Callable[[bytes], int]) -> KeyRow:
-    """Converts the row's deadline to a clock that shows `clock_ms` at the cut, keeping its time to live."""
+    """Converts the row's deadline from the clock of its own shard to another clock, keeping its time to live.
+    At the cut, the shard's clock shows `clock_of(key)` and the other clock shows `clock_ms`."""
     if row.due_ms is not None:
         return replace(row, due_ms=row.due_ms + clock_ms - clock_of(row.key))
     if hold := hold_in(row.key, row.value):

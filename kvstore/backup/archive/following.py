@@ -44,7 +44,7 @@ from kvstore.errors import Compacted, Corrupt, KvError
 from kvstore.files import FOUND_BY_FSCK, OsFiles, is_full
 
 FILE_BYTES: Final = 64 << 20
-"""A file of changes ends at the first cut beyond this size."""
+"""Once a file of changes has grown to this size, it is finished at the next cut."""
 STEP_MS: Final = 1000
 """If a cut's time is more than this far in the future, this machine's clock has been set back."""
 AGAIN_S: Final = 2.0
@@ -81,8 +81,8 @@ class Archiver:
         self._name = self._cluster = ""
         self._full: _FullBackup | None = None
         self._last_full: _Base | None = None
-        """The newest full backup after which no change is missing. Without one, new cuts cannot be
-        restored."""
+        """The newest full backup since which the archive has every change. While this is None, the changes
+        that are being written cannot be restored."""
         self._no_full_until = self._file_began_at = self._heard_at = 0.0
         self._records: Records | None = None
         self._last_ms: int | None = None
@@ -144,8 +144,9 @@ class Archiver:
             except StreamLost as error:
                 lost = error.detail
                 if isinstance(error, Diverged):
-                    # The old series must never be continued. Only the last series is ever resumed, so
-                    # creating an empty one now ensures that, even after a restart.
+                    # The old series of files must never be continued, because the cluster has lost some of
+                    # the changes in it. The archiver resumes only the newest series. So creating a new, empty
+                    # series now rules out the old series, even after a restart.
                     writing.new_series(self._directory)
                 time.sleep(AGAIN_S)
             except KvError as error:
@@ -167,7 +168,8 @@ class Archiver:
                 return False
             last, cut = end
             self._last_ms = cut.time_ms
-            # Clearing the digest makes the stream send the meta records again, which `_begin_full` needs.
+            # The stream sends the meta records (such as users) only if they differ from the digest in its
+            # position. Clear the digest to get them again, because `_begin_full` needs them.
             position = replace(cut.position, records_digest=b"")
             with ChangeStream(driver, self._name, position, self._report) as stream:
                 self._report(
@@ -196,8 +198,8 @@ class Archiver:
 
     @contextmanager
     def _new_series(self, driver: Driver, lost: str) -> Iterator[tuple[ChangeStream, ChangeFile, Position]]:
-        # Check the cluster's id again: another cluster may answer at this address by now, and its backups
-        # must not cause the existing ones to be pruned.
+        # Check the cluster's id again, because another cluster may answer at this address by now. Backups of
+        # that cluster would count as the newest, and cause the backups of the right cluster to be deleted.
         self._identify(driver)
         if lost:
             self._warn(f"{lost}. Starting a new full backup; the moments so far are kept")
@@ -216,9 +218,11 @@ class Archiver:
             yield stream, first, position
 
     def _follow(self, stream: ChangeStream, first: ChangeFile, after: Position) -> None:
-        """Writes the stream into files, from `first` on. Finishes the open file and returns when the clock is
-        set back or the cluster stops answering. So if the cluster is lost, its last moments are in a finished
-        file, which a copy of the archive picks up."""
+        """Writes the stream into files, beginning with the file `first`.
+
+        If this machine's clock is set back or the cluster stops answering, it finishes the open file and
+        returns. Finishing matters if the cluster is lost for good: its last changes are then in a finished
+        file, and so reach any copy of the archive."""
         try:
             with closing(ChangeWriter(first, after, self._cluster, self._name)) as writer:
                 self._file_began_at = self._heard_at = time.monotonic()
@@ -306,8 +310,9 @@ class Archiver:
             )
             return
         self._next_file(writer)
-        # Repeat the meta records in the new file, so that they replace the backup's. The backup may read them
-        # between two cuts, in a state that the stream never sees.
+        # Write the stream's latest meta records (such as users) again into the new file, so that a restore
+        # uses them instead of the records in the full backup. The backup may catch the records in a
+        # short-lived state between two cuts, which the stream never sees and so would never correct.
         if self._records is not None:
             writer.add(self._records)
         self._start_full(writer.file)
@@ -317,7 +322,8 @@ class Archiver:
 
     def _copier(self, driver: Driver) -> Copier:
         pace = Pace(None if self._options.rate is None else self._options.rate * 1e6)
-        # With the same id each time, a backup takes over the pins of an interrupted one.
+        # A backup pins the history that it reads, under its id. All backups of this archiver use the same id,
+        # so that a new backup takes over the pins that an interrupted backup has left.
         return Copier(driver, pace, ignore, is_partial=False, backup_id=self._name)
 
     def _end_full(self, full: _FullBackup, cut: Cut, writer: ChangeWriter) -> None:
@@ -328,8 +334,9 @@ class Archiver:
             return
         restores_from = full.first.number
         if not _begins_at(full.first, full.manifest):
-            # Publish the backup only once the stream has passed the backup's cut. From then on, the stream
-            # notices if the cluster is set back to before that cut.
+            # Publish the backup only once the change stream has caught up with the backup's revisions. Until
+            # then, the stream would not notice if the cluster were set back and lost writes that the backup
+            # contains.
             position = Position.of_backup(full.manifest)
             check_history(full.driver, position.cluster_id, position.shards)
             if not cut.position.has_reached(position):
@@ -376,8 +383,9 @@ class _FullBackup:
         try:
             manifest = files.read_manifest(path) if (path / MANIFEST).exists() else None
             if manifest is not None and not _begins_at(self.first, manifest):
-                # Take the backup again. A finished manifest lacks the shards' timelines, which would show
-                # whether the cluster has been set back to an earlier state since.
+                # Delete the finished backup and take it again, because it cannot be trusted. The cluster may
+                # have been set back to an earlier state since. Checking that needs the ids of the shards'
+                # histories (timelines), which a finished manifest does not store.
                 files.remove(path, manifest)
                 manifest = None
             while manifest is None:

@@ -24,16 +24,16 @@ from kvstore.errors import Corrupt, Unsupported
 from kvstore.files import OsFiles
 
 GRACE_S: Final = 3600.0
-"""An old full backup is deleted only once the new one has existed this long, or for half of `--full-every` if
-that is less. A copy of the directory that began before the new one was finished needs that time to fetch the
-old one."""
+"""How long a new full backup must have existed before an old backup is deleted. Half of `--full-every` is
+used instead if that is less. Someone may be copying the archive, and a copy that began before the new backup
+was finished needs this time to fetch the old backup."""
 SPARE_BYTES: Final = 128 << 20
-"""Disk space counts as short if less is free than this plus the size of two full backups."""
+"""Disk space counts as short if the free space is less than two full backups plus this many bytes."""
 
 
 class _Counted(NamedTuple):
-    """A full backup that counts for `--keep`: it has all its files, and the changes up to its first
-    moment."""
+    """A full backup that counts towards `--keep`, because it can be restored: all its own files exist, and so
+    do the files of changes that its earliest moment needs."""
 
     full: Full
     age_s: float
@@ -55,9 +55,11 @@ class Retention:
         self._reading: threading.Thread | None = None
 
     def prune(self, *, may_wait: bool = False) -> None:
-        """Deletes the backups that are no longer needed, but only after the next backup that stays has been
-        verified. A thread verifies it, and a later call deletes. With `may_wait`, this call waits for that
-        thread if disk space is short."""
+        """Deletes the backups that are no longer needed.
+
+        Nothing is deleted until the next newer backup that stays has been verified. So one call starts the
+        verification in a thread, and a later call deletes. With `may_wait`, if disk space is short, this call
+        waits for the thread."""
         while not (self._reading and self._reading.is_alive()):
             fulls = [full for series in layout.series_in(self._directory) for full in layout.fulls_in(series)]
             counted = self._count(fulls)
@@ -96,10 +98,12 @@ class Retention:
         return next((each.full for each in newest_first[self._keep - 1 :] if each.age_s >= past_s), None)
 
     def _surplus(self, counted: list[_Counted]) -> tuple[list[Full], Full | None]:
-        """Chooses a backup to delete because disk space is short, and returns it (as a list of at most one)
-        and the backup after it. Of the backups taken ahead of schedule it picks the one that covers the
-        shortest time, so that the moments before an incident stay. If there is none, it picks the oldest
-        backup."""
+        """Chooses a backup to delete because disk space is short. Returns ([that backup], the next newer
+        backup), or ([], None) if no backup can be deleted.
+
+        Backups that were taken ahead of schedule go first, beginning with the backup that covers the shortest
+        time. They result from an incident, and the older moments from before the incident are worth more.
+        Only if there is no such backup is the oldest backup chosen."""
         served_s = [round(earlier.age_s - later.age_s) for earlier, later in pairwise(counted)]
         forced = [at for at in range(1, len(served_s)) if served_s[at - 1] < self._every_s]
         oldest = [0] if sum(each.is_past_grace for each in counted) > self._keep else []
@@ -147,6 +151,6 @@ def _is_deletable(full: Full) -> bool:
 
 
 def _has_files(full: Full) -> bool:
-    """Whether any file of the backup exists. Its directory outlives it if a user has put other files
-    there."""
+    """Whether any file of the backup still exists. The directory alone proves nothing: it remains after the
+    backup is deleted if a user has put other files into it."""
     return any(writing.OF_A_BACKUP.fullmatch(each.name) for each in full.path.iterdir())

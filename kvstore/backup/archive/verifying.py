@@ -37,9 +37,12 @@ def verified(directory: Path, on_block: OnBlock) -> Catalog:
 
 
 def _needs_comparison(catalog: Catalog, old: Restorable, new: Restorable) -> bool:
-    """Whether `new` should be built from both full backups and compared. Both must be able to restore it.
-    Comparing helps only if some file lacks timelines, without which the archiver could not notice that the
-    cluster was set back to an earlier state."""
+    """Whether to build the first moment of `new` twice, from the old and from the new full backup, and
+    compare the results. A difference shows that the cluster was set back to an earlier state.
+
+    The comparison is possible only if both backups can restore that moment. It is needed only if some file
+    lacks timelines (the ids of the shards' histories), since with them the archiver detects a setback
+    itself."""
     if (old.full, new.full) not in catalog.overlaps:
         return False
     for number in range(old.full.replays_from, new.file.number + 1):

@@ -36,7 +36,7 @@ class ChangeWriter:
     def _open(self, file: ChangeFile) -> None:
         self.file = file
         self.span: Span | None = None
-        """The times of the open file's cuts."""
+        """The times of the first and the last cut in the open file, or None while it has no cut."""
         self.bytes = self._index = 0
         self._content = OsFiles().create(str(file.open_path))
         OsFiles().sync_dir(str(file.open_path.parent))
@@ -144,8 +144,8 @@ def new_series(directory: Path) -> Path:
 
 
 def abandon(series: Path) -> None:
-    """Cleans up a series that will not be continued: deletes its unfinished backups, and all of it if it has
-    no finished one."""
+    """Cleans up a series that will not be continued, by deleting its unfinished backups. If the series has no
+    finished backup, the whole series is deleted."""
     for path in layout.open_fulls_in(series).values():
         remove_full(path)
     if not layout.fulls_in(series):

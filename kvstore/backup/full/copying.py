@@ -66,8 +66,9 @@ class Copier:
         self._keepalive_at = 0.0
         self._lease_marks: dict[int, int] = {}
         self._meta_revision: int | None = None
-        """The lease marks and this revision let leases and meta records be read as they were at the backup's
-        cut. They are unknown below format 3, and in a resumed backup."""
+        """The meta shard's revision at the backup's cut. It is used to read the meta records as they were at
+        the cut, and `_lease_marks` does the same for each shard's leases. Both are unset below backup format
+        3, and when an interrupted backup is resumed."""
 
     def begin(self) -> Manifest:
         """Asks the cluster for a consistent revision of every shard, and returns the unfinished manifest."""
@@ -170,7 +171,8 @@ class Copier:
         while True:
             target = codec.query("/v1/leases", cursor=cursor, shard=shard)
             found = self._driver.call(api_calls.fetch("GET", target), None)
-            # Format 1 has no place for a lease that an etcd client has taken since the backup began.
+            # In format 1, leave out the leases of etcd clients, whose ids begin with "{". The format cannot
+            # store them, and they exist only if they were granted after the backup began.
             listed = (each for each in found["leases"] if backup_format > 1 or each["lease"][0] != "{")
             yield [_lease_row(each) for each in listed]
             cursor = found.get("next")
@@ -223,7 +225,8 @@ def write_directory(
     copier = make_copier()
     if unfinished is not None and unfinished.cluster_id != copier.cluster.id:
         raise refuse(f"has an unfinished backup of another cluster, {unfinished.cluster}")
-    # Do not start over instead: the files may be the last copy of a shard that has failed since.
+    # Refuse, rather than delete the unfinished backup and start over. Its files may be the last copy of a
+    # shard that has failed since.
     if unfinished is not None and bool(unfinished.missing) != is_partial:
         way = "without" if is_partial else "with"
         raise refuse(f"has an unfinished backup that only a run {way} --partial resumes")

@@ -73,8 +73,8 @@ class Restorer:
 
     def run(self, stored: Iterable[Item], rate: float | None, preview: Iterable[bytes] = ()) -> None:
         """Restores the backup, at no more than `rate` MB/s. If this backup was restored here before, only
-        checks that `stored`, the cluster's current keys, still match it. `preview` is a second reading of
-        the backup's keys, which is begun only if the cluster may be too old for them.
+        checks that `stored`, the cluster's current keys, still match it. `preview` is a second reading of the
+        backup's keys, which is read only to check that a cluster of an older release supports all of them.
 
         Raises AccessRefused, before any change, if the backup's users cannot be merged with the cluster's."""
         leases = list(filter(None, self._source.rows_of(self._manifest.leases, no_progress)))
@@ -220,8 +220,9 @@ class Restorer:
         return part.clock_ms + max(0, round(age_s * 1000))
 
     def _is_restored(self, row: KeyRow, clock_ms: int) -> bool:
-        """Whether the row is sent with the ordinary keys. Expired keys and the holds of queues are not. An
-        expired Redis collection is, because its members are deleted only when the cluster expires it."""
+        """Whether to restore the row together with the ordinary keys. That is false for expired keys, and for
+        the keys in which a queue stores the deadline of a held item. An expired Redis collection is restored
+        anyway: the cluster must expire it, or its members would never be deleted."""
         has_expired = self._moment_s is not None and row.due_ms is not None and row.due_ms <= clock_ms
         if has_expired and dropped_key(row.key, row.value or b"") is None:
             return False
@@ -256,9 +257,9 @@ class Restorer:
 
 
 def stand_ins_for(keys: list[KeyRow], granted: set[bytes], level: int) -> list[list[Any]]:
-    """Returns the rows of *stand-ins*, and adds their ids to `granted`. A stand-in is a short lease that
-    replaces one that a key names but the backup lacks. A cluster that is too old for stand-ins gets ordinary
-    leases of the same length."""
+    """Returns lease rows for the leases that `keys` refer to but the backup lacks, and adds their ids to
+    `granted`. Each such lease is replaced by a *stand-in*: a short lease that cannot be extended. A cluster
+    that is too old for stand-ins gets ordinary leases of the same length."""
     lacking = {row.lease for row in keys if row.lease is not None and row.lease not in granted}
     granted |= lacking
     ttl_ms = STAND_IN_TTL_MS if level >= levels.BACKUP_VERSIONS else STAND_IN_MS

@@ -62,8 +62,8 @@ class HttpKeys:
         return [outcomes.get(it.key, "too_large") for it in writes]
 
     def _allows(self, ttl_s: float | None) -> bool:
-        """Whether the time to live is within the cluster's limits. One that is not would fail its whole
-        batch."""
+        """Whether the time to live is within the cluster's limits. A put with a time to live outside the
+        limits would make its whole batch fail."""
         return ttl_s is None or self._limits["ttl_ms_min"] <= ttl_s * 1000 <= self._limits["ttl_ms_max"]
 
     @cached_property

@@ -86,7 +86,8 @@ class RedisKeys:
         return outcomes + send(small)
 
     def _changes_of(self, write: Write, began_s: float) -> Iterator[RedisChange]:
-        """Yields one change, or the parts of a large collection. `write.ttl_s` counts from `began_s`."""
+        """Yields the changes that carry out `write`: normally one, but several if a large collection must be
+        sent in parts. `write.ttl_s` counts from the time `began_s`."""
         change, byte_count = RedisChange(write.key, write.revision or 0), 0
         for key, value in self._then.members_of(write.value) if write.value else ():
             size = len(key) + len(value)

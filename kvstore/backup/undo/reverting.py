@@ -92,8 +92,8 @@ class _Live(NamedTuple):
         if self.deadline_s is None or then.deadline_s is None:
             return self.deadline_s == then.deadline_s
         if min(self.deadline_s, then.deadline_s) > TTL_MS_MAX / 1000:
-            # A restore caps the time to live at `TTL_MS_MAX`, so such deadlines would differ again in every
-            # run.
+            # Count two extremely distant deadlines as equal. A restore caps the time to live at `TTL_MS_MAX`,
+            # so they would never match, and every run would write the key again.
             return True
         return abs(self.deadline_s - then.deadline_s) <= DEADLINE_SLACK_S
 
