@@ -30,8 +30,8 @@ class AuditRow(msgspec.Struct, frozen=True):
 
 
 class RecentAudit(msgspec.Struct, frozen=True):
-    """The recent audit lines, newest last. The nodes in `missing` have not reported, and the others have only
-    the lines since their start (`uptime_s`)."""
+    """The recent audit lines, newest last. The nodes in `missing` have not reported. Each other node reports
+    only the lines since it started, which was `uptime_s` ago."""
 
     lines: list[AuditRow]
     missing: list[str]
@@ -52,8 +52,8 @@ async def recent_lines(backend: Backend, context: Context, limit: int, match: st
 
 
 def token_act(backend: Backend, context: Context, key: bytes, is_delete: bool) -> Act:
-    """Begin the audit line for a write of a gateway token. Tokens are ordinary keys, so no route of their own
-    does that."""
+    """Begin the audit line for a write of a gateway token. Tokens are written as ordinary keys, so they have
+    no route of their own that could begin the line."""
     act = backend.begin_act(context, "gateway token remove" if is_delete else "gateway token set")
     act.is_itemized = True
     return act.note(subject=key.removeprefix(GATEWAY_TOKENS)[:GATEWAY_TOKEN_ID_CHARS])

@@ -63,8 +63,9 @@ class LeaseGrants:
             uses = await uses_of(router, lease_ids, deadline)
             generations = {lease_id: use.generation for lease_id, use in uses.items()}
             owners = {lease_id: use.owner for lease_id, use in uses.items() if use.owner}
-            # A lease without an owner goes to its first user, unless it has keys that this user may not
-            # write.
+            # Choose the leases for which the caller must be allowed to write all attached keys: its own
+            # leases if it renews or revokes them, and leases without an owner. If a lease without an owner
+            # passes this check, the caller becomes its owner.
             checked = {
                 lease_id: use
                 for lease_id, use in uses.items()
@@ -79,8 +80,9 @@ class LeaseGrants:
         return [denials.get(lease_id) or generations.get(lease_id) for lease_id in lease_ids]
 
     async def authorize_attachments(self, context: Context, attachments: Sequence[Attachment]) -> None:
-        """Refuse to attach a key to the lease of another user who may not write it, or to a lease without an
-        owner that has keys of others. Raises: Denied."""
+        """Check that the caller may attach these keys to these leases. If a lease belongs to another user,
+        that user must be allowed to write the key. If a lease has no owner, the caller must be allowed to
+        write all keys that it already has. Raises: Denied."""
         caller, deadline = context.caller, context.deadline
         if not _is_restricted(caller) or self._view.feature_level() < LeaseUses.LEVEL:
             return
@@ -108,7 +110,7 @@ def attachments_of(caller: Caller, ops: Iterable[object]) -> list[Attachment]:
 
 
 def may_read(caller: Caller, key: bytes) -> bool:
-    """Whether a key may be shown among those of a lease."""
+    """Whether the caller may read the key, and so may see it in the list of a lease's keys."""
     try:
         caller.read(key)
     except Denied:

@@ -54,8 +54,8 @@ from kvstore.types import META_SHARD, ShardId
 
 PAGE_SLICES: Final = 8
 PIN_MS: Final = 300_000
-"""How long a shard keeps a change reader's unread changes from compaction after the reader last asked for
-that."""
+"""How long a shard keeps a change reader's unread changes from being compacted, counted from the reader's
+last request to keep them."""
 
 
 class Changes:
@@ -132,7 +132,8 @@ class Changes:
             raise Compacted(
                 f"there is no shard {max(pins)}: the cluster was restored or recovered", diverged=True
             )
-        # A full disk must not keep a backup from being taken. A later report enrols the change reader.
+        # Registering the reader is a write, which a full disk refuses. That must not stop a backup, so ignore
+        # the error: the reader's next report tries again.
         with suppress(DiskFull):
             await change_readers.enrol(name, context.deadline)
         if report.lag_ms is not None:
@@ -168,14 +169,15 @@ class Changes:
             raise Compacted(f"this is another cluster: its id is {own}, not {request.cluster_id[:64]!r}")
 
     async def _check_shard(self, context: Context, shard: ShardId) -> None:
-        # Another node may have made the cut, and know of a split that this node has not heard of.
+        # The client may have got this shard's id from another node, which knows of a split that this node has
+        # not heard of yet. So this node's own list of shards is not enough.
         if not await has_existed(self._router, shard, context.deadline):
             raise NotFound(f"there is no data shard {shard}")
 
     async def _read(self, context: Context, shard: ShardId, query: Query[A]) -> A:
         if self._backend.view.feature_level() < query.LEVEL:
-            # The request follows from a cut by another node, which may have learned of an upgrade before this
-            # one.
+            # The client may have got its cut from another node, which has already learned of the cluster's
+            # upgrade. This node will learn of it soon, so ask the client to retry.
             raise Unavailable(f"this node is not at feature level {query.LEVEL} yet", retry_after=1)
         return (await self._router.read(shard, query, "linearizable", context.deadline)).value
 

@@ -69,7 +69,8 @@ class CutShard(msgspec.Struct, frozen=True):
     revision: int
     clock_ms: int
     timeline: int = 0
-    """Names the history that the revision belongs to. It is 0 below format 3."""
+    """An id for the history that the revision belongs to, by which a reader notices if the shard was set back
+    to an earlier state. It is 0 below format 3."""
     lease_mark: int | msgspec.UnsetType = msgspec.UNSET
     """In format 3: pass this as `at` to /v1/changes/{shard}/leases to list the leases as they were at this
     cut."""
@@ -98,8 +99,8 @@ class BackupPage(msgspec.Struct, frozen=True, omit_defaults=True):
     next: bytes | None
     """The `after` of the next page; None on the last page."""
     cost: int = 0
-    """The extra work of finding old versions for this page, as the number of keys that take as long to
-    read."""
+    """The extra work of finding old versions for this page. One unit is the time that reading one key
+    takes."""
 
 
 class Backups:
@@ -125,9 +126,11 @@ class Backups:
         return Cut(shards, await self._format_for(shards, format_max, context.deadline), missing)
 
     async def _with_marks(self, found: Cut, deadline: float) -> Cut:
-        """Add each shard's timeline and lease mark, and the meta shard's revision, to the cut. The mark is
-        the log index as of which leases are copied. Marks are taken after all revisions, so each key's lease
-        was granted before the mark, and a lease that is alive at the mark still has all its keys."""
+        """Add each shard's timeline and lease mark, and the meta shard's revision, to the cut.
+
+        A lease mark is the log index as of which the shard's leases are copied. The marks are taken after the
+        revisions of all shards, which has two effects. The lease of every copied key was granted before the
+        mark. And a lease that is alive at the mark cannot have ended and deleted any keys before the cut."""
 
         async def marked(shard: CutShard) -> CutShard:
             named = spawn(timelines.current(self._backend, [shard.id], deadline))
@@ -225,8 +228,9 @@ class Backups:
             raise RevisionInFuture(f"revision {revision} is beyond the shard's, {readable.newest}")
 
     async def release(self, context: Context, shard: ShardId, backup_id: bytes) -> None:
-        """End the backup's pin on the shard. Below feature level 3 pins have no owner, so this does
-        nothing."""
+        """Let the shard compact the history that it has kept (pinned) for this backup. Below feature level 3
+        a shard does not record which backup a pin belongs to, so this does nothing and the pin is left to
+        expire."""
         await self._authorize(context, shard)
         if self._names_pins():
             with suppress(ShardSealed):

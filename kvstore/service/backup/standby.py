@@ -63,8 +63,8 @@ class MirrorProgress(msgspec.Struct, frozen=True, omit_defaults=True):
     cut_ms: int = 0
     """The Unix time of the last whole cut; 0 if there is none."""
     position: bytes = b""
-    """The position in the change stream at the last whole cut. It is empty if the standby needs a full
-    copy."""
+    """The position in the source's change stream up to which the standby has committed data. It is empty if
+    the standby needs a full copy."""
     until_ms: int = 0
     """The last whole cut has no write that began after this Unix time."""
 
@@ -186,9 +186,11 @@ class Standbys:
 
 
 def revision_above(facts: CutFacts, now_s: float) -> int:
-    """Return a revision above all that the source can have issued until now. The first bound covers a source
-    that was restored or recovered, since its revisions then start from the Unix time. The second counts on
-    from the cut, and holds even if this machine's clock is a minute behind."""
+    """Return a revision higher than any that the source can have issued until now.
+
+    It is the larger of two bounds. One is derived from the Unix time, because the revisions of a restored or
+    recovered source start there. The other adds to the cut's revision the most that the source can have
+    issued since, with enough headroom for this machine's clock to be a minute behind."""
     age_s = max(0, int(now_s - facts.time_ms / 1000))
     return max((int(now_s) + 1) * REVISIONS_PER_S, facts.revision + age_s * REVISIONS_PER_S + HEADROOM)
 
@@ -282,8 +284,8 @@ class _AllShards:
         before = await stored_users()
         if before.has_followed(mark):
             return
-        # Without quotas, write an empty record: the nodes' copies of the meta shard would not notice a
-        # deletion.
+        # If the source has no quotas, write an empty record instead of deleting the record. The nodes' cached
+        # copies of the meta shard would not notice a deletion.
         quotas = records.get(QUOTAS_KEY, b"{}")
         await stored.replace(
             QUOTAS_KEY, lambda own: None if own == quotas else quotas, self._deadline, is_late
@@ -294,8 +296,8 @@ class _AllShards:
             await access.until_in_force()
 
     async def adopt_leases(self, standby_id: bytes, after: bytes) -> tuple[bool, bytes]:
-        """Tell the leases' home shards which shards have their keys. Returns whether that is complete, and
-        the id of the last lease that was dealt with."""
+        """Tell the shard that stores each mirrored lease which shards have keys attached to that lease.
+        Returns whether all leases are done, and the id of the last lease that was handled."""
         while True:
             pages = await self._read_all(UsedLeases(after))
             ends = [page[-1] for page in pages.values() if len(page) == LEASES_MAX]
@@ -350,8 +352,8 @@ def _check_target(states: dict[ShardId, StandbyAnswer]) -> None:
     phases = {shard: standby_of(each.standby).phase for shard, each in states.items()}
     if PROMOTED in phases.values():
         raise _promoted()
-    # If some shards are standbys already, do not refuse here: `join` finds the used shard, and resets the
-    # others.
+    # If some shards are standbys already, skip the check for keys. Should a client have written to one of the
+    # other shards, `join` refuses later, and also turns the standby shards back into ordinary shards.
     for shard, each in () if FOLLOWING in phases.values() else states.items():
         if each.key_count:
             raise _not_empty(f"shard {shard} holds {each.key_count} keys")
@@ -384,8 +386,9 @@ def _not_empty(why: str) -> StandbyRefused:
 
 
 def are_whole(shards: Sequence[Standby], ledger: StandbyLedger) -> bool:
-    """Whether every shard has all data of exactly the ledger's cut. A shard can be ahead of that cut if the
-    ledger's own shard was set back to a snapshot of its disks."""
+    """Whether every shard has complete data, and is at exactly the cut that the ledger records as committed.
+    A shard can be ahead of that cut if the shard that stores the ledger was set back to a snapshot of its
+    disks."""
     cut_ms = ledger.cut and ledger.cut.facts.time_ms
     return all((each.need, each.cut_ms) == (WHOLE, cut_ms) for each in shards)
 

@@ -57,8 +57,8 @@ class Switchovers:
             start: bytes | None = b""
             while start is not None:
                 page = await self._router.read(shard, LastHold(start), "linearizable", deadline)
-                # An idle replica answers with the clock of its last tick, which may be old, so take the later
-                # of the two.
+                # An idle replica answers with the shard's clock as of its last tick, which may be long ago.
+                # So use this node's own estimate of that clock if it is later.
                 clock_ms = max(page.clock_ms, self._router.clock_of(shard) or 0)
                 left_ms, start = max(left_ms, page.value.due_ms - clock_ms), page.value.next
                 await self._backend.turns.next()
@@ -84,8 +84,8 @@ class Switchovers:
             raise StandbyRefused("the source is itself a standby", reason="other-source")
         op = SetBarrier(step.number, step.target_id, step.target, [])
         _require_set(await self._router.run(META_SHARD, replace(op, only=[*IN_BACKUPS]), deadline))
-        # Ask twice. During the first round, an ended lease may still delete keys in a shard that has already
-        # answered, so only the second round's revisions are final.
+        # Send the op to all shards twice. During the first round, a lease that has ended may still delete
+        # keys in a shard that has already answered. So only the revisions from the second round are final.
         for _ in range(2):
             results = await self._write_all(op, deadline)
             _require_set(*results.values())

@@ -34,8 +34,9 @@ async def current(backend: Backend, shards: Iterable[int], deadline: float) -> l
 
 
 async def diverged(backend: Backend, points: list[tuple[int, int, int]], deadline: float) -> list[int]:
-    """Returns the shards that were set back: their history does not contain their (shard, timeline, revision)
-    in `points`."""
+    """Returns the shards that were set back to an earlier state. Each of `points` is a (shard, timeline,
+    revision) that a reader has seen, and a shard was set back if its history no longer contains that
+    point."""
     router = backend.router
     if backend.view.feature_level() < levels.TIMELINES:
         if int(await MetaRecords(router, backend.runtime).get(LEVEL_KEY, deadline) or 0) >= levels.TIMELINES:

@@ -1,4 +1,4 @@
-"""The cluster's hot keys and slow requests, as far as the caller may know of them."""
+"""Reports the cluster's hot keys and slow requests, leaving out those that the caller has no right to see."""
 
 from __future__ import annotations
 
@@ -92,7 +92,9 @@ class Activities:
 
 
 def _slow_requests(caller: Caller, replies: dict[NodeId, ActivityReply]) -> list[SlowRequestRow]:
-    """A caller who is not an administrator sees its own requests without a key, and no other user's name."""
+    """Return the slow requests that the caller may see, newest first. A request with a key is shown if the
+    caller may read that key. A request without a key is shown only to its own user and to administrators, and
+    so is the user's name in any request."""
     sees_all = caller.is_observed or caller.rights.is_admin
     rows = []
     for node, reply in sorted(replies.items()):

@@ -147,7 +147,8 @@ class ClusterControl:
         return f"{command} --tls certs" if tls.peer or tls.client else command
 
     async def can_stop(self, node: NodeId, deadline: float) -> CanStopRow:
-        """Say whether every shard would serve without the node. A main node stands for its machine."""
+        """Say whether every shard would still serve if the node stopped. For the main node of a machine with
+        several cores, assume that all nodes of that machine stop."""
         self._require_member()
         cluster_map, router = self._node.cluster_map, self._node.router
         if node not in (present := cluster_map.present()):
@@ -275,8 +276,8 @@ class ClusterControl:
         if (led := newest_leaders(statuses).get(shard)) is not None:
             replicas = list(led.voters)
         else:
-            # Without a leader, check every replica that some node reports: that is when an operator most
-            # needs to know which are intact.
+            # No leader can name the voters, so check every replica that some node reports. An operator needs
+            # to know which replicas are intact above all when the shard has no leader.
             held = (pair for each in statuses.values() for pair in (*each.damaged, *(each.hosted or ())))
             replicas = [replica for each, replica in held if each == shard]
             replicas += [

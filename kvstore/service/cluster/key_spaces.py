@@ -26,8 +26,8 @@ class Place(NamedTuple):
 
 
 def place_of(stored: bytes) -> Place:
-    """Return the key's space, and its name as that space's clients see it. A queue's summary gets the queue's
-    name."""
+    """Return the key's space (keys, etcd, queue or redis), and its name as the clients of that space see it.
+    For the key that stores a queue's summary, the name is the queue's name."""
     if stored.startswith(SUMMARIES):
         return Place("queue", None, name_in(stored))
     if (database := database_of(stored)) is not None:
@@ -36,7 +36,8 @@ def place_of(stored: bytes) -> Place:
 
 
 def fields_of(stored: bytes, field: str) -> Any:
-    """The fields of `InSpace`, and the key or prefix under the name `field`."""
+    """Describe a stored key or prefix for an answer. Returns a dictionary with the fields of `InSpace`, and
+    with the name that clients see under `field`."""
     space, database, name = place_of(stored)
     fields: dict[str, Any] = {"space": space} if database is None else {"space": space, "database": database}
     return named_bytes(field, name, fields)

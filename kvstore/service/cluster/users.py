@@ -47,7 +47,8 @@ class OwnGrants(msgspec.Struct, frozen=True):
     """None if the request is not authenticated."""
     grants: list[str]
     is_enforced: bool
-    """Whether a request without its grant is refused, which is so only in the mode `on`."""
+    """Whether a request is refused if the caller lacks the grant for it. That happens only in the mode
+    `on`."""
 
 
 class Accounts:
@@ -60,7 +61,8 @@ class Accounts:
         self._me = backend.view.me
 
     def own_grants(self, context: Context) -> OwnGrants:
-        """Return what the caller may do, from the copy by which this node authorizes requests."""
+        """Return what the caller may do, according to this node's copy of the users and roles. The node
+        authorizes requests with the same copy."""
         self._guard.require_user(context)
         directory, name = self._access.directory, context.caller.name
         grants = directory.grants_of_user(name) if name in directory.users else []
@@ -140,8 +142,8 @@ class Accounts:
         return msgspec.structs.replace(self._auth(directory), admin_made=is_admin_created)
 
     async def _is_standby(self, context: Context) -> bool:
-        """Whether this cluster is a standby. It asks the shard that records the promotion, of which this node
-        may not have heard yet."""
+        """Whether this cluster is a standby. This node may not have heard of a recent promotion, so it asks
+        the shard in which promotions are recorded."""
         if self._access.directory.mirrored is msgspec.UNSET:
             return False
         found = await read_shards(

@@ -222,8 +222,9 @@ class Taking:
             if answer.code != REFUSED:
                 return ops.Enter.result_of(result)
             floor_ms, clock_ms = EnterRefused(*result).floor_ms, answer.clock_ms
-            # After an attempt with a much longer wait, the shard accepts a deadline above the floor only from
-            # an op that also waits long. This request still ends at `_wait_until`.
+            # The next try needs a deadline above `floor_ms`, which lies far ahead if an earlier attempt had a
+            # much longer wait. The shard accepts such a distant deadline only from an op with a long wait, so
+            # raise the op's wait. The request itself still ends at `_wait_until`.
             self._wait_ms = max(self._wait_ms, min(floor_ms + 1 - clock_ms - AHEAD_MS_MAX, ops.WAIT_MS_MAX))
         raise Unavailable("the shard's clock is not known well enough to enter the queue", retry_after=1)
 

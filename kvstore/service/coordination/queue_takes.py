@@ -28,12 +28,13 @@ from kvstore.store.queues.layout import Summary, decoded
 from kvstore.store.results import OK, REFUSED
 
 WAIT_MS_MAX: Final = 60_000
-"""The longest wait of a take. It must be far below half a session's lifetime, after which a shard refuses the
-take as too old."""
+"""The longest time for which a take may wait for an item. A shard refuses a request as too old after half a
+session's lifetime, so this must be far below that time."""
 ANSWER_S: Final = 5.0
 """The time that a request gets, after its wait has ended, to finish and answer."""
 LOOK_S: Final = 5.0
-"""The longest time of one long poll. A line whose takes have all left ends when its poll returns."""
+"""The longest time of one long poll for new items. If all waiting takes of a queue have left, the node stops
+watching that queue when the current poll returns."""
 PINNED_S: Final = 0.1
 """How long waiting takes pause while the only available items are locked by prepared transactions."""
 
@@ -126,15 +127,17 @@ class Taking:
         queue."""
         wait_s, started_s = wait_ms / 1000, queue.context.started_s
         timeout_s = queue.context.timeout_s or wait_s + ANSWER_S
-        # If the caller's timeout is shorter, end the wait early enough for a last write.
+        # If the caller's timeout is too short for the whole wait, stop waiting early, so that time is left
+        # for a last attempt to take an item.
         self._wait_until = started_s + min(wait_s, max(timeout_s - ANSWER_S, timeout_s / 2))
         self._deadline = started_s + timeout_s
         self._has_tried = self._is_writing = self._is_over = self._is_abandoned = False
         self.outcome: Promise[Delivery | None] = Promise()
 
     async def run(self) -> Delivery | None:
-        """Return an item, or None if none came in time. The first attempt goes ahead of the waiting takes,
-        because the request may be the retry of one that already took an item."""
+        """Return an item, or None if none came in time. The first attempt is made at once, even if other
+        takes are already waiting. The request may be a retry whose earlier try has already taken an item, and
+        then it must not wait for another."""
         await self.attempt()
         if self.has_met_pins and not self._waits:
             await self._queue.until_decided(self._deadline)
@@ -150,8 +153,11 @@ class Taking:
         return await self.outcome
 
     async def withdraw(self) -> None:
-        """Give back the item that an earlier request with this identity has taken. If there was none, take an
-        item and give it back, so that the identity is used up in case that request arrives late."""
+        """Cancel an earlier take that had the same session and sequence number, and give back its item.
+
+        It works by sending the take again. If the earlier take was applied, the shard returns the same item.
+        If not, this call takes an item and gives it back, so that the earlier take counts as a duplicate
+        should it arrive late."""
         queue = self._queue
         if queue.context.identity is None:
             raise InvalidArgument("withdraw needs the KV-Session and KV-Sequence of the take")
@@ -159,7 +165,8 @@ class Taking:
         if answer.code == REFUSED:
             return
         taken = result_of(answer, ops.Take)
-        # First try not to count the delivery. That is refused if a retry of the take has renewed the hold.
+        # First give the item back as undelivered, so that its count of deliveries does not rise. The shard
+        # refuses that if a retry of the take has renewed the hold. Then give the item back in the normal way.
         for is_undelivered in (True, False):
             undo = ops.GiveBack(queue.name, taken.item_id, taken.secret, 0, is_undelivered)
             if (await queue.write(undo, None, self._deadline)).code == OK:
@@ -205,8 +212,8 @@ class Taking:
         is_own = taken.secret == self._op.secret
         try:
             if not is_own and not self._is_abandoned:
-                # An earlier copy of this request took the item. Renew the hold, which keeps that copy's node
-                # from giving the item back as undelivered.
+                # This request is a retry, and an earlier try took the item. The node that handled that try
+                # may give the item back because its caller has left. Renewing the hold prevents that.
                 await queue.extend(token, self._deadline)
                 queue.last = answer
             if value is None:

@@ -32,7 +32,8 @@ from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_
 LISTED_MAX: Final = 100
 """The most queues in one page of a listing."""
 RETURNED_COUNTED_MAX: Final = 10_000
-"""At most this many items whose hold has ended are counted as waiting. Further ones count as held."""
+"""An item whose hold has expired is waiting again, but finding such items takes a scan. The scan stops after
+this many, and any further expired items are reported as still held."""
 
 
 class Counts(NamedTuple):
@@ -151,8 +152,8 @@ class Queue:
         result_of(await self.write_once(ops.Acknowledge(self.name, *token)), ops.Acknowledge)
 
     async def give_back(self, token: Token, delay_ms: int, error: str = "") -> None:
-        """Return the item to the queue. If it becomes a dead letter, that shows the beginning of `error`.
-        Raises: ItemLost."""
+        """Return the item to the queue. If the item has used up its deliveries and becomes a dead letter, the
+        beginning of `error` is stored with it. Raises: ItemLost."""
         check_duration(delay_ms, "the delay", 0, ops.DELAY_MS_MAX)
         op = ops.GiveBack(self.name, *token, delay_ms, False)
         if error:
@@ -170,8 +171,9 @@ class Queue:
         return await self._ask(DeadLetters(self.name, after_id), self.context.deadline)
 
     async def clear_dead(self, item_id: int | None, *, puts_back: bool) -> int:
-        """Put back or delete one dead letter, or all, and return their number. Each is handled once, even if
-        it dies again meanwhile."""
+        """Put the dead letter `item_id` back into the queue, or delete it. With None, do so for all dead
+        letters. Return how many were handled. An item that is put back and fails again during this call is
+        not handled a second time."""
         self.backend.guard.check_level(levels.JOB_QUEUES, "a change of dead letters")
         first_id, last_id = (0, api.INT64_MAX) if item_id is None else (item_id, item_id)
         return await self._in_steps(ops.ClearDead(self.name, first_id, last_id, puts_back))
@@ -227,7 +229,8 @@ class Queue:
         return Counts(name, waiting, summary.hold_count - returned, summary.dead_count, oldest_ms)
 
     async def _clock_ms(self) -> int:
-        """The clock that the holds' deadlines refer to. At a standby it is the source's, at the last cut."""
+        """Return the time with which the deadlines of held items must be compared. That is normally the
+        shard's clock. On a standby it is the clock of the source's shard, as of the last mirrored cut."""
         router, deadline = self.backend.router, self.context.deadline
 
         def ask(key: bytes) -> Promise[ReadAnswer[StandbyAnswer]]:

@@ -64,7 +64,8 @@ _AVOIDED: Final = {
     "bad_link": ("the link between {}", "check the network"),
     "far": ("{}, which is far from the others", "if the distance is intended, set placement.leader_zones"),
 }
-"""The words and the remedy for each reason in `kv_raft_leaders_avoid`."""
+"""For each reason in the metric `kv_raft_leaders_avoid`, the description and the remedy to show to the
+operator."""
 
 
 class Finding(NamedTuple):
@@ -121,7 +122,8 @@ def _change_readers(now: ClusterSample) -> list[Finding]:
     for _, metrics in now.metrics():
         # Nodes of release 0.4 export the lag only under this earlier name.
         for of, lag_s in metrics.of("kv_follower_lag_seconds"):
-            # The least lag counts, because a node that is cut off hears no reports.
+            # Take the smallest lag that any node shows. A node that is cut off misses the reader's reports,
+            # and so overstates the lag.
             lags_s[of["follower"]] = min(lag_s, lags_s.get(of["follower"], lag_s))
     named = {f"{name} ({lag_s:,.0f} s)": lag_s for name, lag_s in sorted(lags_s.items())}
     if late := [text for text, lag_s in named.items() if lag_s > CHANGE_READER_LAG_S]:
@@ -164,7 +166,8 @@ def _nodes(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 
 def _links(before: ClusterSample, now: ClusterSample) -> Finding:
-    """A link must be broken in both samples, because a node that has just started is still dialling."""
+    """Checks the links between the nodes. A link counts as broken only if it is broken in both samples,
+    because a node that has just started may still be connecting."""
     if broken := links.broken(before) & links.broken(now):
         pairs = sorted({(machine_of(NodeId(one)), machine_of(NodeId(other))) for one, other in broken})
         counts, peer_count = Counter(end for pair in pairs for end in pair), len(now.nodes) - 1
@@ -345,8 +348,9 @@ def _put_aside(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 
 def _splits(_before: ClusterSample, now: ClusterSample) -> Finding:
-    """A split is stuck if it waits for a node that cannot copy, for a shard that has no leader or for a
-    backup, or if the balancer has seen no progress for long."""
+    """Warns of splits that are stuck. A split is stuck if it waits for one of these: a node that cannot copy
+    its replica, a shard without a leader, or a backup. It is also stuck if the balancer has seen no progress
+    for a long time."""
     placement = [each for each in now.cluster.troubles if each.name == "placement"]
     uncopied = [each for each in placement if "cannot be copied" in _describe(each)]
     unable = [each for each in now.cluster.troubles if each.name in ("no_quarantine", "disk_space")]
@@ -390,7 +394,8 @@ def _lag(before: ClusterSample, now: ClusterSample) -> Finding:
         for labels, lag in metrics.of(name):
             if lag >= earlier.get((node, *labels.values()), 0) > LAG_ENTRIES_MAX:
                 behind[labels["peer"]] += int(lag)
-    # A new leader knows nothing of the log of a node that is down, and `_nodes` reports that node anyway.
+    # Leave out the nodes that are down, which the check `_nodes` reports anyway. Their lag may be wrong,
+    # because a new leader does not know how far their logs reach.
     for node in (down := _down(now)):
         del behind[node]
     if behind:

@@ -25,7 +25,7 @@ def matrix(sample: ClusterSample) -> Matrix:
 
 
 def running(sample: ClusterSample) -> set[str]:
-    """The nodes that answer the observer or any other node."""
+    """The nodes that are running: those that we could reach ourselves, or that any node is connected to."""
     found: set[str] = {each.id for each in single_nodes(sample.nodes) if each.up}
     for _, metrics in sample.metrics():
         # Go by the node id in the metrics, because a new node may answer at the address of a dead one.
@@ -43,8 +43,9 @@ def broken(sample: ClusterSample) -> set[tuple[str, str]]:
 
 
 def better_witness(sample: ClusterSample) -> str | None:
-    """Returns the client address of the node with the most working links, if the node that described the
-    cluster takes running nodes for down."""
+    """Finds a better node to ask for the cluster's status, if the node that was asked reports running nodes
+    as down. Returns the client address of the node with the most working links, or None if there is no need
+    or no such node."""
     nodes, up = single_nodes(sample.nodes), running(sample)
     if all(each.up or each.id not in up for each in nodes):
         return None

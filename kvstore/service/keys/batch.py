@@ -224,9 +224,11 @@ class _Run:
             self.run_levels()
 
     async def prepare(self, attachments: list[Attachment]) -> None:
-        """Check what must hold before any write. If one key may not be attached to its lease, the whole batch
-        fails. Failing only that put would be unsafe: a retry might allow it, and then number the other writes
-        differently in their session."""
+        """Run the checks that must pass before any write.
+
+        If the caller may not attach some key to its lease, the whole batch fails, not just that put. The
+        session recognizes repeated writes by their numbers. If the put were left out now but allowed in a
+        retry, the other writes would get different numbers in that retry."""
         if attachments:
             await self.backend.lease_grants.authorize_attachments(self.context, attachments)
         if self.identity is not None and self.identity.body_hash is not None:

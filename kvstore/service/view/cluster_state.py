@@ -108,8 +108,8 @@ class LostShardRow(msgspec.Struct, frozen=True, omit_defaults=True):
     aside: list[NodeId]
     """The nodes whose surviving replicas are not used, but saved on their disks for the operator."""
     ancestor: ShardId | None = None
-    """The shard from before a split whose replica is used, if none of this shard is left. `keys` counts all
-    keys of that replica."""
+    """Set if no replica of this shard is left. It names the shard from which this shard was split, whose
+    replica is used instead. `keys` then counts all keys of that replica."""
 
 
 class TornRow(msgspec.Struct, frozen=True):
@@ -158,7 +158,8 @@ class ReclaimRow(msgspec.Struct, frozen=True):
     kept: list[KeptHistoryRow]
     """The shards whose history could not be deleted."""
     spared: list[str] = []
-    """The mirrors and archives that are behind. For their sake only expired history was deleted."""
+    """The mirrors and archives that have not read all changes yet. So that they can catch up, only expired
+    history was deleted."""
     cut_off: list[str] = []
     """The mirrors and archives that were behind when the history was deleted. Each needs a new full copy if
     it has missed a change."""

@@ -1,4 +1,5 @@
-"""Combines the rows of a machine's nodes, of which `kvstored --cores` runs several, into one row."""
+"""Combines the status rows of a machine's nodes into one row. A machine has several nodes if it runs
+`kvstored --cores`."""
 
 from __future__ import annotations
 
@@ -43,8 +44,8 @@ def core_down(node: NodeId) -> Trouble:
 
 
 def reclaimed_row(cores: Sequence[ReclaimedNodeRow]) -> ReclaimedNodeRow:
-    """Combine the rows of a machine's nodes. They share a disk, so the highest free space is taken as the
-    latest."""
+    """Combine the rows of a machine's nodes. The nodes share one disk, whose free space grows as each of them
+    finishes. So the highest free space that they report is taken as the current value."""
     if len(cores) == 1:
         return cores[0]
     freed = [each.freed_bytes for each in cores if each.freed_bytes is not None]

@@ -64,8 +64,9 @@ class NodeView:
         self._config = node.config
         self._map = node.cluster_map
         self._first_epoch = crc32(node.me.encode()) if node.config.is_supervised else 0
-        """Each core starts its routes' epoch at another number. Cores know the leaders of different shards,
-        so a client must not take their routes for the same."""
+        """An offset for the epoch (the version number) of this node's routing table. It differs between the
+        nodes of one machine, which share a port but know the leaders of different shards. With equal epochs,
+        a client would mistake their tables for the same table."""
         self._terms: dict[ShardId, int] = {}
         self._terms_stale_s = 0.0
         self._terms_leader: NodeId | None = None
@@ -91,7 +92,8 @@ class NodeView:
         return bool(self._node.health.broken_links())
 
     async def led_shards(self) -> dict[ShardId, LedShard]:
-        """What the leaders that answer say of their shards."""
+        """Ask all nodes for their status, and return each shard's state as its leader reports it. A shard
+        whose leader does not answer is missing."""
         return newest_leaders(await self._node.status.ask_all())
 
     def voter_count(self, shard: ShardId) -> int:
@@ -104,8 +106,8 @@ class NodeView:
         return min(len(configuration.voters), len(configuration.outgoing or configuration.voters))
 
     async def reaches_leader(self, shard: ShardId) -> bool:
-        """Whether a node that answers this one says that it leads the shard. A leader that has lost its
-        majority still says so until it steps down."""
+        """Whether some node that this node can reach claims to lead the shard. A leader that has lost its
+        majority still makes that claim until it steps down."""
         return shard in await self.led_shards()
 
     async def ask_for_leader(self, shard: ShardId) -> NodeId | None:
@@ -321,7 +323,8 @@ class NodeView:
         return self._standby(last_cut(self._host.replicas.values()))
 
     def switches_to(self) -> str:
-        """Return the target of the switchover that has closed this node's replicas, or ""."""
+        """If a switchover has closed this node's replicas to writes, return the name of the standby that
+        takes over. Otherwise return an empty string."""
         return self._node.health.switches_to()
 
     def _standby(self, found: tuple[str, int] | None) -> StandbyRow | None:
