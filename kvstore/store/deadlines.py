@@ -47,7 +47,8 @@ class Deadlines:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self.set_count = 0
-        """Counts the deadlines set since the tablet was opened. It paces expiry, and is not replicated."""
+        """How many deadlines have been set since the tablet was opened. It is used to choose how fast expired
+        keys are deleted, and is not replicated."""
         self.reset()
 
     def reset(self) -> None:

@@ -1,5 +1,5 @@
-"""Estimates the disk space that an op takes by deleting keys, whose newest versions are copied into the
-history.
+"""Estimates how much disk space an op needs to delete keys. Deleting takes space at first, because the last
+version of each key is copied into the history.
 
 A leader asks this before it proposes the op (see `DiskGuard`). The estimate reads the applied state, and
 counts both branches of a transaction. No result of an op depends on it.
@@ -95,7 +95,8 @@ def copied_bytes(machine: Machine, op: BaseOp[Ok], clock_ms: int) -> Iterator[in
 
 
 def staged_bytes(machine: Machine, op: Stage) -> tuple[int, int]:
-    """The bytes that a standby's rows add, and those that they delete, up to what one `Drain` op applies."""
+    """Returns how many bytes the rows that a mirror sends in `op` will add to a standby, and how many they
+    will delete. Deletions are counted only up to the amount that a single `Drain` op can apply."""
     rows = msgspec.convert([row for _, row in op.rows], list[Row], builtin_types=(bytes,))
     changes = [(row.key, row.value) for row in rows if isinstance(row, KeyRow)]
     added = sum(len(key) + len(value) for key, value in changes if value is not None)

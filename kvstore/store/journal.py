@@ -50,7 +50,7 @@ Event = Voted | Applied | Aborted | LeaseChanged
 class Commit(NamedTuple):
     txid: bytes
     voted: int
-    """The shard's revision at the vote, or 0 if that was before the journal began."""
+    """The shard's revision when it voted for the transaction, or 0 if it voted before the journal began."""
     before: int
     after: int
 
@@ -81,15 +81,15 @@ class Journal:
             self._leases_after = self._leases.popleft().entry_index
 
     def commits_after(self, revision: int) -> list[Commit] | None:
-        """The commits after which the shard's revision was above `revision`. None if some may be
-        forgotten."""
+        """Returns the commits that left the shard at a revision above `revision`, newest first. Returns None
+        if the journal does not reach back that far."""
         if revision < self._commits_after:
             return None
         return list(takewhile(lambda commit: commit.after > revision, reversed(self._commits)))
 
     @property
     def leases_changed_at(self) -> int:
-        """No entry above this index has changed a lease."""
+        """A log index after which no entry has changed a lease."""
         return self._leases[-1].entry_index if self._leases else self._leases_after
 
     def leases_after(self, index: int) -> list[bytes] | None:
@@ -99,8 +99,9 @@ class Journal:
         return sorted({each.lease_id for each in self._changes_after(index)})
 
     def leases_at(self, index: int) -> dict[bytes, LeaseRow | None]:
-        """The leases that have changed since `index`, as they were then; None for those that did not exist.
-        If changes are forgotten, this is the oldest state that the journal knows."""
+        """Maps each lease that has changed since the log index `index` to its state at that index, or to None
+        if it did not exist then. If the journal does not reach back that far, the oldest state that it knows
+        is used."""
         return {each.lease_id: each.before for each in self._changes_after(index)}
 
     def _changes_after(self, index: int) -> Iterable[LeaseChanged]:

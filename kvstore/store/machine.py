@@ -118,7 +118,8 @@ class Machine:
         self._history_size = records.history_size_of(engine.get(keys.HISTORY_SIZE))
         self._may_need_separation = True
         self.outdated_bytes = 0
-        """The size of the old copies that `SeparateValues` has left in the files since the last rewrite."""
+        """The bytes of outdated records that `SeparateValues` ops have left in the engine's files by moving
+        large values. Rewriting the files frees them."""
         self.is_empty = meta is None
         self._meta = Meta() if meta is None else Meta.unpack(meta)
         self.fleeting = FleetingKeys(self._meta.revision)
@@ -137,7 +138,8 @@ class Machine:
         self.written: dict[bytes, bytes | None] = {}
         """If `keeps_written` is set, the records that the last apply wrote. They wake waiting reads."""
         self.on_write: Callable[[Mapping[bytes, bytes | None]], None] | None = None
-        """Called after each write to the engine with its records, and None for those that it deleted."""
+        """Called after each write to the engine, with a mapping from each record's key to its new content, or
+        to None if the record was deleted."""
 
     @property
     def engine(self) -> Engine:
@@ -146,7 +148,8 @@ class Machine:
 
     @property
     def intents(self) -> Intents:
-        """Locked keys and open transactions. Only for reading, and only until the next slice."""
+        """The locked keys and open transactions. The caller must not change the result, or keep it beyond the
+        next call of `apply_slice`."""
         return self._intents.applied
 
     @property
@@ -313,9 +316,12 @@ class Machine:
         results: list[list[CommandResult]],
         wants_results: bool,
     ) -> Steps[None]:
-        """Fills the batch and writes it. Takes no further entry once it has done the work of a slice."""
-        # A cold head cache is filled first, which needs all commands decoded. Otherwise each command is
-        # decoded just before it runs, while its bytes are in the CPU cache.
+        """Applies entries to the batch, and then writes the batch to the engine. Once the batch has done a
+        slice's worth of work, the current entry is finished and the remaining entries are left for the next
+        batch."""
+        # If the last batch had many cache misses, load the heads of all keys in bulk first. To know the keys,
+        # all commands must be decoded now. Otherwise each command is decoded just before it runs, while its
+        # bytes are in the CPU cache.
         decode = _decode if self._heads.is_cold else _decode_shell
         payloads = [decode(entry.payload) if entry.kind == NORMAL else None for entry in entries]
         if self._heads.is_cold and len(record_keys := mvcc.heads_of(payloads)) > 1:
@@ -338,7 +344,8 @@ class Machine:
             if entry.index % HASH_EVERY == 0:
                 batch.hashes.append((entry.index, batch.state_hash))
             if batch.work >= full_at:
-                # The engine write is large, so it gets a slice of its own.
+                # The batch is full, so writing it to the engine will take long. Pause first, so that the
+                # write gets a slice of its own.
                 yield
                 break
         batch.close(entry.index, entry.term)

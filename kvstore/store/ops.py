@@ -57,8 +57,8 @@ class Runs(enum.Flag):
     WHILE_CLOSED = IN_RESTORE | IN_RECOVERY
     ALWAYS = ON_FULL_DISK | WHILE_CLOSED
     ON_STANDBY = 8
-    """The op runs on a standby. `ALWAYS` does not include this: it is only for a mirror's ops, and for those
-    that cannot change a mirrored key."""
+    """The op is accepted on a standby. `ALWAYS` does not include this flag. Set it only for a mirror's own
+    ops, and for ops that cannot change a mirrored key."""
     BEHIND_BARRIER = 16
     """The op runs while a switchover has closed the shard to writes. Ops with `ON_STANDBY` do so too."""
 
@@ -102,7 +102,8 @@ class BaseOp(Shape, Generic[R], frozen=True):
         return (), ()
 
     def puts(self) -> Iterable[tuple[bytes, int]]:
-        """For quotas: each key that the op may create or enlarge, with the most bytes of its new value."""
+        """Returns (key, largest possible size of its new value) for each key that the op may create or
+        enlarge. Quotas are checked against these sizes."""
         return ()
 
     def is_blocked(self, intents: Intents) -> bool:

@@ -35,12 +35,14 @@ class Query(Shape, Generic[A], frozen=True):
     """The answer reveals the state of keys, so a shard that is closed for a restore refuses the query."""
 
     def packed(self) -> list[Any]:
-        """Returns the query as a list with every field. So a field that older releases do not know needs a
-        new query or an option."""
+        """Returns the query as a list, for sending. The list always has every field, and older releases
+        refuse fields that they do not know. So to extend a query, add an option or a new query instead of a
+        field."""
         return [self.NAME, *astuple(self)]
 
     def named(self, answer: Any) -> A:
-        """Turns what `answer` returned into an `A`. `since_level` replaces this if `A` has a struct."""
+        """Converts the plain lists that the method `answer` returned into the declared type `A`. This default
+        converts nothing. If `A` contains a struct, the decorator `since_level` replaces this method."""
         return cast("A", answer)
 
     def answer(self, engine: Engine, meta: Meta) -> Any:

@@ -107,8 +107,9 @@ class Sessions:
         return identity.sequence >= session.floor and identity.sequence not in session.kept
 
     def first_result(self, identity: RequestIdentity) -> Result | None:
-        """The stored result of a request's first op: None if the request `is_new`, and SESSION_UNKNOWN if it
-        is forgotten. Like `may_know`, it sees only the entries that have taken effect."""
+        """Returns the stored result of a request's first op. Returns None if the request was never applied,
+        and SESSION_UNKNOWN if it may have been but no result is stored any more. Like `may_know`, it does not
+        see the changes of a partly applied entry."""
         if not self.may_know(identity):
             return None
         record = self._engine.get(keys.result(identity.session, identity.sequence))

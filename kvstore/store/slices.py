@@ -25,8 +25,8 @@ Steps = Generator[None, None, _T]
 
 
 def steps_of(outcome: _T | Steps[_T]) -> Steps[_T]:
-    """Runs `outcome` if it is a generator, and else returns it. So a caller can treat functions alike whether
-    or not they pause."""
+    """Wraps the return value of a function that may or may not be a generator. A generator is run with its
+    pauses, and any other value is returned as it is. So a caller can use `yield from` for both."""
     if type(outcome) is GeneratorType:
         return cast("_T", (yield from outcome))
     return cast("_T", outcome)

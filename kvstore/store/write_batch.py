@@ -141,9 +141,10 @@ class WriteBatch:
         self.pause_at = self.slice_work = slice_work
         """The value of `work` at which the current slice is used up."""
         self._olds: list[bytes] = []
-        """The record keys of the large old versions and the parts in `writes`."""
+        """The keys of the records in `writes` that the next pause writes to the engine early: large replaced
+        versions, and the later parts of a large revision's changes."""
         self._ahead_bytes: dict[bytes, int] = {}
-        """The sizes of the records of the current entry that were written ahead."""
+        """The size of each record of the current entry that a pause has already written to the engine."""
         self.limits = limits
         self.deadlines = deadlines
         self.intents = intents
@@ -181,7 +182,8 @@ class WriteBatch:
         """The changes of the current entry, in the flat form of `records.pack_change`."""
         self.created: list[bytes] = []
         self.deleted: list[bytes] = []
-        """The keys that the key index has yet to learn of. Every change of `key_count` must add to these."""
+        """The keys that were created and deleted since the key index was last updated. Any code that changes
+        `key_count` must also add the key to `created` or `deleted`."""
         self.others: list[bytes] = []
         """The record keys of the version markers, large old versions and values that belong to `changes`."""
         self.others_bytes = 0
@@ -200,8 +202,9 @@ class WriteBatch:
         return self.work >= self.pause_at
 
     def pause(self) -> dict[bytes, bytes | None]:
-        """Ends a slice, and frees the large records that it has read. Returns the records that it has written
-        to the engine ahead of the atomic write."""
+        """Ends a slice, and frees the large records that the batch has only read. It also writes large
+        replaced versions to the engine early, before the batch's atomic write, and returns the records so
+        written."""
         writes, pending = self.writes, self.pending
         ahead = {key: writes[key] for key in self._olds}
         self._olds = []
@@ -305,7 +308,8 @@ class WriteBatch:
         return self._with_writes(self.stored_in_pages(start, end), start, end)
 
     def stored_in_pages(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the engine's records without keeping an iterator open, which a pause may invalidate."""
+        """Yields the engine's records, without this batch's writes. It reads them page by page, so that no
+        iterator of the engine is open when the caller pauses: a pause may invalidate iterators."""
         while start < end:
             page, following = self._page(start, end)
             yield from page
@@ -346,9 +350,12 @@ class WriteBatch:
         return logged
 
     def close_part(self, ordinal: int) -> None:
-        """Writes the changes so far as the part of their revision that begins at `ordinal`. Each change gets
-        a version marker that names the part. Readers ignore the parts of a revision that the tablet has not
-        reached, so all but the first are written ahead."""
+        """Stores the changes collected so far as one *part* of a large revision. `ordinal` is the index of
+        the part's first change within the revision. Each change gets a version marker that points to this
+        part.
+
+        Every part but the first may reach the engine early, before the batch's atomic write. That is safe,
+        because readers ignore revisions that the tablet has not reached yet."""
         changes, revision = self.changes, self.revision
         markers = dict.fromkeys(
             (keys.marker(key, revision) for key in changes[::CHANGE_FIELDS]), keys.number(ordinal)

@@ -33,7 +33,8 @@ class ChangeIndex:
         self.tablet = weakref.ref(tablet)
         self.since = self.through = since
         self.next_record: bytes | None = None
-        """The record key at which indexing goes on. It may lie among the parts of the next revision."""
+        """The key of the next change record to index. A large revision is stored in several records, so this
+        key may point into the middle of the revision after `through`."""
         self.byte_count = 0
         self._changes: dict[bytes, list[Indexed]] = {}
         self._created_or_deleted: SortedSet[bytes] = SortedSet()
@@ -69,7 +70,8 @@ class ChangeIndex:
         yield from self._created_or_deleted.irange(start, end, (True, False), reverse)
 
     def keys_gained(self, start: bytes, end: bytes | None) -> int:
-        """The number of keys in a range at `through`, less their number at `since`."""
+        """Returns by how much the number of keys in a range has grown between the revisions `since` and
+        `through`."""
         changed = map(self._changes.__getitem__, self.created_or_deleted(start, end))
         return sum((not changes[-1][2]) - bool(changes[0][1]) for changes in changed)
 
@@ -88,8 +90,9 @@ class ChangeIndexes:
         return self._use(next(own, None) or ChangeIndex(tablet, revision))
 
     def covering(self, tablet: object, revision: int) -> ChangeIndex:
-        """Returns an index for a reader that moves forward from `revision`. A full index is replaced once
-        the reader has passed its middle, because its second half alone would answer too few look-ups."""
+        """Returns an index for a reader that moves forward from `revision`. An index that is full, and so
+        cannot grow, is reused only while `revision` lies in its first half. Beyond that, too few of its
+        changes are still useful to the reader, and a new index is begun."""
         for each in reversed(self._indexes):
             last = (each.since + each.through) // 2 if each.is_full else each.through
             if each.since <= revision <= last and each.tablet() is tablet:

@@ -21,8 +21,9 @@ TOMBSTONES_MIN: Final = 128
 """Stepping over fewer tombstones than this is cheaper than the seeks that jump over a gap."""
 GAPS_MAX: Final = 64
 SPLITS_MAX: Final = 3
-"""A write into a gap splits it. After this many splits without a scan, a piece is forgotten, so that a range
-that is being filled again does not push out all other gaps."""
+"""A write into a gap splits the gap in two. A gap that has been split this many times since it was last
+scanned is forgotten at the next write. Otherwise a range that is being filled again would break into many
+small gaps, and evict all the others."""
 
 
 class Gaps:
@@ -30,9 +31,11 @@ class Gaps:
 
     def __init__(self) -> None:
         self.bounds: list[bytes] = []
-        """The start and the end of each gap, in order. So bisecting a key in a gap gives an odd index."""
+        """The gaps as one sorted list: start, end, start, end and so on. So a key lies in a gap exactly if
+        `bisect_right` returns an odd index for it."""
         self._splits: dict[bytes, int] = {}
-        """How often each gap has been split, by its start. The gap that was used longest ago comes first."""
+        """Maps the start of each gap to how often the gap has been split. The least recently used gap comes
+        first."""
 
     def on_write(self, writes: Mapping[bytes, bytes | None]) -> None:
         bounds = self.bounds

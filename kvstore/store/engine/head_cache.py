@@ -61,8 +61,8 @@ class HeadCache:
         self._missed = 0
         self._large: list[bytes] = []
         self.is_ahead = False
-        """Whether the cache has writes that the engine lacks, from a write batch's first pause to its end.
-        Those must not be evicted."""
+        """Whether the cache holds writes that the engine does not have yet. That is true from the first pause
+        of a write batch until the batch ends. Those writes must not be evicted from the cache."""
         self.is_cold = True
         """The last write batch had many cache misses, so the next batch should load its keys with `fetch`
         first. A bulk look-up costs a third less per key, but collecting the keys pays off only if many of
@@ -70,7 +70,8 @@ class HeadCache:
         budget.join(self)
 
     def get(self, record_key: bytes) -> bytes | None:
-        """Reads a record as of the last write batch that has ended, without promoting it."""
+        """Reads a record as of the last finished write batch. The read does not move the record to the young
+        generation."""
         if self.is_ahead:
             return self._engine.get(record_key)
         if record_key in self.young:

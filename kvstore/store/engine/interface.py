@@ -62,7 +62,8 @@ class Engine(Protocol):
         ...
 
     def write_in_steps(self, writes: Mapping[bytes, bytes | None]) -> Iterator[None]:
-        """Like `write`, for very many records. It prepares them with pauses, and its last step writes all."""
+        """Like `write`, for very many records. It is a generator that yields now and then while it prepares
+        the records, so that the caller can pause. Its last step writes all of them atomically."""
         ...
 
     def flush(self) -> None: ...
@@ -106,7 +107,8 @@ class Engines(Protocol):
 
     def open(self, directory: str) -> Engine:
         """Opens a tablet, or creates one if `directory` holds no records. Opening deletes the files that the
-        tablet does not refer to. Raises: Corrupt, without a change, if it has records but is incomplete."""
+        tablet does not refer to. Raises Corrupt, and changes nothing, if the directory has records but lacks
+        some of the tablet's files."""
         ...
 
     def open_read_only(self, directory: str) -> Engine:
@@ -115,8 +117,8 @@ class Engines(Protocol):
         ...
 
     def open_damaged(self, directory: str, scratch: str, warn: Callable[[str], None]) -> Engine:
-        """Like `open_read_only`, also if the list of the tablet's files is damaged. It writes only to the
-        empty directory `scratch`. `warn` is told if the records may not be the newest."""
+        """Like `open_read_only`, but works even if the list of the tablet's files is damaged. It writes only
+        to the empty directory `scratch`. It calls `warn` if the records may be outdated."""
         ...
 
     def read(self, directory: str, keys: Sequence[bytes]) -> list[bytes | None]:

@@ -51,8 +51,8 @@ _FEW: Final = 16
 """Up to this many records, a plain loop is faster than the bulk path of `write`."""
 _RECORDS_PER_STEP: Final = 16_384
 _UNPACKED_TIMES: Final = 2
-"""An estimate of how much larger a block is in the cache than compressed on disk. Where it is too low, a
-trim evicts some live blocks, which are read again."""
+"""An estimate of how much larger a block is in the cache than compressed on disk. If the estimate is too low,
+`trim_cache` evicts some blocks that are still in use, and they must be read from the disk again."""
 _FULL: Final = (errno.ENOSPC, errno.EDQUOT)
 _FAILED_WRITE: Final = re.compile(
     r"while (f?datasync|fsync|sync|msync|append|p?write|writing|renam|mkdir|creat|link|unlink|lock|reopen"
@@ -73,8 +73,9 @@ class RocksEngine:
         self._is_read_only = is_read_only
         access = AccessType.read_only(False) if is_read_only else AccessType.read_write()
         try:
-            # Unless the column family is named, the binding takes its options from the tablet's last run,
-            # and replaces the shared cache by a private one and the bloom filter by none.
+            # Pass the options for the column family "default" explicitly. Otherwise the Python binding loads
+            # them from the tablet's last run, and the tablet ends up with a private cache instead of the
+            # shared cache, and without a bloom filter.
             self._database = Rdict(directory, options, {"default": options}, access)
         except Exception as error:
             raise _translated(error, f"cannot open tablet {directory}") from error
@@ -129,7 +130,8 @@ class RocksEngine:
                     cursor.prev()
             cursor.status()
         except Exception as error:
-            # The error's traceback would keep the cursor, and that would keep a closed database open.
+            # Drop the cursor. Otherwise the error's traceback would keep it alive, and a live cursor keeps
+            # the database open even after `close`.
             cursor = None
             if skipped_max is not None and "Too many internal keys skipped" in str(error):
                 raise TooManyDeleted from error
@@ -154,8 +156,8 @@ class RocksEngine:
         self._commit(batch, writes)
 
     def write_in_steps(self, writes: Mapping[bytes, bytes | None]) -> Iterator[None]:
-        """Sorts the keys first, because RocksDB inserts sorted keys four times as fast, and that last step
-        cannot pause."""
+        """Sorts the keys in steps, and then writes all records at once. The final write cannot pause, so it
+        must be short, and RocksDB inserts sorted keys four times as fast as unsorted keys."""
         batch, keys = WriteBatch(raw_mode=True), list(writes)
         runs = [slice(at, at + _RECORDS_PER_STEP) for at in range(0, len(keys), _RECORDS_PER_STEP)]
         for run in runs:
@@ -192,19 +194,20 @@ class RocksEngine:
             raise _translated(error, f"cannot flush tablet {self.directory}") from error
 
     def rewrite(self, start: bytes, drops_overwritten: bool = False) -> bytes | None:
-        """Compacts one table that has deletions, together with the tables below it. Their live records take
-        twice their space until the call ends, so one call does no more. With `drops_overwritten`, tables
-        without deletions are compacted too."""
+        """Compacts one table file that has deletions, together with the overlapping tables in lower levels. A
+        call handles only one such table, because the records being compacted take twice their disk space
+        until it ends. With `drops_overwritten`, tables without deletions are compacted too."""
         try:
-            # Include tables without counts: RocksDB may not know them for tables from before the database was
-            # opened.
+            # Also include tables that report no entries at all. RocksDB may not know the counts of a table
+            # that was written before the database was opened, so such a table may have deletions.
             tables = [
                 each
                 for each in self._database.live_files()
                 if drops_overwritten or each["num_deletions"] or not each["num_entries"]
             ]
             if not start and (newest := next((each for each in tables if each["level"] == 0), None)):
-                # The tables of level 0 span nearly all keys. This sorts them into narrow ones.
+                # Each table of level 0 spans nearly all keys. So first compact level 0 into tables with
+                # narrow key ranges, which later calls can rewrite one at a time.
                 self._database.compact_range(newest["start_key"], newest["start_key"])
                 return b"\x00"
             upper = [each for each in tables if 0 < each["level"] < _LAST_LEVEL and each["end_key"] >= start]
@@ -227,7 +230,8 @@ class RocksEngine:
         self.flush()
         try:
             if not any(self.engines.link(self.directory, directory) for _ in range(_LINK_TRIES)):
-                # RocksDB's own checkpoint does not read the file CURRENT, and would hide its damage.
+                # Fall back on RocksDB's own checkpoint. It does not read the file CURRENT and would not
+                # notice damage there, so check that file first.
                 _check_complete(self.directory)
                 rocksdict.Checkpoint(self._database).create_checkpoint(directory)
         except Fatal:
@@ -328,7 +332,8 @@ class RocksEngines:
 
     def open_read_only(self, directory: str) -> RocksEngine:
         _check_complete(directory)
-        # A table's blocks have the same cache keys in all its copies, so a shared cache would hide damage.
+        # Use a private block cache. All copies of a table have the same cache keys, so the shared cache could
+        # answer with an intact block of another copy, and hide damage in this copy.
         private = RocksEngines(self._files, block_cache_bytes=8 * MIB)
         private.tables_max = _READ_ONLY_TABLES
         options = private._options()
@@ -391,8 +396,9 @@ class RocksEngines:
 
         os.mkdir(directory)
         try:
-            # The manifest names the tables of one state. Link them before it is read, because a compaction
-            # may delete them right afterwards, and again later, for those that were new.
+            # The copy needs every table that the manifest names. So link the tables twice: before reading the
+            # manifest, because a compaction may delete some right after the read, and again afterwards, to
+            # catch the tables that were created in between.
             link_tables()
             manifest = files.read(join(source, "CURRENT"))
             options = max(name for name in os.listdir(source) if re.fullmatch(r"OPTIONS-\d+", name))
@@ -400,7 +406,8 @@ class RocksEngines:
             link_tables()
             for name, content in (*copied.items(), ("CURRENT", manifest)):
                 files.write_atomic(join(directory, name), content)
-            # Opening checks that every table is there. The others are obsolete or still being written.
+            # Opening the copy checks that it has every table that the manifest names. Any other linked table
+            # is obsolete or still being written, and is removed.
             with self._only_reading(directory) as database:
                 live = {table["name"].lstrip("/") for table in database.live_files()}
             for name in os.listdir(directory):

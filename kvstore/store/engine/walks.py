@@ -21,11 +21,13 @@ PAGE_BYTES: Final = 1 << 20
 PAGE_DELETED: Final = 10_000
 """The bounds of one page. Reaching any of them takes about 2 ms."""
 EXTRA_DIGITS: Final = 64
-"""A search tells keys apart up to this many bytes beyond the length of the last key that was read."""
+"""The precision of the bisection, which treats keys as numbers of a fixed width. That width is the length of
+the last key that was read, plus this many bytes."""
 
 
 def pages(engine: Engine) -> Iterator[list[Pair]]:
-    """Yields all records in order. A page is empty if its work went into deleted records."""
+    """Yields all records in order, in pages of bounded work. A page is empty if the scan met only deleted
+    records."""
     start, ends, width = b"", [END], EXTRA_DIGITS
     while ends:
         page: list[Pair] = []
@@ -83,7 +85,8 @@ def _next_readable(engine: Engine, start: bytes, end: bytes) -> bytes:
         except Fatal as error:
             return str(error)
 
-    # Look for the end of one block at a time, so as not to jump over the records between two damaged ones.
+    # Bisect for the first key that no longer gives this same error, which is the end of this damaged block,
+    # and repeat. Bisecting for any readable key could skip intact records between two damaged blocks.
     while isinstance(found := seek(low), str):
         high = last
         while (middle := (low + high) // 2) > low:

@@ -37,7 +37,8 @@ from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 PART_CHANGES: Final = 500
-"""A request that deletes more keys than this logs its changes in parts of this size. The number is part of
+"""If an `EtcdLargeTxn` or a related op deletes more keys than this, its changes are stored in several records
+(parts) with this many changes each. All replicas must write the same records, so changing this number changes
 the log's format."""
 
 
@@ -62,8 +63,8 @@ def _apply_advance(batch: WriteBatch, op: EtcdAdvance) -> Result:
 
 
 def _log_blank(batch: WriteBatch) -> None:
-    """Logs a change of no key at a new revision, because the change log must reach the shard's newest
-    revision."""
+    """Takes a new revision, and logs a blank change (one with an empty key) for it. This is needed because
+    the change log must always reach the shard's newest revision."""
     batch.changes.extend((BLANK_KEY, 0, CHANGE_PUT | batch.take_revision(), None))
 
 

@@ -38,15 +38,17 @@ READ_KEYS_MAX: Final = 50_000
 READ_BYTES_MAX: Final = 8 << 20
 """A request may read this many bytes. Keys that it deletes or replaces count as read."""
 VISITED_BYTES_MAX: Final = 1 << 30
-"""In a *large* tree, the values that are only compared, replaced or deleted count against this limit instead
-of `READ_BYTES_MAX`. They take time and disk space, but do not stay in memory."""
+"""A higher limit for requests that run as `EtcdLargeTxn` or a related op. Values that such a request only
+compares, replaces or deletes count against this limit instead of `READ_BYTES_MAX`. They take time and disk
+space, but do not stay in memory."""
 LARGE_DELETED_KEYS_MAX: Final = 250_000
 DELETED_NAME_BYTES_MAX: Final = 64 << 20
-"""A large tree may delete this many keys, with names of this size together. They count as read only if they
-are returned. Both limits bound the final atomic write, which holds every name and cannot pause."""
+"""An `EtcdLargeTxn` or a related op may delete `LARGE_DELETED_KEYS_MAX` keys, whose names may total this many
+bytes. The deleted keys count against the limits on reading only if they are returned. The two limits here
+keep the final atomic write short, which holds every name and cannot pause."""
 KEPT_BYTES_MAX: Final = 2048
-"""The records of the first `DELETED_KEYS_MAX` deleted keys are kept in memory up to this size. Others are
-read again when needed."""
+"""The record of a deleted key stays in memory if it has at most this many bytes, and is among the first
+`DELETED_KEYS_MAX` that the request deletes. Other records are read again when they are needed."""
 SCAN_COST: Final = 32
 """Beginning to read a range counts as reading this many keys."""
 
@@ -119,7 +121,7 @@ class Evaluation:
         return at_once(self.steps(packed))
 
     def steps(self, packed: Packed | Tree) -> Steps[Result]:
-        """Like `result_of`, with pauses."""
+        """Like `result_of`, but as a generator that yields wherever the work may pause."""
         root = tree.unpack(packed)
         try:
             if isinstance(root, Txn):
@@ -286,8 +288,9 @@ class Evaluation:
         return [self._revision, wanted, len(rows), None]
 
     def _counted_range(self, request: Range) -> Steps[Packed]:
-        """Evaluates a Range, keeping only the rows that may be returned. With a key index to count the rest,
-        it reads at most one row more."""
+        """Evaluates a Range, keeping in memory only the rows that may be returned. The response also needs
+        the number of all keys in the range. If the key index can supply that number, the scan stops one key
+        after the needed rows; otherwise it goes on counting to the end."""
         needed, needs_values = selection.rows_needed(request), selection.needs_values(request)
         rows, count = [], 0
         for key, head in self._heads(request.key, request.range_end, is_copied=False):
@@ -311,7 +314,8 @@ class Evaluation:
         self._count(len(self.writes) // SCAN_COST, 0)
         for key, head in self.writes.items():
             if start <= key < end:
-                # A put has created its key if the version is 1.
+                # A key that this request has deleted lowers the count. A key that it has put raises the count
+                # only if the key is new, which a version of 1 shows.
                 count += -1 if head is None else records.unpack_head(head)[3] == 1
         return count
 
@@ -342,7 +346,8 @@ class Evaluation:
         # If a key is both written and stored, `merge` yields the written version first.
         for key, head in heapq.merge(written, stored, key=operator.itemgetter(0)):
             is_current = key != last and writes.get(key, head) is not None
-            # The caller cannot pause among skipped keys, so those count against the lower limit.
+            # A key that is skipped here is not yielded, so the caller gets no chance to pause after it. To
+            # bound that work, count it as copied, which charges it to the stricter limit `READ_BYTES_MAX`.
             self._count_head(key, head, is_copied or not is_current)
             if is_current:
                 yield key, head

@@ -116,8 +116,8 @@ class EtcdCompact(BaseOp[RevisionResult], frozen=True, tag=ETCD_COMPACT):
 
 
 class EtcdAdvance(BaseOp[RevisionResult], frozen=True, tag=ETCD_ADVANCE):
-    """Raises the shard's revision above that of an etcd whose keys are imported. The history stays, so
-    watches and change readers go on."""
+    """Used when keys are imported from an etcd: raises the shard's revision above the revision of that etcd.
+    The shard keeps its history, so watches and readers of the change stream are not interrupted."""
 
     SPEC = Spec(level=4)
     source_revision: Count

@@ -19,7 +19,8 @@ from kvstore.store.ops import Packed
 PAGE_COST_MAX: Final = 3000
 """A page ends at this `history.Reader.cost`. One unit is about the time to read one small key."""
 FIRST_PAGE_COST_MAX: Final = 750
-"""A single Range's first page is smaller, as a replica reads those of all waiting requests in one turn."""
+"""The lower cost limit for the first page of a single Range request. A replica reads the first pages of all
+waiting requests in one turn of the event loop, so each must be quick."""
 BYTES_PER_COST: Final = 1024
 COUNT_COST: Final = 50
 """The cost of a count from the key index."""
@@ -35,8 +36,8 @@ class Pages:
         self._meta = meta
         self._reader = history.Reader(engine)
         self._count_reader = history.Reader(engine)
-        """A separate reader for counts, so that a count that gives up does not use the budget of the page
-        that is read instead."""
+        """Counting from the key index has its own reader, and so its own budget. If counting gives up, a page
+        of keys is read instead, and that page still has its full budget."""
 
     def read(self, request: Range, revision: int) -> Packed:
         """Returns a `RangeResponse`. `revision` must be readable."""
@@ -80,7 +81,8 @@ class Pages:
         return [newest, selection.candidates(request, rows), count, rest]
 
     def _last_keys(self, request: Range, start: bytes, end: bytes) -> Packed | None:
-        """Reads a range from its end. Returns None without a key index, or if one page is too small."""
+        """Answers a request for the last keys of a range by scanning backwards. Returns None if the key index
+        cannot supply the range's count, or if the keys do not fit into one page."""
         engine, newest = self._engine, self._meta.revision
         if (total := self._count(start, end, newest)) is None:
             return None

@@ -22,10 +22,11 @@ from kvstore.store.queries import Query, Unsigned, since_level
 from kvstore.store.results import OK, Fields, Result
 
 GROWTH_WORK: Final = 5000
-"""One `EtcdGrowth` reads at most this many changes plus KiB of their records, which takes a few
-milliseconds."""
+"""Bounds the work of one `EtcdGrowth` query to a few milliseconds. Each change that it reads counts 1, and so
+does each KiB of change records."""
 _PLAIN_BYTES: Final = 512 << 10
-"""A Txn that reads more than this is read in pages. As there, each key counts for `BYTES_PER_COST` more."""
+"""`read_plain_keys` gives up once a Txn has read more than this many bytes, and the Txn is then read in
+pages. Each key counts as its size plus `BYTES_PER_COST`."""
 
 
 @since_level(2)
@@ -47,8 +48,8 @@ class EtcdRead(Query[Result], frozen=True, tag="etcd"):
 def read_plain_keys(
     root: Packed, head_of: Callable[[bytes], bytes | None], engine: Engine, revision: int
 ) -> Result | None:
-    """A fast path for an `EtcdRead` of one key without options, or of a small Txn that has only such Ranges
-    and no compares. Returns None for any other."""
+    """A fast path for two kinds of `EtcdRead`: a Range of a single key without options, and a small Txn that
+    has only such Ranges and no compares. Returns None for any other request."""
     is_txn = root[0] == tree.TXN and not root[1]
     responses, byte_count = [], 0
     for request in root[2] if is_txn else (root,):
@@ -84,13 +85,15 @@ class Growth(Fields):
     """The keys created minus the keys deleted."""
     revision: int
     ordinal: int
-    """The first change that was not read. At the end, `revision` is above `until`."""
+    """`revision` and `ordinal` locate the first change that was not read, where the next query continues.
+    Once all changes are read, `revision` is above the query's `until`."""
 
 
 @since_level(3)
 class EtcdGrowth(Query[Growth], frozen=True, tag="etcd_growth"):
     """Reads from the change log how the number of keys in a range has changed, from `revision` through
-    `until`. `ordinal` is 0, or that of an earlier answer."""
+    `until`. Pass 0 as `ordinal` at first. To continue, pass the `revision` and `ordinal` of the previous
+    answer."""
 
     READS_KEYS = True
     key: bytes
@@ -101,7 +104,8 @@ class EtcdGrowth(Query[Growth], frozen=True, tag="etcd_growth"):
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         history.readable(meta, self.until)
-        # This also refuses to count across a restore or a standby's full copy, which log no changes.
+        # This check also fails if a restore or a standby's full copy has happened since `revision`. Those
+        # write keys without logging changes, so the count would be wrong.
         history.readable(meta, self.revision - 1)
         start, end = stored_range(self.key, self.range_end)
         count = work = 0
@@ -123,12 +127,14 @@ class State(Fields):
     history_limits: list[int] | None
     """The fields of the latest `EtcdOpen`, or None if there was none."""
     gap: list[int] | None = None
-    """The revisions that an import has skipped (`KeySpace.gap`). If there are none the field is not sent, as
-    earlier releases expect."""
+    """The revisions that the shard jumped over when keys were imported from an etcd (`KeySpace.gap`). Without
+    an import the field is not sent, because earlier releases do not know it."""
 
     def floor_for_watch(self, start: int) -> int:
-        """The oldest revision at which this watch may start. One that starts among the revisions that an
-        import skipped comes from the old etcd, and may have missed changes there."""
+        """Returns the oldest revision that is allowed for a watch that wants to begin at `start`.
+
+        The revisions in `gap` were issued by the etcd whose keys were imported, and their changes are not
+        stored here. A watch that begins among them might miss changes, so its floor is the end of the gap."""
         return max(self.floor, self.gap[1]) if self.gap and start > self.gap[0] + 1 else self.floor
 
 

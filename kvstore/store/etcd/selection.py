@@ -56,7 +56,8 @@ def rows_needed(request: Range) -> int:
 
 
 def limit_after(request: Range, row_count: int) -> int:
-    """The limit for the page that follows `row_count` candidates."""
+    """Returns the limit for the next page of a Range, given that earlier pages have found `row_count`
+    rows."""
     is_bounded = request.limit > 0 and _takes_first_keys(request)
     return max(1, request.limit - row_count) if is_bounded else request.limit
 
@@ -106,8 +107,8 @@ def order_of(request: Range) -> tuple[Callable[[Packed], Any], bool]:
 
 
 def _takes_first_keys(request: Range) -> bool:
-    """Whether only the first keys matter. With a sort target but no order or filter, etcd reads only
-    those."""
+    """Whether the answer can contain only the first keys of the range. That is also true if the request has a
+    sort target but neither a sort order nor a filter, because etcd then applies the limit before it sorts."""
     return is_in_key_order(request) or (request.sort_order == UNSORTED and not has_filters(request))
 
 

@@ -65,8 +65,9 @@ SEPARATION: Final = b"mv"
 HISTORY_SIZE: Final = b"my"
 
 VALUE: Final = b"V"
-"""The prefix of large values. It sorts before all other kinds, and RocksDB ends a block after a large record,
-so no small record shares a block with one."""
+"""The prefix of the records that hold large values. It sorts before all other prefixes, and RocksDB ends a
+block after a large record. So a small record never shares a block with a large value, and can be read without
+loading one."""
 HEAD: Final = b"h"
 HEAD_END: Final = b"i"
 MARKER: Final = b"v"
@@ -162,7 +163,9 @@ def change_part(revision: int, ordinal: int) -> bytes:
 
 
 def change_place(record_key: bytes) -> tuple[int, int | None]:
-    """The first revision of a change record, and the ordinal at which it begins if it is a part."""
+    """Parses the key of a change record into its first revision and an ordinal. If the record holds only a
+    part of one large revision, the ordinal is the index of its first change within that revision. Otherwise
+    it is None."""
     ordinal = record_key[9:]
     return int.from_bytes(record_key[1:9], "big"), int.from_bytes(ordinal, "big") if ordinal else None
 

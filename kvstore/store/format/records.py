@@ -30,9 +30,11 @@ HAS_ATTRIBUTES: Final = 1
 HAS_REFERENCE: Final = 2
 """Flag: a `Reference` stands in place of the value (`kv/large_values.py`)."""
 HEAD_VALUE_BYTES_MAX: Final = 4096
-"""A larger value gets a record of its own. This is part of the log's format."""
+"""A value larger than this is stored in a record of its own, not in its key's head record. All replicas must
+apply the log alike, so changing this number changes the log's format."""
 BEGINNING_BYTES: Final = 16
-"""A reference repeats this much of its value, which covers the type of a Redis key and a collection's id."""
+"""A `Reference` includes this many bytes from the start of its large value. That is enough to read a Redis
+key's type and a collection's id without loading the value."""
 pack_plain_head = HEAD.pack
 unpack_head = HEAD.unpack_from
 
@@ -154,14 +156,16 @@ def whole_bytes(record: bytes | None) -> int:
 
 
 def split_head(record: bytes, place: bytes) -> tuple[bytes, bytes]:
-    """Returns a head that refers to the record `place`, and the value to store there."""
+    """Takes the value out of a head record. Returns a new head that refers to the record key `place` instead,
+    and the value, which the caller must store under `place`."""
     start = _value_start(record)
     reference = _encode(Reference(place, len(record) - start, record[start : start + BEGINNING_BYTES]))
     return b"%c%b%b" % (record[0] | HAS_REFERENCE, record[1:start], reference), record[start:]
 
 
 def with_value_of(old: bytes, empty: bytes) -> bytes:
-    """Gives the head `empty`, which has no value yet, the value or the reference of the head `old`."""
+    """Returns the head record `empty`, which has no value yet, with the value of the head record `old` added.
+    If `old` only refers to a large value, that reference is copied."""
     return b"%c%b%b" % (empty[0] | old[0] & HAS_REFERENCE, empty[1:], old[_value_start(old) :])
 
 
@@ -197,14 +201,14 @@ class ChangeHead(msgspec.Struct, frozen=True, gc=False):
     change_count: int
     others: list[bytes]
     offset: int = 0
-    """`HistorySize.logged_bytes` before this record."""
+    """How many bytes of history the shard had written before this record (`HistorySize.logged_bytes`)."""
 
 
 class HistorySize(msgspec.Struct, frozen=True, array_like=True):
     """The record `keys.HISTORY_SIZE`. A shard has none until its history is first bounded in bytes."""
 
     bytes_max: int
-    """0 means no bound."""
+    """The most bytes of history that the shard keeps. 0 means no bound."""
     logged_bytes: int
     """The size of all history written since this record was created. Compaction does not lower it."""
 
@@ -264,7 +268,7 @@ class Replacements:
         self._first_revision = first_revision
         flat = self._flat = unpack_flat_changes(record)
         self._starts: Sequence[int] = range(0, len(flat), CHANGE_FIELDS)
-        """Where the changes of each revision begin."""
+        """For each revision in the record, the index in `_flat` at which its changes begin."""
         if max(flat[2::CHANGE_FIELDS]) & SAME_REVISION:
             self._starts = [at for at in self._starts if not flat[at + 2] & SAME_REVISION]
         self._known: dict[int, dict[bytes, Replaced]] = {}
@@ -273,7 +277,7 @@ class Replacements:
         return 0 <= revision - self._first_revision < len(self._starts)
 
     def at(self, revision: int) -> dict[bytes, Replaced]:
-        """What the changes of one revision have replaced, by their keys."""
+        """Maps each key that was changed at `revision` to the version that the change replaced."""
         if revision not in self._known and self.covers(revision):
             offset, starts = revision - self._first_revision, self._starts
             own = self._flat[starts[offset] : starts[offset + 1] if offset + 1 < len(starts) else None]
@@ -342,7 +346,8 @@ class KeySpace(msgspec.Struct, frozen=True, array_like=True):
     floor: int = NO_FLOOR
     """The revision of the latest Compact. Reads below it are refused even if the shard still has them."""
     gap: tuple[int, int] | None = None
-    """The revisions before and after the latest `EtcdAdvance`. Those between them were another etcd's."""
+    """The shard's revision before and after the latest import from an etcd (`EtcdAdvance`). The shard jumped
+    over the revisions in between, which only the imported etcd has used."""
 
     def pack(self) -> bytes:
         """Encodes the record. An unset `gap` is left out, so that the bytes equal those that earlier releases

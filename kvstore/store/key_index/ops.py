@@ -15,11 +15,13 @@ from kvstore.store.write_batch import WriteBatch
 
 INDEX_KEYS: Final = 114
 STEP_BYTES: Final = 8 << 20
-"""One op reads about this much at most. It is part of the log's format."""
+"""One `IndexKeys` op stops after reading about this many bytes. All replicas must stop at the same key, so
+changing this number changes the log's format."""
 
 
 class IndexKeys(BaseOp[Ok], frozen=True, tag=INDEX_KEYS):
-    """Begins the index, or extends it by the next keys. Every later entry keeps the indexed part current."""
+    """Adds up to `key_count` more of the tablet's keys to the key index, and creates the index if there is
+    none. From then on, every write keeps the index up to date for the range that it covers."""
 
     SPEC = Spec(level=4, runs=Runs.ON_STANDBY)
     key_count: Annotated[int, Meta(ge=1, le=10_000)]

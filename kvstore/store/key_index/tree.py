@@ -22,7 +22,8 @@ Get = Callable[[bytes], bytes | None]
 
 class Block(msgspec.Struct, array_like=True, gc=False):
     added: list[bytes] = []
-    """The sorted names that exist, and that the children do not have."""
+    """The sorted names of existing keys that are stored in this block itself. In an inner block, they have
+    not been passed down to the children yet."""
     removed: list[bytes] = []
     """The sorted names that the children still have, but that were deleted."""
     starts: list[bytes] = []
@@ -37,8 +38,8 @@ class Block(msgspec.Struct, array_like=True, gc=False):
 
 
 class Top(msgspec.Struct, array_like=True, gc=False):
-    """The root of the index, stored in `keys.KEY_INDEX`. Most entries rewrite only this record, so it is kept
-    small, with one child at most."""
+    """The root of the index, stored in `keys.KEY_INDEX`. Most log entries rewrite no other record of the
+    index, so it is kept small, with one child at most."""
 
     block: Block
     last_id: int

@@ -22,7 +22,8 @@ BLOCK_BYTES: Final = 12 << 10
 """The most bytes of names in a block. Beyond it a leaf splits, and an inner block passes names on to its
 children."""
 NAME_BYTES: Final = 16
-"""A name counts for this much more than its length, because short names take time too."""
+"""When the size of a block is measured, each name counts as its length plus this many bytes, because even a
+short name takes time to process."""
 CHILDREN: Final = 16
 """An inner block splits if it has more children than this."""
 NAMES_AT_ONCE: Final = 8192
@@ -52,7 +53,8 @@ class Update:
         self._top = top
 
     def enter(self, created: list[bytes], deleted: list[bytes]) -> Steps[None]:
-        """Writes the top, and the blocks that change. No name may be given twice."""
+        """Adds the `created` names to the index and removes the `deleted` names, writing the root and each
+        block that changes. No name may be given twice."""
         block = self._top.block
         for at in range(0, max(len(created), len(deleted)), NAMES_AT_ONCE):
             _merge(block, created[at : at + NAMES_AT_ONCE], deleted[at : at + NAMES_AT_ONCE])
@@ -64,7 +66,8 @@ class Update:
         self._batch.writes[keys.KEY_INDEX] = _encode(self._top)
 
     def _pass_down(self, parent: Block, at: int) -> Steps[None]:
-        """Moves the names that wait for one child into that child, which may split or vanish."""
+        """Moves the buffered names that belong to child number `at` from `parent` into that child. The child
+        is split if it grows too large, and removed if it becomes empty."""
         block_id = parent.children[at]
         block = read_block(self._batch.get, block_id)
         bounds = parent.starts[at] if at else b"", *parent.starts[at + 1 : at + 2]
@@ -79,7 +82,8 @@ class Update:
             yield
 
     def _store(self, block: Block, block_id: int, start: bytes) -> Block:
-        """Writes a block in as many pieces as it needs, none if it is empty. Returns a parent of these."""
+        """Writes a block, split into several blocks if it is too large, or deletes it if it is empty. Returns
+        a new, unwritten block whose children are the blocks that were written."""
         parent, writes = Block(), self._batch.writes
         if not block.children and not block.added:
             writes[keys.index_block(block_id)] = None
@@ -124,8 +128,9 @@ def _take(names: list[bytes], start: bytes, end: bytes | None = None) -> list[by
 
 
 def _busiest_children(block: Block) -> list[int]:
-    """The places of the children for which an average share of the names or more is waiting. The last comes
-    first, so that a child that splits does not shift the others."""
+    """Returns the indexes of the children for which the block has buffered at least the average number of
+    names. The indexes are in descending order, so that splitting one child does not shift those that are
+    still to be handled."""
     names = sorted(block.added + block.removed) if block.removed else block.added
     cuts = [0, *[bisect_left(names, start) for start in block.starts[1:]], len(names)]
     average = len(names) / len(block.children)
@@ -137,7 +142,8 @@ def _split_leaf(block: Block) -> list[Block]:
     piece_count = min(len(names), -(-_bytes_of(block) // BLOCK_BYTES))
     if piece_count == 1:
         return [block]
-    # Pieces of equal count may still be too large, if their names are the long ones.
+    # The pieces get equal numbers of names, so a piece with long names may still be too large. Split each
+    # piece again if needed.
     parts = (Block(names[low:high]) for low, high in _even_parts(len(names), piece_count))
     return [piece for part in parts for piece in _split_leaf(part)]
 
@@ -163,7 +169,8 @@ def _even_parts(count: int, part_count: int) -> list[tuple[int, int]]:
 
 
 def _must_pass_on(block: Block) -> bool:
-    # A block that is about to split keeps no deletions, because one of its pieces might be mostly deleted.
+    # A block that is about to split must first pass its buffered deletions on to its children. Otherwise one
+    # of its pieces might end up with more deletions than live names.
     will_split = len(block.children) > CHILDREN
     return _bytes_of(block) > BLOCK_BYTES or _is_mostly_deleted(block) or (will_split and bool(block.removed))
 

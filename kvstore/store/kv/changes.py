@@ -24,8 +24,8 @@ from kvstore.store.queries import Unsigned
 LIMIT_MAX: Final = 1_000
 BYTES_MAX: Final = 4 << 20
 WHOLE_BYTES_MAX: Final = 16 << 20
-"""The largest revision, including its replaced values, that is sent to an older node that cannot read it in
-parts. No frame between nodes holds more."""
+"""A node of an older release must get all changes of a revision in one answer. This bounds the size of that
+answer, including the replaced values, because no frame between nodes holds more."""
 
 RecordAt = Callable[[bytes, int], bytes | None]
 """Looks up the record of a key as of a revision."""
@@ -90,9 +90,12 @@ def read(
 def records_from(
     engine: Engine, revision: int, ordinal: int, last: int
 ) -> Iterator[tuple[int, int | None, bytes]]:
-    """Yields the `keys.change_place` and the bytes of each change record, from the record that holds the
-    given change through the revision `last`. `last` must not be above the tablet's revision, because an
-    unfinished entry may already have written parts of a later one."""
+    """Yields (first revision, ordinal, encoded record) for each change record; `keys.change_place` explains
+    the first two. It begins with the record that holds change number `ordinal` of `revision`, and ends with
+    the revision `last`.
+
+    `last` must not be above the tablet's revision, because a partly applied entry may already have written
+    records of a later revision."""
     for key, record in engine.scan(record_key_of(engine, revision, ordinal), keys.change(last + 1)):
         yield *keys.change_place(key), record
 
@@ -106,8 +109,9 @@ def record_key_of(engine: Engine, revision: int, ordinal: int) -> bytes:
 def _slice(
     engine: Engine, newest: int, from_revision: int, ordinal: int, limit: int
 ) -> tuple[list[Change], int, int | None]:
-    """Returns about `limit` changes in whole revisions, or else one part. Also returns the revision that
-    follows them, and the ordinal at which the part begins."""
+    """Returns (changes, the revision after them, ordinal). Normally these are about `limit` changes in whole
+    revisions, and the ordinal is None. A large revision that is stored in parts is returned one part at a
+    time, and the ordinal is then the index of the part's first change within the revision."""
     changes: list[Change] = []
     for first_revision, first, record in records_from(engine, from_revision, ordinal, newest):
         if first is not None and first_revision >= from_revision:

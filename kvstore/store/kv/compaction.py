@@ -63,7 +63,8 @@ _HOLDING: Final = (keys.PINS, keys.NAMED_PINS, keys.CHANGE_READER_PINS, keys.ETC
 Pins = dict[int, int]
 """Maps each pinned revision to the time, in the shard's replicated clock, at which the pin expires."""
 NamedPins = dict[bytes, tuple[int, int]]
-"""The revision and the expiry of each pin, by the id of its backup."""
+"""Maps each backup's id to its pin: the revision that is kept from compaction, and the time at which the pin
+expires."""
 _decode_pins = msgspec.msgpack.Decoder(Pins).decode
 _decode_named_pins = msgspec.msgpack.Decoder(NamedPins).decode
 
@@ -109,7 +110,8 @@ class _Holds(NamedTuple):
         size: HistorySize | None,
         through: int,
     ) -> bool:
-        """Whether `record` may be deleted. `following` is `record` itself if there is no later one."""
+        """Whether the change record `record` may be deleted. `following` is the next change record, or
+        `record` itself if it is the newest."""
         last, since_ms, etcd = record.head.last_revision, following.head.clock_ms, self.etcd
         before = last + 1 if following is record else following.first_revision
         if last > through:
@@ -153,8 +155,8 @@ class Compaction:
                 head = ChangeHead(clock_ms, last_revision, count, others, offset)
                 known.append(_Record(key, first_revision, head))
             if batch.history_size is not None:
-                # Delete more after a large write, because making room for it may mean deleting many small
-                # changes.
+                # The history is bounded in bytes, so raise the budget by how much this entry has added.
+                # Making room for one large write may take the deletion of many small changes.
                 budget += min(
                     (batch.history_size.logged_bytes - offset) // _SMALL_CHANGE_BYTES, CHANGES_PER_OP
                 )
@@ -238,7 +240,8 @@ def _apply_bound(batch: WriteBatch, op: BoundHistory) -> Result:
 
 
 def _delete_parts(batch: WriteBatch, revision: int) -> bool:
-    """Deletes some parts of a revision. Returns False if only the first was left."""
+    """Deletes a few of the records (parts) in which a large revision is stored, but never its first part.
+    Returns False if no other part was left to delete."""
     parts = list(islice(batch.later_parts(revision), _PARTS_PER_STEP))
     for key, record in parts:
         batch.writes.update(dict.fromkeys((*records.unpack_change_head(record).others, key)))
@@ -260,8 +263,9 @@ def _records(scan: Scan, start: bytes) -> Iterator[_Record]:
 
 
 def _aged_from(revision: int, etcd: KeySpace | None) -> int:
-    """Returns the revision from which a record's age is counted, so that the revisions that an import has
-    skipped do not make it old."""
+    """Returns the revision from which a change record's age in revisions is counted. An import from etcd
+    makes the shard's revision jump, which would make all earlier records look old at once. So their age
+    counts from the end of the jump."""
     return max(revision, etcd.gap[1]) if etcd and etcd.gap else revision
 
 
@@ -313,8 +317,8 @@ def pin_named(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> 
     if not length_ms:
         pins.pop(name, None)
     elif name in pins or len(pins) < PINS_MAX:
-        # Never raise the pinned revision: a late duplicate of "pin the newest revision" would otherwise unpin
-        # the backup's.
+        # Never raise the revision of an existing pin. A late duplicate of the request "pin the newest
+        # revision" would otherwise move the pin past the revision that the backup is reading.
         pins[name] = min(revision, pins[name][0] if name in pins else revision), batch.clock_ms + length_ms
     else:
         pin(batch, revision, length_ms)

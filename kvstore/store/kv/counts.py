@@ -1,4 +1,5 @@
-"""Counts a range at a revision, from the key index and the changes since."""
+"""Counts the keys that a range had at a revision: takes the present count from the key index, and corrects it
+by the changes made since that revision."""
 
 from __future__ import annotations
 

@@ -80,13 +80,15 @@ class Reader:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
         self._known: deque[Replacements] = deque(maxlen=_KNOWN_MAX)
-        """The latest change records. Without them, a scan from before a range delete or a mass expiry would
-        decode one large record for every key."""
+        """A cache of the change records that were decoded last. A range delete or a mass expiry puts many
+        keys into one large record. Without the cache, a scan at an earlier revision would decode that record
+        again for every key."""
         self.cost = 0
         """The unit is about the time that a scan takes for one small key."""
         self._index: ChangeIndex | None = None
         self._seek_cost = 0
-        """The part of `cost` that an index would have saved, since the last step of indexing."""
+        """The work spent on seeks since the index was last extended. It decides how much work goes into
+        extending the index next."""
 
     def record_at(self, key: bytes, revision: int) -> bytes | None:
         """Like the function `record_at`, for many look-ups at rising revisions."""
@@ -98,8 +100,9 @@ class Reader:
         return self.replaced_after(key, revision, head)
 
     def keys_gained(self, start: bytes, end: bytes | None, revision: int) -> int | None:
-        """The number of keys that a range has now, less their number at `revision`. Returns None if too many
-        changes lie between. Each call indexes more of them, so a later one may succeed."""
+        """Returns by how much the number of keys in a range has grown since `revision`, or None if there are
+        too many changes since then to index in one call. Each call indexes more of the changes, so a later
+        call may succeed."""
         index = self._engine.engines.change_indexes.since(self._engine, revision)
         self._extend(index, _INDEXING_COST_MAX)
         return index.keys_gained(start, end) if index.through == self._newest else None
@@ -151,8 +154,9 @@ class Reader:
         marked = _marked_keys(self._engine, start, end, reverse)
         count = _WINDOW_KEYS_MIN
         while not reverse:
-            # The engine steps over deleted heads until it finds one, and after a mass expiry that may be all
-            # of them. So read the heads in windows, which end at the last of a few marked keys.
+            # To find the next head, the engine steps over all deleted heads before it. After a mass expiry,
+            # that could be the whole range in one step. So scan the heads in short windows, each of which
+            # ends after the next `count` keys that have version markers.
             window = list(islice(marked, count))
             if len(window) < count:
                 marked = iter(window)
@@ -225,7 +229,8 @@ class Reader:
         return None
 
     def next_marked(self, key: bytes, revision: int) -> int:
-        """The key's first change after `revision` that has a marker, as every deletion has; 0 if none has."""
+        """Returns the revision of the key's first change after `revision` that has a version marker, or 0 if
+        there is none. Every deletion has a marker."""
         self.cost += _SEEK_COST
         later = self._engine.scan(keys.markers_of(key), keys.marker(key, revision), reverse=True)
         return next((keys.marker_parts(marker)[1] for marker, _ in later), 0)

@@ -21,8 +21,8 @@ from kvstore.store.write_batch import WriteBatch
 
 PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 1 << 20
-"""One `SeparateValues` ends with the head that reaches either bound. The bounds are part of the log's
-format."""
+"""One `SeparateValues` op stops once it has read `PAGE_KEYS_MAX` heads or this many bytes. All replicas must
+stop at the same key, so changing these bounds changes the log's format."""
 
 
 def separate(batch: WriteBatch, key: bytes, head: bytes) -> None:
@@ -33,7 +33,8 @@ def separate(batch: WriteBatch, key: bytes, head: bytes) -> None:
         batch.wants_separation = True
         return
     place = keys.value(batch.revision, key)
-    # If a key gets two values at one revision, the history needs the first, and the second stays in the head.
+    # `place` is already taken if the key gets a second large value at the same revision. The history still
+    # needs the first value, so the second value stays in the head.
     if batch.get(place) is None:
         short_head, batch.writes[place] = records.split_head(head, place)
         batch.set_head(keys.HEAD + key, short_head)
@@ -49,7 +50,8 @@ def release(batch: WriteBatch, old: bytes) -> None:
 
 
 def needs_separation(engine: Engine) -> bool:
-    """Whether the leader should propose a `SeparateValues`. A few small keys are not worth an entry."""
+    """Whether the leader should propose a `SeparateValues` op. Once begun, separation goes on until all keys
+    are checked. It is not begun for a tablet whose keys fit into one page and have no large value."""
     if (start := engine.get(keys.SEPARATION)) is not None:
         return start != keys.HEAD_END
     return _page(engine.scan(keys.HEAD, keys.HEAD_END)) != ([], keys.HEAD_END)

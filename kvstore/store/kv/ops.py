@@ -76,7 +76,8 @@ class RangeOptions(TypedDict, total=False):
     limit: Count
     """Delete at most this many keys, in key order."""
     shard: Count
-    """The shard that the op is sent to, if that is not a founding shard. The result repeats it."""
+    """The id of the shard that the op is sent to, which the result repeats. It is given only for a shard that
+    was created by a split."""
 
 
 OPTION_LEVELS: Final = {
@@ -156,8 +157,9 @@ class ExpiringIncr(Incr, frozen=True, tag=EXPIRING_INCR):
 
 
 class Touch(KeyOp[RevisionResult], frozen=True, tag=TOUCH):
-    """Writes the key again with another deadline, or fails with KEY_NOT_FOUND. A command has at most one such
-    op, because it may copy the value, which stays in memory until its entry is applied."""
+    """Changes a key's deadline by writing a new version with the same value, or fails with KEY_NOT_FOUND. A
+    command may have only one such op, because the op may copy the value, and the copy stays in memory until
+    the whole log entry is applied."""
 
     SPEC = Spec(level=3, copies=True)
     ttl_ms: Count | None
@@ -206,9 +208,9 @@ class CompactResult(Ok):
     revision: int
     compacted: int
     has_more: bool
-    """Whether another such op may delete more."""
+    """Whether history may be left that another `CompactHistory` op would delete."""
     is_pinned: bool
-    """Whether a backup's pin keeps the oldest history that is left."""
+    """Whether the oldest remaining history cannot be deleted because a backup has pinned it."""
 
 
 class CompactHistory(BaseOp[CompactResult], frozen=True, tag=COMPACT_HISTORY):
@@ -228,7 +230,8 @@ class BoundHistory(BaseOp[Ok], frozen=True, tag=BOUND_HISTORY):
 
 
 class SeparateValues(BaseOp[Ok], frozen=True, tag=SEPARATE_VALUES):
-    """Moves the large values of the next page of keys into records of their own (`large_values.py`), where
-    all later writes put them too. It takes no revision, and no read sees a difference."""
+    """Moves the large values of the next page of keys into records of their own (`large_values.py`). After
+    the first such op, new large values are stored that way too. The op does not raise the revision, and
+    changes the result of no read."""
 
     SPEC = Spec(level=4, runs=Runs.WHILE_CLOSED | Runs.ON_STANDBY, copies=True)

@@ -134,8 +134,8 @@ class ScanOptions(TypedDict, total=False):
     metered: bool
     """Report the work of reading old versions in `ScanPage.cost`. Send it from feature level 3 on."""
     whole: bool
-    """Allow a count of the whole range from the key index, which may exceed `limit` and has no last key. Send
-    it from level 4 on."""
+    """Allow the shard to count the whole range at once from its key index. Such a count may exceed `limit`,
+    and its answer names no last key. Send this option only from feature level 4 on."""
 
 
 class RangeQuery(Query[A], frozen=True):
@@ -270,12 +270,13 @@ class ChangePage(Fields):
     """Each is a `ChangeRow`."""
     next_revision: int
     next_ordinal: int = 0
-    """If the page ends inside that revision, the option `ordinal` for the next page."""
+    """If the page ends in the middle of a revision, pass this as the option `ordinal` to get the next
+    page."""
 
 
 @since_level(0)
 class Changes(WaitingQuery[ChangePage], frozen=True, tag="changes"):
-    """Waits while no key has changed at or after `from_revision`."""
+    """Reads the changes from `from_revision` on. If there is none yet, the query waits for one."""
 
     READS_KEYS = True
     from_revision: Unsigned

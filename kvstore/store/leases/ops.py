@@ -25,7 +25,8 @@ OWN: Final = 14
 RENEW_GENERATIONS: Final = 36
 
 ANY_GENERATION: Final = -1
-"""Stands for whichever generation a lease has when it is written. It never appears in an op."""
+"""Used in place of a lease's generation when any generation is acceptable. This value never appears in an
+op."""
 OWNER_BYTES_MAX: Final = 255
 HOME_PREFIX: Final = b"_leases/"
 """Prefixed to a lease id to find its home shard. No key with this prefix is stored."""
@@ -42,7 +43,8 @@ STAND_IN_TTL_MS: Final = 1
 STAND_IN_MS: Final = 60_000
 """A backup or standby may have a key without its lease, if the lease ended before it was copied. Such a key
 gets a *stand-in*: a lease with the same id that lasts `STAND_IN_MS`. Its TTL is too short for any keepalive
-to extend it. So the holder learns that its lease has ended, which may already have deleted its other keys."""
+to extend it. That is deliberate: the end of the real lease may already have deleted other keys, so its holder
+must learn that it has ended."""
 
 
 class GenerationResult(Ok):

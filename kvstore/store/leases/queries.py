@@ -175,7 +175,8 @@ class KeysOutside(Query[list[bool]], frozen=True, tag="lease_keys_outside"):
         for lease_id, generation in self.generations:
             prefix, end = (keys.leased_keys_of(lease_id, generation + step) for step in (0, 1))
             start, is_outside = b"", False
-            # One look-up for each range that has keys of the lease, however many keys that are.
+            # Find the lease's next key. If it lies inside a range of `bounds`, skip to the end of that range.
+            # So each range costs at most one look-up, however many keys it holds.
             while first := next(engine.scan(prefix + start, end), None):
                 seek_count += 1
                 position = bisect_right(self.bounds, first[0][len(prefix) :])

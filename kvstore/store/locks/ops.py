@@ -26,8 +26,8 @@ CLAIM_BYTES_MIN: Final = 16
 CLAIM_BYTES_MAX: Final = 64
 VALUE_BYTES_MAX: Final = 4096
 PERMITS_MAX: Final = 500
-"""A semaphore's permits are at most half the length of its queue, so that as many callers can wait as
-hold."""
+"""The most permits of a semaphore. Holders and waiters share one queue, and this is half of its maximum
+length, so there is room for at least as many waiters as holders."""
 TTL_MS_MIN: Final = 1_000
 TTL_MS_MAX: Final = 86_400_000
 WAIT_MS_MAX: Final = 590_000
@@ -42,8 +42,10 @@ class LockResult(Ok):
     holds: bool
     """The op's claim holds the lock."""
     fence: int
-    """The current holder's fencing token, which increases with each new holder; 0 if the lock is free. Of a
-    semaphore: the claim's own if it holds, else that of the newest holder, or 0 if that one has left."""
+    """The current holder's fencing token, which increases with each new holder; 0 if the lock is free.
+
+    A semaphore has several holders. If the op's claim is one of them, this is that claim's token. Otherwise
+    it is the token of the most recent holder, or 0 if that holder has left."""
     left_ms: int
     """Time until the claim's queue entry expires; 0 if the claim is not in the queue."""
 

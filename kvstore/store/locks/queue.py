@@ -166,7 +166,8 @@ class Queue:
         batch.writes[keys.claim_record(self.name, claim)] = None if new is None else _encode(new)
 
     def add(self, entry: QueueEntry, wait_ms: int) -> int:
-        """Appends an entry and returns its order. If a permit is free, it is a confirmed holder at once."""
+        """Appends an entry and returns its serial number. If a permit is free, the entry becomes a holder at
+        once, and needs no confirmation."""
         holds = self.has_free_permit
         self._last = order = self._last + 1
         self.count += 1

@@ -194,8 +194,9 @@ class BranchQueues:
         queue = self._queues[op.name] = self._queues.get(op.name) or StoredQueue(self._batch, op.name)
         if isinstance(op, Append):
             return [OK, queue.append(op)]
-        # The token was checked when the transaction was prepared. Its lock has kept the item from being taken
-        # since, even if the hold has expired.
+        # The worker's token needs no check here, because it was checked when the transaction was prepared.
+        # Since then the transaction's lock has kept other workers from taking the item, even if the hold has
+        # expired.
         if hold := queue.hold(op.item_id):
             queue.delete(op.item_id, hold.due_ms)
         return [OK]

@@ -33,8 +33,8 @@ HOLDS: Final = QUEUES + b"h/{"
 DUES: Final = QUEUES + b"d/{"
 DEATHS: Final = QUEUES + b"x/{"
 DELAYED_IDS: Final = 4 * 10**15
-"""Delayed items get ids from here on, so that the ids of the other items have no gaps. It is below 2**53, so
-JSON's numbers hold the ids exactly."""
+"""The ids of delayed items start at this number, so that the ids of all other items stay consecutive. The
+number is below 2**53, so JSON can represent the ids exactly."""
 _PUT_AT: Final = "application/x-item;at="
 
 _Record = TypeVar("_Record", bound=msgspec.Struct)
@@ -50,12 +50,13 @@ class Summary(msgspec.Struct, array_like=True):
     """A lower bound on the deadlines of all holds. The search for expired holds begins here, and so skips
     deleted keys."""
     is_fresh_turn: bool = False
-    """Whether a fresh item is next, because a retried or delayed item has had its turn (`order.py`)."""
+    """Whether the next take should prefer a fresh item over retried and delayed items. The two kinds take
+    turns (`order.py`)."""
     dead_count: Count = 0
     serial: Count = 0
-    """Keeps ids unique. They derive from the shard's revision, but a transaction can put many items at one
-    revision. This counter then runs ahead of the revision, and while it does, even an empty queue keeps its
-    summary."""
+    """A counter that keeps item ids unique. Ids are derived from the shard's revision, but a transaction can
+    put many items at one revision, and this counter then gets ahead of the revision. While it is ahead, the
+    summary is kept even if the queue is empty, so that no id is used again."""
 
     @property
     def has_items(self) -> bool:

@@ -30,7 +30,8 @@ CLEAR_DEAD: Final = 69
 NAME_BYTES_MAX: Final = 200
 SECRET_BYTES: Final = 12
 TAKE_AGAIN: Final = [REFUSED, False, True]
-"""The result of a take that has only turned items into dead letters, while more items are due."""
+"""The result of a take that should be sent again at once. All items that it looked at became dead letters,
+but more items are ready."""
 TAKE_PINNED: Final = [REFUSED, True]
 """The result of a take that has found no item, while a prepared transaction is about to change the queue."""
 TTL_MS_MIN: Final = 1_000
@@ -93,13 +94,14 @@ class TakeResult(Ok):
     secret: bytes
     deliveries: int
     item: list[bytes | None]
-    """The item's value, as a list of one. That form lets a session store the result with None in place of a
-    large value."""
+    """The item's value, wrapped in a list of one element. When a session stores this result for retries, the
+    wrapping lets it replace a large value with None."""
 
 
 class Take(QueueOp[TakeResult], frozen=True, tag=TAKE):
-    """Takes the item whose hold ended first, or else the oldest item that was never taken. If there is none
-    the result is REFUSED, which sessions do not store: the request can try again under the same identity."""
+    """Takes the item whose hold ended first, or else the oldest item that was never taken. If no item is
+    available, the result is REFUSED. Sessions do not store that result, so the request can try again with the
+    same session and sequence number."""
 
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
     secret: Secret
@@ -139,8 +141,8 @@ class Extend(HolderOp[ExtendResult], frozen=True, tag=EXTEND):
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK)
 
     def is_blocked(self, intents: Intents) -> bool:
-        """A renewal does not wait for a transaction that acknowledges the item: if that aborts, the hold is
-        still needed."""
+        """Unlike a holder's other ops, a renewal does not wait for a prepared transaction that acknowledges
+        the item. The transaction may abort, and the worker then still needs its hold."""
         return self.is_read(intents)
 
 
@@ -159,8 +161,9 @@ class GiveBack(HolderOp[Ok], frozen=True, tag=GIVE_BACK):
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK)
     delay_ms: Annotated[int, Meta(ge=0, le=DELAY_MS_MAX)]
     is_undelivered: bool
-    """Whether the take's caller left before it got the item, so that the delivery does not count. The op then
-    leaves a confirmed hold alone, because a retry of the take has delivered that item after all."""
+    """True if the caller of a take left before it received the item, so that this delivery should not be
+    counted. Such an op does nothing if the hold has been renewed, since a renewal shows that a retry of the
+    take has delivered the item after all."""
 
 
 class Fail(GiveBack, frozen=True, tag=FAIL):
@@ -179,8 +182,8 @@ class Purge(QueueOp[PurgeResult], frozen=True, tag=PURGE):
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
 
     def lock_sets(self) -> tuple[Collection[bytes], Collection[bytes]]:
-        """Returns a lock that every transaction with a `Complete` shares, so that new ones queue behind a
-        waiting purge and cannot starve it."""
+        """A purge needs exclusive use of a lock that all transactions share if they acknowledge an item of
+        this queue (`Complete`). So new transactions line up behind a waiting purge, and cannot starve it."""
         return (), (Layout(self.name).item_pins,)
 
     def is_blocked(self, intents: Intents) -> bool:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 from kvstore.store.queues.layout import Hold, Summary
 
 LOOKED_AT_MAX: Final = 16
-"""One take looks at this many of the items that are due."""
+"""To choose the next item, a take examines about this many of the items whose hold or delay has ended."""
 
 
 class Due(NamedTuple):

@@ -26,13 +26,13 @@ class FrontAnswer(Fields):
     deliveries: int = 0
     value: bytes | None = None
     due_ms: int | None = None
-    """The earliest time, by the shard clock, at which the hold or delay of an item that now waits has
-    ended."""
+    """Among the items that are waiting because their hold or delay has ended, the earliest such end, by the
+    shard clock."""
     put_at_ms: int | None = None
     """The Unix time at which the first fresh item was put, if that is known."""
 
     def waited_ms(self, clock_ms: int, unix_ms: int) -> int:
-        """How long the item that has waited longest has been ready to be taken."""
+        """Returns how long the longest-waiting item has been ready to be taken."""
         return max(0, clock_ms - (self.due_ms or clock_ms), unix_ms - (self.put_at_ms or unix_ms))
 
 
@@ -70,8 +70,8 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
 
 @since_level(4)
 class Decided(Query[None], frozen=True, tag="queue_decided"):
-    """Waits for the prepared transactions that change the queue, because their writes in other shards may
-    already be visible."""
+    """Waits until the prepared transactions that change the queue are decided. Such a transaction may already
+    be visible in other shards, and a caller that has seen it there must also see its changes to the queue."""
 
     name: bytes
 

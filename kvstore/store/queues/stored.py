@@ -48,9 +48,9 @@ def _write(
 
 
 def adopt_hold(batch: WriteBatch, key: bytes, value: bytes, clock_ms: int) -> None:
-    """Writes a hold from another cluster, replacing any with the same key, and converts its deadline to this
-    shard's clock. `clock_ms` is the other clock at the time of the copy. Deadlines only rise by this, so
-    `Summary.floor_ms` remains a lower bound."""
+    """Writes the hold of a queue item that was copied from another cluster, replacing any hold with the same
+    key. Its deadline is converted to this shard's clock; `clock_ms` is the other cluster's clock at the time
+    of the copy. The conversion never lowers a deadline, so `Summary.floor_ms` remains a lower bound."""
     if (copied := hold_in(key, value)) is None:
         return
     if (old := hold_in(key, _read(batch, key))) is not None:

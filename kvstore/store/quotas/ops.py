@@ -12,8 +12,11 @@ REFUSE: Final = 100
 
 
 class Refuse(BaseOp[Ok], frozen=True, tag=REFUSE):
-    """Changes nothing, and fails with OVER_QUOTA. It goes through the log so that the other ops of its
-    command run, and so that a retry of a write that was applied gets that write's result."""
+    """Takes the place of a write that would exceed a quota. It changes nothing, and fails with OVER_QUOTA.
+
+    The leader logs this op instead of refusing the whole command, for two reasons. The command's other ops
+    must still run. And if the write is a retry that was already applied, the caller must get its stored
+    result."""
 
     SPEC = Spec(level=3)
     quota: str

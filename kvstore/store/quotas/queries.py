@@ -17,8 +17,9 @@ from kvstore.store.results import Fields
 
 @since_level(3)
 class QuotaUse(Query[list[Use | None]], frozen=True, tag="quota_use"):
-    """Answers with a `Use` for each prefix, or None while it is not counted. The state machine answers this
-    query from its meters; `answer` has no access to them."""
+    """Answers with a `Use` for each prefix, or with None for a prefix that is not fully counted yet. The
+    counts are in the state machine's memory, which the method `answer` cannot reach, so the state machine
+    answers this query itself."""
 
     prefixes: list[bytes]
 

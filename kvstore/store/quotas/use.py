@@ -74,7 +74,8 @@ def growth_of(
 
 
 def gains_of(changes: Iterable[tuple[bytes, Use]], prefixes: tuple[bytes, ...]) -> dict[bytes, Use]:
-    """Adds up the changes of keys under each prefix, and returns the sums that grow."""
+    """Adds up the changes in use under each prefix, and returns the growth of each prefix whose bytes or keys
+    increase."""
     sums: dict[bytes, Use] = {}
     for key, change in changes:
         for prefix in filter(key.startswith, prefixes):

@@ -11,15 +11,16 @@ from kvstore.store.format import keys
 
 LISTED_MAX: Final = 2000
 SKIPPED_MAX: Final = 10_000
-"""A search gives up if it finds more than `LISTED_MAX` deadlines, or more than `SKIPPED_MAX` deleted ones in
-a row."""
+"""`deadlines_in` gives up if it finds more than `LISTED_MAX` deadlines, or has to step over more than
+`SKIPPED_MAX` deleted records in a row."""
 
 
 def deadlines_in(
     engine: Engine, start: bytes, end: bytes, first_ms: int | None, until_ms: int | None = None
 ) -> dict[bytes, int] | None:
-    """The deadlines of the keys in [start, end), up to and including `until_ms`. Returns None if the tablet
-    has too many deadlines in that time, of any subject.
+    """Returns the deadline of each key in [start, end) that expires at or before `until_ms`. The search
+    passes all of the tablet's deadlines up to that time, including those of other keys, leases and locks. It
+    returns None if there are too many.
 
     `first_ms` is `Machine.first_deadline_ms`. The search starts there, because the tombstones of all keys
     that have expired lie before it."""

@@ -43,9 +43,11 @@ class Write(BaseOp[WriteResult], frozen=True, tag=WRITE):
     writes: dict[Key, Record | None]
     """The new record of each key, or None to delete the key."""
     replies: list[tuple[RequestIdentity, bytes]]
-    """Each request's replies, kept for retries. Even large ones are kept, or a popped value could be lost."""
+    """The encoded replies of each request, stored so that a retry gets the same answer. Even large replies
+    are stored, because the reply to a command like LPOP has the only copy of the removed value."""
     keeps: list[Key] = []
-    """The overwritten keys that keep their lease and content type, which only the HTTP API's keys have."""
+    """The keys in `writes` that keep their present lease and content type. This matters only for keys that
+    are shared with the HTTP API, since other keys have neither."""
 
     def problem(self) -> str | None:
         requests = {(identity.session, identity.sequence) for identity, _ in self.replies}
@@ -59,7 +61,8 @@ class WriteShrink(Write, frozen=True, tag=WRITE_SHRINK):
 
 
 class WriteAndTouch(Write, frozen=True, tag=WRITE_AND_TOUCH):
-    """A `Write` that leaves out the large values that it does not change."""
+    """A `Write` that can also change only the deadline of a key, so that the key's large value need not be in
+    the log entry."""
 
     SPEC = Spec(level=4, copies=True)
     touched: list[Key] = []

@@ -25,10 +25,12 @@ class KeyPage(Fields):
     rest: bytes | None
     """The key hash at which the next page starts, or None after the last page."""
     total: int | None = None
-    """On the first of several pages, the keys of the whole database, if the key index can count them."""
+    """The number of keys in the whole database. It is set only on the first of several pages, and only if the
+    key index can supply the number."""
 
     def as_list(self) -> Packed:
-        # Releases below level 4 do not know `total`. Their clusters have no key index, so it is None there.
+        # Leave out `total` if it is None, because releases below feature level 4 do not know the field. It is
+        # always None in a cluster with such nodes, which has no key index.
         fields = super().as_list()
         return fields[:-1] if self.total is None else fields
 
@@ -55,7 +57,9 @@ class CountRedisKeys(Query[KeyPage | None], frozen=True, tag="redis_keys"):
             return None
 
     def _count(self, engine: Engine, first_ms: int | None, now_ms: int) -> KeyPage:
-        """Counts a whole database without reading its keys, unless the tablet has many deadlines."""
+        """Counts a whole database from the key index, without reading its keys. It falls back on reading one
+        page of keys if only a part of the database is asked for, if there is no index, or if the tablet has
+        too many deadlines to check."""
         start, end = self.prefix + KEYS, self.prefix + bytes([KEYS[0] + 1])
         if self.start or self.end is not None or (count := key_index.count(engine.get, start, end)) is None:
             return self._page(engine, now_ms)

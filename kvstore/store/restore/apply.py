@@ -128,7 +128,8 @@ class Restoring:
         return [CLOSED, True] if self.current.state == SETTLING else [CLOSED]
 
     def check_query(self, name: str) -> None:
-        """Raises NotReady if the query reads keys, and the shard is closed or has only a part of a cut."""
+        """Raises NotReady if the query reads keys while the shard's data is incomplete: the shard is closed
+        for a restore or a recovery, or it is a standby that has applied only a part of its source's state."""
         if name in QUERIES and QUERIES[name].READS_KEYS:
             if self.is_closed:
                 require_ok(self.refusal())

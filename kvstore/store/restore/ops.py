@@ -51,7 +51,7 @@ class PinNamed(BaseOp[PinResult], frozen=True, tag=PIN_NAMED):
     backup_id: Annotated[bytes, Meta(min_length=1, max_length=BACKUP_ID_BYTES_MAX)]
     revision: Count | None
     length_ms: Annotated[int, Meta(ge=0, le=3_600_000)]
-    """0 releases the pin."""
+    """How long the pin lasts. 0 releases it."""
 
 
 class StateResult(Ok):
@@ -123,8 +123,8 @@ class HoldRow(NamedTuple):
 
 
 class RestoreHolds(BaseOp[Ok], frozen=True, tag=RESTORE_HOLDS):
-    """Writes the holds of queue items into a shard that this restore has closed. The time that each had left
-    at the backup counts from now."""
+    """Restores the holds that workers had on queue items, into a shard that is closed for this restore. The
+    time that a hold had left when the backup was taken starts to run now."""
 
     SPEC = Spec(level=3, runs=Runs.WHILE_CLOSED)
     restore_id: RestoreId

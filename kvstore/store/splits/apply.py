@@ -37,7 +37,8 @@ def _obstacle(batch: WriteBatch, op: Seal) -> int:
         return ops.OTHER_MEMBERS
     if pins_in_force(batch):
         return ops.IS_PINNED
-    # Check this last: the splitter pauses transactions only if they are the sole obstacle.
+    # Check for prepared transactions last. This answer makes the code that drives the split pause new
+    # transactions, which is worthwhile only if nothing else blocks the seal.
     if batch.intents.prepared_count:
         return ops.HAS_PREPARED
     return ops.NO_OBSTACLE

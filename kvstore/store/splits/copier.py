@@ -60,7 +60,8 @@ class Copier:
         self._cursor = b""
         """The records with lower keys have been copied."""
         self._owed_slices = 0.0
-        """The slices that the cursor must still advance to make up for writes ahead of it."""
+        """How many extra slices must still be copied to make up for new writes that landed ahead of the
+        cursor."""
         self.failure: DiskFull | Fatal | None = None
         self.copied_count = 0
         """The number of records that the cursor has passed."""
@@ -113,15 +114,18 @@ class Copier:
         assert self._parent.on_write == self._follow, "the copier was stopped"
 
     def _follow(self, writes: Mapping[bytes, bytes | None]) -> None:
-        # A lease's registrations are copied with it, so a child may have some ahead of the cursor.
+        # Copy the writes behind the cursor now; the cursor will reach the others. The exception is a lease's
+        # registrations (the records of which shards use it). They are copied together with their lease, so a
+        # child may already have them even if they lie ahead of the cursor.
         cursor = self._cursor
         self._copy(sorted(pair for pair in writes.items() if pair[0] < cursor or _is_registration(pair[0])))
         if cursor != _END:
             self._keep_up(writes)
 
     def _keep_up(self, writes: Mapping[bytes, bytes | None]) -> None:
-        """Advances the cursor by as much as was written ahead of it. Only writes to the kind of record that
-        is being copied count: later kinds may grow until the cursor reaches them."""
+        """Copies as much extra data as was just written ahead of the cursor, so that the copy ends even under
+        constant writes. Only writes to the kind of record that the cursor is in (the same first byte) count.
+        Kinds that sort later may grow freely until the cursor reaches them."""
         cursor = self._cursor
         for key, value in writes.items():
             if value is not None and key >= cursor and key[:1] == cursor[:1]:

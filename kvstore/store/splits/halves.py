@@ -77,7 +77,7 @@ RULES: Final[dict[bytes, Rule]] = {
     keys.CHANGE_READER_PINS: BOTH,
     keys.TIMELINES: BOTH,
     **dict.fromkeys((keys.TXN, keys.FINISHED), HEIR),
-    # Neither child inherits these records: it writes its own.
+    # The children do not inherit these records. Each child writes its own.
     **dict.fromkeys((keys.META, keys.CONFIGURATION, keys.COUNTER_ROOM, keys.KEY_INDEX), NEITHER),
     **dict.fromkeys((keys.SEAL, keys.PINS, keys.NAMED_PINS, keys.PAUSE), NEITHER),
     # For these the rule applies only to deletions. `Halves` rewrites their values.
@@ -186,7 +186,8 @@ class Halves:
         return {self._renamed(key): value for key, value in found}
 
     def _renamed(self, registration: bytes) -> bytes:
-        """Rewrites a lease's registration for "this shard" to name the parent's id, which stands for all its
-        descendants. The keys that the lease has in its own shard may end up in either child."""
+        """Adapts a registration, which records that a shard has keys attached to a lease. If it says
+        `HOME_SHARD` (the shard that stores the lease), it gets the parent's id instead, because those keys
+        may end up in either child. The id of a split shard stands for all its descendants."""
         is_own = int.from_bytes(registration[-4:], "big") == keys.HOME_SHARD
         return registration[:-4] + self._shard.to_bytes(4, "big") if is_own else registration

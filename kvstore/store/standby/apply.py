@@ -61,8 +61,8 @@ BYTES_MAX: Final = 8 << 20
 """One op reads at most `RECORDS_MAX` records and about this many bytes from a range. `DrainGrouped` also
 stops once it has replaced this many bytes of old values."""
 HEADROOM: Final = 1 << 26
-"""A standby's revisions stay above the source's. Whenever the source catches up, they jump this far ahead of
-it."""
+"""A standby keeps its revisions above those of its source. Whenever the source's revision catches up, the
+standby's revision jumps to this far above it."""
 
 _decode_row = msgspec.msgpack.Decoder(Row).decode
 
@@ -115,8 +115,9 @@ def _write_ledger(batch: WriteBatch, ledger: StandbyLedger) -> None:
 
 
 def _pass_clock(batch: WriteBatch, facts: CutFacts) -> None:
-    """Moves the shard's clock a session's lifetime past the source's. If a client retries a write here that
-    may already be in the cut, it is then refused as too old, and not applied twice."""
+    """Moves the shard's clock ahead of the source's clock by the lifetime of a session. After a promotion, a
+    client may retry a write here that the source had already applied and mirrored. With the clock moved, that
+    retry is refused as too old instead of being applied twice."""
     batch.clock_ms = max(batch.clock_ms, facts.clock_ms + batch.limits.session_lifetime_ms)
 
 
@@ -208,8 +209,9 @@ def _apply_drain(batch: WriteBatch, op: Drain) -> Steps[Result]:
     if facts is not None and not has_more:
         own = replace(own, is_torn=False, cut_ms=facts.time_ms)
         if facts.is_full:
-            # A full copy writes etcd's keys without logging changes, so a watch would miss them. Skipping two
-            # revisions ends every watch as compacted, even one that starts at the next revision.
+            # A full copy writes etcd's keys without logging changes, so a watch would miss them. `skip_to`
+            # marks all earlier revisions as compacted, which ends the watches with an error. Skip two
+            # revisions, so that this also ends a watch that is waiting for the very next revision.
             batch.skip_to(batch.revision + 2)
     batch.restoring.write_standby(batch, own)
     return _result(batch, has_more)

@@ -37,7 +37,8 @@ TtlMs = Annotated[int, Meta(ge=1, le=1 << 62)]
 
 LAST_MARK: Final = b"\xff" * 16
 _EVEN_IF_FULL: Final = Runs.ON_STANDBY | Runs.ON_FULL_DISK
-"""The ops that a promotion needs also run on a full disk, which must not prevent it."""
+"""The flags of the ops that a promotion needs. These ops run even on a full disk, so that a full disk cannot
+prevent a promotion."""
 
 
 def mark_of(epoch: int, batch: int) -> bytes:
@@ -55,8 +56,8 @@ class KeyRow(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """For one of etcd's keys: its revision, create revision and version at the source. Of a deletion, only
     the revision counts."""
     origin: Origin | None = None
-    """The create revision and version of a key that is not etcd's. Only `DrainGrouped` uses them: `Drain`
-    must behave as in release 0.4."""
+    """The create revision and the version that the key has at the source, if it is not one of etcd's keys.
+    Only `DrainGrouped` applies them. `Drain` ignores them, because it must behave as in release 0.4."""
 
     @property
     def home(self) -> bytes:
@@ -122,8 +123,8 @@ class ClaimEpoch(BaseOp[LedgerResult], frozen=True, tag=CLAIM):
     source: Label
     mirror: Label
     epoch_min: Millis
-    """The lowest epoch to give. It is the Unix time, so that epochs still grow if the ledger's shard has lost
-    entries in a recovery."""
+    """A lower bound for the new epoch. The sender sets it to the Unix time, so that epochs keep growing even
+    if a recovery has made this shard forget the latest epoch."""
 
 
 class Stage(BaseOp[StandbyResult], frozen=True, tag=STAGE):
@@ -144,8 +145,9 @@ class Stage(BaseOp[StandbyResult], frozen=True, tag=STAGE):
 
 
 class StageNext(Stage, frozen=True, tag=STAGE_NEXT):
-    """Like `Stage`, but only if the shard has all earlier batches of the epoch, and has drained their cuts.
-    Every shard gets every batch, even one without rows for it."""
+    """Like `Stage`, but takes effect only if the shard has received all earlier batches of the epoch, and has
+    applied the cuts that they completed. So that a missing batch can be noticed, every shard is sent every
+    batch, even if the batch has no rows for that shard."""
 
     SPEC = Stage.SPEC._replace(level=4)
     ends_cut: bool
@@ -173,8 +175,9 @@ class Drain(BaseOp[StandbyResult], frozen=True, tag=DRAIN):
 
 
 class DrainGrouped(Drain, frozen=True, tag=DRAIN_GROUPED):
-    """Like `Drain`, but rows share revisions so that none shows half a transaction (`revisions.py`), and keys
-    keep their create revisions and versions."""
+    """Like `Drain`, with two differences. Rows are grouped into shared revisions, so that no revision shows
+    half a transaction (`revisions.py`). And keys keep the create revision and version that they have at the
+    source."""
 
     SPEC = Drain.SPEC._replace(level=4)
 
@@ -187,8 +190,9 @@ class Promote(BaseOp[LedgerResult], frozen=True, tag=PROMOTE):
 
 
 class Adopt(BaseOp[Ok], frozen=True, tag=ADOPT):
-    """Tells the home shard of mirrored leases which shards have keys attached to them. A missing lease is
-    replaced by a stand-in, which expires at once unless `StartStandIns` extends it."""
+    """Tells the shard that stores these mirrored leases which shards have keys attached to them. If a lease
+    is missing, a placeholder lease (a stand-in) is created, which expires at once unless `StartStandIns`
+    extends it."""
 
     SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
     id: StandbyId
@@ -202,8 +206,8 @@ class EndStandby(BaseOp[StandbyResult], frozen=True, tag=END_STANDBY):
     SPEC = Spec(level=3, runs=_EVEN_IF_FULL)
     id: StandbyId
     revision: Number | None
-    """None makes this an ordinary shard again, without a promotion, because another shard could not become a
-    standby."""
+    """None means that this is no promotion: the shard just becomes an ordinary shard again. That undoes
+    `BeginStandby` when another shard could not become a standby."""
     clocks: list[tuple[Shard, Millis]]
     """The source's shards with their clocks at the cut."""
 

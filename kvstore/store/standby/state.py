@@ -39,13 +39,15 @@ class Standby(msgspec.Struct, frozen=True, array_like=True):
     cut_ms: int = 0
     """The Unix time of the newest cut that the shard has applied whole; 0 before the first."""
     mark: bytes = b""
-    """The mark (epoch and batch number) of the latest `Drain` that has begun."""
+    """Identifies, by epoch and batch number, the latest batch up to which a `Drain` op has begun to apply or
+    drop staged rows."""
     staged_from: bytes = b""
     sweep_from: bytes | None = None
     """The record keys at which the next op continues: `staged_from` in the staged rows, and `sweep_from` in
     the keys or leases. Scanning from the start again would be slow, because of the deleted records there."""
     fed: bytes = b""
-    """The mark up to which the shard has every batch of an epoch. Empty below feature level 4."""
+    """The mark of the latest batch that the shard has received without missing an earlier batch of the same
+    epoch. It is empty below feature level 4."""
     fed_cut: bytes = b""
     """The mark of the last staged batch that ends a cut."""
 
@@ -85,7 +87,7 @@ class StandbyLedger(msgspec.Struct, frozen=True, array_like=True):
     source_id: str
     source: str
     mirror: str = ""
-    """Names the process that holds `epoch`."""
+    """The name of the mirror process that has claimed the current `epoch`."""
     epoch: int = 0
     seen_ms: int = 0
     """The shard clock at the mirror's latest step."""

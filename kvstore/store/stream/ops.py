@@ -15,14 +15,15 @@ PIN_CHANGES: Final = 80
 
 
 class PinChanges(BaseOp[Ok], frozen=True, tag=PIN_CHANGES):
-    """Keeps the changes after a revision for `length_ms`, in place of the change reader's earlier pin."""
+    """Keeps the changes after `revision` from being compacted for `length_ms`. It replaces any earlier pin of
+    the same change reader."""
 
     SPEC = Spec(level=3, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     name: Annotated[bytes, Meta(max_length=64)]
     """The change reader's name. An empty name releases the pins of all change readers."""
     revision: Count
     length_ms: Annotated[int, Meta(ge=0, le=3_600_000)]
-    """0 releases the pin."""
+    """How long the pin lasts. 0 releases it."""
 
 
 @applies(PinChanges)

@@ -41,8 +41,8 @@ class CommitsAnswer(Fields):
 
 @since_level(3)
 class Commits(JournalQuery[CommitsAnswer], frozen=True, tag="commits"):
-    """Lists the transactions across shards of which a cut might include only a part
-    (`node/backup/running_cut.py`)."""
+    """Lists recent transactions that span several shards. `node/backup/running_cut.py` uses the list to
+    choose revisions of all shards that include each transaction either whole or not at all."""
 
     after: Unsigned | None
 

@@ -30,7 +30,8 @@ from kvstore.store.results import Fields
 HOLDERS: Final = (LOCKS, ELECTIONS)
 """The prefixes of the keys that show the holders of locks and elections. No backup has them."""
 PUBLISHED: Final = frozenset(prefix + b"p" for prefix in DATABASES)
-"""The records that carry published messages to Redis' subscribers. A message is not delivered twice."""
+"""The keys of the records that carry published messages to Redis' subscribers. The stream leaves them out, so
+that a copy of the cluster does not deliver the messages a second time."""
 
 SLICE_WORK: Final = 5000
 """Bounds one query, so that it blocks the event loop for only a few milliseconds. A deletion counts 1, and a
@@ -86,9 +87,9 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
                 break
             written = 0 if head is None else unpack_head(head)[1]
             is_needed = kind or written == revision or keeps_every_change(key, self.FORMAT)
-            # Skip a put that the same cut overwrites or deletes. A deleted key has no head, so the history is
-            # checked too. Otherwise a standby with a full disk would refuse the put, and never get to the
-            # deletion.
+            # Skip a put if a later change in the same cut overwrites or deletes the key. An overwrite shows
+            # in the key's head, and a deletion in its version markers. Skipping matters for a standby with a
+            # full disk, which would refuse the put and so never reach the deletion.
             if not is_needed and (
                 replaces(written, revision) or replaces(reader.next_marked(key, revision), revision)
             ):
@@ -131,8 +132,8 @@ def keeps_every_change(key: bytes, row_format: int) -> bool:
 
 
 def slot_of(key: bytes, revision: int, row_format: int) -> tuple[bytes, int]:
-    """Returns the value by which changes are deduplicated: of those with the same slot, only the last one is
-    sent."""
+    """Returns a change's *slot*. Among changes with the same slot, only the last is sent. Normally all
+    changes of a key share one slot, but if the key `keeps_every_change`, each revision has its own."""
     return key, revision if keeps_every_change(key, row_format) else 0
 
 

@@ -35,7 +35,7 @@ class TimelineResult(Ok):
 
 
 class BeginTimeline(BaseOp[TimelineResult], frozen=True, tag=BEGIN_TIMELINE):
-    """Gives the present term this timeline, unless it has one."""
+    """Makes `id` the timeline of the current Raft term, unless that term already has a timeline."""
 
     SPEC = Spec(level=4, runs=Runs.ALWAYS | Runs.BEHIND_BARRIER)
     id: Positive

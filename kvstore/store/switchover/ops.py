@@ -24,8 +24,8 @@ DECIDE_SWITCHOVER: Final = 122
 
 class BarrierResult(Ok):
     is_set: bool
-    """Whether this switchover's barrier is in place. It is not if it was cancelled, or another switchover has
-    closed the shard."""
+    """Whether this switchover has closed the shard to writes. False if this switchover was cancelled, or if
+    another switchover has closed the shard."""
     is_settled: bool
     """Whether the shard has no prepared transaction, and no ended lease whose keys are still to be
     deleted."""

@@ -141,8 +141,11 @@ def _failure_of(batch: WriteBatch, ops: Sequence[Packed]) -> list[Any] | None:
 
 
 def _lost_item(batch: WriteBatch, ops: Sequence[Packed]) -> list[Any] | None:
-    """The failure of an acknowledgement whose hold has ended. In the then-branch it aborts the transaction
-    even if the compares fail, so that a worker does not try again with an item that it has lost."""
+    """Looks for an op that acknowledges a queue item which its worker no longer holds. Returns that op's
+    index and its ITEM_LOST result, or None.
+
+    Such an op in the then-branch aborts the transaction even if the compares fail. Otherwise the worker would
+    see only the failed compares, and try again with an item that it has lost."""
     for index, packed in enumerate(ops):
         if packed[0] == COMPLETE and StoredQueue(batch, packed[1]).hold_of(Complete(*packed[1:])) is None:
             return [index, [ITEM_LOST]]

@@ -264,8 +264,11 @@ def _queue_ops(transaction: Txn | Prepare) -> list[Append | Complete]:
 def meets_locks(
     transaction: Txn | Prepare, intents: Intents, shared: list[bytes], exclusive: list[bytes]
 ) -> bool:
-    """Whether a prepared transaction is in the way. One that changes a queue has not locked the stored keys
-    that it will write, so it also conflicts with an administrator's transaction that reads any of them."""
+    """Whether `transaction` conflicts with a transaction that is already prepared.
+
+    Comparing their locks is not enough for queues, because a transaction that changes a queue locks made-up
+    keys instead of the queue's stored keys. So there is also a conflict if either transaction changes a
+    queue, and the other reads a stored key of that queue, as an administrator may."""
     read_queues = (Layout(name_in(summary_of(key))) for key in shared if is_queue_key(key))
     return bool(intents.locks) and (
         intents.is_blocked(shared, exclusive)
