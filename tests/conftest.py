@@ -41,6 +41,8 @@ WORKERS = 3
 """Chosen for a machine with two cores."""
 PROCESSES = "tests/integration/"
 """These tests run in sequence on one worker: there are too few cores for several clusters at once."""
+LAST = (PROCESSES + "test_redis_", PROCESSES + "test_upgrade.py")
+"""The slow tests of these files go to a worker that has finished the CPU-bound tests, and would be idle."""
 LONGEST = (PROCESSES, "tests/sim/runs/test_seeds.py", "tests/sim/")
 """Started first, so that the run does not end with one worker still busy with them."""
 MARKS_OF_A_FILE = re.compile(r"^pytestmark = (.*)", re.MULTILINE)
@@ -75,6 +77,8 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeSch
         """Keeps a file's tests on one worker, so that module-scoped fixtures are created once."""
 
         def _split_scope(self, nodeid: str) -> str:
+            if _runs_last(nodeid, config):
+                return "last"
             return PROCESSES if nodeid.startswith(PROCESSES) else nodeid.partition("::")[0]
 
     config.option.loadscopereorder = False
@@ -105,7 +109,7 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if is_worker(config):
-        items.sort(key=lambda item: _turn(item.nodeid))
+        items.sort(key=lambda item: (_runs_last(item.nodeid, config), _turn(item.nodeid)))
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -114,6 +118,10 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     providers: Any = sys.modules.get("hypothesis.internal.conjecture.providers")
     if has_default_markers(session.config) and hasattr(providers, "_local_constants"):
         providers._get_local_constants = lambda: providers._local_constants
+
+
+def _runs_last(nodeid: str, config: pytest.Config) -> bool:
+    return config.option.markexpr == "slow" and nodeid.startswith(LAST)
 
 
 def _turn(nodeid: str) -> int:
