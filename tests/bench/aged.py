@@ -17,7 +17,7 @@ import statistics
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -50,6 +50,16 @@ def settle(stores: list[Running]) -> None:
             return
         time.sleep(0.5)
     print(f"  warning: still busy after {SETTLE_S_MAX} s")
+
+
+def warm(directory: Path) -> None:
+    """Reads a store's files into the page cache, because some virtual machines drop pages that are idle."""
+    buffer = bytearray(1 << 20)
+    for path in directory.rglob("*"):
+        if path.suffix == ".sst" or path.name == "db":
+            with suppress(FileNotFoundError), path.open("rb", buffering=0) as file:
+                while file.readinto(buffer):
+                    pass
 
 
 def footprint(store: Running, directory: Path) -> str:
@@ -94,6 +104,8 @@ def main() -> None:
         print("filled and aged", flush=True)
         turns = list(zip(systems, stores, strict=True))
         for row in options.rows:
+            for place in places:
+                warm(place)
             for number in range(options.rounds):
                 for system, store in reversed(turns) if number % 2 else turns:
                     settle(stores)

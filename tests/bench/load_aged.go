@@ -21,6 +21,7 @@ const (
 	namespaces       = 50
 	podsPerNamespace = 100
 	podsPerPage      = 50
+	scanRangeKeys    = 200
 	apiServers       = 3
 	theta            = 0.99 // YCSB's skew
 )
@@ -49,7 +50,10 @@ func record() string {
 }
 
 // user scatters consecutive numbers over the key space, as YCSB does.
-func user(number int) string { return fmt.Sprintf("user%020d", uint64(number)*0x9E3779B97F4A7C15) }
+func user(number int) string { return userAt(place(number)) }
+
+func place(number int) uint64    { return uint64(number) * 0x9E3779B97F4A7C15 }
+func userAt(place uint64) string { return fmt.Sprintf("user%020d", place) }
 
 func namespace(number int) string { return fmt.Sprintf("/registry/pods/%02d/", number%namespaces) }
 func pod(number int) string       { return fmt.Sprintf("%s%d", namespace(number), number) }
@@ -160,9 +164,13 @@ func (a aged) ycsb(letter string) func() {
 		defer lock.Unlock()
 		inserted = append(inserted, key)
 	}
+	// YCSB's scans have no end key. But etcd counts all keys up to the end, and with a million it then stops
+	// answering. So a scan's range has about scanRangeKeys keys.
 	scan := func() {
+		start := place(zipf(a.keys))
+		end := start + min(math.MaxUint64/uint64(max(1, a.keys/scanRangeKeys)), math.MaxUint64-start)
 		limit := 1 + rand.Int64N(100)
-		found := a.do(clientv3.OpGet(popular(), clientv3.WithRange("uses"), clientv3.WithLimit(limit))).Get()
+		found := a.do(clientv3.OpGet(userAt(start), clientv3.WithRange(userAt(end)), clientv3.WithLimit(limit))).Get()
 		if found.Count == 0 || int64(len(found.Kvs)) != min(limit, found.Count) {
 			log.Fatalf("a scan for %d of %d keys returned %d", limit, found.Count, len(found.Kvs))
 		}
