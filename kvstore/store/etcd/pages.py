@@ -11,7 +11,7 @@ from kvstore.store.etcd import selection
 from kvstore.store.etcd.space import PREFIX, KeyValue, row_of, stored_range
 from kvstore.store.etcd.tree import Range
 from kvstore.store.format import keys
-from kvstore.store.format.records import HAS_REFERENCE, NO_VALUES, Meta, whole_bytes
+from kvstore.store.format.records import HAS_REFERENCE, HEAD_BYTES, NO_VALUES, Meta, unpack_head, whole_bytes
 from kvstore.store.kv import history
 from kvstore.store.kv.counts import count_at
 from kvstore.store.ops import Packed
@@ -51,32 +51,43 @@ class Pages:
         is_from_end = self._is_first and revision == newest and selection.takes_last_keys(request)
         if is_from_end and (response := self._last_keys(request, start, end)):
             return response
+        return self._first_keys(request, start, end, revision, needed)
+
+    def _first_keys(self, request: Range, start: bytes, end: bytes, revision: int, needed: int) -> Packed:
+        reader, newest = self._reader, self._meta.revision
         found: Iterable[tuple[bytes, bytes | None]]
+        name_at = len(PREFIX)
         if start == end:
             found = ()
         elif revision < newest:
             found = reader.versions(start, end, revision)
         elif request.range_end:
-            found = history.visible(self._engine, self._meta, start, end, revision, reverse=False)
+            found, name_at = self._engine.scan(keys.HEAD + start, keys.HEAD + end), len(keys.HEAD + PREFIX)
         else:
             found = ((start, self._engine.get(keys.HEAD + start)),)
         rows: list[Packed] = []
         count, rest = 0, None
         values = self._engine if selection.needs_values(request) else NO_VALUES
         for key, record in found:
-            reader.cost += 1
-            if record is not None:
+            if record is None:
+                reader.cost += 1
+            else:
                 count += 1
-                reader.cost += (len(key) + len(record)) // BYTES_PER_COST
+                reader.cost += 1 + (len(key) + len(record)) // BYTES_PER_COST
                 if count <= needed:
-                    rows.append(row := row_of(key, record, values))
-                    if record[0] & HAS_REFERENCE:
-                        reader.cost += len(KeyValue(*row).value) // BYTES_PER_COST
+                    flags, modified, created, version = unpack_head(record)
+                    if not flags:
+                        # This is `row_of` for a plain record, inlined because it runs for every key.
+                        rows.append([key[name_at:], record[HEAD_BYTES:], created, modified, version, 0])
+                    else:
+                        rows.append(row := row_of(PREFIX + key[name_at:], record, values))
+                        if flags & HAS_REFERENCE:
+                            reader.cost += len(KeyValue(*row).value) // BYTES_PER_COST
                 if count == needed and (total := self._count(start, end, revision)) is not None:
                     count = total
                     break
             if reader.cost >= self._cost_max and request.range_end:
-                rest = key[len(PREFIX) :] + b"\x00"
+                rest = key[name_at:] + b"\x00"
                 break
         return [newest, selection.candidates(request, rows), count, rest]
 

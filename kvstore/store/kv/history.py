@@ -66,14 +66,6 @@ def record_at(engine: Engine, key: bytes, revision: int) -> bytes | None:
     return Reader(engine).follow_back(key, revision, head)
 
 
-def visible(
-    engine: Engine, meta: Meta, start: bytes, end: bytes | None, revision: int, reverse: bool
-) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the keys that existed at `revision`, each with its record as of that revision."""
-    found = Reader(engine).versions_in(meta, start, end, revision, reverse)
-    return ((key, record) for key, record in found if record is not None)
-
-
 class Reader:
     """Reads old versions from one state of a tablet, and adds up what that costs."""
 
@@ -118,7 +110,8 @@ class Reader:
     def versions(
         self, start: bytes, end: bytes | None, revision: int, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes | None]]:
-        """Like `visible`, but also yields the keys that it had to look at in vain, with None."""
+        """Yields the keys that existed at `revision`, each with its record as of that revision. It also
+        yields, with None, the keys that it examined and that did not exist then."""
         index = self._index = self._engine.engines.change_indexes.since(self._engine, revision)
         by_markers, newest = self._by_markers(start, end, revision, reverse), self._newest
         while index.through < newest:

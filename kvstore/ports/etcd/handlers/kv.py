@@ -335,8 +335,12 @@ async def _add_rows(call: EtcdCall, field: Any, rows: list[Packed], reading: Rea
     while rows:
         count = byte_count = 0
         while rows and count < ROWS_PER_STEP and byte_count < BYTES_PER_STEP:
-            key, value, create, mod, version, lease = rows.pop()
-            add(key=key, value=value, create_revision=create, mod_revision=mod, version=version, lease=lease)
+            # Protobuf sets attributes a third faster than it takes keyword arguments.
+            kv = add()
+            key, value, kv.create_revision, kv.mod_revision, kv.version, lease = rows.pop()
+            kv.key, kv.value = key, value
+            if lease:
+                kv.lease = lease
             count, byte_count = count + 1, byte_count + len(key) + len(value)
         call.answer_bytes += byte_count + count * _ROW_BYTES
         if call.answer_bytes > BYTES_PER_STEP or rows:
