@@ -28,6 +28,8 @@ from kvstore.node.replication.calls import Done
 from kvstore.types import ShardId
 
 LARGE_BYTES: Final = 16 << 10
+LONG_BYTES: Final = 256 << 10
+"""The size of one read from a socket. A port can leave a command unread only if more than this is to come."""
 RUNNING_BYTES_MAX: Final = 4 << 20
 """The most bytes of large requests that run at once. The shards' queues share it equally, and each may exceed
 its share by one request."""
@@ -82,8 +84,11 @@ class _Queue:
     waiting_bytes: int = 0
     running_bytes: int = 0
     blocked_bytes: int = 0
+    unread_bytes: int = 0
+    """The size of the commands that a port leaves in their sockets until this queue has room."""
     abandoned_bytes: int = 0
-    """The size of the patient writes whose clients have given up during the current overflow."""
+    """The size of the patient writes whose clients have given up during the current overflow. Writes that
+    take more than two reads do not count, because their port can slow them down without refusing anyone."""
     run_s: float = 0.0
     """How long the latest request took from its start to its release."""
     succeeded_at: float = -math.inf
@@ -187,11 +192,24 @@ class Admission:
             return 0.0
         return queue.run_s * (queue.waiting_bytes + arriving_bytes) / max(1, queue.running_bytes)
 
+    def has_waiting(self, name: Hashable) -> bool:
+        return name in self._queues and bool(self._queues[name].waiting)
+
+    def note_unread(self, name: Hashable, byte_count: int) -> None:
+        if name in self._queues:
+            self._queues[name].unread_bytes = byte_count
+
     def on_client_gone(self, ticket: Ticket) -> None:
-        """Refuse a patient write if its queue is beyond the bound. Otherwise it still runs, as in Redis."""
+        """Refuse a patient write if its queue is beyond the bound. Otherwise it still runs, as in Redis.
+
+        Unread commands count too. Their clients' disconnects show only once they are read, so the shard would
+        otherwise spend all its time on writes that nobody waits for."""
         queue = self._queues.get(ticket.queue_name)
-        if queue is not None and ticket in queue.waiting and queue.waiting_bytes > self._waiting_bytes_max:
-            queue.abandoned_bytes += ticket.byte_count
+        if queue is None or ticket not in queue.waiting:
+            return
+        if queue.waiting_bytes + queue.unread_bytes > self._waiting_bytes_max:
+            if ticket.byte_count <= 2 * LONG_BYTES:
+                queue.abandoned_bytes += ticket.byte_count
             self._overflow(queue, ticket)
 
     def release(self, ticket: Ticket) -> None:
@@ -237,7 +255,8 @@ class Admission:
 
     def _overflow(self, queue: _Queue, ticket: Ticket) -> None:
         queue.overflowed_at = self._runtime.now()
-        detail = f"{queue.waiting_bytes} bytes of large writes wait for the shard; see shard_queue_bytes_max"
+        byte_count = queue.waiting_bytes + queue.unread_bytes
+        detail = f"{byte_count} bytes of large writes wait for the shard; see shard_queue_bytes_max"
         self._refuse(queue, ticket, detail)
 
     def _refuse(self, queue: _Queue, ticket: Ticket, detail: str = "") -> None:

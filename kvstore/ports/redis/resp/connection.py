@@ -18,6 +18,7 @@ import msgspec
 from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.base.runtime.turns import Slices, detach
 from kvstore.node.meta.access import Credentials
+from kvstore.node.replication.admission import LONG_BYTES
 from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
 from kvstore.ports.redis.engine.database import too_early
 from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encode, encode_in_pieces
@@ -26,7 +27,6 @@ from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup
 from kvstore.ports.redis.resp.audit import audited, begin_act
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
 from kvstore.ports.redis.resp.held_output import HeldOutput
-from kvstore.ports.redis.resp.intake import LONG_BYTES
 from kvstore.ports.redis.resp.pipeline import CommandQueue
 from kvstore.ports.redis.resp.pubsub import LOCAL_REPORTS, PUBLISHING, Subscriber
 from kvstore.ports.redis.resp.shared_pipelines import CONNECTIONS_MIN, SMALL_BYTES, Single
@@ -172,6 +172,8 @@ class Connection:
         if not self.is_open or self._is_dismissed:
             return
         self.port.received_bytes += len(piece)
+        if self._has_room:
+            self.port.intake_of(self.database).on_input(self.id)
         if self.is_serving:
             self._input.append((piece, now_s))
             self.input_bytes += len(piece)
@@ -217,6 +219,7 @@ class Connection:
         if self.is_open:
             self.is_open = False
             del self.port.connections[self.id]
+            self.port.intake_of(self.database).release(self.id)
             self._input.clear()
             self._output.clear()
             self.held.clear()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
 from typing import Final
 
 from kvstore.base.runtime.promises import Promise
@@ -11,10 +12,17 @@ from kvstore.ports.redis.service.wire import NATIVE_DB
 from kvstore.service.backend import Backend
 from kvstore.store.redis.space import prefix_of
 
-LONG_BYTES: Final = 256 << 10
-"""An argument waits only if more than this is still to come, which is the size of one read from a socket."""
 ARRIVAL_S: Final = 2.0
 """Room is reserved for an arriving command only for this long, so that slow clients do not hold up others."""
+SILENCE_S: Final = 0.1
+"""While no write waits for the shard, a client that sends nothing for this long loses its reservation."""
+
+
+@dataclass(slots=True)
+class _Reservation:
+    byte_count: int
+    made_at: float
+    heard_at: float
 
 
 class Intake:
@@ -24,8 +32,7 @@ class Intake:
         self._backend = backend
         self._database = database
         self._waiting: deque[tuple[int, int, Promise[None]]] = deque()
-        self._arriving: dict[int, tuple[int, float]] = {}
-        """The size of each command that is being read, and the end of its reservation."""
+        self._arriving: dict[int, _Reservation] = {}
 
     def try_reserve(self, connection_id: int, byte_count: int) -> bool:
         """Whether the command may be read at once."""
@@ -39,13 +46,22 @@ class Intake:
         self._waiting.append((connection_id, byte_count, turn))
         return turn
 
+    def on_input(self, connection_id: int) -> None:
+        if reservation := self._arriving.get(connection_id):
+            reservation.heard_at = self._backend.runtime.now()
+
     def release(self, connection_id: int) -> None:
         self._arriving.pop(connection_id, None)
+
+    @property
+    def _queue_name(self) -> Patient:
+        return Patient(self._backend.router.shard_of(prefix_of(self._database)))
 
     def _resume_some(self) -> None:
         waiting, runtime = self._waiting, self._backend.runtime
         while waiting and self._reserve(*waiting[0][:2]):
             runtime.call_soon(waiting.popleft()[2].resolve, None)
+        self._backend.router.admission.note_unread(self._queue_name, sum(size for _, size, _ in waiting))
         if waiting:
             runtime.call_later(SWEEP_S, self._resume_some)
 
@@ -53,10 +69,14 @@ class Intake:
         if self._database == NATIVE_DB:
             # Database 16 spans all shards, so the command's shard is unknown until it has been read.
             return True
-        router, now = self._backend.router, self._backend.runtime.now()
-        self._arriving = {number: each for number, each in self._arriving.items() if each[1] > now}
-        spare_bytes = router.admission.spare_bytes(Patient(router.shard_of(prefix_of(self._database))))
-        if spare_bytes <= sum(size for size, _ in self._arriving.values()):
+        admission, name, now = self._backend.router.admission, self._queue_name, self._backend.runtime.now()
+        silence_s = ARRIVAL_S if admission.has_waiting(name) else SILENCE_S
+        self._arriving = {
+            number: each
+            for number, each in self._arriving.items()
+            if now < each.made_at + ARRIVAL_S and now < each.heard_at + silence_s
+        }
+        if admission.spare_bytes(name) <= sum(each.byte_count for each in self._arriving.values()):
             return False
-        self._arriving[connection_id] = byte_count, now + ARRIVAL_S
+        self._arriving[connection_id] = _Reservation(byte_count, now, now)
         return True

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from kvstore.core.wire import peer
 from kvstore.errors import OutcomeUnknown, Overloaded
 from kvstore.node.replication import admission
-from kvstore.ports.redis.resp.intake import ARRIVAL_S
+from kvstore.ports.redis.resp.intake import ARRIVAL_S, SILENCE_S
 from kvstore.ports.redis.resp.port import RedisPort
 from kvstore.store import commands
 from tests.sim.stages.bank import Bank
@@ -150,22 +150,61 @@ def test_beyond_the_bound_a_long_redis_command_stays_in_its_socket():
     socket.write.assert_called_with(b"+OK\r\n")
 
 
-@small_bound
-def test_a_long_redis_command_holds_its_room_until_it_has_arrived_or_proves_slow():
-    script, sockets = started(), [Mock(is_paused=False) for _ in range(3)]
+def begin_long_sets(script, count):
     port = RedisPort(script.process(N1).api.service.backend, script.process(N1).redis.service)
-    connections = [port.connect(socket, ("10.0.0.9", 1)) for socket in sockets]
-
-    def held_after(seconds):
-        script.run(seconds)
-        return [socket.hold_input.call_args == call(True) for socket in sockets]
-
+    connections = [port.connect(Mock(is_paused=False), ("10.0.0.9", 1)) for _ in range(count)]
     for connection in connections:
         connection.receive(b"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$300000\r\n")
-    assert held_after(0.2) == [False, True, True]
-    connections[0].receive(bytes(300_000) + b"\r\n")
-    assert held_after(0.2) == [False, False, True]
-    assert held_after(ARRIVAL_S) == [False, False, False]
+    return connections
+
+
+def held(connections):
+    return [each.socket.hold_input.call_args == call(True) for each in connections]
+
+
+@small_bound
+@pytest.mark.parametrize("ending", ["arrives", "disconnects", "stalls"])
+def test_a_long_redis_command_passes_its_room_on(ending):
+    script = started()
+    first, *others = begin_long_sets(script, 3)
+    script.run(0.01)
+    assert held(others) == [True, True]
+    if ending == "arrives":
+        first.receive(bytes(300_000) + b"\r\n")
+    elif ending == "disconnects":
+        first.on_lost()
+    else:
+        script.run(SILENCE_S)
+    script.run(admission.SWEEP_S)
+    assert held(others) == [False, True]
+
+
+@small_bound
+def test_a_long_redis_command_that_trickles_in_holds_its_room_for_a_limited_time():
+    script = started()
+    slow, *others = begin_long_sets(script, 2)
+    for is_held in (True, False):
+        for _ in range(30):
+            slow.receive(b"x")
+            script.run(ARRIVAL_S / 40)
+        assert held(others) == [is_held]
+
+
+@small_window
+@small_bound
+def test_writes_of_redis_clients_that_have_left_give_way_to_unread_commands():
+    script = started()
+    script.part(N1, N2, N3)
+    control, (links, _) = script.process(N1).node.router.admission, set_at_once(script, 12)
+    script.run(0.05)
+    connections = begin_long_sets(script, 2)
+    script.run(2 * SILENCE_S)
+    assert held(connections) == [False, True]
+    assert 0 < control.waiting_bytes < 10 * len(VALUE)
+    for link in links:
+        link.close()
+    script.run(0.02)
+    assert not control.waiting_bytes
 
 
 @small_window
@@ -212,6 +251,17 @@ def test_a_resent_write_that_is_refused_may_have_been_applied():
     first, resent = write(), write(is_doubtful=True)
     script.run(2.0)
     assert (type(first.error), type(resent.error)) == (Overloaded, OutcomeUnknown)
+
+
+def test_redis_clients_that_give_up_on_long_writes_cause_no_refusals_for_others():
+    control, refused = admission.Admission(Mock(now=lambda: 0.0), 8 << 20, Mock()), []
+    ticket = partial(admission.Ticket, admission.Patient(SHARD), 1 << 20, 5.0, Mock())
+    for _ in range(20):
+        control.admit(ticket(refused.append))
+        control.admit(abandoned := ticket(Mock()))
+        control.on_client_gone(abandoned)
+    abandoned.refuse.assert_called_once()
+    assert not refused
 
 
 def test_a_shard_that_hangs_does_not_hold_up_another_or_take_its_room():
