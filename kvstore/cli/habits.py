@@ -9,7 +9,7 @@ _COMMANDS = {
     "del rm delete remove": ("revoke", "drop"),
     "put set add create": ("apply", "add", "create", "set", "grant", "put"),
     "status health endpoint info ping": ("status", "cluster status"),
-    "keys scan": ("ls",),
+    "keys scan": ("ls PREFIX",),
     "dbsize": ("ls --count",),
     "exists mget": ("get",),
     "ttl pttl timetolive": ("get -o json",),

@@ -167,6 +167,8 @@ def delete(
         result = client.delete(key_of(key), if_revision=if_revision, prev=prev)
     _report(settings, {"deleted": result.deleted, "revision": result.revision}, result.prev, has_prev=prev)
     settings.hint("deleted" if result.deleted else "there was no such key")
+    if not result.deleted and key.endswith("*"):
+        settings.hint("* is not a wildcard: use --prefix to delete all keys that begin alike")
 
 
 def _delete_range(settings: Settings, prefix: bytes, yes: bool) -> None:

@@ -38,7 +38,7 @@ date than it is."""
 WAIT_S: Final = 5.0
 """The longest wait for one slice of a shard's history, for a node's size, and for a reader to catch up."""
 ANSWER_S: Final = 0.5
-"""The caller gets the results so far this long before its deadline."""
+"""Partial results are returned this many seconds before the caller's deadline."""
 POLL_S: Final = 0.05
 ASK_AGAIN_POLLS: Final = 20
 RUNS_MAX: Final = 16

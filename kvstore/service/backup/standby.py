@@ -219,8 +219,8 @@ class _AllShards:
         found = await self.repeat(ops.BeginStandby(ledger.id, ledger.source))
         if any((each.id, each.phase) != (ledger.id, FOLLOWING) for each in found or ()):
             if ledger.cut is None:
-                # Reset the ledger's shard last, so that the next claim can finish this cleanup if it is
-                # interrupted.
+                # The shard of HOME_KEY stores the standby's progress. It is reset last, so that the next
+                # mirror can finish this cleanup if it is interrupted.
                 op = ops.EndStandby(ledger.id, None, [])
                 others = set(self._router.shards()) - {self._router.shard_of(HOME_KEY)}
                 await ask_shards(self._router, sorted(others), lambda shard, _: self._write(shard, op))
