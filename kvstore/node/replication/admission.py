@@ -73,6 +73,8 @@ class Ticket:
     since_s: float = 0.0
     """When the request began to wait or, once it runs, when it began to run."""
     is_running: bool = False
+    connected_at: float = -math.inf
+    """When the client of a patient write opened its connection."""
 
 
 @dataclass(slots=True)
@@ -91,6 +93,8 @@ class _Queue:
     take more than two reads do not count, because their port can slow them down without refusing anyone."""
     run_s: float = 0.0
     """How long the latest request took from its start to its release."""
+    waits_since_s: float = 0.0
+    """When `waiting` was last empty."""
     succeeded_at: float = -math.inf
     overflowed_at: float = -math.inf
     is_probing: bool = False
@@ -165,18 +169,20 @@ class Admission:
     def admit(self, ticket: Ticket) -> None:
         """Start the request now or later, or refuse it. After its start, the caller must `release` it."""
         name = ticket.queue_name
-        queue = self._queues.setdefault(name, _Queue(isinstance(name, Patient)))
         ticket.since_s = self._runtime.now()
+        queue = self._queues.setdefault(name, _Queue(isinstance(name, Patient)))
         if not queue.waiting and self._has_room(queue):
             self._start(queue, ticket)
             return
+        if not queue.waiting:
+            queue.waits_since_s = ticket.since_s
         queue.waiting[ticket] = None
         queue.waiting_bytes += ticket.byte_count
         if ticket.since_s > queue.overflowed_at + _OVERFLOW_S:
             queue.abandoned_bytes = 0
-        # If many clients time out, waiting spares them no error, and their reconnects would swamp the node.
-        may_exceed = queue.is_patient and queue.abandoned_bytes < self._waiting_bytes_max / 2
-        while queue.waiting_bytes > self._waiting_bytes_max * (PATIENT_EXCESS if may_exceed else 1):
+        if queue.abandoned_bytes >= self._waiting_bytes_max / 2:
+            self._refuse_newcomers(queue)
+        while queue.waiting_bytes > self._waiting_bytes_max * (PATIENT_EXCESS if queue.is_patient else 1):
             self._overflow(queue, next(iter(queue.waiting)))
         self._sweep_later()
 
@@ -252,6 +258,15 @@ class Admission:
         ticket.deadline = queue.deadline_of(ticket)
         ticket.is_running, ticket.since_s = True, self._runtime.now()
         ticket.start(ticket)
+
+    def _refuse_newcomers(self, queue: _Queue) -> None:
+        """If many clients time out, waiting spares them no error, and their reconnects would swamp the node.
+        A connection that is older than the overload has not timed out, so its writes keep waiting."""
+        while queue.waiting_bytes > self._waiting_bytes_max:
+            oldest = next((each for each in queue.waiting if each.connected_at > queue.waits_since_s), None)
+            if oldest is None:
+                return
+            self._overflow(queue, oldest)
 
     def _overflow(self, queue: _Queue, ticket: Ticket) -> None:
         queue.overflowed_at = self._runtime.now()

@@ -176,7 +176,7 @@ class CommandQueue:
     def _send(self, context: CommandContext, pipeline: Pipeline, done: Callable[[list[bytes]], None]) -> None:
         self._done = done
         self.used_databases.add(pipeline.database)
-        cancel = self._port.service.run(context, pipeline, self._on_replies)
+        cancel = self._port.service.run(context, pipeline, self._on_replies, self._connection.opened_s)
         # The service may have answered already.
         if self._done is done:
             self._cancel = cancel

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import inf
 
 from msgspec.structs import replace
 
@@ -48,9 +49,16 @@ class Redis:
         self.undo = Undo(backend, sender)
         self._native = NativeSender(backend, sender)
 
-    def run(self, context: Context, pipeline: Pipeline, done: Callable[[list[bytes]], None]) -> EndWait:
+    def run(
+        self,
+        context: Context,
+        pipeline: Pipeline,
+        done: Callable[[list[bytes]], None],
+        connected_at: float = -inf,
+    ) -> EndWait:
         """Runs one or more leading commands of the pipeline, each at most once, and calls `done` with their
-        encoded replies, errors included. Commands without a reply have not run, and must be sent again."""
+        encoded replies, errors included. Commands without a reply have not run, and must be sent again.
+        Under overload, `connected_at` tells admission control whether the client may have reconnected."""
         try:
             self._backend.guard.check_reserved(REDIS, "Redis commands")
             if context.caller is not UNRESTRICTED:
@@ -63,7 +71,7 @@ class Redis:
             return _nothing_to_end
         if pipeline.database == NATIVE_DB:
             return self._native.run(context, pipeline, done)
-        return self._script_store.run(pipeline, context.deadline, done)
+        return self._script_store.run(pipeline, context.deadline, done, connected_at)
 
     def _permitted(self, context: Context, pipeline: Pipeline) -> Pipeline:
         """Cuts the pipeline before the first forbidden command. Raises `CommandError` if none is left."""

@@ -118,16 +118,17 @@ def test_writes_of_redis_clients_that_have_left_are_dropped_only_beyond_the_boun
 @small_window
 @small_bound
 @pytest.mark.parametrize(("gone_count", "codes"), [(1, {"OK"}), (10, {"OK", "TRYAGAIN"})])
-def test_redis_clients_are_refused_at_the_bound_only_after_many_have_given_up(gone_count, codes):
+def test_only_new_redis_connections_are_refused_and_only_after_many_have_given_up(gone_count, codes):
     script = started()
     links, replies = set_at_once(script, CAPACITY)
     script.run(0.01)
     for link in links[:gone_count]:
         link.close()
     script.run(0.01)
-    set_at_once(script, 1)
+    _, later = set_at_once(script, 3)
     script.run(3.0)
-    assert {reply.split()[0] for reply in replies} == codes
+    assert replies == ["OK"] * (CAPACITY - gone_count)
+    assert {reply.split()[0] for reply in later} == codes
 
 
 @small_window

@@ -45,10 +45,12 @@ class ScriptStore:
         self._backend = backend
         self._sender = sender
 
-    def run(self, pipeline: Pipeline, deadline: float, done: Callable[[list[bytes]], None]) -> EndWait:
+    def run(
+        self, pipeline: Pipeline, deadline: float, done: Callable[[list[bytes]], None], connected_at: float
+    ) -> EndWait:
         """Like `Sender.run`, but first fetches or stores the scripts that the commands need."""
         if pipeline.database in (0, NATIVE_DB) or not any(map(_needs_store, pipeline.commands)):
-            return self._sender.run(pipeline, deadline, done)
+            return self._sender.run(pipeline, deadline, done, connected_at)
         first: list[CommandOrMulti]
         if first := list(takewhile(_is_script_command, pipeline.commands)):
             return self._sender.run(replace(pipeline, database=0, commands=first), deadline, done)
@@ -70,7 +72,9 @@ class ScriptStore:
         def on_prepared(commands: list[CommandOrMulti] | None, error: BaseException | None) -> None:
             nonlocal end_run
             if commands is not None:
-                end_run = self._sender.run(replace(pipeline, commands=commands), deadline, on_replies)
+                end_run = self._sender.run(
+                    replace(pipeline, commands=commands), deadline, on_replies, connected_at
+                )
             elif error is not None:
                 on_replies(
                     [reply_for(error)] * (1 if isinstance(error, TooLarge) else len(pipeline.commands))

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from enum import IntEnum
 from functools import partial
+from math import inf
 from operator import attrgetter
 from typing import Any, Final, Protocol
 
@@ -86,6 +87,7 @@ class _Pending(msgspec.Struct, eq=False):
     byte_count: int
     began_s: float
     deadline: float
+    connected_at: float
     on_replies: Callable[[list[bytes]], None] | None
     """The client's callback. It is None once the client has been answered or has disconnected."""
     done: Done | None = None
@@ -136,7 +138,13 @@ class Sender:
             gatherer = Gatherer(backend.runtime, self._send_all, GATHER_S)
             self._waves[mode] = Waves(gatherer, gatherer.add)
 
-    def run(self, pipeline: Pipeline, deadline: float, done: Callable[[list[bytes]], None]) -> EndWait:
+    def run(
+        self,
+        pipeline: Pipeline,
+        deadline: float,
+        done: Callable[[list[bytes]], None],
+        connected_at: float = -inf,
+    ) -> EndWait:
         """Sends as many of the pipeline's first commands as fit into one request. See `Redis.run`."""
         mode, count = _sendable_together(pipeline.commands)
         while True:
@@ -146,7 +154,7 @@ class Sender:
             if byte_count <= REQUEST_BYTES_MAX or count == 1:
                 break
             count //= 2
-        pending = _Pending(pipeline, mode, byte_count, self._runtime.now(), deadline, done)
+        pending = _Pending(pipeline, mode, byte_count, self._runtime.now(), deadline, connected_at, done)
         if byte_count > COMMAND_BYTES_MAX:
             detail = f"the command or MULTI has {byte_count} bytes, and the limit is {COMMAND_BYTES_MAX}"
             pending.fail(TooLarge(detail))
@@ -172,6 +180,7 @@ class Sender:
         shard = router.shard_of(pending.pipeline.routing_key or prefix_of(pending.pipeline.database))
         refuse = partial(pending.end_attempt, None)
         ticket = router.admission.admit_write(Patient(shard), pending.byte_count, pending, send, refuse)
+        ticket.connected_at = pending.connected_at
         pending.end_request = lambda _: router.admission.on_client_gone(ticket)
 
     def _on_result(self, pending: _Pending, result: Replies, error: BaseException | None) -> None:
