@@ -10,7 +10,6 @@ from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.base.runtime.promises import then
 from kvstore.errors import Overloaded
 from kvstore.node.replication.admission import Admission, Ticket
-from kvstore.node.replication.calls import Done
 from kvstore.node.telemetry.activity import SLOW_S
 from kvstore.ports.etcd.api.header import Headers
 from kvstore.ports.etcd.api.messages import Message
@@ -53,7 +52,7 @@ class EtcdPort:
         self.held = HeldBytes(max(config.limits.answers_bytes_max, 2 * config.etcd.answer_bytes_max))
         self._backend = backend
         self._open_ended: dict[EtcdCall, None] = {}
-        self._large = Admission(backend.runtime, math.inf, self._probe)
+        self._large = Admission(backend.runtime, math.inf, lambda _, done: service.space.write_nothing(done))
         """Large requests wait here before they are decoded, which copies them. `held` bounds their memory."""
         self._event_bytes = 0
         self._is_stopping = False
@@ -94,10 +93,6 @@ class EtcdPort:
         wait_s = max(ahead_s, self._large.wait_s(None, ahead_bytes))
         if call.timeout_s and wait_s > max(call.timeout_s - RESERVED_S, call.timeout_s / 2):
             call.fail(Overloaded(f"other large requests would keep this one waiting for {wait_s:.1f} s"))
-
-    def _probe(self, _: None, done: Done) -> None:
-        router = self._backend.router
-        router.write_nothing(router.shard_of(ETCD_KEYS), done)
 
     def _admit(self, call: EtcdCall) -> None:
         if problem := health.level_problem(self._backend):

@@ -114,7 +114,7 @@ def redis_replies(service: Service, context: Any, *steps: Any, database: int = 3
     """Those that come at once. A batch that passes the checks is only noted, as the reply `sent`."""
     replies: list[bytes] = []
 
-    def note(dispatch: Any, batch: Pipeline, deadline: float, done: Any) -> None:
+    def note(dispatch: Any, batch: Pipeline, deadline: float, done: Any, *_rest: Any) -> None:
         done([b"-sent" if batch.may_publish else b"-sent without messages"] * len(batch.commands))
 
     with patch("kvstore.ports.redis.service.origin.sender.Sender.run", note):

@@ -87,6 +87,10 @@ class Space:
         their deadlines, and wait together if a transaction has locked a key of one of them."""
         self._gatherer.add((op, done, deadline))
 
+    def write_nothing(self, done: Done[Answer]) -> None:
+        """Commits a command without effect, behind the writes that this node has sent."""
+        self._router.write_nothing(self.shard, done)
+
     def renew(self, op: commands.Op, deadline: float) -> Promise[Result]:
         """Like `write`, for the renewal of a lease. It shares a command only with other renewals, so a
         locked key or a full disk does not hold it up."""

@@ -79,6 +79,7 @@ def test_redis_connections_wait_without_an_error_and_keep_their_order():
 def set_at_once(script, count):
     replies = []
     links = [Link(script.process(N1), Random(number), replies.append) for number in range(count)]
+    script.run(0.005)
     for number, link in enumerate(links):
         link.send(["SET", number, VALUE.decode()])
     return links, replies
