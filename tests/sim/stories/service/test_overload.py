@@ -76,6 +76,16 @@ def test_redis_connections_wait_without_an_error_and_keep_their_order():
     assert replies == [["OK", len(VALUE)]] * CAPACITY
 
 
+def test_a_small_redis_write_runs_before_the_large_ones_that_share_its_request():
+    script, large, small = started(), [], []
+    links = [Link(script.process(N1), Random(0), replies.append) for replies in (large, large, small)]
+    script.run(0.1)
+    for link, value in zip(links, (VALUE.decode(), VALUE.decode(), "small"), strict=True):
+        link.send(["RPUSH", "list", value])
+    script.run(1.0)
+    assert (small, large) == ([1], [2, 3])
+
+
 def set_at_once(script, count):
     replies = []
     links = [Link(script.process(N1), Random(number), replies.append) for number in range(count)]

@@ -391,6 +391,9 @@ def _ignore(answer: object, error: BaseException | None) -> None:
 
 
 def _split_into_requests(gathered: list[_Pending]) -> list[list[_Pending]]:
+    """Puts small pipelines first. Behind a steady stream of large ones, they would find the leader's batch
+    full on every attempt."""
+    gathered = sorted(gathered, key=lambda pending: pending.byte_count > LARGE_BYTES)
     requests, start, byte_count = [], 0, 0
     for end, pending in enumerate(gathered):
         is_full = end - start == wire.PIPELINES_MAX or byte_count + pending.byte_count > REQUEST_BYTES_MAX
