@@ -3,7 +3,7 @@
     python -m tests.bench.aged --chart docs/beside_etcd.svg
     python -m tests.bench.aged --keys 20000 --minutes 0.2 --rows E
 
-Needs Go, and with the defaults about 20 minutes, 15 GiB of disk and 10 GiB of memory. Each store is three
+Needs Go, and with the defaults about 25 minutes, 15 GiB of disk and 10 GiB of memory. Each store is three
 processes, called at its leader by etcd's Go client with 64 callers (`load_aged.go`). The settings are the
 defaults, except that etcd's quota is raised so that the keys fit. Both stores get the same fill and the same
 churn. Then they are measured in turns, each time after both have finished their background work. A call that
