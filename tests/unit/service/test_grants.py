@@ -132,7 +132,7 @@ def in_redis(*steps: Any, database: int = 3) -> Call:
 
 async def browsed(work: Any) -> Any:
     with patch(
-        "kvstore.ports.redis.service.origin.sender.Sender.run", lambda *call: call[-1]([b"-TRYAGAIN\r\n"])
+        "kvstore.ports.redis.service.origin.sender.Sender.run", lambda *call: call[3]([b"-TRYAGAIN\r\n"])
     ):
         return await work
 

@@ -208,7 +208,7 @@ def test_a_route_takes_its_grant_and_no_other(name: str, monkeypatch: pytest.Mon
     row = ROWS[name]
     # This node has no replica on which a Redis command could run.
     monkeypatch.setattr(
-        "kvstore.ports.redis.service.origin.sender.Sender.run", lambda *call: call[-1]([b"-TRYAGAIN\r\n"])
+        "kvstore.ports.redis.service.origin.sender.Sender.run", lambda *call: call[3]([b"-TRYAGAIN\r\n"])
     )
     if row.grant == PUBLIC:
         assert ask(secured(), name, None).status == 200

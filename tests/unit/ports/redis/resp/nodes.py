@@ -32,7 +32,7 @@ class MemoryService:
         self.error = None
         """The reply to every step and to WATCH, if it is set."""
 
-    def run(self, context, batch, done):
+    def run(self, context, batch, done, connected_at=None):
         self.batches.append(batch)
         wait = []
 
