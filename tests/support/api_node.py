@@ -84,7 +84,7 @@ class InstantRouter:
     def __init__(self, shard_count: int, limits: StoreLimits | None = None) -> None:
         self.shard_map = ShardMap(shard_count)
         self.on_split: list[Callable[[], None]] = []
-        self.admission = SimpleNamespace(spare_bytes=lambda _: 1 << 40)
+        self.admission = SimpleNamespace(has_waiting=lambda _: False, spare_bytes=lambda _: 1 << 40)
         """No write ever waits here."""
         self.splits_unanswered = 0
         """If set, the next repeatable write is applied and its answer is lost. The shards then split until
