@@ -187,20 +187,14 @@ def test_every_public_method_has_a_row():
     assert found - WITHOUT_ROW == set(ROWS)
 
 
-@pytest.fixture(scope="module")
-def cluster():
-    with LiveCluster() as made:
-        yield made
-
-
 @contextmanager
-def subject(cluster, kind, name):
+def subject(kind, name):
+    """Each subject has its own cluster, because a closed client's last request can still arrive later."""
     prefix = f"{uuid.uuid4().hex}/"
-    cluster.seen.clear()
-    with client_of(kind, *cluster.endpoints, timeout=60) as root:
+    with LiveCluster() as cluster, client_of(kind, *cluster.endpoints, timeout=60) as root:
         root.put(prefix + FULL, "1")
         made, end = SUBJECTS[name.partition(".")[0]](root.namespace(prefix))
-        yield made, end
+        yield made, end, cluster
         outcome(end)
     for seen in cluster.seen:
         sent = unquote_to_bytes(seen.target) + seen.body.replace(b"%2F", b"/")
@@ -219,12 +213,12 @@ def outcome(call, *args):
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
 @pytest.mark.parametrize("name", ROWS)
-def test_twice_from_another_thread_and_after_the_end(cluster, kind, name):
+def test_twice_from_another_thread_and_after_the_end(kind, name):
     row = ROWS[name]
-    with subject(cluster, kind, name) as (made, _), ThreadPoolExecutor(1) as thread:
+    with subject(kind, name) as (made, *_), ThreadPoolExecutor(1) as thread:
         first = thread.submit(outcome, row.call, made).result()
         assert (first, outcome(row.call, made)) == (row.first, row.second)
-    with subject(cluster, kind, name) as (made, end):
+    with subject(kind, name) as (made, end, _):
         end()
         assert outcome(row.call, made) == row.ended
 
@@ -251,12 +245,14 @@ AWAITED = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", AWAITED)
-def test_without_await_python_warns_and_on_another_loop_nothing_is_sent(cluster, name):
+def test_without_await_python_warns_and_on_another_loop_nothing_is_sent(name):
     row = ROWS[name]
-    with subject(cluster, AsyncClient, name) as (made, _), client_of(AsyncClient, "127.0.0.1:1") as other:
+    with subject(AsyncClient, name) as (made, _, cluster), client_of(AsyncClient, "127.0.0.1:1") as other:
         cluster.seen.clear()
         with pytest.warns(RuntimeWarning, match="never awaited"):
             outcome(row.call, Forgetful(made.loop, made.target))
         found = outcome(row.call, Awaiting(other.loop, made.target))
         assert found is RuntimeError or found is row.first is TypeError
-        assert not [seen for seen in cluster.seen if not seen.target.startswith(("/v1/watch", "/v1/routes"))]
+        # A live value reads its key and starts its watch in the background, at any moment.
+        background = ("/v1/watch", "/v1/routes", *(["/v1/kv?start="] if name.startswith("Live.") else []))
+        assert not [seen for seen in cluster.seen if not seen.target.startswith(background)]
