@@ -41,28 +41,30 @@ class Body(Protocol):
 class SizedBody:
     """A body whose length is given by Content-Length."""
 
-    __slots__ = ("_missing", "_taken", "is_complete", "size")
+    __slots__ = ("_missing", "_pieces", "is_complete", "size", "taken_bytes")
 
     def __init__(self, size: int) -> None:
-        self._taken = bytearray()
+        self._pieces = [b""]
+        self.taken_bytes = 0
         self._missing = size
         self.size = size
         self.is_complete = size == 0
 
     def feed(self, data: bytes, at: int) -> int:
         piece = data[at : at + self._missing]
-        self._taken += piece
+        # Short pieces are merged, or a body that arrives byte by byte would take many times its size.
+        if len(self._pieces[-1]) < 4096:
+            self._pieces[-1] += piece
+        else:
+            self._pieces.append(piece)
+        self.taken_bytes += len(piece)
         self._missing -= len(piece)
         self.is_complete = self._missing == 0
         return at + len(piece)
 
-    @property
-    def taken_bytes(self) -> int:
-        return len(self._taken)
-
     def content(self) -> bytes:
-        taken, self._taken = self._taken, bytearray()
-        return bytes(taken)
+        pieces, self._pieces, self.taken_bytes = self._pieces, [b""], 0
+        return b"".join(pieces)
 
 
 class ChunkedBody:

@@ -36,6 +36,11 @@ def test_a_sized_body_ends_at_the_same_byte_however_it_is_split() -> None:
         assert fed(SizedBody(10), pieces) == (b"0123456789", b"GET /")
 
 
+def test_a_sized_body_of_long_and_short_pieces_keeps_their_order() -> None:
+    pieces = (b"a", b"b" * 5000, b"c", b"d", b"e" * 5000, b"f" * 5000)
+    assert fed(SizedBody(15_000), pieces) == (b"".join(pieces)[:-3], b"fff")
+
+
 @pytest.mark.parametrize(
     "sent",
     [
