@@ -136,8 +136,10 @@ def problem_of(answer: bytes) -> dict[str, object]:
 class Wire:
     """A connection without a socket: `send` delivers bytes as one read; `answers` holds all its output."""
 
-    def __init__(self, handle: Callable[[Request], None] = echo, **limits: float) -> None:
-        self.server = HttpServer(handle, HttpLimits(**limits))  # type: ignore[arg-type]
+    def __init__(
+        self, handle: Callable[[Request], None] = echo, server: HttpServer | None = None, **limits: float
+    ) -> None:
+        self.server = server or HttpServer(handle, HttpLimits(**limits))  # type: ignore[arg-type]
         self.server.loop = asyncio.get_running_loop()
         self.answers = b""
         self.is_closed = self.is_reading_paused = False
@@ -175,6 +177,9 @@ class Wire:
         self.is_closed = True
 
     abort = close
+
+    def is_closing(self) -> bool:
+        return self.is_closed
 
     def pause_reading(self) -> None:
         self.is_reading_paused = True

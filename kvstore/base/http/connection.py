@@ -356,6 +356,23 @@ class Connection(tcp.Connection):
     def first_open(self) -> Exchange | None:
         return self._open[0] if self._open else None
 
+    def pace_body(self, missing_bytes: int) -> None:
+        """Stop reading a long body until its turn comes. A paused body keeps its first bytes in memory, so no
+        more are paused once that could bring the server to the limit at which it drops connections."""
+        server = self.listener
+        has_memory = server.buffered_bytes < self._limits.buffered_bytes_max // 2
+        if not server.pacer.try_start(missing_bytes) and has_memory:
+            self.hold_input(True)
+            self.stop_waiting_for_peer()
+            server.pacer.start_later(missing_bytes, self._resume_body)
+
+    def _resume_body(self) -> None:
+        # Input that TLS had buffered may have completed the body meanwhile, and filled the pipeline.
+        if self.transport is not None and not self._kept_back:
+            self.hold_input(False)
+            if self.has_partial_body:
+                self.wait_for_peer()
+
     def _keep_back(self, data: bytes) -> None:
         """Save `data` unparsed, and stop reading until half of the pipelined requests are answered."""
         if self.transport is None:

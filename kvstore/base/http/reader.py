@@ -9,6 +9,7 @@ from multidict import istr
 from kvstore.base.http.body import Body, ChunkedBody, SizedBody
 from kvstore.base.http.exchanges import UploadExchange
 from kvstore.base.http.known_heads import feed
+from kvstore.base.http.pacer import LONG_BYTES
 from kvstore.base.http.parser import Head, HttpVersion10, HttpVersion11, parse_error, request_parser
 from kvstore.base.http.refusals import (
     ExpectationFailed,
@@ -144,7 +145,10 @@ class RequestReader:
         self.head, self.body = head, body
         self._connection.is_in_head = False
         self._connection.wait_for_peer()
-        return self.continue_body(data, at)
+        at = self.continue_body(data, at)
+        if self.body is body and (missing_bytes := body.size - body.taken_bytes) > LONG_BYTES:
+            self._connection.pace_body(missing_bytes)
+        return at
 
     def _begin_upload(self, head: Head, body: Body, data: bytes, at: int) -> int:
         """Dispatch the request before its body. `100 Continue` is sent when the handler starts reading."""

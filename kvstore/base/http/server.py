@@ -18,6 +18,7 @@ from kvstore.base.http import parser
 from kvstore.base.http.connection import Connection
 from kvstore.base.http.known_heads import KnownHeads
 from kvstore.base.http.messages import Headers, Request, Response, reason_of
+from kvstore.base.http.pacer import Pacer
 from kvstore.base.tcp.listener import Listener, ListenerLimits, TlsPort
 from kvstore.errors import KvError
 
@@ -78,6 +79,7 @@ class HttpServer(Listener):
     ) -> None:
         super().__init__(_consistent(limits or HttpLimits()))
         self.known_heads = KnownHeads(self.limits.target_bytes_max)
+        self.pacer = Pacer()
         self.body_limit = body_limit or (
             lambda method, target: ("body_bytes_max", self.limits.body_bytes_max)
         )
