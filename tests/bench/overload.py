@@ -2,7 +2,7 @@
 
     python -m tests.bench.overload
 
-Needs Go. Each row has three new nodes with one shard, asked at the leader. The capacity is the rate of 64
+Needs Go. Each row has three new nodes, and asks the first shard's leader. The capacity is the rate of 64
 callers that wait for their answers. The overload has a fixed rate and a deadline of 1 s. A put that finds
 all of `--callers` busy is held back, and never sent. A lone caller's mean latency is taken before the
 overload, and 2 s after it.
@@ -44,6 +44,7 @@ def main() -> None:
     parser.add_argument("--apis", nargs="+", choices=APIS, default=APIS)
     parser.add_argument("--bytes", type=int, nargs="+", default=[64, 128 << 10])
     parser.add_argument("--callers", type=int, default=2000)
+    parser.add_argument("--shards", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=8)
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
     options = parser.parse_args()
@@ -53,7 +54,9 @@ def main() -> None:
         for value_bytes in options.bytes:
             with (
                 tempfile.TemporaryDirectory(dir=options.directory) as place,
-                LocalCluster(Path(place), shards=1, etcd=api == "etcd", redis=api == "redis") as cluster,
+                LocalCluster(
+                    Path(place), shards=options.shards, etcd=api == "etcd", redis=api == "redis"
+                ) as cluster,
             ):
                 cluster.start()
                 cluster.wait_until_served(60)

@@ -169,7 +169,7 @@ GROUPS = {
         ("watches of a node, with those of the etcd port", "limits.watchers_max", OVERLOADED),
         ("waiting reads of a node", "limits.waiting_reads_max", OVERLOADED),
         (
-            "writes above 16 KiB that a node runs at once",
+            "writes above 16 KiB that a node runs at once, beyond one for each shard",
             "node.replication.admission:RUNNING_BYTES_MAX",
             "the others wait",
         ),

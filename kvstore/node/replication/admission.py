@@ -6,6 +6,7 @@ waits here, before anything is proposed. Small requests, such as keepalives and 
 
 Each shard has its own queue, so that one without a majority does not hold up the others. The oldest request
 starts first while all can finish in time. Otherwise the newest does, because it has the most time left.
+Requests that are far from finishing in time are then refused early, to free their memory and their callers.
 
 A slow request may be *blocked*, for example by a transaction's lock at another node, and then puts no load on
 its shard. To find out, the queue sends a *probe*, a write without effect, through the log. The requests
@@ -43,6 +44,9 @@ _OVERFLOW_S: Final = 1.0
 _RESERVED_SHARE: Final = 0.25
 """At most this share of a request's timeout is reserved for running it. The estimate comes from the previous
 request, which an election may have slowed, and that must not cause refusals afterwards."""
+_HOPELESS_FACTOR: Final = 2
+"""A request is refused early if its queue needs this many times as long as the request has left. The margin
+covers the error of the estimate."""
 
 
 class _Write(Protocol):
@@ -75,6 +79,8 @@ class Ticket:
     is_running: bool = False
     connected_at: float = -math.inf
     """When the client of a patient write opened its connection."""
+    earlier_run_s: float = 0.0
+    """The queue's `run_s` when the request started."""
 
 
 @dataclass(slots=True)
@@ -93,6 +99,8 @@ class _Queue:
     take more than two reads do not count, because their port can slow them down without refusing anyone."""
     run_s: float = 0.0
     """How long the latest request took from its start to its release."""
+    steady_run_s: float = 0.0
+    """The shorter time of two requests that ran one after the other. A single stall does not raise it."""
     waits_since_s: float = 0.0
     """When `waiting` was last empty."""
     succeeded_at: float = -math.inf
@@ -113,6 +121,14 @@ class _Queue:
         all_done_s = self.run_s * (1 + self.waiting_bytes / (self.running_bytes + newest.byte_count))
         is_late = not self.is_patient and now + all_done_s > newest.deadline
         return newest if is_late or now < self.overflowed_at + _OVERFLOW_S else next(iter(self.waiting))
+
+    def hopeless(self, now: float) -> Ticket | None:
+        """Return the oldest request if it would start far too late. Under overload it starts last."""
+        if self.is_patient or len(self.waiting) < 2 or not self.running_bytes:
+            return None
+        oldest = next(iter(self.waiting))
+        wait_s = self.steady_run_s * (self.waiting_bytes - oldest.byte_count) / self.running_bytes
+        return oldest if wait_s > _HOPELESS_FACTOR * (oldest.deadline - now) else None
 
     def deadline_of(self, ticket: Ticket) -> float:
         return ticket.deadline + (max(0.0, self.succeeded_at - ticket.since_s) if self.is_patient else 0.0)
@@ -160,6 +176,9 @@ class Admission:
         def on_answer(ticket: Ticket, done: Any, answer: Any, error: BaseException | None) -> None:
             if error is None:
                 self._queues[name].succeeded_at = self._runtime.now()
+            else:
+                # A failure must not raise the estimate, because the shard may only be electing a leader.
+                ticket.earlier_run_s = self._queues[name].steady_run_s
             self.release(ticket)
             done(answer, error)
 
@@ -184,6 +203,8 @@ class Admission:
             self._refuse_newcomers(queue)
         while queue.waiting_bytes > self._waiting_bytes_max * (PATIENT_EXCESS if queue.is_patient else 1):
             self._overflow(queue, next(iter(queue.waiting)))
+        while hopeless := queue.hopeless(ticket.since_s):
+            self._refuse(queue, hopeless)
         self._sweep_later()
 
     def spare_bytes(self, name: Hashable) -> float:
@@ -225,6 +246,7 @@ class Admission:
         if ticket in queue.running:
             queue.free_share_of(ticket)
             queue.run_s = self._runtime.now() - ticket.since_s
+            queue.steady_run_s = min(queue.run_s, ticket.earlier_run_s)
         elif ticket.is_running:
             queue.blocked_bytes -= ticket.byte_count
         elif ticket in queue.waiting:
@@ -255,7 +277,7 @@ class Admission:
     def _start(self, queue: _Queue, ticket: Ticket) -> None:
         queue.running[ticket] = None
         queue.running_bytes += ticket.byte_count
-        ticket.deadline = queue.deadline_of(ticket)
+        ticket.deadline, ticket.earlier_run_s = queue.deadline_of(ticket), queue.run_s
         ticket.is_running, ticket.since_s = True, self._runtime.now()
         ticket.start(ticket)
 

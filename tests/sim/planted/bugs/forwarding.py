@@ -54,3 +54,14 @@ def refused_write_is_sent() -> Iterator[None]:
 
     with patch.object(Admission, "admit_write", admit_wrongly):
         yield
+
+
+@planted(
+    0,
+    "a write that cannot finish in time is held until just before its deadline",
+    shown_by="tests/sim/stories/service/test_overload.py::"
+    "test_writes_that_cannot_finish_in_time_are_refused_long_before_their_deadline",
+)
+def hopeless_write_waits() -> Iterator[None]:
+    with patch("kvstore.node.replication.admission._Queue.hopeless", lambda *_: None):
+        yield

@@ -56,6 +56,35 @@ def test_at_five_times_the_capacity_most_of_it_is_used_and_refused_writes_are_ab
 
 
 @small_window
+def test_writes_that_cannot_finish_in_time_are_refused_long_before_their_deadline():
+    script, puts = started(), []
+    for number in range(2 * 5 * CAPACITY):
+        puts.append(put(script, number))
+        script.run(1 / (5 * CAPACITY))
+    older_than_half_a_second = puts[: -5 * CAPACITY // 2]
+    assert all(each.is_done for each in older_than_half_a_second)
+
+
+@pytest.mark.parametrize("errors", [[None], [OutcomeUnknown("no leader")] * 3], ids=["a stall", "timeouts"])
+def test_an_election_causes_no_early_refusals(errors):
+    clock, sent, refused = Mock(), [], []
+    clock.now.return_value = 0.0
+    control = admission.Admission(clock, math.inf, Mock())
+
+    def offer():
+        write = Mock(deadline=clock.now() + 10)
+        control.admit_write(SHARD, admission.RUNNING_BYTES_MAX, write, sent.append, refused.append)
+
+    for _ in range(50):
+        offer()
+    for error in errors:
+        clock.now.return_value += 2
+        sent.pop().done(None, error)
+        offer()
+    assert not refused
+
+
+@small_window
 def test_a_burst_that_fits_into_its_deadline_is_served_whole_and_in_order():
     script = started()
     puts = [put(script, number, "5s") for number in range(3 * CAPACITY)]
