@@ -47,6 +47,9 @@ request, which an election may have slowed, and that must not cause refusals aft
 _HOPELESS_FACTOR: Final = 2
 """A request is refused early if its queue needs this many times as long as the request has left. The margin
 covers the error of the estimate."""
+_FORECAST_FACTOR: Final = 4
+"""An estimated wait is at most this many times the age of the backlog. The first requests of a burst run
+slowly while the node receives the rest, so they say little about the following seconds."""
 
 
 class _Write(Protocol):
@@ -122,12 +125,18 @@ class _Queue:
         is_late = not self.is_patient and now + all_done_s > newest.deadline
         return newest if is_late or now < self.overflowed_at + _OVERFLOW_S else next(iter(self.waiting))
 
+    def wait_s(self, ahead_bytes: int, now: float) -> float:
+        if not (self.waiting and self.running):
+            return 0.0
+        estimate_s = self.steady_run_s * ahead_bytes / self.running_bytes
+        return min(estimate_s, _FORECAST_FACTOR * (now - self.waits_since_s))
+
     def hopeless(self, now: float) -> Ticket | None:
         """Return the oldest request if it would start far too late. Under overload it starts last."""
-        if self.is_patient or len(self.waiting) < 2 or not self.running_bytes:
+        if self.is_patient or len(self.waiting) < 2:
             return None
         oldest = next(iter(self.waiting))
-        wait_s = self.steady_run_s * (self.waiting_bytes - oldest.byte_count) / self.running_bytes
+        wait_s = self.wait_s(self.waiting_bytes - oldest.byte_count, now)
         return oldest if wait_s > _HOPELESS_FACTOR * (oldest.deadline - now) else None
 
     def deadline_of(self, ticket: Ticket) -> float:
@@ -214,10 +223,8 @@ class Admission:
 
     def wait_s(self, name: Hashable, arriving_bytes: int) -> float:
         """Estimate how long a request would wait behind the queue and `arriving_bytes` more."""
-        queue = self._queues.get(name)
-        if queue is None or not queue.waiting:
-            return 0.0
-        return queue.run_s * (queue.waiting_bytes + arriving_bytes) / max(1, queue.running_bytes)
+        queue, now = self._queues.get(name), self._runtime.now()
+        return 0.0 if queue is None else queue.wait_s(queue.waiting_bytes + arriving_bytes, now)
 
     def has_waiting(self, name: Hashable) -> bool:
         return name in self._queues and bool(self._queues[name].waiting)

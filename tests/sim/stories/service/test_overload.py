@@ -81,7 +81,25 @@ def test_an_election_causes_no_early_refusals(errors):
         clock.now.return_value += 2
         sent.pop().done(None, error)
         offer()
+    assert control.wait_s(SHARD, 0) == 0
     assert not refused
+
+
+@pytest.mark.parametrize(
+    ("run_times_s", "wait_s"),
+    [([0.01, 0.7], 0.3), ([0.2, 0.2], 1.6), ([0.2] * 10, 6.0)],
+    ids=["one stall", "the start of a burst", "a lasting overload"],
+)
+def test_a_long_wait_is_predicted_only_from_lasting_slowness(run_times_s, wait_s):
+    clock, running = Mock(), []
+    clock.now.return_value = 0.0
+    control = admission.Admission(clock, math.inf, Mock())
+    for _ in range(len(run_times_s) + 1 + 30):
+        control.admit(admission.Ticket(SHARD, admission.RUNNING_BYTES_MAX, 60.0, running.append, Mock()))
+    for run_s in run_times_s:
+        clock.now.return_value += run_s
+        control.release(running.pop())
+    assert control.wait_s(SHARD, 0) == pytest.approx(wait_s)
 
 
 @small_window
