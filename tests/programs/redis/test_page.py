@@ -7,6 +7,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import celery.exceptions
 import pytest
 import redis
 from django.core.cache.backends.redis import RedisCache
@@ -62,6 +63,17 @@ def block_in(language):
     return text
 
 
+def result_of(task):
+    """Calls `get` again, as the page says: Celery misses a result that is published while it resubscribes.
+    The task is sent only once, so a lost task or result still fails."""
+
+    def attempt():
+        with suppress(celery.exceptions.TimeoutError):
+            return task.get(5)
+
+    return eventually(attempt)
+
+
 def test_programs_behind_the_balancer_outlive_the_death_of_each_node(empty_nodes, tmp_path):
     cluster, address = empty_nodes.cluster, f"127.0.0.1:{free_ports(1)[0]}"
     balancer = block_in("haproxy").replace("127.0.0.1:6379", address)
@@ -84,9 +96,9 @@ def test_programs_behind_the_balancer_outlive_the_death_of_each_node(empty_nodes
             app.conf.update({name: value for name, value in settings.items() if name.islower()})
             for number, name in enumerate(cluster.names):
                 cache.set(name, number)
-                assert app.tasks["add"].delay(number, 1).get(WAIT_S) == number + 1
+                assert result_of(app.tasks["add"].delay(number, 1)) == number + 1
                 empty_nodes.heal()
                 eventually(lambda: all(map(RedisNodes.answers, empty_nodes.addresses)))
                 cluster.kill(name)
                 assert eventually(partial(read, name)) == [number]
-            assert app.tasks["add"].delay(1, 2).get(WAIT_S) == 3
+            assert result_of(app.tasks["add"].delay(1, 2)) == 3
