@@ -211,6 +211,11 @@ LEVELS: Final = (
             "redis.outside_addresses",
         ),
     ),
+    Level(
+        release="0.6.0",
+        ops=commands.parts_of_level(5),
+        queries=queries.names_of_level(5),
+    ),
 )
 SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 PROJECT = Path(__file__).resolve().parents[2]
-RELEASES = {"0.1": "2f8004d", "0.2": "e2f4ddf", "0.3": "097fbee5", "0.4": "6fe02347"}
+RELEASES = {"0.1": "2f8004d", "0.2": "e2f4ddf", "0.3": "097fbee5", "0.4": "6fe02347", "0.5": "da47dc07"}
 """The commit of each release, oldest first."""
 FIRST_RELEASE, SECOND_RELEASE = RELEASES["0.1"], RELEASES["0.2"]
 
