@@ -64,3 +64,6 @@ VERIFY: Final = 4
 """`kvctl cluster verify` can compare the replicas of a shard."""
 WHOLE_COUNTS: Final = 4
 """A shard can count a range of any size in one query."""
+
+TABLET_NOTICES: Final = 5
+"""A damaged or disputed replica that still votes tells the other members of its shard."""

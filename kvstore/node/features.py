@@ -213,6 +213,7 @@ LEVELS: Final = (
     ),
     Level(
         release="0.6.0",
+        messages=(scrub_messages.TabletNotice,),
         ops=commands.parts_of_level(5),
         queries=queries.names_of_level(5),
     ),

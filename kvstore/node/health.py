@@ -28,8 +28,10 @@ from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.state_hashes import StateHashes
 from kvstore.node.replication.status import Status
 from kvstore.node.replication.stuck_leaders import LASTING_CHECKS
+from kvstore.node.scrub.inspections import Inspections
 from kvstore.node.scrub.repair import Repair
 from kvstore.node.scrub.scrubber import Scrubber
+from kvstore.node.snapshots.host import SnapshotHost
 from kvstore.node.splits.driver import LocalSplits
 from kvstore.rules.access.directory import ON
 from kvstore.store.results import read_only_error
@@ -46,7 +48,7 @@ OLD_INTENT_S = 3.0
 died takes just over 2 s."""
 DETAIL_CHARS_MAX = 500
 PUT_ASIDE = "put_aside"
-"""The name of the warning that a recovery has set old replicas aside for the operator to inspect. The cluster
+"""The name of the warning that replicas have been set aside for the operator to inspect. The cluster
 does not count as degraded because of it."""
 
 
@@ -75,6 +77,8 @@ class Health:
         state_hashes: StateHashes,
         scrubber: Scrubber,
         repair: Repair,
+        inspections: Inspections,
+        snapshots: SnapshotHost,
         balancer: Balancer,
         local_splits: LocalSplits,
         aside: Aside,
@@ -95,6 +99,8 @@ class Health:
         self._state_hashes = state_hashes
         self._scrubber = scrubber
         self._repair = repair
+        self._inspections = inspections
+        self._snapshots = snapshots
         self._balancer = balancer
         self._local_splits = local_splits
         self._aside = aside
@@ -152,9 +158,11 @@ class Health:
             _warning("no_quarantine", self._damage()),
             _warning(
                 "state_hash",
-                "; ".join(filter(None, (self._state_hashes.findings(), *self._scrubber.differences()))),
+                "; ".join(filter(None, (*self._scrubber.differences(), self._state_hashes.findings()))),
             ),
             *([_warning("damaged_tablets", damage)] if (damage := self._repair.describe()) else []),
+            *([_warning("no_room", room)] if (room := self._snapshots.lacks_room()) else []),
+            *([_warning("voters_kept", "; ".join(kept))] if (kept := self._inspections.problems()) else []),
             self._disk_space(),
             self._log_disk(),
             _warning("transactions", self._oldest_intents()),

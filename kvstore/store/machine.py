@@ -116,7 +116,8 @@ class Machine:
             [keys.META, keys.CONFIGURATION, keys.LIMITS, keys.SEAL]
         )
         self._history_size = records.history_size_of(engine.get(keys.HISTORY_SIZE))
-        self._may_need_separation = True
+        self._separation: tuple[bool, bool] | None = None
+        """Whether the tablet had many keys when `needs_separation` last read it, and the answer."""
         self.outdated_bytes = 0
         """The bytes of outdated records that `SeparateValues` ops have left in the engine's files by moving
         large values. Rewriting the files frees them."""
@@ -367,7 +368,7 @@ class Machine:
         self.configuration, self.seal = batch.configuration, batch.seal
         self.limits, self._history_size = batch.limits, batch.history_size
         if batch.wants_separation:
-            self._may_need_separation = True
+            self._separation = None
             self.outdated_bytes += sum(len(pending[key] or b"") for key in pending if key[:1] == keys.VALUE)
         self.is_empty = False
         self.written = pending if self.keeps_written else _NOTHING
@@ -530,9 +531,10 @@ class Machine:
     def needs_separation(self) -> bool:
         """Whether the leader should have large values moved into records of their own. Raises: Fatal or
         Corrupt if the tablet fails."""
-        if self._may_need_separation:
-            self._may_need_separation = large_values.needs_separation(self._engine)
-        return self._may_need_separation
+        has_many_keys = self.key_count >= large_values.MANY_KEYS
+        if self._separation is None or self._separation[0] != has_many_keys:
+            self._separation = has_many_keys, large_values.needs_separation(self._engine, has_many_keys)
+        return self._separation[1]
 
     def has_change_reader_pins(self) -> bool:
         """Whether any change reader has pinned this shard's history. Raises: Fatal or Corrupt if the tablet

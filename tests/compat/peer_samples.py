@@ -40,7 +40,7 @@ from kvstore.core.wire.cache_messages import (
     CacheRequest,
 )
 from kvstore.core.wire.link_messages import LaneProbe, LaneReport, Relayed
-from kvstore.core.wire.scrub_messages import ScrubReply, ScrubRequest
+from kvstore.core.wire.scrub_messages import ScrubReply, ScrubRequest, TabletNotice
 from kvstore.core.wire.snapshot_messages import (
     SnapshotChunk,
     SnapshotChunkRequest,
@@ -153,6 +153,7 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.SiblingReadiness("member: opening tablets"),
     ScrubRequest(3, SHARD, A, 99, True, INDEX, False),
     ScrubReply(3, INDEX, b"digest", "damage", "problem"),
+    TabletNotice(SHARD, A, True),
     SnapshotDamaged(SHARD),
     LaneProbe(7, 2, True, b"\0\0"),
     LaneReport(7, (7, 6, 0), (900, 70_000, 0), (N1,)),
@@ -189,10 +190,15 @@ GROWN: list[peer.PeerMessage] = [
         seal_refusal=(SHARD, "the end of a backup"),
         measures=peer.Measures(1.5e9, (("kv_keys", {"shard": "7"}, 41.0),)),
         damaged_tablets=(SHARD,),
+        wrong_tablets=(SHARD,),
+        disputed_tablets=(SHARD,),
+        room_bytes=-5,
         vitals=Vitals(900, 200, 350, (N1,), (N2,)),
         penalties=(Penalty("bad_link", (N1, N2), 60.0, 1.5),),
         standby=("paris", 1_800_000_000_000),
     ),
+    replace(_by_kind[ScrubRequest], differs=True, is_wrong=True),
+    replace(_by_kind[ScrubReply], is_disputed=True),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1)),
     peer.RaftMessages(
         SHARD, (SnapshotOffer(A, B, TERM, INDEX, GROWN_META), TimeoutNow(A, B, TERM, INDEX, TERM)), True, 167

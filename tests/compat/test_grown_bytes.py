@@ -69,3 +69,16 @@ def test_a_status_of_the_fourth_release_names_no_damaged_tablets() -> None:
     )
     [status] = decode(bytes.fromhex(frame))
     assert (status.standby[0], status.damaged_tablets) == ("paris", ())
+
+
+def test_a_status_of_the_fifth_release_names_no_wrong_tablets() -> None:
+    frame = (
+        "8653b08a91dc0015140c91990705a46e312f3192a46e312f31a46e322f33909192a46e322f33cd012ccd012c299292a4"
+        "6e312f31a46e322f3391a46e312f31919207a46e322f33919207a46e312f31010202a5302e332e309192aa6469736b5f"
+        "7370616365ab6e6561726c792066756c6c919407ce00011170ce00100000cd038491a26e31059107919207ce00100000"
+        "9207b374686520656e64206f662061206261636b757092cb41d65a0bc00000009193a76b765f6b65797381a573686172"
+        "64a137cb404480000000000092a57061726973cf000001a3185c5000910795cd0384ccc8cd015e91a26e3191a26e3291"
+        "94a86261645f6c696e6b92a26e31a26e32cb404e000000000000cb3ff8000000000000"
+    )
+    [status] = decode(bytes.fromhex(frame))
+    assert (status.damaged_tablets, status.wrong_tablets, status.room_bytes) == ((7,), (), None)

@@ -90,6 +90,7 @@ node.disk.overdue: LOOK_S_MIN LOOK_S_MAX
 node.disk.reclaim: RUNS_MAX
 node.disk.rewrites: DELETED_SHARE_MIN TABLET_BYTES_MIN REST_S_MIN
 node.health: DETAIL_CHARS_MAX
+node.judgement: LAG_ENTRIES_MAX
 node.leases.ends: SLICE_MIN GENERATIONS_MAX BACK_OFF_MAX_S
 node.leases.keepalive: ATTACHMENTS_MAX
 node.majority_loss.closed_shards: OPS_MAX NAMED_MAX
@@ -110,9 +111,8 @@ node.replication.replica: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
 node.replication.state_hashes: SENT_MAX
 node.replication.vitals: SYNCS_MIN
 base.runtime.gathering: WRITES_MIN
-node.scrub.exchange: RUNNING_MAX
+node.scrub.exchange: RUNNING_MAX WAITING_MAX
 node.scrub.reading: REST_S_MAX
-node.scrub.repair: LAG_ENTRIES_MAX
 node.settings_of: LINK_CHECK_MS_MIN
 node.snapshots.sender: WAITING_MAX
 node.snapshots.transfer: REST_S_MAX CALLS_PER_S_MIN

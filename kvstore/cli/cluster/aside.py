@@ -1,4 +1,4 @@
-"""`kvctl aside`: lists, exports and drops the replicas that a recovery has put aside on a node's disk.
+"""`kvctl aside`: lists, exports and drops the replicas that were put aside on a node's disk.
 
 The node never reads them, so it may keep running.
 """
@@ -31,7 +31,7 @@ _DIRECTORY = click.argument("directory", metavar="DIR", type=click.Path(exists=T
 
 @click.group(cls=LazyGroup)
 def aside() -> None:
-    """Handle the replicas that `kvctl cluster recover` has put aside. Run these commands on the node's
+    """Handle the replicas that a recovery or a repair has put aside. Run these commands on the node's
     machine, as the node's user; the node may be running. `kvctl doctor` names the nodes that have any."""
 
 

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 REQUEST_S = 15.0
 """Default of --timeout, which bounds each request. The command takes as long as the data needs."""
 _NEXT_STEPS = {
-    "differs": "replace the replica that differs: docs/operations/repair.md",
+    "differs": "it is rebuilt if a majority agrees: see `kvctl doctor` and docs/operations/repair.md",
     "damaged": "check the disk; `kvctl doctor` shows whether the rebuild is done, or what it waits for",
     "unchecked": "see `kvctl doctor`, then run this again",
 }
@@ -36,8 +36,8 @@ def verify(settings: Settings, shards: tuple[str, ...]) -> None:
     one log index. Without SHARD, a number or `meta`, all shards are verified, one after another. The cluster
     keeps serving, with up to a third less speed.
 
-    A damaged replica is then rebuilt automatically, if the others are an intact majority. One that differs is
-    only reported. Exits 7 unless all replicas were read, are intact and agree.
+    A replica that is damaged or differs is then rebuilt automatically, if the others are an intact majority
+    that agrees. Exits 7 unless all replicas were read, are intact and agree.
 
     \b
     Examples:

@@ -19,7 +19,7 @@ from kvstore.core.wire.audit_messages import AuditReply, AuditRequest
 from kvstore.core.wire.boot_messages import BootState, Id16
 from kvstore.core.wire.cache_messages import CacheRequest
 from kvstore.core.wire.link_messages import LaneProbe, LaneReport, Name, Relayed
-from kvstore.core.wire.scrub_messages import ScrubReply, ScrubRequest
+from kvstore.core.wire.scrub_messages import ScrubReply, ScrubRequest, TabletNotice
 from kvstore.core.wire.snapshot_messages import (
     SnapshotChunk,
     SnapshotChunkRequest,
@@ -268,6 +268,12 @@ class StatusReply(msgspec.Struct, frozen=True, array_like=True, tag=20):
     penalties: tuple[Penalty, ...] = ()
     """The nodes and links that leaders should avoid. This is empty unless the sender has run the balancer in
     the last hour."""
+    wrong_tablets: tuple[ShardId, ...] = ()
+    """Those of `damaged_tablets` that a majority contradicts."""
+    disputed_tablets: tuple[ShardId, ...] = ()
+    """The shards whose undamaged replica differs from another, while no majority agrees."""
+    room_bytes: int | None = None
+    """With `damaged_tablets`: the disk space that a further rebuild may take. It may be negative."""
 
 
 class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag=21):
@@ -627,6 +633,7 @@ PeerMessage = (
     | SnapshotDamaged
     | ScrubRequest
     | ScrubReply
+    | TabletNotice
     | LaneProbe
     | LaneReport
     | Relayed

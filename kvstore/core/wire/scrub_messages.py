@@ -9,6 +9,11 @@ from kvstore.types import LogIndex, ReplicaId, ShardId
 
 DETAIL_CHARS_MAX = 1024
 Detail = Annotated[str, Meta(max_length=DETAIL_CHARS_MAX)]
+WRONG = "its records are not those of a majority"
+"""The damage of a replica that a comparison has condemned. Nodes recognise this text in replies, in the file
+`scrubs` and as the reason of a quarantine, so it never changes."""
+DISPUTED = "no majority of the replicas agrees"
+"""`doctor` recognises this text in the nodes' health reports."""
 
 
 class ScrubRequest(msgspec.Struct, frozen=True, array_like=True, tag=120):
@@ -26,6 +31,8 @@ class ScrubRequest(msgspec.Struct, frozen=True, array_like=True, tag=120):
     index: LogIndex | None = None
     differs: bool | None = None
     """The result of the comparison, for the receiver's health report."""
+    is_wrong: bool = False
+    """With `differs`: a majority of all voters agrees on other records. Release 0.5 ignores this."""
 
 
 class ScrubReply(msgspec.Struct, frozen=True, array_like=True, tag=121):
@@ -39,7 +46,17 @@ class ScrubReply(msgspec.Struct, frozen=True, array_like=True, tag=121):
     damage: Detail = ""
     problem: Detail = ""
     """Why the scrub has ended without a result."""
+    is_disputed: bool = False
+    """The replica differed in an earlier comparison, in which no majority agreed."""
 
     @property
     def has_failed(self) -> bool:
         return bool(self.damage or self.problem)
+
+
+class TabletNotice(msgspec.Struct, frozen=True, array_like=True, tag=123):
+    """The sender's replica is in service, but damaged or else disputed. It repeats while that lasts."""
+
+    shard: ShardId
+    replica: ReplicaId
+    is_damaged: bool

@@ -41,10 +41,9 @@ class FullNodes:
             return
         self._update()
         for replica in host.replicas.values():
-            replica.core.is_reluctant = is_full and self.shuns(
-                host.me, map(node_of, replica.core.configuration.voters)
-            )
-            if replica.core.is_reluctant and replica.led_term is not None:
+            is_shunned = is_full and self.shuns(host.me, map(node_of, replica.core.configuration.voters))
+            replica.core.is_reluctant = is_shunned or replica.is_wrong
+            if is_shunned and replica.led_term is not None:
                 self._hand_over(replica)
         if is_full or was_full:
             for node in host.peers:
@@ -76,7 +75,9 @@ class FullNodes:
             is_near = core.progress[voter].match + LAG_ENTRIES_MAX >= core.commit and core.keeps_up(voter)
             return is_near and node not in self._host.full_nodes and self._router.is_connected(node)
 
-        able = list(filter(is_able, core.configuration.voters))
+        able = [
+            each for each in core.configuration.voters if is_able(each) and each not in replica.damaged_peers
+        ]
         if able and core.transfer_target is None:
             # Choosing by shard spreads the leaderships over the nodes. Adding the time makes a retry pick
             # another node.

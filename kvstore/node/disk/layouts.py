@@ -3,24 +3,28 @@
 
 All three need feature level 4, which a cluster may reach at any time, so leaders keep checking. The same
 check upgrades tablets of earlier releases, and indexes the children of a split, which inherit no key index.
+
+Every replica must apply a conversion's entries, which read all its keys, and halts at a damaged block. So the
+voters are scrubbed first, and known damage pauses the work.
 """
 
 from __future__ import annotations
 
 import logging
 from enum import Enum
-from typing import Final
+from typing import Final, Protocol
 
 from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.turns import detach
 from kvstore.errors import Fatal, KvError
+from kvstore.node.judgement import UNDER_WAY
 from kvstore.node.replication.calls import Answer, pinned_call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
 from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import BoundHistory, SeparateValues
-from kvstore.types import META_SHARD, ShardId
+from kvstore.types import META_SHARD, ReplicaId, ShardId
 
 log = logging.getLogger(__name__)
 
@@ -41,14 +45,27 @@ class Conversion(Enum):
     PAUSED = "paused"
 
 
+class ScrubsVoters(Protocol):
+    """See `scrub/inspections.py`."""
+
+    def live_voters(self, replica: Replica) -> list[ReplicaId]: ...
+
+    def against_conversion(self, replica: Replica) -> str: ...
+
+
 class Layouts:
-    def __init__(self, host: Host, history_bytes: int, free_bytes_min: int) -> None:
+    def __init__(
+        self, host: Host, inspections: ScrubsVoters, history_bytes: int, free_bytes_min: int
+    ) -> None:
+        self._inspections = inspections
         self._host = host
         self._history_bytes = history_bytes
         self._free_bytes_min = free_bytes_min
         self._is_busy = False
         self.conversions: dict[ShardId, Conversion] = {}
         """The unfinished conversions of the shards that this node leads."""
+        self._scrubbed: dict[ShardId, set[ReplicaId]] = {}
+        """For each running conversion, the voters that were found intact."""
 
     def sweep(self) -> None:
         """Called on each tick."""
@@ -56,6 +73,11 @@ class Layouts:
             return
         replicas = self._host.replicas
         self.conversions = {shard: state for shard, state in self.conversions.items() if shard in replicas}
+        self._scrubbed = {
+            shard: each
+            for shard, each in self._scrubbed.items()
+            if self.conversions.get(shard) is Conversion.RUNNING
+        }
         if not self._is_busy and any(map(self._next_op, replicas.values())):
             self._is_busy = True
             detach(self._propose_in_turns())
@@ -75,7 +97,9 @@ class Layouts:
         if replica.led_term is None or replica.shard == META_SHARD or host.is_stopped or machine.seal:
             self.conversions.pop(replica.shard, None)
             return None
-        if machine.history_bytes_max != self._history_bytes:
+        if machine.applied_term != replica.led_term:
+            return None  # Entries of earlier terms may have done the work.
+        if machine.history_bytes_max != self._history_bytes and not replica.knows_of_damage:
             return BoundHistory(self._history_bytes)
         try:
             op, state = self._next_step(replica)
@@ -83,9 +107,22 @@ class Layouts:
             replica.read_failed(error)
             host.mark_dirty(replica)
             return None
+        obstacle = "" if op is None else self._obstacle(replica)
+        if obstacle not in ("", UNDER_WAY):
+            state = Conversion.PAUSED
         if state is not self.conversions.get(replica.shard):
-            self._report(replica.shard, state)
-        return op
+            self._report(replica.shard, state, obstacle or "a node is short of disk space")
+        return None if obstacle else op
+
+    def _obstacle(self, replica: Replica) -> str:
+        if replica.knows_of_damage:
+            return "a replica is damaged"
+        live = {*self._inspections.live_voters(replica)}
+        if not live <= self._scrubbed.get(replica.shard, set()):
+            if why := self._inspections.against_conversion(replica):
+                return why
+            self._scrubbed[replica.shard] = live
+        return ""
 
     def _next_step(self, replica: Replica) -> tuple[commands.Op | None, Conversion | None]:
         """Returns the next op of the shard's conversion, if any, and the conversion's state. The state is
@@ -94,10 +131,7 @@ class Layouts:
         # A large value that is moved to its own record is on disk twice until the tablet's files are
         # rewritten. So move values only while all disks have room.
         has_room = not is_full and (guard is None or guard.has_room_to_copy(self._free_bytes_min))
-        # `needs_separation` may read a page of keys. Skip it while the conversion stays paused for lack of
-        # room, or that read would repeat on every tick.
-        stays_paused = not has_room and self.conversions.get(replica.shard) is Conversion.PAUSED
-        needs_separation = stays_paused or machine.needs_separation()
+        needs_separation = not replica.has_failed_read and machine.needs_separation()
         needs_index = not (machine.has_key_index or machine.key_count < INDEXED_KEYS_MIN or machine.is_closed)
         if needs_separation and has_room:
             return SeparateValues(), Conversion.RUNNING
@@ -105,14 +139,14 @@ class Layouts:
             return IndexKeys(INDEX_STEP_KEYS), Conversion.RUNNING
         return None, Conversion.PAUSED if needs_separation or needs_index else None
 
-    def _report(self, shard: ShardId, state: Conversion | None) -> None:
+    def _report(self, shard: ShardId, state: Conversion | None, why: str) -> None:
         if state is None:
             del self.conversions[shard]
             log.info("shard=%d layout conversion is done", shard)
             return
         self.conversions[shard] = state
         if state is Conversion.PAUSED:
-            log.warning("shard=%d layout conversion is paused: a node is short of disk space", shard)
+            log.warning("shard=%d layout conversion is paused: %s", shard, why)
         else:
             log.info("shard=%d layout conversion is running: separating large values, indexing keys", shard)
 

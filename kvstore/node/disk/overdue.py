@@ -75,7 +75,11 @@ class Overdue:
         try:
             if host.full_nodes and replica.machine.has_change_reader_pins():
                 return PinChanges(b"", 0, 0)
-            return CompactHistory(0) if replica.machine.has_overdue(clock_ms) else None
+            return (
+                CompactHistory(0)
+                if not replica.knows_of_damage and replica.machine.has_overdue(clock_ms)
+                else None
+            )
         except Fatal as error:
             replica.read_failed(error)
             host.mark_dirty(replica)

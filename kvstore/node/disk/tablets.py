@@ -4,7 +4,7 @@
     DIR/wal/         the log (`kvstore.core.wal`)
     DIR/tablets/     one directory per replica
     DIR/snapshots/   checkpoints being sent or scrubbed; emptied at each start
-    DIR/aside/       replicas that a recovery has superseded (`repair/aside.py`)
+    DIR/aside/       replicas that were wrong, or superseded by a recovery (`repair/aside.py`)
 
 The log decides which directory is a replica's tablet: the one in its newest `snapshot-installed` record, or
 else in its `shard-created` record. A crash between creating a directory and writing its record leaves debris,

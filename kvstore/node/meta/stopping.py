@@ -1,4 +1,4 @@
-"""Decides whether nodes can stop: whether every shard keeps a majority of voters that are up to date.
+"""Decides whether nodes can stop: whether every shard keeps a majority of voters that it can rely on.
 
 It compares two rounds of status reports. A voter is up to date if, by the second round, it has synced all
 that its leader had in the first. If a report is missing, the worst is assumed.
@@ -7,17 +7,16 @@ that its leader had in the first. If a report is missing, the worst is assumed.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
-from itertools import combinations
 from typing import Final
 
 import msgspec
 
 from kvstore.core.raft.quorum import majority
 from kvstore.core.wire.peer import LedShard, StatusReply
+from kvstore.node import judgement
+from kvstore.node.judgement import Flaw, Statuses
 from kvstore.node.replication.status import newest_leaders
-from kvstore.types import NodeId, ReplicaId, ShardId, node_of
-
-Statuses = Mapping[NodeId, StatusReply]
+from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
 
 LASTING: Final = ("single_copy", "too_few_copies")
 """The reasons against stopping that waiting cannot cure: they would hold even if every node were healthy."""
@@ -70,39 +69,12 @@ def _risk(
             if len(voters) == 1:
                 return "single_copy", f"its only copy is on {_nodes(voters)}"
             return "too_few_copies", f"it needs {needed} of its copies on {_nodes(voters)}"
-        problems = {node_of(each): _problem(each, goal, led, statuses) for each in others}
-        healthy = [node for node, why in problems.items() if not why]
-        if len(healthy) < needed:
-            return "no_majority", ", ".join(f"{node} {why}" for node, why in problems.items() if why)
-        # Votes and entries are not relayed, so the next leader needs its own links to a majority.
-        if all(sum(_are_linked(a, b, statuses) for b in healthy) < needed for a in healthy):
-            broken = [f"{a} and {b}" for a, b in combinations(healthy, 2) if not _are_linked(a, b, statuses)]
-            return "no_majority", f"no working link between {', '.join(broken)}"
+        # Full disks matter only if the stop would end writes that work now. The meta shard refuses none.
+        needs_room = led.shard != META_SHARD and not judgement.is_full(voters, led, statuses)
+        despite = {Flaw.DISPUTED} if needs_room else {Flaw.DISPUTED, Flaw.FULL}
+        if why := judgement.against_relying_on(others, needed, led, statuses, despite, goal):
+            return "no_majority", why
     return None
-
-
-def _are_linked(a: NodeId, b: NodeId, statuses: Statuses) -> bool:
-    return a == b or (_has_link(statuses[a], b) and _has_link(statuses[b], a))
-
-
-def _has_link(status: StatusReply, node: NodeId) -> bool:
-    return node in status.reached and (status.vitals is None or node not in status.vitals.unlinked)
-
-
-def _problem(voter: ReplicaId, goal: int, led: LedShard, statuses: Statuses) -> str:
-    """Say why the shard cannot rely on this voter, or return ""."""
-    node, leader = node_of(voter), node_of(led.leader)
-    status = statuses.get(node)
-    if status is None:
-        return "does not answer"
-    if "running" in dict(status.troubles):
-        return "is stopping"
-    if (led.shard, voter) not in (status.hosted or ()) or led.shard in status.damaged_tablets:
-        return "has no healthy replica"
-    if node != leader and node not in statuses[leader].reached:
-        return f"does not answer {leader}"
-    is_behind = dict(led.matches).get(voter, -1) < goal or "caught_up" in dict(status.troubles)
-    return "is behind" if is_behind else ""
 
 
 def _nodes(voters: Iterable[ReplicaId]) -> str:

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from kvstore.base.runtime.promises import Promise, sleep, warn_on_error
 from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import NotUpgradable
+from kvstore.node import judgement
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.features import LEVELS
 from kvstore.node.meta.cluster_map import ClusterMap
@@ -70,13 +71,18 @@ class Upgrade:
     async def run(self, deadline: float) -> int:
         """Raise the level to the highest that this node supports, and return the resulting level.
 
-        Raises: NotUpgradable, which lists the outdated or silent nodes or the conflicting keys;
+        Raises: NotUpgradable, which lists the outdated or silent nodes, conflicting keys or shards;
             NoLeader or OutcomeUnknown if a shard does not answer. A retry is safe."""
         features, runtime = self._features, self._host.runtime
         level = features.supported
         if features.level >= level:
             return features.level
-        self._check(await self._status.ask_all(), level)
+        statuses = await self._status.ask_all()
+        self._check(statuses, level)
+        if why := judgement.against_upgrading(statuses):
+            raise NotUpgradable(
+                f"feature level {level} would rule out a rollback while {why}: see `kvctl doctor`"
+            )
         await self._check_keys(level, deadline)
         mine: Promise[None] = Promise()
         self.raise_min_level(level, lambda: mine.resolve(None))

@@ -62,9 +62,8 @@ class Moves:
         self._learners: dict[tuple[ShardId, ReplicaId], LearnerState] = {}
         self._noticed: dict[tuple[ShardId, ReplicaId], float] = {}
         self._handed_over: dict[ShardId, float] = {}
-        self.are_intact: Callable[[ShardId, Sequence[ReplicaId]], bool] = lambda shard, staying: True
-        """Asked before the replication is lowered: whether the replicas that stay are undamaged
-        (`scrub/last_copies.py`)."""
+        self.against_change: Callable[[Replica, Change, Sequence[NodeId]], str] = lambda *_: ""
+        """Says why a change toward the desired nodes must wait (`scrub/inspections.py`)."""
         host.register({peer.CreateRefused: self._on_refused})
 
     def start(self) -> None:
@@ -107,7 +106,7 @@ class Moves:
         if replica.me in change.removed:
             self._hand_over(replica, change, desired or ())
             return False
-        if self._risks_last_copy(replica, change, desired or ()):
+        if self.against_change(replica, change, desired or ()):
             return False
         try:
             self.propose(replica, change)
@@ -115,14 +114,6 @@ class Moves:
             log.info("shard=%d cannot change its members yet: %s", replica.shard, error)
             return False
         return bool(change.learners)
-
-    def _risks_last_copy(self, replica: Replica, change: Change, desired: Sequence[NodeId]) -> bool:
-        voters = replica.core.configuration.voters
-        drops_copy = not change.voters and any(
-            each in voters and self.is_live(replica, each) for each in change.removed
-        )
-        staying = [each for each in voters if node_of(each) in desired]
-        return drops_copy and len(staying) < 3 and not self.are_intact(replica.shard, staying)
 
     def _track(self, replica: Replica, learner: ReplicaId) -> None:
         core, now = replica.core, self._host.runtime.now()
@@ -148,7 +139,10 @@ class Moves:
         candidates = [
             voter
             for voter in core.configuration.voters
-            if voter not in change.removed and self.is_live(replica, voter) and core.keeps_up(voter)
+            if voter not in change.removed
+            and self.is_live(replica, voter)
+            and core.keeps_up(voter)
+            and voter not in replica.damaged_peers
         ]
         if candidates:
             self._handed_over[replica.shard] = self._host.runtime.now()
@@ -238,6 +232,9 @@ class LeaderView:
 
     def is_live(self, replica: ReplicaId) -> bool:
         return self._moves.is_live(self._replica, replica)
+
+    def is_damaged(self, replica: ReplicaId) -> bool:
+        return replica in self._replica.damaged_peers
 
     def keeps_pace(self, learner: ReplicaId) -> bool:
         learner_state = self._moves.learner_state(self._replica, learner)

@@ -6,7 +6,7 @@ Each new replica of a shard has a higher *incarnation* number, and its own datab
 is hosted. The replica starts without a configuration, so it cannot campaign.
 2. `DestroyReplica`: this incarnation is no longer a member (`orphans.py`). A tombstone is logged, and then
 the tablet is removed. The tombstone outlives all other records of the replica, so neither a late message nor
-the founding plan can recreate the replica. A replica that a recovery has superseded is put aside first.
+the founding plan can recreate the replica. A replica that is wrong or superseded is put aside first.
 
 After a crash, both continue from the log records, because the messages are repeated. A split creates and
 destroys replicas in the same way, but without a message (`splits/driver.py`).
@@ -23,6 +23,7 @@ from kvstore.base.runtime.promises import warn_on_error
 from kvstore.core.raft.messages import Configuration
 from kvstore.core.wal import HardStateRecord, Key, Record, RecoveredReplica, ShardCreated, ShardDestroyed
 from kvstore.core.wire import peer
+from kvstore.core.wire.scrub_messages import WRONG
 from kvstore.errors import Fatal
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.aside import Aside
@@ -191,7 +192,7 @@ class Hosting:
         damaged = self._quarantine.copies.get(key)
         if not self._take_out(key):
             return False
-        if puts_aside:
+        if puts_aside or _was_wrong_voter(self._ending[key], damaged):
             self._put_aside(key, damaged)
         else:
             self._log_tombstone(key)
@@ -245,6 +246,13 @@ class Hosting:
         # Flushes and checkpoints run one at a time in the same thread ("store"), so all of them have finished
         # before this closes the state machine.
         self._host.runtime.in_thread(work, done, thread="store")
+
+
+def _was_wrong_voter(opened: Replica | None, damaged: QuarantinedReplica | None) -> bool:
+    """A wrong learner is not worth keeping: it is a copy of a wrong voter."""
+    if opened is None:
+        return damaged is not None and damaged.reason == WRONG
+    return opened.is_wrong and opened.me not in opened.core.configuration.learners
 
 
 def _first_records(replica: RecoveredReplica) -> list[Record]:

@@ -34,7 +34,11 @@ class PeerView(Protocol):
     def is_connected(self, node: NodeId) -> bool: ...
 
     def is_live(self, replica: ReplicaId) -> bool:
-        """Whether the replica's node is connected and has not reported the replica as damaged."""
+        """Whether the replica's node is connected and has not quarantined the replica."""
+        ...
+
+    def is_damaged(self, replica: ReplicaId) -> bool:
+        """Whether the replica is known to be damaged or wrong, although it is in service."""
         ...
 
     def keeps_pace(self, learner: ReplicaId) -> bool: ...
@@ -135,12 +139,16 @@ def _replaced_by(
 def _surplus(
     configuration: Configuration, desired: Sequence[NodeId], view: PeerView
 ) -> tuple[ReplicaId, ...]:
-    """Choose a voter on an undesired node to remove: a dead one first, the leader last. Returns an empty
-    tuple if the shard has fewer voters than desired nodes."""
+    """Choose a voter on an undesired node to remove: a dead or damaged one first, the leader last. Returns
+    an empty tuple if the shard has fewer voters than desired nodes."""
     if len(configuration.voters) < len(desired):
         return ()
     undesired = [voter for voter in configuration.voters if node_of(voter) not in desired]
-    return tuple(sorted(undesired, key=lambda each: (view.is_live(each), each == view.me, each))[:1])
+    return tuple(
+        sorted(
+            undesired, key=lambda each: (view.is_live(each), not view.is_damaged(each), each == view.me, each)
+        )[:1]
+    )
 
 
 def _nodes(replicas: Iterable[ReplicaId]) -> set[NodeId]:

@@ -34,6 +34,7 @@ class Transfers:
             others = [voter for voter in core.configuration.voters if voter != replica.me]
             others = [voter for voter in others if self._router.is_connected(node_of(voter))] or others
             others = [voter for voter in others if core.keeps_up(voter)] or others
+            others = [voter for voter in others if voter not in replica.damaged_peers] or others
             others = [voter for voter in others if node_of(voter) not in self._host.full_nodes] or others
             if others:
                 core.transfer_leadership(max(others, key=lambda voter: core.progress[voter].match))
@@ -44,7 +45,9 @@ class Transfers:
         if replica is None or replica.led_term is None or to in self._host.lanes.broken:
             return
         voters = replica.core.configuration.voters
-        for voter in filter(replica.core.keeps_up, voters):
+        for voter in (
+            each for each in voters if replica.core.keeps_up(each) and each not in replica.damaged_peers
+        ):
             if node_of(voter) == to and not self._full_nodes.shuns(to, map(node_of, voters)):
                 replica.core.transfer_leadership(voter)
                 self._host.mark_dirty(replica)

@@ -1,4 +1,4 @@
-"""Keeps the replicas that a recovery has superseded in `DIR/aside`, until an operator drops them.
+"""Keeps wrong replicas, and those that a recovery has superseded, in `DIR/aside`, for the operator.
 
 Each is a tablet (the database of one replica) with the rest of its log applied. The node never reads them. It
 only lists them in its health report; `kvctl aside` exports and drops them.

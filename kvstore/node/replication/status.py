@@ -72,6 +72,7 @@ class Status:
         round_trips_s: Callable[[], Mapping[NodeId, float]],
         vitals: Callable[[], Vitals],
         penalties: Callable[[], tuple[Penalty, ...]],
+        room_bytes: Callable[[], int | None],
         on_leader: Callable[[ShardId, NodeId], None],
         on_min_level: Callable[[int, Callable[[], None]], None],
     ) -> None:
@@ -86,6 +87,7 @@ class Status:
         self.round_trips_s = round_trips_s
         self._vitals = vitals
         self._penalties = penalties
+        self._room_bytes = room_bytes
         self._on_leader = on_leader
         self._on_min_level = on_min_level
         self._questions = Questions[StatusReply]()
@@ -97,6 +99,7 @@ class Status:
         led = [each for each in self._host.replicas.values() if each.led_term is not None]
         sized = led if self._host.features.may_split else []
         hosted = tuple((shard, each.me) for shard, each in self._host.replicas.items())
+        damaged = [each for each in self._host.replicas.values() if each.damage]
         return StatusReply(
             number,
             tuple(map(led_shard, led)),
@@ -110,14 +113,23 @@ class Status:
             self._fetches(),
             self.reached(),
             self._sealed(),
-            tuple(shard for shard, each in self._host.replicas.items() if each.is_ready_to_seal),
+            tuple(
+                shard
+                for shard, each in self._host.replicas.items()
+                if each.is_ready_to_seal and not (each.is_wrong or each.is_disputed)
+            ),
             tuple((each.shard, each.machine.byte_count()) for each in sized),
             self._seal_refusal(),
             self.measure() if with_measures else None,
             standby=last_cut(led),
-            damaged_tablets=tuple(shard for shard, each in self._host.replicas.items() if each.damage),
+            damaged_tablets=tuple(each.shard for each in damaged),
             vitals=self._vitals(),
             penalties=self._penalties(),
+            wrong_tablets=tuple(each.shard for each in damaged if each.is_wrong),
+            disputed_tablets=tuple(
+                shard for shard, each in self._host.replicas.items() if each.is_disputed and not each.damage
+            ),
+            room_bytes=self._room_bytes() if damaged else None,
         )
 
     def ask_all(

@@ -9,7 +9,6 @@ memory. So no write waits for a comparison.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,8 +28,6 @@ from kvstore.node.scrub import reading
 from kvstore.node.scrub.scrubber import Scrubber
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, node_of
 
-log = logging.getLogger(__name__)
-
 ANSWER_S: Final = 1.0
 ASK_TRIES: Final = 3
 POLL_S: Final = 0.05
@@ -39,11 +36,15 @@ UNASKED_S: Final = 20.0
 CATCH_UP_S: Final = 30.0
 """How long a scrub waits for the index of the comparison, and for the log to reach it."""
 RUNNING_MAX: Final = 4
-"""The most scrubs that a node runs for others at once. A further one starts when its request is repeated
-later."""
+"""The most tablets that a node reads for others at once. Further scrubs wait."""
+WAITING_MAX: Final = 64
+"""The most comparisons that hold a checkpoint and wait. They do not count as running, or two nodes could each
+wait for a scrub that the other cannot begin."""
+SILENCE: Final = ScrubReply(0, problem="its node does not answer", is_disputed=True)
+"""Stands in for a missing reply, and assumes the worst."""
 
 
-@dataclass
+@dataclass(eq=False)
 class _Job:
     asked_at: float
     goal: LogIndex | None = None
@@ -57,7 +58,8 @@ class ScrubExchange:
         self._questions = Questions[ScrubReply]()
         self._jobs: dict[tuple[str, int], _Job] = {}
         """The scrubs that were asked for, by the tablet's directory and the id of the run."""
-        self._running_count = 0
+        self._running: set[_Job] = set()
+        self._waiting: set[_Job] = set()
         host.register({ScrubRequest: self._on_request, ScrubReply: self._questions.on_reply})
 
     async def ask(
@@ -74,38 +76,43 @@ class ScrubExchange:
                 for node, replica in asked.items():
                     host.send_control(node, ScrubRequest(number, shard, replica, run, **fields))
                 await answered
-        silence = ScrubReply(0, problem="its node does not answer")
-        return {each: replies.get(node_of(each), silence) for each in replicas}
+        return {each: replies.get(node_of(each), SILENCE) for each in replicas}
 
     def _on_request(self, node: NodeId, request: ScrubRequest) -> None:
         host = self._host
         replica = host.replicas.get(request.shard)
         if replica is not None and replica.me == request.replica:
             reply, damage = self._advance(replica, request), replica.damage or ""
+            reply = replace(reply, is_disputed=replica.is_disputed)
         elif host.damaged_replicas.get(request.shard) == request.replica:
             reply, damage = ScrubReply(0), host.damaged[request.shard]
         else:
             reply, damage = ScrubReply(0, problem="the replica is not in service"), ""
-        host.send_control(node, replace(reply, id=request.id, damage=damage[:DETAIL_CHARS_MAX]))
+        answer = partial(
+            host.send_control, node, replace(reply, id=request.id, damage=damage[:DETAIL_CHARS_MAX])
+        )
+        if request.differs is not None and reply.digest:
+            self._scrubber.findings.save(then=answer)  # A confirmed verdict must outlast a crash.
+        else:
+            answer()
 
     def _advance(self, replica: Replica, request: ScrubRequest) -> ScrubReply:
         now, key = self._host.runtime.now(), (replica.directory, request.run)
         self._jobs = {each: job for each, job in self._jobs.items() if self._is_asked_for(job)}
         job = self._jobs.get(key)
         if job is None:
-            if self._running_count >= RUNNING_MAX or replica.damage is not None:
+            jobs, most = (self._waiting, WAITING_MAX) if request.compares else (self._running, RUNNING_MAX)
+            if len(jobs) >= most or replica.damage is not None:
                 return ScrubReply(0)
             job = self._jobs[key] = _Job(now)
+            jobs.add(job)
             detach(self._run(job, replica, request.compares))
         job.asked_at = now
         if job.goal is None and request.index is not None and job.reply.index is not None:
             job.goal = max(request.index, job.reply.index)
             job.reply = ScrubReply(0, job.goal)
         if request.differs is not None and job.reply.digest:
-            self._scrubber.findings.of(replica).differs = request.differs
-            self._scrubber.findings.save()
-            if request.differs:
-                log.critical("%s", "; ".join(self._scrubber.differences()))
+            self._scrubber.note_verdict(replica, differs=request.differs, is_wrong=request.is_wrong)
         return job.reply
 
     def _is_asked_for(self, job: _Job) -> bool:
@@ -113,14 +120,14 @@ class ScrubExchange:
 
     async def _run(self, job: _Job, replica: Replica, compares: bool) -> None:
         entries_after = partial(self._entries_to_goal, job, replica) if compares else None
-        self._running_count += 1
         try:
             is_wanted = partial(self._is_asked_for, job)
             digest = await self._scrubber.scrub(replica, reading.URGENT, is_wanted, entries_after)
             job.reply = ScrubReply(0, job.goal, digest)
         except Unavailable as error:
             job.reply = ScrubReply(0, problem=error.detail[:DETAIL_CHARS_MAX])
-        self._running_count -= 1
+        self._waiting.discard(job)
+        self._running.discard(job)
 
     async def _entries_to_goal(self, job: _Job, replica: Replica, applied: LogIndex) -> Sequence[Entry]:
         core, runtime = replica.core, self._host.runtime
@@ -133,4 +140,9 @@ class ScrubExchange:
             await sleep(runtime, POLL_S)
         if applied < min(core.log.base_index, job.goal):
             raise Unavailable("its log was compacted before the replicas had a common index")
-        return core.log.between(applied, job.goal) if applied < job.goal else ()
+        entries = core.log.between(applied, job.goal) if applied < job.goal else ()
+        while len(self._running) >= RUNNING_MAX and self._is_asked_for(job):
+            await sleep(runtime, POLL_S)
+        self._waiting.discard(job)
+        self._running.add(job)
+        return entries

@@ -7,12 +7,12 @@ is scrubbed soon.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 import msgspec
 
-from kvstore.base.runtime.promises import warn_on_error
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
 from kvstore.node.replication.host import Host
@@ -31,7 +31,8 @@ class Finding(msgspec.Struct, array_like=True):
     is_scrubbed: bool = False
     damage: str | None = None
     differs: bool = False
-    """Whether the tablet's records differed from the majority's in the last comparison."""
+    """Whether the tablet's records differed from another's in the last comparison. That alone condemns no
+    replica: if a majority agreed against it, `damage` says so."""
 
 
 def packed(by_directory: dict[str, Finding]) -> bytes:
@@ -44,6 +45,7 @@ class Findings:
         self._files = files
         self._path = join(data, FILE)
         self._by_directory: dict[str, Finding] = {}
+        self.is_saved = True
         with suppress(OSError):
             if files.exists(self._path) and (body := unseal(MAGIC, read_atomic(files, self._path))):
                 self._by_directory = msgspec.msgpack.decode(body, type=dict[str, Finding])
@@ -59,9 +61,20 @@ class Findings:
         wrong clock cannot stop the scrubs."""
         return abs(self._host.runtime.wall_s() - self.of(replica).since_s)
 
-    def save(self) -> None:
-        self._by_directory = {each.directory: self.of(each) for each in self._host.replicas.values()}
-        content, done = packed(self._by_directory), warn_on_error(log, f"{self._path} could not be written")
+    def save(self, then: Callable[[], None] = lambda: None) -> None:
+        """Write the file, and call `then`. If that fails, `is_saved` becomes False."""
+        # A halted replica comes back with the next start, so keep what is known of it.
+        halted = tuple(f"{shard}-" for shard in self._host.damaged)
+        kept = {name: each for name, each in self._by_directory.items() if name.startswith(halted)}
+        self._by_directory = kept | {each.directory: self.of(each) for each in self._host.replicas.values()}
+        content = packed(self._by_directory)
+
+        def done(_result: None, error: BaseException | None) -> None:
+            if error is not None and self.is_saved:
+                log.warning("%s could not be written: %s", self._path, error)
+            self.is_saved = error is None
+            then()
+
         self._host.runtime.in_thread(
             lambda: self._files.write_atomic(self._path, content), done, thread="files"
         )

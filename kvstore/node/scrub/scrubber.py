@@ -13,7 +13,9 @@ from typing import Final
 
 from kvstore.base.runtime.promises import in_thread, warn_on_error
 from kvstore.base.runtime.turns import detach
+from kvstore.core.placement import ShardMap
 from kvstore.core.raft.messages import Entry
+from kvstore.core.wire.scrub_messages import DISPUTED
 from kvstore.errors import DiskFull, Fatal, Unavailable
 from kvstore.files import Files, join
 from kvstore.node.disk.tablets import Tablets
@@ -21,7 +23,7 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.scrub import reading
 from kvstore.node.scrub.findings import Findings
-from kvstore.types import LogIndex, ShardId, shard_name
+from kvstore.types import META_SHARD, LogIndex, ShardId, shard_name
 
 log = logging.getLogger(__name__)
 
@@ -31,7 +33,19 @@ SOON_S: Final = 600.0
 
 
 class Scrubber:
-    def __init__(self, host: Host, tablets: Tablets, files: Files, data: str, interval_s: float) -> None:
+    def __init__(
+        self,
+        host: Host,
+        tablets: Tablets,
+        files: Files,
+        data: str,
+        interval_s: float,
+        shard_map: ShardMap,
+        on_differs: Callable[[ShardId], None],
+    ) -> None:
+        """`on_differs` must withdraw the snapshot that this node offers of the shard."""
+        self._shard_map = shard_map
+        self._on_differs = on_differs
         self._host = host
         self._tablets = tablets
         self._files = files
@@ -46,9 +60,39 @@ class Scrubber:
     def adopt(self, replica: Replica) -> None:
         """Restore the damage that was recorded for a newly opened replica. It counts as damaged until a scrub
         finds it intact."""
-        replica.restore_damage(self.findings.of(replica).damage)
-        if replica.damage is not None:
+        finding = self.findings.of(replica)
+        replica.restore_damage(finding.damage)
+        replica.note_dispute(is_disputed=finding.differs)
+        if replica.damage is not None and not replica.is_wrong:
             self.suspect(replica)
+        for parent in self._host.replicas.values():
+            if (parent.is_wrong or parent.is_disputed) and replica in self._children_of(parent):
+                self.note_verdict(replica, differs=True, is_wrong=parent.is_wrong)
+                self.findings.save()
+
+    def note_verdict(self, replica: Replica, *, differs: bool, is_wrong: bool) -> None:
+        """Act on a comparison of the replica's present tablet. The caller must then save the findings."""
+        if replica.core.configuration.learners:
+            replica.doubt_learners()
+        if replica.is_wrong or (differs == replica.is_disputed and not is_wrong):
+            return
+        replica.note_dispute(is_disputed=differs)
+        if is_wrong:
+            replica.become_wrong()
+            self._host.mark_dirty(replica)
+        finding = self.findings.of(replica)
+        finding.damage, finding.differs = replica.damage, differs
+        if differs:
+            log.critical("%s", _difference(replica))
+            self._on_differs(replica.shard)
+            for child in self._children_of(replica):
+                self.note_verdict(child, differs=True, is_wrong=is_wrong)
+
+    def _children_of(self, parent: Replica) -> list[Replica]:
+        """The replicas that a split has made of this one's records."""
+        shards = () if parent.shard == META_SHARD else self._shard_map.children_of(parent.shard)
+        children = filter(None, map(self._host.replicas.get, shards))
+        return [child for child in children if child.incarnation <= parent.incarnation]
 
     def suspect(self, replica: Replica) -> None:
         """Scrub the replica now, and quickly."""
@@ -64,6 +108,8 @@ class Scrubber:
         for replica in host.replicas.values():
             if replica.damage != self.findings.of(replica).damage:
                 self._save(replica)
+        if not self.findings.is_saved:
+            self.findings.save()
         if self._interval_s and not self._running and host.me not in host.full_nodes:
             due = max(filter(self._is_due, host.replicas.values()), key=self.findings.age_s, default=None)
             if due is not None:
@@ -132,7 +178,7 @@ class Scrubber:
             raise Unavailable("the replica was replaced")
         if damage is not None:
             replica.note_damage(damage)
-        elif known is not None and not replica.has_failed_read:
+        elif known is not None and not replica.has_failed_read and not replica.is_wrong:
             log.warning("shard=%d replica=%s is intact again", replica.shard, replica.me)
             replica.note_intact()
         finding = self.findings.of(replica)
@@ -146,8 +192,10 @@ class Scrubber:
 
     def differences(self) -> list[str]:
         return [
-            f"shard {shard_name(shard)}: `kvctl cluster verify` has found that the records of tablet "
-            f"{replica.directory} are not those of a majority"
-            for shard, replica in self._host.replicas.items()
-            if self.findings.of(replica).differs
+            _difference(each) for each in self._host.replicas.values() if each.is_wrong or each.is_disputed
         ]
+
+
+def _difference(replica: Replica) -> str:
+    why = replica.damage if replica.is_wrong else DISPUTED
+    return f"shard {shard_name(replica.shard)}: tablet {replica.directory} differs: {why}"

@@ -54,6 +54,7 @@ ChunkId = tuple[int, int]
 
 FREE_BYTES_MIN = 64 << 20
 """Disk space that must remain free after the snapshot has been fetched."""
+NO_ROOM = "do not fit on the disk"
 SYNC_EVERY_BYTES = 1 << 20
 """The number of bytes after which a file being fetched is synced. One huge sync at the end would delay the
 log's syncs."""
@@ -532,7 +533,7 @@ def _prepare(files: Files, fetch: Fetch, manifest: SnapshotManifest, keep: set[s
         fetch.created.add(directory)
     files.mkdirs(directory)
     if files.free_bytes(directory) < needed + FREE_BYTES_MIN:
-        raise OSError(f"{needed} bytes of snapshot do not fit on the disk of {directory}")
+        raise OSError(f"{needed} bytes of snapshot {NO_ROOM} of {directory}")
     for name in files.list(directory):
         if name not in keep:
             files.remove(join(directory, name))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
@@ -9,6 +10,7 @@ from kvstore.base.runtime.promises import sleep
 from kvstore.core.raft.quorum import majority
 from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.errors import (
+    DiskFull,
     InvalidArgument,
     KvError,
     NoLeader,
@@ -18,6 +20,7 @@ from kvstore.errors import (
     Overloaded,
     Unavailable,
 )
+from kvstore.node import judgement
 from kvstore.node.majority_loss.closed_shards import TornKeys
 from kvstore.node.majority_loss.plan import Loss
 from kvstore.node.meta.cluster_map import (
@@ -256,6 +259,7 @@ class ClusterControl:
                     role = "learner" if newest in led.learners else "follower"
                     return RebuildRow(shard, node, newest, role)
                 check_lost(newest, led, statuses.get(node))
+                _check_rebuild_can_end(newest, led, statuses)
                 try:
                     replacement = await self._node.rebuilds.ask(node_of(led.leader), shard, newest)
                     failure = OutcomeUnknown(f"{replacement} was proposed, but is not committed yet")
@@ -287,9 +291,10 @@ class ClusterControl:
         if not voters:
             raise NoLeader(f"no replica of shard {shard} is known", retry_after=1)
         run = runtime.rng.getrandbits(53) if run is None else run
-        while (rows := await compare(node.scrubs, shard, voters, run)) is None and runtime.now() < until:
+        step = partial(compare, node.scrubs, shard, voters, run, knows_voters=led is not None)
+        while (found := await step()) is None and runtime.now() < until:
             await sleep(runtime, VERIFY_POLL_S)
-        return VerifyRow(shard, run, rows)
+        return VerifyRow(shard, run, None if found is None else list(found.values()))
 
     # ---- recovery --------------------------------------------------------------------------------
 
@@ -357,3 +362,14 @@ def check_lost(replica: ReplicaId, led: LedShard, status: StatusReply | None) ->
         raise Unavailable(f"node {node} is not ready yet", retry_after=1)
     if (led.shard, replica) in status.hosted and led.shard not in status.damaged_tablets:
         raise InvalidArgument(f"{node} holds a healthy replica of shard {led.shard}: {replica}")
+
+
+def _check_rebuild_can_end(replica: ReplicaId, led: LedShard, statuses: judgement.Statuses) -> None:
+    """A replica that still votes is not given up for a rebuild that would get stuck."""
+    if judgement.Flaw.LOST in judgement.flaws(replica, led, statuses):
+        return
+    if why := judgement.against_fitting(replica, led, statuses):
+        raise DiskFull(f"{replica} keeps voting, because {why}")
+    for voter in led.voters:
+        if (flaw := judgement.Flaw.DISPUTED) in judgement.flaws(voter, led, statuses):
+            raise Unavailable(f"{replica} keeps voting, because {node_of(voter)} {flaw}: see `kvctl doctor`")

@@ -20,6 +20,7 @@ from kvstore.base.encoding.cluster_status import (
     single_nodes,
 )
 from kvstore.base.tls.dates import EXPIRED, NOT_YET_VALID
+from kvstore.core.wire.scrub_messages import DISPUTED, WRONG
 from kvstore.service.diagnosis import links
 from kvstore.service.diagnosis.samples import ClusterSample, quantile
 from kvstore.types import NodeId, by_machine, is_extra, machine_of, shard_name
@@ -253,6 +254,9 @@ def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
     ]
     lost = {name: replica.node for name, replica in rows if replica.role == "quarantined"}
     copying = [name for name, replica in rows if replica.role == "learner"]
+    if cramped := _troubles(now, "no_room"):
+        step = "make room on these nodes, or move the replicas to others"
+        return Finding("replicas", FAILED, f"cannot be copied: {_first_few(cramped)}", step)
     waiting = [each for each in lost if each not in copying]
     if waiting:
         step = f"check the disk, then: kvctl shard rebuild {waiting[0]}"
@@ -274,6 +278,10 @@ def _replicas(_before: ClusterSample, now: ClusterSample) -> Finding:
         return Finding(
             "replicas", WARNING, f"not checked for shard {_first_few(without)}", "see the check `leaders`"
         )
+    if kept := _troubles(now, "voters_kept"):
+        return Finding(
+            "replicas", WARNING, _first_few(kept), "if this persists, see docs/operations/repair.md"
+        )
     if copying:
         return Finding("replicas", WARNING, f"being copied (shard, node): {_first_few(copying)}", "wait")
     return Finding("replicas", OK, "all in service")
@@ -283,6 +291,12 @@ def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
     differing = _troubles(now, "state_hash")
     if differing:
         step = "replace the replica that differs from the others: docs/operations/repair.md"
+        if any(DISPUTED in each for each in differing):
+            step = "replace no replica: any may be the right one. Start all nodes; docs/operations/repair.md"
+        elif any(WRONG in each for each in differing):
+            step = "wait: the wrong replica serves nothing, and the check `scrubs` shows its rebuild"
+        elif now.cluster.feature_level >= levels.VERIFY:
+            step = "have the replica that a majority contradicts rebuilt: kvctl cluster verify"
         return Finding("state hashes", FAILED, _first_few(differing), step)
     return Finding("state hashes", OK, "no replica is known to differ from the others")
 
@@ -343,7 +357,12 @@ def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:
 def _put_aside(_before: ClusterSample, now: ClusterSample) -> Finding:
     if kept := _troubles(now, "put_aside"):
         step = "on these nodes: kvctl aside ls DIR; export what you miss, then: kvctl aside drop"
-        return Finding("put aside", WARNING, f"replicas from before a recovery: {_first_few(kept)}", step)
+        return Finding(
+            "put aside",
+            WARNING,
+            f"wrong replicas, or replicas from before a recovery: {_first_few(kept)}",
+            step,
+        )
     return Finding("put aside", OK, "no replica is put aside")
 
 
@@ -556,6 +575,8 @@ def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
         "switchover",
         "state_hash",
         "damaged_tablets",
+        "no_room",
+        "voters_kept",
         "put_aside",
         "certificates",
         "core_down",

@@ -23,6 +23,9 @@ PAGE_KEYS_MAX: Final = 1000
 PAGE_BYTES_MAX: Final = 1 << 20
 """One `SeparateValues` op stops once it has read `PAGE_KEYS_MAX` heads or this many bytes. All replicas must
 stop at the same key, so changing these bounds changes the log's format."""
+MANY_KEYS: Final = 512
+"""A tablet begins to separate once it has this many keys, even if no value is large. That is cheap while it
+is small, and later leaders need not search it."""
 
 
 def separate(batch: WriteBatch, key: bytes, head: bytes) -> None:
@@ -49,12 +52,12 @@ def release(batch: WriteBatch, old: bytes) -> None:
         batch.others_bytes += reference.value_bytes
 
 
-def needs_separation(engine: Engine) -> bool:
+def needs_separation(engine: Engine, has_many_keys: bool) -> bool:
     """Whether the leader should propose a `SeparateValues` op. Once begun, separation goes on until all keys
-    are checked. It is not begun for a tablet whose keys fit into one page and have no large value."""
+    are checked. It is not begun for a tablet with few keys and no large value."""
     if (start := engine.get(keys.SEPARATION)) is not None:
         return start != keys.HEAD_END
-    return _page(engine.scan(keys.HEAD, keys.HEAD_END)) != ([], keys.HEAD_END)
+    return has_many_keys or any(_has_large_value(head) for _, head in engine.scan(keys.HEAD, keys.HEAD_END))
 
 
 @applies(SeparateValues)

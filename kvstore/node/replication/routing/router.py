@@ -274,7 +274,7 @@ class Router:
         if replica is None or not replica.core.is_voter or self._leaders.is_cut_off(replica):
             return None
         is_unfit = replica.damage is not None or (replica.lag.is_lagging and self._waits_for_disk(replica))
-        return None if is_unfit and replica.led_term is None else replica
+        return None if is_unfit and (replica.led_term is None or replica.is_wrong) else replica
 
     def _waits_for_disk(self, replica: Replica) -> bool:
         """Whether a slow disk holds the follower up. Lag from a slow link does not count: asking the leader
@@ -349,7 +349,7 @@ class Router:
         if call.is_doubtful and call.shortcut is not None:
             call.payload = call.shortcut.for_resend(call.payload)
         replica = self._host.replicas.get(call.shard)
-        if replica is not None and replica.led_term is not None:
+        if replica is not None and replica.led_term is not None and not replica.is_wrong:
             self._at_leader(replica, call)
         elif call.is_forwarded:
             refusal = WrongRoute("this node does not lead the shard", leader=self.leader_node(call.shard))

@@ -129,6 +129,10 @@ class _Sweep:
         """Returns the next batch of deletions. It may be empty although more remain; see `has_ended`."""
         machine = self.replica.machine
         is_flushing = machine.head(keys.HEAD + self.prefix + FLUSHING) is not None
+        if self.replica.knows_of_damage and not is_flushing:
+            # Deleted collections can wait for the repair, while clients wait for the end of a FLUSHDB.
+            self.has_ended, self.is_first_slice = True, False
+            return {}
         writes: dict[bytes, Record | None] = {}
         byte_count = 0
         for change in self._flushed(machine) if is_flushing else self._dropped(machine):

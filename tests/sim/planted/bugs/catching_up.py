@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 from kvstore.core.raft import Core, progress, replication
 from kvstore.core.raft.progress import Progress, ProgressState
+from kvstore.node import judgement
 from kvstore.node.health import Check, Health
-from kvstore.node.meta import stopping
 from kvstore.node.replication.lag import Lag
 from kvstore.node.snapshots.transfer import Flow
 from tests.sim.planted.plant import planted
@@ -76,5 +76,5 @@ def transfer_ignores_lag() -> Iterator[None]:
     sign="does not serve",
 )
 def stop_counts_every_voter() -> Iterator[None]:
-    with patch.object(stopping, "_problem", lambda *_: ""):
+    with patch.object(judgement, "against_relying_on", lambda *_: ""):
         yield

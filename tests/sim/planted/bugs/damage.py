@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from kvstore.node.moves.driver import Moves
 from kvstore.node.scrub import reading
-from kvstore.node.scrub.last_copies import LastCopies
+from kvstore.node.scrub.inspections import Inspections
 from kvstore.node.scrub.repair import Repair
 from kvstore.node.scrub.scrubber import Scrubber
 from kvstore.node.snapshots.host import SnapshotHost
@@ -51,7 +51,7 @@ def never_scrubbed() -> Iterator[None]:
     sign="given up unverified",
 )
 def others_not_verified() -> Iterator[None]:
-    with patch.object(Repair, "_obstacle", _nothing):
+    with patch.object(Repair, "_obstacle", lambda *_: ""):
         yield
 
 
@@ -75,7 +75,7 @@ def repair_counts_dead_voters() -> Iterator[None]:
 def last_copy_not_scrubbed() -> Iterator[None]:
     # A new leader looks for large values among its first keys, and would find the story's damage by chance.
     unread = patch("kvstore.store.machine.Machine.needs_separation", lambda _: False)
-    with unread, patch.object(LastCopies, "are_intact", lambda *_: True):
+    with unread, patch.object(Inspections, "against_change", lambda *_: ""):
         yield
 
 

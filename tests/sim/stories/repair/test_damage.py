@@ -168,20 +168,6 @@ def test_replicas_that_are_written_meanwhile_are_compared_at_one_index() -> None
 
 
 @slow
-def test_a_record_that_differs_is_reported_also_after_a_restart_and_not_repaired() -> None:
-    with rotting() as script:
-        engine = script.replica(N3).machine.engine
-        engine.write({b"hcold007": engine.get(b"hcold007")[:-1] + b"!"})
-        assert script.verify() == INTACT | {N3: "differs"}
-        script.run(1.0)
-        script.kill(N3)
-        script.restart(N3)
-        script.run(10.0)
-        assert "not those of a majority" in script.trouble(N3, "state_hash")
-        assert script.voters() == ["n1/1", "n2/1", "n3/1"]
-
-
-@slow
 @pytest.mark.parametrize("is_cut", [False, True], ids=["no CURRENT", "short manifest"])
 def test_a_start_leaves_the_files_of_an_incomplete_tablet_alone(is_cut: bool) -> None:
     with rotting() as script:

@@ -53,6 +53,8 @@ class Instant:
 
 
 class StubReplica:
+    is_wrong = False
+
     def __init__(self, incarnation: int) -> None:
         self.shard, self.incarnation, self.me = SHARD, incarnation, ReplicaId(f"n1/{incarnation}")
         self.led_term = None

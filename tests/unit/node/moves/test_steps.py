@@ -29,6 +29,9 @@ class Sees:
     def is_live(self, replica: ReplicaId) -> bool:
         return replica not in self.dead
 
+    def is_damaged(self, replica: ReplicaId) -> bool:
+        return False
+
     def keeps_pace(self, learner: ReplicaId) -> bool:
         return learner not in self.slow
 

@@ -1,0 +1,173 @@
+"""Runs the scrubs and comparisons that a repair, a change of voters or a conversion must wait for.
+
+The caller asks again and again, and goes ahead once the answer is "". Nothing is remembered for long, so a
+new leader or a restarted node just inspects again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from kvstore.base.runtime.promises import sleep
+from kvstore.base.runtime.turns import detach
+from kvstore.core.raft.membership import Change
+from kvstore.core.raft.quorum import majority
+from kvstore.core.wire.scrub_messages import ScrubReply
+from kvstore.node import judgement
+from kvstore.node.judgement import UNDER_WAY, Verdicts
+from kvstore.node.moves.driver import Moves
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.state_hashes import StateHashes
+from kvstore.node.scrub.comparison import compare
+from kvstore.node.scrub.exchange import POLL_S, SILENCE, UNASKED_S, ScrubExchange
+from kvstore.types import NodeId, ReplicaId, node_of, shard_name
+
+RESULT_S: Final = 3.0
+"""How long a result allows its caller to go ahead."""
+REST_TIMES: Final = 8
+"""After a refusal, the pause before the next inspection doubles up to this many times the last one's
+duration."""
+_REPAIR, _CHANGE, _CONVERSION = "repair", "change", "conversion"
+
+
+@dataclass
+class _Inspection:
+    voters: Sequence[ReplicaId]
+    learner: ReplicaId | None
+    asked_at: float
+    is_running: bool = False
+    found: Verdicts | None = None
+    ended_at: float = 0.0
+    known: object = None
+    """What else was known of the voters at `ended_at`. Any news outdates the result."""
+    rest_s: float = 0.25
+    refusal: str = ""
+
+
+class Inspections:
+    def __init__(
+        self,
+        host: Host,
+        scrubs: ScrubExchange,
+        moves: Moves,
+        state_hashes: StateHashes,
+        reached: Callable[[], Collection[NodeId]],
+    ) -> None:
+        self._host = host
+        self._scrubs = scrubs
+        self._moves = moves
+        self._state_hashes = state_hashes
+        self._reached = reached
+        self._latest: WeakKeyDictionary[Replica, dict[str, _Inspection]] = WeakKeyDictionary()
+
+    def problems(self) -> list[str]:
+        since = self._host.runtime.now() - RESULT_S
+        return [
+            f"shard {shard_name(shard)} keeps its voters, because {each.refusal}"
+            for shard, replica in self._host.replicas.items()
+            if (each := self._latest.get(replica, {}).get(_CHANGE)) and each.refusal and each.asked_at > since
+        ]
+
+    def against_repair(
+        self, replica: Replica, voters: Sequence[ReplicaId], relied: Sequence[ReplicaId]
+    ) -> str:
+        """Compare the voters. Those in `relied` must include a majority that agrees."""
+        needed = majority(len(voters))
+        return self._ask(
+            replica, _REPAIR, voters, lambda found: judgement.against_trusting(found, relied, needed)
+        )
+
+    def against_conversion(self, replica: Replica) -> str:
+        voters, live = replica.core.configuration.voters, self.live_voters(replica)
+        return self._ask(
+            replica, _CONVERSION, voters, lambda found: judgement.against_converting(found, live)
+        )
+
+    def against_change(self, replica: Replica, change: Change, desired: Sequence[NodeId]) -> str:
+        """On a leader: compare the replicas before a rebuild ends, and before the number of voters falls. A
+        move waits for a comparison only if there is a reason for doubt."""
+        if not self._host.features.may_ask_scrubs:
+            return ""
+        if change.voters:
+            return self._against_promotion(replica, change.voters[0])
+        voters, full = replica.core.configuration.voters, self._host.full_nodes
+        if {*change.removed}.isdisjoint(voters):
+            return ""
+        staying = [each for each in voters if node_of(each) in desired]
+        return self._ask(
+            replica, _CHANGE, voters, lambda found: judgement.against_lowering(found, staying, full)
+        )
+
+    def _against_promotion(self, replica: Replica, learner: ReplicaId) -> str:
+        configuration, live = replica.core.configuration, self.live_voters(replica)
+        is_rebuild = node_of(learner) in map(node_of, configuration.voters)
+        if not (is_rebuild or replica.needs_comparison or self._state_hashes.differing(replica)):
+            return ""
+
+        def judge(found: Verdicts) -> str:
+            if len(configuration.learners) == 1 and not judgement.against_trusting(found, found, len(found)):
+                replica.note_agreement()
+            return judgement.against_promoting(found, learner, live)
+
+        return self._ask(replica, _CHANGE, configuration.voters, judge, learner)
+
+    def live_voters(self, replica: Replica) -> list[ReplicaId]:
+        """The voters whose node answers, and has not quarantined them."""
+        reached, voters = (self._host.me, *self._reached()), replica.core.configuration.voters
+        return [each for each in voters if node_of(each) in reached and self._moves.is_live(replica, each)]
+
+    def _ask(
+        self,
+        replica: Replica,
+        purpose: str,
+        voters: Sequence[ReplicaId],
+        judge: Callable[[Verdicts], str],
+        learner: ReplicaId | None = None,
+    ) -> str:
+        now, latest = self._host.runtime.now(), self._latest.setdefault(replica, {})
+        this = latest.get(purpose)
+        if this is None or (this.voters, this.learner) != (voters, learner) or not self._is_wanted(this):
+            this = latest[purpose] = _Inspection(voters, learner, now)
+        this.asked_at = now
+        if this.found is not None and this.known == self._known(replica):
+            this.refusal = judge(this.found)
+            if now - this.ended_at < (this.rest_s if this.refusal else RESULT_S):
+                return this.refusal
+        if not this.is_running:
+            this.is_running, this.found = True, None
+            detach(self._run(this, replica, compares=purpose != _CONVERSION))
+        return this.refusal or UNDER_WAY
+
+    def _known(self, replica: Replica) -> object:
+        return self.live_voters(replica), sorted(replica.damaged_peers), replica.damage
+
+    def _is_wanted(self, this: _Inspection) -> bool:
+        return self._host.runtime.now() - this.asked_at < UNASKED_S and not self._host.is_stopped
+
+    async def _run(self, this: _Inspection, replica: Replica, *, compares: bool) -> None:
+        runtime, shard, learner = self._host.runtime, replica.shard, this.learner
+        began_at, run = runtime.now(), runtime.rng.getrandbits(53)
+        members = [*this.voters, *filter(None, [learner])]
+        newest, reached = {node_of(each): each for each in members}, (self._host.me, *self._reached())
+        asked = [each for node, each in newest.items() if node in reached]
+        unasked = {
+            each: SILENCE if each in newest.values() else ScrubReply(0, damage="it is being rebuilt")
+            for each in members
+            if each not in asked
+        }
+        while self._is_wanted(this):
+            if compares:
+                this.found = await compare(self._scrubs, shard, asked, run, unasked=unasked, learner=learner)
+            else:
+                replies = {**unasked, **await self._scrubs.ask(shard, asked, run)}
+                if all(each.has_failed or each.digest is not None for each in replies.values()):
+                    this.found = judgement.verdicts(replies)
+            if this.found is not None:
+                break
+            await sleep(runtime, POLL_S)
+        this.is_running, this.ended_at, this.known = False, runtime.now(), self._known(replica)
+        this.rest_s = min(2 * this.rest_s, max(RESULT_S, REST_TIMES * (this.ended_at - began_at)))

@@ -1,0 +1,41 @@
+"""Tells a shard's other members that the replica here is damaged, wrong or disputed, although it still votes.
+
+Whichever of them leads then holds back its background work, keeps the leadership away from a damaged replica,
+and compares the replicas before it changes the voters.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore import levels
+from kvstore.core.wire.scrub_messages import TabletNotice
+from kvstore.node.replication.host import Host
+from kvstore.types import NodeId, node_of
+
+EVERY_TICKS: Final = 5
+KEPT_TICKS: Final = 100
+"""A peer counts as damaged for this long after its latest notice."""
+
+
+class TabletNotices:
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        host.register({TabletNotice: self._on_notice})
+
+    def sweep(self) -> None:
+        """Called on each tick."""
+        host = self._host
+        if host.ticks.count % EVERY_TICKS:
+            return
+        for shard, replica in host.replicas.items():
+            if replica.damaged_peers:
+                replica.forget_damaged_peers(host.ticks.count - KEPT_TICKS)
+            if (replica.damage or replica.is_disputed) and host.features.level >= levels.TABLET_NOTICES:
+                for node in sorted({*map(node_of, replica.core.configuration.members())} - {host.me}):
+                    host.send_control(node, TabletNotice(shard, replica.me, replica.damage is not None))
+
+    def _on_notice(self, node: NodeId, notice: TabletNotice) -> None:
+        replica = self._host.replicas.get(notice.shard)
+        if replica is not None and notice.replica in replica.core.configuration.members():
+            replica.doubt_peer(notice.replica, self._host.ticks.count, is_damaged=notice.is_damaged)

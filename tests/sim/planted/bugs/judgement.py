@@ -1,0 +1,126 @@
+"""Bugs in which one mechanism relies on a replica that another could have warned it of."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import cache
+from unittest.mock import patch
+
+from kvstore.core.raft.quorum import majority
+from kvstore.node import judgement
+from kvstore.node.replication.replica import Replica
+from kvstore.node.scrub import inspections
+from kvstore.node.scrub.inspections import Inspections
+from kvstore.node.snapshots import host as snapshots
+from kvstore.store.kv import large_values
+from kvstore.store.machine import Machine
+from tests.sim.planted.plant import planted
+
+
+def _shown(claim: str, story: str, sign: str) -> Callable[[Callable[[], Iterator[None]]], None]:
+    return planted(0, claim, shown_by=f"tests/sim/stories/repair/test_judgement.py::test_{story}", sign=sign)
+
+
+@_shown(
+    "a verdict is only reported",
+    "a_wrong_leader_answers_nothing_and_is_rebuilt_and_put_aside",
+    "a wrong value is served",
+)
+def wrong_replica_answers() -> Iterator[None]:
+    with patch.object(Replica, "become_wrong", lambda _: None):
+        yield
+
+
+@_shown(
+    "a replica that differs gives snapshots",
+    "a_wrong_leader_gives_no_snapshot_even_if_the_shard_must_wait",
+    "the wrong value was copied",
+)
+def wrong_replica_gives_snapshots() -> Iterator[None]:
+    with patch.object(snapshots, "may_send", lambda replica, _: replica.is_wrong or replica.damage is None):
+        yield
+
+
+@_shown(
+    "a repair only verifies checksums", "nothing_is_dropped_while_no_majority_agrees", "given up uncompared"
+)
+def repair_without_comparison() -> Iterator[None]:
+    def scrub(self, replica, voters, relied) -> str:
+        needed = majority(len(voters))
+        return self._ask(
+            replica,
+            inspections._CONVERSION,
+            voters,
+            lambda found: judgement.against_trusting(found, relied, needed),
+        )
+
+    with patch.multiple(Inspections, against_repair=scrub, _against_promotion=lambda *_: ""):
+        yield
+
+
+@_shown(
+    "a rebuilt replica is promoted uncompared",
+    "a_rebuilt_replica_does_not_give_a_wrong_leader_the_majority",
+    "has two votes",
+)
+def promotion_without_comparison() -> Iterator[None]:
+    with patch.object(Inspections, "_against_promotion", lambda *_: ""):
+        yield
+
+
+@_shown(
+    "the replication is lowered after verifying only checksums",
+    "a_lower_replication_does_not_keep_the_wrong_copy",
+    "the last copy is wrong",
+)
+def lowering_without_comparison() -> Iterator[None]:
+    run = Inspections._run
+
+    def scrub(self, this, replica, *, compares):
+        is_lowering = this is self._latest[replica].get(inspections._CHANGE) and this.learner is None
+        return run(self, this, replica, compares=compares and not is_lowering)
+
+    with patch.object(Inspections, "_run", scrub):
+        yield
+
+
+@_shown("a rebuild always fits", "a_voter_is_given_up_only_when_its_rebuild_fits", "without room")
+def vote_given_up_without_room() -> Iterator[None]:
+    with patch.object(judgement, "against_fitting", lambda *_: ""):
+        yield
+
+
+@_shown("a conversion begins unscrubbed", "a_conversion_waits_for_a_scrub_and_for_the_repair", "has halted")
+def conversion_without_scrub() -> Iterator[None]:
+    with patch.object(Inspections, "against_conversion", lambda *_: ""):
+        yield
+
+
+@_shown("leaders ignore known damage", "history_is_not_compacted_over_known_damage", "work was proposed")
+def background_work_over_damage() -> Iterator[None]:
+    with (
+        patch.object(Replica, "knows_of_damage", False),
+        patch.object(judgement, "against_converting", lambda *_: ""),
+    ):
+        yield
+
+
+@_shown("a tablet's growth is noticed only after a restart", "a_restart_starts_no_conversion", "needless")
+def restart_starts_conversion() -> Iterator[None]:
+    had_many_keys = cache(lambda machine: machine.key_count >= large_values.MANY_KEYS)
+
+    def needs_separation(machine: Machine) -> bool:
+        return large_values.needs_separation(machine.engine, had_many_keys(machine))
+
+    with patch.object(Machine, "needs_separation", needs_separation):
+        yield
+
+
+@_shown(
+    "a node may stop although the remaining disks are full",
+    "a_node_cannot_stop_if_writes_need_its_disk_but_can_once_they_are_refused",
+    "writes would stop",
+)
+def can_stop_ignores_full_disks() -> Iterator[None]:
+    with patch.object(judgement, "is_full", lambda *_: True):
+        yield

@@ -1,0 +1,390 @@
+"""Repairs, moves, conversions and operators' commands do no harm when replicas are wrong, damaged or full."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import msgspec
+import pytest
+
+from kvstore.core.wire.scrub_messages import DISPUTED, ScrubRequest
+from kvstore.node.disk.layouts import Conversion
+from kvstore.node.features import SUPPORTED
+from kvstore.node.scrub.repair import Repair
+from kvstore.service.diagnosis.checks import FAILED, Finding
+from kvstore.types import NodeId
+from tests.sim.runs.bad_day.full_disks import leave_free
+from tests.sim.stages.rotting import COLD, Rotting, rotting
+from tests.sim.stages.script import N1, N2, N3
+from tests.sim.world import doctor
+
+N4 = NodeId("n4")
+KEY = "cold007"
+FOUNDERS = ["n1/1", "n2/1", "n3/1"]
+INTACT = dict.fromkeys((N1, N2, N3), "intact")
+slow = pytest.mark.slow
+
+
+def falsify(script: Rotting, node: NodeId) -> None:
+    """Changes a value, with valid checksums."""
+    engine, key = script.replica(node).machine.engine, b"h" + KEY.encode()
+    engine.write({key: engine.get(key)[:-1] + b"!"})
+    engine.flush()
+    script.flush()
+
+
+def holders(script: Rotting) -> list[NodeId]:
+    """The nodes with the wrong value in a replica that is in service."""
+    return [
+        node
+        for node, process in sorted(script.cluster.processes.items())
+        for replica in process.replicas()
+        if (replica.machine.engine.get(b"h" + KEY.encode()) or b"").endswith(b"!")
+    ]
+
+
+def finding(script: Rotting, check: str) -> Finding:
+    return doctor.findings(doctor.sample(script.cluster, N2))[check]
+
+
+def set_free(script: Rotting, node: NodeId, byte_count: int) -> None:
+    leave_free(script.cluster, node, byte_count)
+    script.run(2.0)
+
+
+def rebuild(script: Rotting, node: NodeId) -> int:
+    return script.ask(N2, "POST", "/v1/shards/0/rebuild", b'{"node":"%b"}' % node.encode()).status
+
+
+def assert_right_answers(script: Rotting) -> None:
+    for node in sorted(script.cluster.processes):
+        for consistency in ("stale", "lease", "linearizable"):
+            assert script.value(node, KEY, consistency) == COLD[KEY], "a wrong value is served"
+
+
+def add_many_keys(script: Rotting) -> None:
+    """Makes a conversion due, without reading a cold key."""
+    for prefix in "yz":
+        puts = [{"op": "put", "key": f"{prefix}{number}", "value": "v"} for number in range(500)]
+        assert script.ask(N1, "POST", "/v1/batch", msgspec.json.encode({"ops": puts})).status == 200
+
+
+def move_n3_to_a_new_node(script: Rotting) -> None:
+    assert script.join(N4) == 201
+    script.run(2.0)
+    assert script.ask(N1, "POST", "/v1/shards/0/move", b'{"from":"n3","to":"n4"}').status == 202
+
+
+# ---- wrong replicas
+
+
+def test_a_wrong_leader_answers_nothing_and_is_rebuilt_and_put_aside() -> None:
+    with rotting() as script:
+        falsify(script, N1)
+        assert script.verify(N2) == INTACT | {N1: "differs"}
+        assert_right_answers(script)
+        script.run(10.0)
+        assert (holders(script), script.verify()) == ([], INTACT)
+        assert "0-1-" in script.trouble(N1, "put_aside")
+
+
+@slow
+def test_a_verdict_outlasts_a_power_cut_and_the_wrong_replica_keeps_its_vote() -> None:
+    with rotting() as script:
+        falsify(script, N1)
+        script.verify(N2)
+        script.cut_power(N1, N3)
+        script.restart(N1)
+        script.run(8.0)
+        assert_right_answers(script)
+        assert script.put(N1, "zebra", "1").status == 201
+        assert "n3 does not answer" in finding(script, "scrubs").found
+        assert finding(script, "state hashes").next.startswith("wait")
+
+
+@slow
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_wrong_replica_with_the_longest_log_passes_it_on_and_hands_over(is_damaged: bool) -> None:
+    with rotting() as script:
+        falsify(script, N3)
+        script.verify()
+        if is_damaged:
+            script.rot(N2)
+            script.get(N2, "cold060")
+        script.part(N2)
+        assert script.put(N1, "zebra", "1").status == 201
+        script.kill(N1)
+        script.mend()
+        script.run(12.0)
+        assert (script.leader(), script.value(N3, "zebra")) == (N2, "1")
+        assert_right_answers(script)
+
+
+@slow
+def test_a_wrong_leader_gives_no_snapshot_even_if_the_shard_must_wait() -> None:
+    with rotting() as script:
+        falsify(script, N3)
+        script.verify()
+        script.kill(N2)
+        script.fill(N1, 3)
+        script.run(1.0)
+        script.flush()
+        script.kill(N1)
+        script.restart(N2)
+        script.run(12.0)
+        assert holders(script) == [N3], "the wrong value was copied"
+        assert script.get(N3, KEY).status >= 500
+        assert script.put(N3, "zebra", "1").status == 503
+        script.restart(N1)
+        script.run(20.0)
+        assert (holders(script), script.verify()) == ([], INTACT)
+
+
+@slow
+@pytest.mark.parametrize("level", [4, SUPPORTED])
+def test_a_learner_that_was_copied_from_a_wrong_leader_gets_no_vote(level: int) -> None:
+    with rotting(level=level) as script:
+        falsify(script, N1)
+        move_n3_to_a_new_node(script)
+        script.run_until(lambda: N4 in holders(script), 10.0, "the copy")
+        script.verify()
+        script.run(25.0)
+        assert holders(script) == [], "the wrong value was copied"
+        assert script.verify() == dict.fromkeys((N1, N2, N4), "intact")
+
+
+@slow
+def test_the_children_of_a_wrong_replica_are_wrong() -> None:
+    with rotting() as script:
+        script.world.after_event = lambda: None  # The simulator would find that the children differ.
+        falsify(script, N3)
+        status = script.process(N3).node.status
+        mine = status.mine
+        script.process(N3).node.repair.sweep = lambda: None
+        with patch.object(
+            status, "mine", lambda *a, **k: msgspec.structs.replace(mine(*a, **k), ready_to_seal=())
+        ):
+            script.set_cluster(shards=2)
+            script.run_until(lambda: script.replica(N3).is_ready_to_seal, 10.0, "the halves")
+            script.verify()
+        assert status.mine().ready_to_seal == ()
+        # The balancer acts on a report from before the verdict.
+        with patch.object(
+            status, "mine", lambda *a, **k: msgspec.structs.replace(mine(*a, **k), ready_to_seal=(0,))
+        ):
+            script.wait_for_splits(2)
+        assert_right_answers(script)
+        del script.process(N3).node.repair.sweep
+        script.run(15.0)
+        assert holders(script) == []
+
+
+@slow
+@pytest.mark.parametrize("level", [4, SUPPORTED])
+def test_what_release_0_5_has_stored_leads_only_to_a_new_comparison(level: int) -> None:
+    with rotting(level=level) as script:
+        falsify(script, N3)
+        for node in (N2, N3):
+            findings = script.process(node).node.scrubber.findings
+            findings.of(script.replica(node)).differs = True
+            findings.save()
+        script.run(1.0)
+        script.kill(N2, N3)
+        script.restart(N2, N3)
+        script.run(20.0)
+        assert (script.voters(), holders(script)) == (["n1/1", "n2/1", "n3/2"], [])
+        assert finding(script, "state hashes").state == "ok"
+
+
+@slow
+def test_a_verdict_from_a_node_of_release_0_5_is_confirmed_first() -> None:
+    def as_of_old(_source, _target, message):
+        return msgspec.structs.replace(message, is_wrong=False) if type(message) is ScrubRequest else message
+
+    with rotting(level=4) as script:
+        falsify(script, N3)
+        script.network.sift = as_of_old
+        with patch.object(Repair, "sweep", lambda _: None):
+            script.verify()
+            assert not script.replica(N3).is_wrong
+        script.run(10.0)
+        assert holders(script) == []
+
+
+# ---- disputes
+
+
+def test_nothing_is_dropped_while_no_majority_agrees() -> None:
+    with rotting() as script:
+        falsify(script, N1)
+        script.rot(N2)
+        assert script.get(N2, "cold060").status == 503
+        script.run(6.0)
+        assert (holders(script), script.damaged()) == ([N1], {}), "a copy was given up uncompared"
+        assert DISPUTED in finding(script, "scrubs").found
+        assert finding(script, "state hashes").next.startswith("replace no replica")
+        assert rebuild(script, N2) == 503
+        assert script.put(N1, "zebra", "1").status == 201
+
+
+@slow
+def test_an_operator_ends_a_dispute_by_taking_one_tablet_away() -> None:
+    with rotting() as script:
+        falsify(script, N1)
+        script.rot(N2)
+        assert script.verify() == {N1: "differs", N2: "damaged", N3: "differs"}
+        script.process(N1).node.host.halt(script.replica(N1), "its tablet is gone", is_lost=True)
+        script.run(6.0)
+        assert rebuild(script, N1) == 202
+        script.run(20.0)
+        assert (holders(script), script.verify()) == ([], INTACT)
+
+
+@slow
+def test_a_rebuilt_replica_does_not_give_a_wrong_leader_the_majority() -> None:
+    with rotting() as script:
+        falsify(script, N1)
+        script.rot(N2)
+        assert script.put(N1, "cold060", "halts n2").status == 200
+        script.run(12.0)
+        assert script.voters() == FOUNDERS, "the wrong value has two votes"
+        assert DISPUTED in finding(script, "replicas").found
+
+
+@slow
+def test_a_dispute_outlasts_the_absence_of_one_side() -> None:
+    with rotting() as script:
+        falsify(script, N1)
+        script.rot(N2)
+        script.verify()
+        script.kill(N3)
+        move_n3_to_a_new_node(script)
+        script.fill(N1, 3)
+        script.run(12.0)
+        script.flush()
+        script.restart(N3)
+        script.run(8.0)
+        assert (script.voters(), N3 in holders(script)) == (FOUNDERS, False)
+
+
+@slow
+def test_a_third_replica_settles_a_dispute_when_it_returns() -> None:
+    with rotting() as script:
+        falsify(script, N1)
+        script.kill(N3)
+        assert script.verify() == {N1: "differs", N2: "differs", N3: "unchecked"}
+        script.restart(N3)
+        script.run(15.0)
+        assert (holders(script), script.voters()) == ([], ["n1/2", "n2/1", "n3/1"])
+
+
+@slow
+def test_a_lower_replication_does_not_keep_the_wrong_copy() -> None:
+    for node in (N1, N2, N3):
+        with rotting(moves_max=2) as script:
+            falsify(script, node)
+            script.set_cluster(replication=1, force=True)
+            script.run_until(lambda: len(script.voters()) == 1, 60.0, "one copy")
+            script.run(5.0)
+            assert holders(script) == [], "the last copy is wrong"
+
+
+@slow
+def test_the_level_is_not_raised_while_replicas_differ() -> None:
+    with rotting(level=4) as script:
+        falsify(script, N1)
+        script.rot(N2)
+        script.verify()
+        for process in script.cluster.processes.values():
+            process.node.features.supported = SUPPORTED
+        assert b"replicas of shard 0 differ" in script.ask(N3, "POST", "/v1/cluster/upgrade").body
+
+
+# ---- room
+
+
+@slow
+def test_a_voter_is_given_up_only_when_its_rebuild_fits() -> None:
+    with rotting() as script:
+        set_free(script, N3, 32 << 20)
+        script.rot(N3)
+        script.verify()
+        script.run(6.0)
+        assert script.damaged() == {}, "a vote was given up without room"
+        assert "MiB more on n3's disk" in finding(script, "scrubs").found
+        assert rebuild(script, N3) == 507
+        set_free(script, N3, 1 << 40)
+        script.run(8.0)
+        assert script.verify() == INTACT
+
+
+@slow
+def test_doctor_fails_while_a_lost_replica_has_no_room_for_its_rebuild() -> None:
+    with rotting() as script:
+        set_free(script, N3, 32 << 20)
+        script.rot(N3)
+        assert script.put(N1, "cold060", "halts n3").status == 200
+        script.run(20.0)
+        found = finding(script, "replicas")
+        assert (found.state, found.next.startswith("make room")) == (FAILED, True)
+
+
+@slow
+def test_a_node_cannot_stop_if_writes_need_its_disk_but_can_once_they_are_refused() -> None:
+    with rotting() as script:
+
+        def can_stop(node: NodeId) -> bool:
+            return msgspec.json.decode(script.ask(N1, "GET", f"/v1/nodes/{node}/can-stop").body)["can_stop"]
+
+        almost = script.process(N1).node.config.storage.free_bytes_min // 2
+        set_free(script, N2, almost)
+        assert [*map(can_stop, (N1, N2, N3))] == [False, True, False], "writes would stop"
+        set_free(script, N3, almost)
+        assert script.put(N1, "zebra", "1").status == 507
+        assert all(map(can_stop, (N1, N2, N3)))
+
+
+# ---- background work
+
+
+@slow
+def test_a_conversion_waits_for_a_scrub_and_for_the_repair() -> None:
+    with rotting() as script:
+        script.kill(N3)
+        script.rot(N2)
+        add_many_keys(script)
+        script.run(6.0)
+        assert script.damaged() == {}, "a conversion has halted a replica"
+        assert script.process(N1).node.layouts.conversions == {0: Conversion.PAUSED}
+        script.restart(N3)
+        script.run_until(lambda: script.replica(N1).machine.has_key_index, 20.0, "the conversion")
+
+
+@slow
+def test_history_is_not_compacted_over_known_damage() -> None:
+    with rotting() as script:
+        script.kill(N3)
+        script.rot(N2)
+        script.verify()
+        script.run(1.0)
+        leader = script.replica(N1)
+        last_index = leader.core.last_index
+        with patch.object(
+            type(leader.machine), "has_overdue", lambda machine, _: machine.applied <= last_index
+        ):
+            script.run(61.0)
+        assert leader.core.last_index == last_index, "background work was proposed"
+
+
+@slow
+def test_a_restart_starts_no_conversion() -> None:
+    with rotting() as script:
+        add_many_keys(script)
+        script.run(3.0)
+        script.flush()
+        last_index, term = script.replica(N1).core.last_index, script.replica(N1).core.term
+        script.kill(N1, N2, N3)
+        script.restart(N1, N2, N3)
+        script.run(6.0)
+        core = script.replica(N1).core
+        assert 0 < core.last_index - last_index <= core.term - term, "a needless conversion"
