@@ -1,4 +1,4 @@
-"""Real processes: copies of a source that is set back to a snapshot of its disk, or upgraded from 0.4."""
+"""Real processes: copies of a source that is set back to a snapshot of its disk, or upgraded."""
 
 from __future__ import annotations
 
@@ -119,7 +119,11 @@ def test_a_mirror_refuses_another_history_also_once_its_revisions_have_caught_up
                 standby.wait_until(lambda: keys_of(standby) == ["a", "b"], 120, "the standby has no new copy")
 
 
-def test_an_archive_of_release_0_4_restores_and_is_continued(tmp_path: Path, release: Path) -> None:
+@pytest.mark.parametrize("version", list(RELEASES)[3:])
+def test_an_archive_of_an_earlier_release_restores_and_is_continued(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, version: str
+) -> None:
+    release = released(RELEASES[version], tmp_path_factory.mktemp("release"))
     archive, environment = tmp_path / "archive", {"PYTHONPATH": str(release)}
     follow = ("backup", "follow", str(archive))
     with served_cluster(tmp_path / "source", nodes=1, shards=2, environment=environment) as source:
@@ -132,17 +136,17 @@ def test_an_archive_of_release_0_4_restores_and_is_continued(tmp_path: Path, rel
         shutil.copytree(archive, tmp_path / "untouched")
         with running(source, *follow):
             put(source, "c")
-            at_level_3 = recorded(source, archive)
+            at_old_level = recorded(source, archive)
             with stopped(source):
                 source.environment.clear()
             done(source, "cluster", "upgrade")
             done(source, "del", "a")
-            at_level_4 = recorded(source, archive)
+            at_new_level = recorded(source, archive)
         [series] = layout.series_in(archive)
-        assert [full.manifest().release for full in layout.fulls_in(series)] == ["0.4.0"]
+        assert [full.manifest().release for full in layout.fulls_in(series)] == [f"{version}.0"]
         with running(source, *follow, "--full-every", "1s", "--keep", "999"):
             source.wait_until(lambda: len(layout.fulls_in(series)) > 1, 120, "there is no new full backup")
             recorded(source, archive)
         assert restored(source, tmp_path / "untouched") == ["a", "b"]
-        assert restored(source, archive, "--at", at_level_3) == ["a", "b", "c"]
-        assert restored(source, archive, "--at", at_level_4) == restored(source, archive) == ["b", "c"]
+        assert restored(source, archive, "--at", at_old_level) == ["a", "b", "c"]
+        assert restored(source, archive, "--at", at_new_level) == restored(source, archive) == ["b", "c"]

@@ -1,4 +1,4 @@
-"""Mirrors and restores in which the source, kvctl or the target is of release 0.4."""
+"""Mirrors and restores in which the source, kvctl or the target is of an earlier release."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ def etcd(cluster: LocalCluster, call: str, **body: str) -> dict:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", ["source", "kvctl", "target"])
-def test_keys_arrive_with_their_attributes(tmp_path: Path, old: str) -> None:
-    code = dict.fromkeys(("source", "kvctl", "target"), PROJECT) | {old: released(RELEASES["0.4"], tmp_path)}
+@pytest.mark.parametrize(("level", "revision"), list(enumerate(RELEASES.values()))[3:])
+def test_keys_arrive_with_their_attributes(tmp_path: Path, old: str, level: int, revision: str) -> None:
+    code = dict.fromkeys(("source", "kvctl", "target"), PROJECT) | {old: released(revision, tmp_path)}
     environments = {side: {"PYTHONPATH": str(path)} for side, path in code.items()}
     with ExitStack() as stack:
         source, standby, spare = clusters = [
@@ -81,4 +82,4 @@ def test_keys_arrive_with_their_attributes(tmp_path: Path, old: str) -> None:
         assert len(wanted := content(kv, source)) == 5
         assert content(mirrored, standby) == content(restored, spare) == wanted
         levels = [each.fetch("GET", "/v1/cluster")["feature_level"] for each in (kv, mirrored)]
-        assert [level == 3 for level in levels] == [old == "source", old == "target"]
+        assert [each == level for each in levels] == [old == "source", old == "target"]

@@ -101,23 +101,25 @@ def test_without_the_checks_the_controller_takes_the_majority_away(kubernetes):
 
 
 @pytest.fixture
-def old_release(kubernetes, tmp_path_factory):
-    old = check_out(RELEASES["0.4"], tmp_path_factory.mktemp("old"), "kvstore", "deploy/chart")
-    kubernetes.images["kvstore:0.4.0"] = old
+def old_release(kubernetes, tmp_path_factory, version):
+    old = check_out(RELEASES[version], tmp_path_factory.mktemp("old"), "kvstore", "deploy/chart")
+    kubernetes.images[f"kvstore:{version}.0"] = old
     return Release(kubernetes, chart=old / "deploy/chart")
 
 
-def test_a_release_of_an_older_chart_upgrades_and_rolls_back(kubernetes, old_release):
+@pytest.mark.parametrize("version", list(RELEASES)[3:])
+def test_a_release_of_an_older_chart_upgrades_and_rolls_back(kubernetes, old_release, version):
     with Load(kubernetes).checked() as load:
         old_release.upgrade("")
         old_release.wait()
         assert {each["release"] for each in old_release.nodes()} == {__version__}
         old_release.helm("rollback", "kvstore")
         old_release.wait()
-        assert {each["release"] for each in old_release.nodes()} == {"0.4.0"}
+        assert {each["release"] for each in old_release.nodes()} == {f"{version}.0"}
     assert not load.without_majority
 
 
+@pytest.mark.parametrize("version", ["0.4"])
 def test_a_release_of_an_older_chart_is_mended_before_it_upgrades(kubernetes, old_release):
     with Load(kubernetes).checked() as load:
         old_release.break_pod(0)
