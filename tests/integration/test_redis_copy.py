@@ -13,7 +13,7 @@ import pytest
 from chaos.targets.local import free_ports
 from kvstore.base.config import split_address
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.keys.redis_copy import connection, elements
+from kvstore.cli.keys.redis_copy import connection, elements, urls
 from kvstore.cli.keys.redis_copy.comparing import Comparer
 from kvstore.cli.keys.redis_copy.database import Database
 from kvstore.cli.keys.redis_copy.source import Source
@@ -519,6 +519,38 @@ def test_a_lost_source_asks_for_a_repetition(cluster, server, old, new, monkeypa
     before_a_write(monkeypatch, b"RPUSH", 1, lambda _: old("CLIENT", "KILL", "TYPE", "normal"))
     assert "repeat the command" in import_(cluster, server.url, exit_code=6).stderr
     assert not new("EXISTS", "long")
+
+
+def until_idle_clients_are_closed(server, old):
+    old("CONFIG", "SET", "timeout", 3)
+    with closing(RespPeer(("127.0.0.1", server.port))) as idle:
+        number = Peer(idle)("CLIENT", "ID")
+        while old("CLIENT", "LIST", "ID", number):
+            time.sleep(0.1)
+    old("CONFIG", "SET", "timeout", 0)
+
+
+def test_an_import_outlasts_the_idle_timeout_while_it_waits_for_the_target_or_the_user(
+    cluster, server, old, new, monkeypatch
+):
+    def wait(_):
+        until_idle_clients_are_closed(server, old)
+
+    old("RPUSH", "list", 1)
+    new("SET", "surplus", 1)
+    before_a_write(monkeypatch, b"RPUSH", 1, wait)
+    monkeypatch.setattr("kvstore.cli.keys.comparison._confirm", wait)
+    import_(cluster, server.url, "--prune")
+    assert new("KEYS", "*") == [b"list"]
+
+
+def test_a_late_reply_is_not_taken_for_that_of_the_next_command(server, old):
+    with closing(connection.Connection(urls.parse(server.url, "the source", ""), 0.2)) as link:
+        with pytest.raises(connection.Unavailable, match="timed out"):
+            link.exchange([[b"BLPOP", b"list", b"0"]])
+        old("RPUSH", "list", 1)
+        with pytest.raises(connection.Unavailable, match="timed out"):
+            link.exchange([[b"EXISTS", b"other"]])
 
 
 def test_a_read_only_user_of_a_replica_with_tls_is_enough(cluster, server, old, new, tmp_path, monkeypatch):

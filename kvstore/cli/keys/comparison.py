@@ -6,6 +6,8 @@ from __future__ import annotations
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from io import BytesIO
 from itertools import islice
 from typing import NamedTuple
 
@@ -29,15 +31,17 @@ class Pruning(NamedTuple):
 class Differences:
     """A key is *missed* if the target lacks it or has it wrong, and *surplus* if only the target has it."""
 
-    def __init__(self) -> None:
+    def __init__(self, pruning: Pruning) -> None:
+        self._pruning = pruning
         self._missed: list[str] = []
         self._missed_count = self._surplus_count = self._pruned_count = 0
         # Keep the names of the surplus keys, so that `--prune` deletes only keys that its preview has shown.
-        # The names go into a file, as there may be millions.
-        self._surplus = tempfile.SpooledTemporaryFile(_SPOOL_BYTES)  # noqa: SIM115
+        # The names go into a file, as there may be millions. Without `--prune`, the first few stay in memory.
+        self._surplus = tempfile.SpooledTemporaryFile(_SPOOL_BYTES) if pruning.is_wanted else BytesIO()  # noqa: SIM115
 
     def close(self) -> None:
-        self._surplus.close()
+        with suppress(OSError):  # Closing repeats a write that has failed.
+            self._surplus.close()
 
     def add_missed(self, name: bytes, reason: str) -> None:
         self._missed_count += 1
@@ -46,29 +50,38 @@ class Differences:
 
     def add_surplus(self, name: bytes) -> None:
         self._surplus_count += 1
-        self._surplus.write(name.hex().encode() + b"\n")
+        if self._surplus_count > NAMED_MAX and not self._pruning.is_wanted:
+            return
+        try:
+            self._surplus.write(name.hex().encode() + b"\n")
+            self._surplus.flush()
+        except OSError as error:
+            raise Failure(
+                f"the copy has ended, but --prune cannot save its list of keys: {error.strerror}",
+                next_step="set TMPDIR to a writable directory with room, and repeat the command",
+            ) from error
 
     def counts(self) -> dict[str, int]:
         """Returns the counts above 0."""
         counts = {"missed": self._missed_count, "surplus": self._surplus_count, "pruned": self._pruned_count}
         return {name: count for name, count in counts.items() if count}
 
-    def settle(self, pruning: Pruning, delete: Callable[[list[bytes]], int]) -> None:
-        """Prints the differing keys, and deletes the surplus ones if `pruning` asks for that. `delete`
+    def settle(self, delete: Callable[[list[bytes]], int]) -> None:
+        """Prints the differing keys, and deletes the surplus ones if `--prune` asks for that. `delete`
         returns how many keys it has deleted. If any key was missed, programs are probably still writing, so
         nothing is deleted."""
         for line in self._missed:
             output.say(line)
         if not self._surplus_count:
             return
-        prunes = pruning.is_wanted and not self._missed_count
+        prunes = self._pruning.is_wanted and not self._missed_count
         for name in islice(self._surplus_names(), None if prunes else NAMED_MAX):
             output.say(f"key {output.printable(name, 200)}: only the target has it")
         what = f"{self._surplus_count:,} key(s) that only the target has"
         if not prunes:
             output.warn(f"kept {what}; after a complete copy, --prune lists and deletes them")
             return
-        if not pruning.is_confirmed:
+        if not self._pruning.is_confirmed:
             _confirm(what)
         names = self._surplus_names()
         while some := list(islice(names, DELETES_AT_ONCE)):

@@ -37,15 +37,20 @@ class _Answer(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     count: int = 0
     more: bool = False
 
+    @property
+    def is_partial(self) -> bool:
+        """etcd counts the keys of a range before it filters them, and sets `more` only for a limit."""
+        return self.more or len(self.kvs or ()) < self.count
+
 
 class Dump(msgspec.Struct, frozen=True):
     keys: list[DumpedKey]
     """The keys, in the order of their last changes."""
     is_cut_short: bool
-    """The last answer says that `--limit` has left keys out."""
+    """The last answer says that `--limit` or a filter has left keys out."""
     may_have_gaps: bool
-    """Whether any answer was cut short by `--limit`. The next answer may be its next page, but may also
-    belong to another prefix."""
+    """Whether any answer lacks keys of its range. The next answer may be its next page, but may also belong
+    to another prefix."""
     revision: int
     """The highest revision that the input names."""
 
@@ -80,7 +85,9 @@ def read(start: bytes, rest: IO[bytes]) -> Dump:
     for answer in answers:
         kvs = answer.kvs or []
         if answer.count and not kvs:
-            raise InvalidArgument(f"it counts {answer.count} keys and has none: leave out --count-only")
+            raise InvalidArgument(
+                f"it counts {answer.count} keys and has none: leave out --count-only and filters"
+            )
         if len(kvs) > 1 and all(each.value is None for each in kvs):
             raise InvalidArgument(
                 'no key has a value: leave out --keys-only, or give one key "value": "" if all are empty'
@@ -89,7 +96,7 @@ def read(start: bytes, rest: IO[bytes]) -> Dump:
     found.sort(key=lambda each: each.mod_revision)
     revisions = [each.header.revision for each in answers if each.header]
     revision = max([0, *revisions, *(each.mod_revision for each in found[-1:])])
-    return Dump(found, answers[-1].more, any(each.more for each in answers), revision)
+    return Dump(found, answers[-1].is_partial, any(each.is_partial for each in answers), revision)
 
 
 def _answers(text: str) -> Iterator[_Answer]:

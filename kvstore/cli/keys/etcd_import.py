@@ -33,8 +33,13 @@ NAMED_MAX = 5
 
 def run(settings: Settings, dump: Dump, pruning: Pruning, timeout_s: float) -> None:
     if pruning.is_wanted and dump.may_have_gaps:
-        raise click.UsageError("--prune needs all of etcd's keys, but the input was made with --limit")
-    with closing(settings.driver(timeout_s, is_long=True)) as driver, closing(Differences()) as differences:
+        raise click.UsageError(
+            "--prune needs all of etcd's keys, but the input was made with --limit or a filter"
+        )
+    with (
+        closing(settings.driver(timeout_s, is_long=True)) as driver,
+        closing(Differences(pruning)) as differences,
+    ):
         if pruning.is_wanted:
             _require_deletes(driver)
         _pass_revision(dump.revision, driver)
@@ -44,7 +49,7 @@ def run(settings: Settings, dump: Dump, pruning: Pruning, timeout_s: float) -> N
         wanted.update(dict.fromkeys(refused))
         with settings.client(is_long=True) as client:
             revision = _compare_readable(client, wanted, differences, pruning, timeout_s)
-        differences.settle(pruning, partial(_delete, driver, revision))
+        differences.settle(partial(_delete, driver, revision))
     leased = sum(bool(each.lease) for each in dump.keys)
     counts = {"imported": progress.keys, "refused": len(refused), "leased": leased}
     settings.show_on_request(counts | differences.counts())
@@ -92,7 +97,7 @@ def _store(dump: Dump, driver: Driver, progress: Progress) -> list[bytes]:
         # whose values really are empty.
         progress.say("kvctl: stored only empty values; if the input was made with --keys-only, leave it out")
     if dump.is_cut_short:
-        progress.say("kvctl: etcd has more keys than the input, which was made with --limit")
+        progress.say("kvctl: etcd has more keys than the input, which was made with --limit or a filter")
     return refused
 
 

@@ -137,7 +137,7 @@ def _copy(settings: Settings, source: Readable, target: Database, pruning: Pruni
         settings.tell(f"other databases of the source have keys, and need their own {verb}: {listed}")
     for warning in not_copied.warnings(source, target):
         output.warn(warning)
-    with closing(Differences()) as differences:
+    with closing(Differences(pruning)) as differences:
         try:
             with Progress(f"{verb}ed", is_quiet=settings.is_quiet) as copied:
                 copier = Copier(source, target, copied)
@@ -151,7 +151,7 @@ def _copy(settings: Settings, source: Readable, target: Database, pruning: Pruni
         except KeyboardInterrupt:
             output.say(f"next: {REPEAT}")
             raise
-        differences.settle(pruning, comparer.prune)
+        differences.settle(comparer.prune)
     counts = {f"{verb}ed": copied.keys, "vanished": copier.vanished_count, "refused": copier.left_out_count}
     settings.show_on_request({**counts, "missed": 0, "left_out": copier.left_out, **differences.counts()})
     differences.require_none_missed(may_evict=verb == "export")

@@ -1,10 +1,12 @@
 """A blocking RESP2 connection. Unlike a general client, it never repeats a command, converts no reply, and
-reads a reply of any size in bounded memory."""
+reads a reply of any size in bounded memory. A thread keeps it from being closed as idle while kvctl waits
+for the other side of the copy, or for the user."""
 
 from __future__ import annotations
 
 import socket
 import ssl
+import threading
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -23,6 +25,8 @@ _ITEM_BYTES = 64
 _CHUNK_BYTES = 1 << 16
 _DEPTH_MAX = 8
 _CONNECT_S_MAX = 5.0
+_KEEPALIVE_S = 0.5
+"""Half of the shortest `timeout` that a Redis can have."""
 
 
 class Error(NamedTuple):
@@ -63,11 +67,21 @@ class Connection:
             raise Unavailable(f"{server}: {error.strerror or error}") from error
         self._socket.settimeout(timeout_s)
         self._stream = self._socket.makefile("rb")
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
+        self._failure: Unavailable | None = None
         try:
             self._log_in()
         except BaseException:
             self.close()
             raise
+        threading.Thread(target=self._keep_alive, name="redis-keepalive", daemon=True).start()
+
+    def _keep_alive(self) -> None:
+        with suppress(Unavailable):
+            while not self._closed.wait(_KEEPALIVE_S):
+                # Unlike PING, HELLO is allowed to every user.
+                self.exchange([[b"HELLO", b"2"]])
 
     def _log_in(self) -> None:
         user, password = self.server.user, self.server.password
@@ -87,12 +101,26 @@ class Connection:
             output.warn(f"{self.server} has no password, so the given one is not used")
 
     def close(self) -> None:
+        self._closed.set()
         with suppress(OSError):
+            # This ends a keepalive that waits for its reply. The method of a TLS socket is not thread-safe.
+            socket.socket.shutdown(self._socket, socket.SHUT_RDWR)
+        with self._lock, suppress(OSError):
             self._stream.close()
             self._socket.close()
 
     def exchange(self, commands: Sequence[Words]) -> list[Any]:
         """Sends a pipeline. Each reply is bytes, an int, None, a list or an `Error`. Raises Unavailable."""
+        with self._lock:
+            # After a failure, a late reply would be taken for that of the next command.
+            if self._failure is None:
+                try:
+                    return self._exchange(commands)
+                except Unavailable as error:
+                    self._failure = error
+            raise self._failure
+
+    def _exchange(self, commands: Sequence[Words]) -> list[Any]:
         parts = []
         for words in commands:
             parts.append(b"*%d\r\n" % len(words))

@@ -178,10 +178,26 @@ def test_a_single_key_without_a_value_gets_a_warning(run, cluster):
         assert (done.exit_code, "--keys-only" in done.stderr) == (0, is_doubtful)
 
 
-def test_a_limit_in_any_output_forbids_pruning(run, cluster):
-    text = json.dumps(answer(KVS[0], more=True, count=2)) + json.dumps(answer(KVS[1]))
+@pytest.mark.parametrize("more", [True, False])
+def test_a_limit_or_filter_in_any_output_forbids_pruning(run, cluster, more):
+    text = json.dumps(answer(KVS[0], more=more, count=2)) + json.dumps(answer(KVS[1]))
     done = run("import", "--prune", "--yes", stdin=text.encode())
     assert (done.exit_code, "--limit" in done.stderr, stored(cluster)) == (2, True, [])
+
+
+def test_a_filtered_output_is_imported_with_a_warning(run, cluster):
+    done = run("import", stdin=json.dumps(answer(KVS[0], count=2)).encode())
+    assert (done.exit_code, "a filter" in done.stderr, stored(cluster)) == (0, True, [(b"a", b"1")])
+
+
+def test_only_pruning_needs_a_writable_directory(run, cluster, monkeypatch, tmp_path):
+    run("import", stdin=json.dumps(answer(dumped(b"surplus", b"v", 3))).encode())
+    with monkeypatch.context() as patches:
+        patches.setattr("kvstore.cli.keys.comparison._SPOOL_BYTES", 1)
+        patches.setattr("tempfile.tempdir", str(tmp_path / "missing"))
+        for options, exit_code, text in (([], 0, "key surplus"), (["--prune", "--yes"], 1, "set TMPDIR")):
+            done = run("import", *options, stdin=TEXT.encode())
+            assert (done.exit_code, text in done.stderr, len(stored(cluster))) == (exit_code, True, 3)
 
 
 def test_a_node_that_knows_only_items_is_named_as_too_old(run, cluster, monkeypatch):
