@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol
 import msgspec
 
 from kvstore.backup.errors import CheckFailed
+from kvstore.base.encoding.cluster_status import Trouble
 from kvstore.core.backup.switchover import SourceState, SourceStep, TargetState, TargetStep
 
 LOOK_S: Final = 0.1
@@ -29,11 +30,19 @@ class Clock(Protocol):
 
 
 class Switchover:
-    def __init__(self, source: Site, target: Site, clock: Clock, say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        source: Site,
+        target: Site,
+        clock: Clock,
+        say: Callable[[str], None],
+        warn: Callable[[str], None],
+    ) -> None:
         self._source = source
         self._target = target
         self._clock = clock
         self._say = say
+        self._warn = warn
         self.may_be_closed = False
         """Whether the source may already have been closed to writes. If the switchover then fails, the
         operator must be told that writes may be refused."""
@@ -48,7 +57,9 @@ class Switchover:
                 self._say("completing a cancellation that was interrupted")
                 source = self._reopen(source)
             if not source.target_id:
+                self._inspect(source, target)
                 self._wait_for_mirror(target, wait_s)
+                self._require_room(target)
                 if not ignores_locks:
                     self._locks_s(wait_s)
                 # Read the states again, because another operator may have begun or finished a switchover
@@ -58,6 +69,8 @@ class Switchover:
             source = self._close(source, target, wait_s)
             if not ignores_locks:
                 self._wait_for_locks(source, wait_s)
+            # The last writes may have filled the standby, and only the commit cannot be undone.
+            self._require_room(target)
             self._commit(source, target, wait_s)
         elif not source.target_id:
             raise TooLate(
@@ -101,6 +114,29 @@ class Switchover:
                 "name that standby with --to",
             )
         return source, target
+
+    def _inspect(self, source: SourceState, target: TargetState) -> None:
+        """Warns of what clients will miss at the standby, while the operator can still interrupt."""
+        for disk in self._require_room(target):
+            self._warn(f"the disk of {disk.node} at {target.name} is {disk.detail}")
+        for port in source.ports:
+            if target.ports is not None and port not in target.ports:
+                self._warn(
+                    f"{source.name} has the port `{port}`, but no node of {target.name} has: "
+                    "its clients cannot move until you add it to the standby's cluster.yaml"
+                )
+
+    def _require_room(self, target: TargetState) -> list[Trouble]:
+        """Raises CheckFailed if a full disk would stop writes at the standby. Returns other full disks."""
+        troubles = msgspec.convert(self._target("GET", "/v1/cluster", None)["troubles"], list[Trouble])
+        disks = [each for each in troubles if each.name == "disk_space"]
+        for disk in disks:
+            if "other nodes take the writes" not in disk.detail:
+                raise CheckFailed(
+                    f"the standby, {target.name}, has no room for writes: {disk.node}: {disk.detail}",
+                    "enlarge its disks or remove other files, and repeat the command",
+                )
+        return disks
 
     def _wait_for_mirror(self, target: TargetState, wait_s: float) -> None:
         """Waits until the standby has received two new cuts (consistent states) from the mirror. That shows

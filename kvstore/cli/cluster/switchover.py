@@ -60,7 +60,7 @@ def switchover(
     target_settings = settings if standby_is_lost else standby_settings(settings, **standby)
     with graceful_termination(), ExitStack() as stack:
         sites = _site(settings, stack, "source"), _site(target_settings, stack, "target")
-        switch = Switchover(*sites, time, settings.tell)
+        switch = Switchover(*sites, time, settings.tell, output.warn)
         try:
             if cancel:
                 was_closed = switch.cancel_alone() if standby_is_lost else switch.cancel()

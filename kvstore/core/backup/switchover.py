@@ -54,6 +54,8 @@ class SourceState(msgspec.Struct, frozen=True):
     ended."""
     locks_ms: int = 0
     """The time until all held locks, semaphores and elections have expired. It is set only with `locks=1`."""
+    ports: list[str] = []
+    """Those of `etcd` and `resp` that some node has. The answer to `close` leaves it empty."""
 
 
 class TargetState(msgspec.Struct, frozen=True):
@@ -66,6 +68,8 @@ class TargetState(msgspec.Struct, frozen=True):
     committed: bool
     promoted: bool
     """Whether the standby is promoted. If `committed` is false, `kvctl cluster promote` did that."""
+    ports: list[str] | None = None
+    """Those of `etcd` and `resp` that some node has. Nodes of release 0.5 do not say."""
 
 
 def is_last_cut(position: Position, ends: Ends) -> bool:

@@ -10,7 +10,7 @@ from kvstore.core.backup.changes import are_all_shards
 from kvstore.core.backup.mirror import position_of
 from kvstore.core.backup.switchover import Ends, SourceState, SourceStep, TargetState, TargetStep, is_last_cut
 from kvstore.errors import InvalidArgument, StandbyRefused
-from kvstore.node.meta.cluster_map import IN_BACKUPS
+from kvstore.node.meta.cluster_map import DEAD, IN_BACKUPS, REMOVED
 from kvstore.node.replication.routing.parts import ask_shards, read_shards
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
@@ -49,7 +49,9 @@ class Switchovers:
         unused = max(barrier.number + 1, int(self._backend.runtime.wall_s() * 1000))
         number = barrier.number if barrier.target_id else unused
         locks_ms = await self._locks_ms(context.deadline) if with_locks else 0
-        return SourceState(own_id, name, number, barrier.target_id, barrier.target, locks_ms=locks_ms)
+        return SourceState(
+            own_id, name, number, barrier.target_id, barrier.target, [], locks_ms, self._ports()
+        )
 
     async def _locks_ms(self, deadline: float) -> int:
         async def left_in(shard: ShardId, _is_doubtful: bool) -> int:
@@ -116,6 +118,7 @@ class Switchovers:
             decision.cancelled,
             decision.is_committed,
             ledger.is_promoted,
+            self._ports(),
         )
 
     async def step_target(self, context: Context, step: TargetStep) -> TargetState:
@@ -148,6 +151,12 @@ class Switchovers:
             and is_last_cut(position, ends)
             and are_whole([standby_of(each.standby) for each in states], ledger)
         )
+
+    def _ports(self) -> list[str]:
+        nodes = [
+            each for each in self._backend.view.node_records().values() if each.state not in (DEAD, REMOVED)
+        ]
+        return [port for port in ("etcd", "resp") if any(getattr(each, port) for each in nodes)]
 
     def _checked(self, context: Context, expected_id: str | None = None) -> tuple[str, str]:
         """Checks the grant, the feature level and the cluster's id. Returns that id and the name."""

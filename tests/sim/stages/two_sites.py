@@ -23,15 +23,18 @@ class Interrupted(Exception):
 class TwoSites:
     """It is also the switchover's clock. While `is_loaded`, both sites get transfers with receipts."""
 
-    def __init__(self, seed=2, nodes=1):
+    def __init__(self, seed=2, nodes=1, with_ports=()):
         self.rng = Random(seed)
-        self.source = Standby(seed=seed, nodes=nodes, shards=2)
-        self.standby = Standby(seed=seed + 1000, nodes=nodes, shards=self.rng.choice((1, 4)))
+        self.source = Standby(seed=seed, nodes=nodes, shards=2, has_ports="source" in with_ports)
+        self.standby = Standby(
+            seed=seed + 1000, nodes=nodes, shards=self.rng.choice((1, 4)), has_ports="standby" in with_ports
+        )
         self.mirror = Mirror(self.source, self.standby, self.rng)
         self._newest = {self.source: {}, self.standby: {}}
         self.is_loaded = False
         self.transfers = []
         self.requests = []
+        self.warnings = []
         self.on_request = lambda site, node, step: None
         """Called while each request of the switchover is under way."""
         self.mirror.restart()
@@ -78,7 +81,7 @@ class TwoSites:
         return site.send(node, method, target, b"" if body is None else msgspec.json.encode(body), JSON)
 
     def switchover(self, say=lambda text: None):
-        return Switchover(self._site(self.source), self._site(self.standby), self, say)
+        return Switchover(self._site(self.source), self._site(self.standby), self, say, self.warnings.append)
 
     def _site(self, site):
         def ask(method, target, body):

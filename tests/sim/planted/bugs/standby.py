@@ -151,3 +151,14 @@ def switchover_skips_prepared() -> Iterator[None]:
 def cancelled_switchover_commits() -> Iterator[None]:
     with patch("kvstore.store.switchover.ops.is_open", lambda decision, number: True):
         yield
+
+
+@planted(
+    0,
+    "a switchover promotes a full standby",
+    shown_by=SWITCHOVERS + "test_a_full_standby_is_refused_until_it_has_room",
+    sign="no writable site",
+)
+def switchover_to_full_standby() -> Iterator[None]:
+    with patch("kvstore.backup.switchover.Switchover._require_room", lambda *_: []):
+        yield

@@ -10,6 +10,7 @@ from kvstore.backup.errors import CheckFailed
 from kvstore.backup.switchover import SOURCE, TARGET, TooLate
 from kvstore.core.wire import peer
 from kvstore.store.txn.ops import ASK, DECIDE
+from tests.sim.runs.bad_day.full_disks import leave_free
 from tests.sim.stages.bank import JSON, incr, put
 from tests.sim.stages.copied_standby import NAMES, etcd
 from tests.sim.stages.redis_stages import OK, bulk
@@ -223,6 +224,60 @@ def test_the_source_stays_open_if_the_switchover_cannot_succeed():
     with pytest.raises(TooLate, match="may lack"):
         run(sites.switchover())
     assert sites.source.put(N1, "k", "v").status == 201
+
+
+def fill_standby(sites, *nodes):
+    for node in nodes:
+        leave_free(sites.standby.cluster, node, sites.standby.cluster.config.storage.free_bytes_min - 1)
+    sites.sleep(3.0)
+
+
+def test_a_full_standby_is_refused_until_it_has_room():
+    sites, progress = TwoSites(), []
+    fill_standby(sites, N1)
+    with suppress(CheckFailed):
+        run(sites.switchover(progress.append))
+    assert sites.is_writable(sites.source) or sites.standby.put(N1, "k", "v").status == 201, (
+        "no writable site"
+    )
+    assert progress == []
+    leave_free(sites.standby.cluster, N1, 1 << 40)
+    sites.sleep(3.0)
+    run(sites.switchover())
+    assert sites.standby.put(N1, "k", "v").status == 201
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("moment", "is_closed"), [("mirror", False), ("closing", True)])
+def test_a_standby_that_fills_during_the_switchover_is_not_promoted(moment, is_closed):
+    sites = TwoSites()
+    with pytest.raises(CheckFailed, match="no room for writes: n1"):
+        run(sites.switchover(lambda progress: moment in progress and fill_standby(sites, N1)))
+    assert sites.switchover().cancel() == is_closed
+    assert sites.source.put(N1, "k", "v").status == 201
+
+
+@pytest.mark.slow
+def test_one_full_disk_of_three_is_a_warning_while_the_other_nodes_run():
+    sites = TwoSites(nodes=3)
+    fill_standby(sites, N2)
+    sites.standby.kill(N3)
+    sites.sleep(4.0)
+    with pytest.raises(CheckFailed, match="no room for writes: n2"):
+        run(sites.switchover())
+    sites.standby.start(N3)
+    sites.sleep(4.0)
+    run(sites.switchover())
+    assert ["the disk of n2" in each for each in sites.warnings] == [True]
+    assert sites.standby.put(N1, "k", "v").status == 201
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("with_ports", [["source"], ["standby"], ["source", "standby"]])
+def test_a_port_that_only_the_source_has_is_named_before_it_closes(with_ports):
+    sites, warned = TwoSites(with_ports=with_ports), []
+    run(sites.switchover(lambda progress: "closing" in progress and warned.extend(sites.warnings)))
+    assert ["`resp`" in each for each in warned] == ([True] if with_ports == ["source"] else [])
 
 
 def test_a_source_that_was_reopened_without_its_standby_is_not_reported_as_switched():
