@@ -117,7 +117,7 @@ node.settings_of: LINK_CHECK_MS_MIN
 node.snapshots.sender: WAITING_MAX
 node.snapshots.transfer: REST_S_MAX CALLS_PER_S_MIN
 node.splits.copy: UNFLUSHED_RECORDS_MAX
-node.splits.driver: REST_S_MIN
+node.splits.driver: REST_S_MIN TURN_S_MAX
 node.telemetry.audit: BURSTS_MAX
 node.telemetry.activity: KEYS_MAX SLOW_REQUESTS_MAX
 node.txn.coordinator: BACK_OFF_MAX_S FINISH_MAX

@@ -28,9 +28,11 @@ log = logging.getLogger(__name__)
 CHECK_TICKS: Final = 10
 """Splits are checked once in this many ticks. A failed copy restarts at the next check."""
 REST_TIMES: Final = 4
-"""Before the seal, each slice of a copy is followed by a rest this many times as long. So all copies together
-take at most a fifth of the event loop's time."""
+"""Before the seal, each slice of a copy costs a rest this many times as long. So all copies together take a
+fifth of the event loop's time."""
 REST_S_MIN: Final = 0.001
+TURN_S_MAX: Final = 0.025
+"""Copies that are behind catch up for this long at a time, plus one slice."""
 
 
 class LocalSplits:
@@ -60,7 +62,9 @@ class LocalSplits:
         self.copies: dict[ShardId, Copy] = {}
         self._problems: dict[ShardId, str] = {}
         """For each shard that should be copied but cannot be, the reason."""
-        self._next_slice: Timer | None = None
+        self._next_turn: Timer | None = None
+        self._due_at = 0.0
+        """When the rests for all slices so far are over."""
 
     def problems(self) -> list[str]:
         return [f"shard {shard} cannot be copied to split: {why}" for shard, why in self._problems.items()]
@@ -86,7 +90,7 @@ class LocalSplits:
                 self.copies.pop(shard).end()
         for shard, incarnation in wanted.items():
             self._advance(self._host.replicas[shard], incarnation)
-        self._plan_slice(0.0)
+        self._start_copying()
 
     def _children_wanted(self, replica: Replica) -> Incarnation | None:
         """Return the incarnation of the children that the replica should be copied for, or None."""
@@ -135,7 +139,7 @@ class LocalSplits:
             self._births.create_children(copy)
         if copy.step is Step.ENDED:
             self.copies.pop(shard, None)
-        self._plan_slice(0.0)
+        self._start_copying()
 
     def _report(self, shard: ShardId, why: str) -> None:
         if shard not in self._problems:
@@ -147,20 +151,32 @@ class LocalSplits:
         copying = [shard for shard, copy in self.copies.items() if copy.step is Step.COPYING]
         return self.copies[min(copying)] if copying else None
 
-    def _plan_slice(self, worked_s: float) -> None:
-        copy = self._next_to_copy()
-        if copy is not None and self._next_slice is None:
-            # Clients of a sealed shard are waiting, so its copy yields to the event loop but does not rest.
-            rest_s = max(REST_S_MIN, REST_TIMES * worked_s) if copy.parent.machine.seal is None else 0.0
-            self._next_slice = self._host.runtime.call_later(rest_s, self._copy_slice)
+    def _start_copying(self) -> None:
+        if self._next_turn is None:
+            self._due_at = self._host.runtime.now() + REST_S_MIN
+            self._plan_turn()
 
-    def _copy_slice(self) -> None:
-        self._next_slice = None
-        copy, now = self._next_to_copy(), self._host.runtime.now
+    def _plan_turn(self) -> None:
+        copy, runtime = self._next_to_copy(), self._host.runtime
+        self._next_turn = None
         if copy is not None and not self._host.is_stopped:
+            # Clients of a sealed shard are waiting, so its copy yields to the event loop but does not rest.
+            if copy.parent.machine.seal is not None:
+                self._due_at = min(self._due_at, runtime.now())
+            self._next_turn = runtime.call_later(max(0.0, self._due_at - runtime.now()), self._take_turn)
+
+    def _take_turn(self) -> None:
+        """Copy the slices that are due. A busy event loop runs timers late, and that delay counts as rest."""
+        now = self._host.runtime.now
+        self._due_at = max(self._due_at, now() - REST_TIMES * TURN_S_MAX)
+        while (copy := self._next_to_copy()) is not None and not self._host.is_stopped:
             began_at = now()
             copy.copy_slice()
-            self._plan_slice(now() - began_at)
+            worked_s = now() - began_at
+            self._due_at += worked_s + max(REST_S_MIN, REST_TIMES * worked_s)
+            if self._due_at > now():
+                break
+        self._plan_turn()
 
     def close(self) -> None:
         for copy in self.copies.values():

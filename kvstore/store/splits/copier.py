@@ -30,8 +30,10 @@ if TYPE_CHECKING:
     from kvstore.store.machine import Machine
 
 SLICE_RECORDS_MAX: Final = 128
-SLICE_BYTES_MAX: Final = 16 << 10
-"""A slice ends with the record that reaches either bound. It then takes about two milliseconds."""
+SLICE_BYTES_MAX: Final = 256 << 10
+"""A slice ends with the record that reaches either bound. It then takes one or two milliseconds."""
+CHANGE_WEIGHT: Final = 16
+"""The bytes of a change record count this many times, because each of its changes is decoded and hashed."""
 FIRST_INDEX: Final = LogIndex(1)
 """A child starts as if from a snapshot at this index. At index 0, its leader would treat the empty log as the
 whole history, and send a new replica no snapshot."""
@@ -82,9 +84,14 @@ class Copier:
                 following = key
                 break
             pairs.append((key, record))
-            count += 1 if key[:1] == keys.HEAD else 1 + registration_count(key, record)
-            byte_count += len(key) + len(record)
-        self._copy(pairs)
+            if key[:1] == keys.HEAD:
+                count += 1
+                byte_count += len(key) + len(record)
+            else:
+                count += 1 + registration_count(key, record)
+                byte_count += _weighted_bytes(key, record)
+        # Only the registrations of leases can have reached a child before the cursor.
+        self._copy(pairs, are_new=following < keys.LEASE_SHARD[:1])
         self._check()
         self._cursor = following
         self.copied_count += len(pairs)
@@ -129,7 +136,7 @@ class Copier:
         cursor = self._cursor
         for key, value in writes.items():
             if value is not None and key >= cursor and key[:1] == cursor[:1]:
-                self._owed_slices += 1 / SLICE_RECORDS_MAX + (len(key) + len(value)) / SLICE_BYTES_MAX
+                self._owed_slices += 1 / SLICE_RECORDS_MAX + _weighted_bytes(key, value) / SLICE_BYTES_MAX
         try:
             while self._owed_slices >= 1:
                 self._owed_slices -= 1
@@ -137,16 +144,20 @@ class Copier:
         except (DiskFull, Fatal) as error:
             self._fail(error)
 
-    def _copy(self, pairs: Iterable[tuple[bytes, bytes | None]]) -> None:
+    def _copy(self, pairs: Iterable[tuple[bytes, bytes | None]], *, are_new: bool = False) -> None:
         try:
             for child, writes in zip(self._children, self._halves.divide(pairs), strict=True):
-                child.write(writes)
+                child.write(writes, are_new=are_new)
         except (DiskFull, Fatal) as error:
             self._fail(error)
 
     def _fail(self, error: DiskFull | Fatal) -> None:
         self.failure = error
         self.stop()
+
+
+def _weighted_bytes(key: bytes, record: bytes) -> int:
+    return (len(key) + len(record)) * (CHANGE_WEIGHT if key[:1] == keys.CHANGE else 1)
 
 
 def _is_registration(record_key: bytes) -> bool:
@@ -164,9 +175,10 @@ class _Child:
         self._room_taken: Counter[bytes] = Counter()
         """The bytes that the rate limit counters of each group occupy."""
 
-    def write(self, writes: Writes) -> None:
+    def write(self, writes: Writes, *, are_new: bool = False) -> None:
         if writes:
-            self._add(-1, zip(writes, self._engine.get_many(list(writes)), strict=True))
+            if not are_new:
+                self._add(-1, zip(writes, self._engine.get_many(list(writes)), strict=True))
             self._add(1, writes.items())
             self._engine.write(writes)
 

@@ -19,6 +19,7 @@ from kvstore.errors import Corrupt, Overloaded
 from kvstore.files import join
 from kvstore.node.meta.cluster_map import DesiredPlacement, encode, placement_key
 from kvstore.node.splits.copy import UNFLUSHED_RECORDS_MAX, Step
+from kvstore.node.splits.driver import TURN_S_MAX, LocalSplits
 from kvstore.store import commands
 from kvstore.store.splits.copier import Copier
 from kvstore.store.splits.ops import Seal
@@ -117,6 +118,27 @@ def test_all_copies_of_a_node_take_a_fifth_of_its_time_until_the_seal() -> None:
         script.split(4)
     assert len(began_at) > 10
     assert min(later - earlier for earlier, later in pairwise(began_at)) == pytest.approx(0.010)
+
+
+@pytest.mark.parametrize(("late_s", "turn_s"), [(0.04, 0.01), (0.3, TURN_S_MAX)])
+def test_a_copy_gets_its_fifth_of_a_busy_loop_in_bounded_turns(late_s: float, turn_s: float) -> None:
+    script, _ = started(nodes=1)
+    script.fill(N1, 50, prefix="many")
+    runtime, step, take_turn, turns = script.process(N1).runtime, Copier.step, LocalSplits._take_turn, []
+
+    def slow_step(copier: Copier) -> None:
+        runtime.offset += 0.001
+        turns[-1] += 0.001
+        step(copier, 1)
+
+    def late_turn(splits: LocalSplits) -> None:
+        runtime.offset += late_s
+        turns.append(0.0)
+        take_turn(splits)
+
+    with patch.object(Copier, "step", slow_step), patch.object(LocalSplits, "_take_turn", late_turn):
+        script.split(2)
+    assert turns[:3] == pytest.approx([turn_s] * 3, abs=0.0011)
 
 
 def test_a_ready_copy_is_flushed_again_after_many_writes() -> None:

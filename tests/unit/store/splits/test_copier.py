@@ -167,6 +167,15 @@ def test_a_slice_is_bounded_by_records_and_by_bytes(value_bytes, count):
     assert copier.copied_count == count
 
 
+def test_a_slice_decodes_only_a_few_large_change_records():
+    parent = new_tablet()
+    for entry in range(4):
+        parent.run(*[commands.put(b"%d-%0100d" % (entry, number), b"") for number in range(100)])
+    copier, _ = start_copy(parent)
+    copier.step()
+    assert copier.copied_count == 2
+
+
 def test_the_registrations_of_leases_count_towards_the_size_of_a_slice():
     parent = new_tablet()
     for generation, lease in enumerate((b"a", b"b", b"c"), 1):
