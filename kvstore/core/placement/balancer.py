@@ -123,7 +123,10 @@ def next_steps(
             if coming or surplus:
                 waiting.append(f"{name} has no leader")
             continue
-        if desired == observed.desired[shard] and _is_moving(desired, group):
+        if {*desired} < {*group.voters} <= staying and len(group.voters) <= len(planned):
+            # The replication was raised again before this shard dropped its voter.
+            changed = *desired, *(voter for voter in group.voters if voter not in desired)
+        elif desired == observed.desired[shard] and _is_moving(desired, group):
             absent = sorted(observed.silent.intersection(desired).difference(group.voters))
             if absent and surplus:
                 changed = tuple(node for node in desired if node != absent[0])

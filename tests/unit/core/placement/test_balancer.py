@@ -175,6 +175,10 @@ def test_a_voter_that_is_not_live_is_dropped_although_the_plan_keeps_it() -> Non
     assert lowered(group(*ALL, lost=(N2,)), ALL, FOUNDED).desired == {S0: (N1, N3, N4, N5)}
 
 
+def test_a_voter_stays_if_the_replication_is_raised_again_before_it_has_left() -> None:
+    assert lowered(group(*FOUNDED), (N1, N2), FOUNDED).desired == {S0: FOUNDED}
+
+
 def test_a_voter_stays_if_another_dies_before_it_has_left() -> None:
     assert lowered(group(*FOUNDED, lost=(N2,)), (N1, N2), (N1,)).desired == {S0: (N1, N3)}
 
