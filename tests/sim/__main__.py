@@ -28,6 +28,7 @@ from tests.sim.runs.scenario import FAULT_PHASE_S, Outcome, Scenario
 from tests.sim.runs.sick import Sick
 from tests.sim.runs.through_etcd import ThroughEtcd
 from tests.sim.runs.through_redis import ThroughRedis
+from tests.sim.runs.together.scenario import PARTS, Together
 from tests.sim.runs.with_cores import WithCores
 from tests.sim.world.world import World
 
@@ -39,6 +40,7 @@ KINDS: dict[str, type[Scenario]] = {
     "cores": WithCores,
     "copies": Copies,
     "sick": Sick,
+    "together": Together,
 }
 """By the flag that chooses them."""
 
@@ -69,7 +71,9 @@ def main() -> int:
     kinds.add_argument("--cores", action="store_true", help="machines with several cores, see with_cores.py")
     kinds.add_argument("--copies", action="store_true", help="backups and standbys, see copies/scenario.py")
     kinds.add_argument("--sick", action="store_true", help="one lasting fault, see sick.py")
+    kinds.add_argument("--together", action="store_true", help="everything at once, see together/scenario.py")
     parser.add_argument("--fault", choices=FAULTS, help="with --sick: this fault in every seed")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, help="with --together: these in every seed")
     parser.add_argument("--jobs", type=int, default=1, help="processes that run seeds (default 1)")
     parser.add_argument(
         "--aside",
@@ -77,8 +81,8 @@ def main() -> int:
         help="take only what processor others leave, as beside a chaos run",
     )
     options = parser.parse_args()
-    if (options.bad_day or options.cores) and options.rocksdb:
-        parser.error("--bad-day and --cores read and damage simulated disks, so they cannot use --rocksdb")
+    if (options.bad_day or options.cores or options.together) and options.rocksdb:
+        parser.error("--bad-day, --cores and --together damage simulated disks, so they cannot use --rocksdb")
     chosen = [name for name in KINDS if getattr(options, name.replace("-", "_"))]
     kind = KINDS[chosen[0]] if chosen else Scenario
     flags = " --rocksdb" * options.rocksdb + "".join(f" --{name}" for name in chosen)
@@ -86,6 +90,11 @@ def main() -> int:
         if not options.sick:
             parser.error("--fault needs --sick")
         kind, flags = partial(Sick, aim=Aim(faults=(options.fault,))), f"{flags} --fault {options.fault}"
+    if options.parts:
+        if not options.together:
+            parser.error("--parts needs --together")
+        kind = partial(Together, aim=Aim(faults=tuple(options.parts)))
+        flags += f" --parts {' '.join(options.parts)}"
     if options.seed is not None:
         if options.aside or options.jobs != 1 or options.minutes is not None:
             parser.error("--seed runs one seed in this process: --aside, --jobs and --minutes are for many")

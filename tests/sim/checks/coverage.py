@@ -240,6 +240,7 @@ class Coverage:
         self.faults: Counter[str] = Counter()
         self.states: Counter[str] = Counter()
         self.counts: Counter[str] = Counter()
+        self.overlaps: Counter[str] = Counter()
 
     def add(self, outcome: Outcome) -> None:
         self.seeds += 1
@@ -251,6 +252,7 @@ class Coverage:
         self.faults.update(outcome.faults)
         self.states.update(outcome.states)
         self.counts.update(outcome.counts)
+        self.overlaps.update(outcome.overlaps)
 
     def line(self, elapsed_s: float) -> str:
         return (
@@ -271,7 +273,6 @@ class Coverage:
         return [moment for moment in moments if not self.states[f"trap: {moment}"]]
 
     def summary(self, elapsed_s: float) -> str:
-        never = self.never()
         return "\n".join(
             (
                 self.line(elapsed_s),
@@ -280,9 +281,23 @@ class Coverage:
                 f"faults: {_listed(self.faults)}",
                 f"states: {_listed(self.states)}",
                 f"counts: {_listed(self.counts)}",
-                f"traps that never sprung: {', '.join(self.unsprung()) or 'none'}",
-                f"NEVER REACHED: {', '.join(never)}" if never else "every fault and state was reached",
+                *(self._pairs() if self.overlaps else self._gaps()),
             )
+        )
+
+    def _gaps(self) -> tuple[str, str]:
+        never = self.never()
+        return (
+            f"traps that never sprung: {', '.join(self.unsprung()) or 'none'}",
+            f"NEVER REACHED: {', '.join(never)}" if never else "every fault and state was reached",
+        )
+
+    def _pairs(self) -> tuple[str, str]:
+        met, never = +self.overlaps, [pair for pair, count in self.overlaps.items() if not count]
+        rarest = _listed(Counter(dict(met.most_common()[-5:])))
+        return (
+            f"{len(met)} of {len(self.overlaps)} pairs overlapped; in the fewest seeds: {rarest}",
+            f"NEVER OVERLAPPED: {', '.join(never)}" if never else "every pair overlapped",
         )
 
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from kvstore.core.raft import Core
+from kvstore.errors import Corrupt
 from kvstore.node.replication.replica import Replica
 from kvstore.types import ReplicaId, ShardId
 from tests.sim.checks.membership import Membership
@@ -57,6 +59,8 @@ class ClusterInvariants:
         self.pace = Pace(cluster)
         self.checks = 0
         self.on_change: Callable[[Process, Replica], None] = lambda process, replica: None
+        self.is_altered: Callable[[Replica], bool] = lambda replica: False
+        """Whether a fault has given the replica a wrong value."""
 
     def after_event(self) -> None:
         process = self._cluster.last_active
@@ -86,7 +90,8 @@ class ClusterInvariants:
             self._views[key] = check(core, self._views.get(key))
             self._histories[replica.shard] = check_cluster([core], self._histories.get(replica.shard))
             self._check_key_index(replica)
-            self._check_hash(replica.shard, replica.machine.applied, replica.machine.state_hash)
+            if not self.is_altered(replica):
+                self._check_hash(replica.shard, replica.machine.applied, replica.machine.state_hash)
             self.membership.look(process, replica)
             self.pace.look(replica)
             if core.is_leader:
@@ -106,8 +111,9 @@ class ClusterInvariants:
         machine = replica.machine
         is_due = machine.has_key_index and machine.applied % (8 + machine.key_count // 4) == 0
         is_first = (replica.shard, machine.applied) not in self._hashes
-        if is_due and is_first and (problem := index_problem(machine.engine)):
-            raise InvariantViolated(f"shard {replica.shard} at index {machine.applied}: {problem}")
+        with suppress(Corrupt):  # a planted bad block
+            if is_due and is_first and (problem := index_problem(machine.engine)):
+                raise InvariantViolated(f"shard {replica.shard} at index {machine.applied}: {problem}")
 
     def _check_hash(self, shard: ShardId, applied: int, state_hash: int) -> None:
         known = self._hashes.setdefault((shard, applied), state_hash)

@@ -55,9 +55,16 @@ class Membership:
                 f"shard {replica.shard} has other members at index {machine.applied} on {replica.me}: "
                 f"{known}, tablet {machine.configuration}, core {core.configuration}"
             )
-        self._follow(replica, known, replication)
+        self._follow(
+            replica,
+            known,
+            replication,
+            len(process.node.router.desired_nodes.get(replica.shard, known.voters)),
+        )
 
-    def _follow(self, replica: Replica, configuration: Configuration, replication: int) -> None:
+    def _follow(
+        self, replica: Replica, configuration: Configuration, replication: int, desired_count: int
+    ) -> None:
         """Check that a voter leaves only after its replacement votes, or if there is one voter too many."""
         shard, index = replica.shard, replica.machine.applied
         if configuration.is_joint:
@@ -67,7 +74,7 @@ class Membership:
         if index <= before_index or configuration == before:
             return
         self._newest[shard] = index, configuration
-        if len(configuration.voters) == replication and not configuration.learners:
+        if len(configuration.voters) == replication <= desired_count and not configuration.learners:
             self._complete_at[shard] = self._cluster.world.now
         for member in {*before.members()} - {*configuration.members()}:
             self._left[shard, member] = _index_of_change(replica), configuration
@@ -129,7 +136,8 @@ class Membership:
 
         def removed(replica: Replica) -> None:
             is_sealed = self._cluster.shard_map.is_sealed(replica.shard)
-            failure = self._ending(replica)
+            # A damaged replica is only quarantined, which `runs/together/harm.py` judges.
+            failure = self._ending(replica) if replica.damage is None else None
             if failure is not None and is_sealed:
                 failure = self._retiring(replica)
             if failure is not None and failure not in failures:

@@ -38,9 +38,9 @@ class Lasting:
     named_by: tuple[str, ...] = ()
     """One of these checks of `doctor` must name the sick node."""
 
-    def __init__(self, cluster: SimCluster, rng: Random) -> None:
+    def __init__(self, cluster: SimCluster, rng: Random, sick: NodeId | None = None) -> None:
         self.cluster, self.world, self.network, self.rng = cluster, cluster.world, cluster.network, rng
-        self.sick = cluster.leader_of(rng.choice(cluster.shard_map.shards)).name
+        self.sick = sick or cluster.leader_of(rng.choice(cluster.shard_map.shards)).name
         self.others = [name for name in cluster.node_ids() if name != self.sick]
         self.excused = set() if self.stays_ready else {self.sick}
         """The nodes that may be unready."""

@@ -96,6 +96,8 @@ class Outcome(msgspec.Struct):
     simulated_s: float
     events: int
     history: list[object] = []
+    overlaps: dict[str, int] = {}
+    """For each pair of parts of `--together`, 1 if they overlapped."""
 
 
 class Scenario:
@@ -241,7 +243,7 @@ class Scenario:
     def run(self) -> Outcome:
         try:
             with (
-                nullcontext() if self.changes is None else _small_splits(Random(f"{self.seed}/slices")),
+                nullcontext() if self.changes is None else small_splits(Random(f"{self.seed}/slices")),
                 blocks_of_seed(self.seed),
                 slices_of_seed(self.seed) if self.may_apply_slowly else nullcontext(),
                 values_in_heads if self.keeps_values_in_heads else large_values_of_seed(self.seed),
@@ -484,7 +486,7 @@ class Scenario:
 
 
 @contextmanager
-def _small_splits(rng: Random) -> Iterator[None]:
+def small_splits(rng: Random) -> Iterator[None]:
     """Scale the splits to the little data and time of a run: a copy takes many slices, between which the
     parent is written, and the pins of a backup block a seal only briefly."""
     step, records_max = Copier.step, rng.choice((3, 20, 400))

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from unittest.mock import patch
 
 import msgspec
 from msgspec.structs import replace
@@ -17,7 +16,6 @@ from kvstore.files import OsFiles
 from kvstore.store import RocksEngines
 from kvstore.types import NodeId, ShardId
 from tests.sim.stages.script import N1, Script
-from tests.sim.world import real_tablets
 from tests.sim.world.real_tablets import put_on_rocksdb
 
 COLD = {f"cold{number:03}": f"<{number}>" + "." * 500 for number in range(120)}
@@ -87,7 +85,6 @@ def rotting(
 
     with (
         TemporaryDirectory() as root,
-        patch.object(real_tablets, "REAL", (*real_tablets.REAL, "/data/aside")),
         closing(Rotting(seed=seed, nodes=nodes, replication=nodes, edit=edit)) as script,
     ):
 

@@ -22,7 +22,7 @@ from kvstore.files import File, FileLock, OsFiles, join
 from kvstore.store.engine.rocks import RocksEngine, RocksEngines
 from tests.support.sim_files import SimFiles
 
-REAL = ("/data/tablets", "/data/snapshots")
+REAL = ("/data/tablets", "/data/snapshots", "/data/aside")
 
 
 class SplitFiles(SimFiles):

@@ -196,7 +196,7 @@ class Copies(Scenario):
             self.cluster.count("standbys_compared")
         else:
             # A late step has committed another cut.
-            _stop(standby)
+            stop(standby)
             self._standby()
 
     def _disturb(self, standby: SimCluster) -> Faults:
@@ -230,24 +230,12 @@ class Copies(Scenario):
             raise Wrong(*wrong)
         self._patiently(partial(trials.count_jobs, ports))
         self._patiently(partial(trials.revoke_all, ports))
-        _stop(target)
+        stop(target)
 
     # ---- the operator ----------------------------------------------------------------------------
 
     def _found(self, nodes: int) -> SimCluster:
-        """An empty cluster in the same world, with its own addresses, id and clocks."""
-        cluster, site = SimCluster(self.world, nodes, self.rng.choice((1, 2, 4)), nodes), len(self._clusters)
-        moved = (replace(each, client=f"10.{site}.0.{each.id[1:]}:7400") for each in cluster.config.nodes)
-        cluster.config = replace(cluster.config, nodes=tuple(moved))
-        cluster.headers = bearer(ROOT)
-        cluster.on_exit = lambda process, error: self.errors.append(f"a copy's node stopped with {error!r}")
-        for machine in cluster.machines.values():
-            machine.files, machine.clock_offset = SimFiles(self.rng.getrandbits(32)), self.rng.uniform(0, 1e7)
-        self._clusters.append(cluster)
-        cluster.start_all()
-        while any(each.node.features.level < SUPPORTED for each in cluster.processes.values()):
-            sleep(0.1)
-        return cluster
+        return found(self._clusters, self.rng, nodes, self.rng.choice((1, 2, 4)), self.errors.append)
 
     def _witness(self, *routes: str) -> Witness:
         return Witness(self.workload, self._clusters, self.rng, *routes)
@@ -291,13 +279,31 @@ class Copies(Scenario):
             sleep(0.2)
 
 
+def found(
+    clusters: list[SimCluster], rng: Random, nodes: int, shards: int, fail: Callable[[str], None]
+) -> SimCluster:
+    """Adds an empty cluster in the same world, with its own addresses, id and clocks."""
+    cluster, site = SimCluster(clusters[0].world, nodes, shards, nodes), len(clusters)
+    moved = (replace(each, client=f"10.{site}.0.{each.id[1:]}:7400") for each in cluster.config.nodes)
+    cluster.config = replace(cluster.config, nodes=tuple(moved))
+    cluster.headers = clusters[0].headers
+    cluster.on_exit = lambda process, error: fail(f"a copy's node stopped with {error!r}")
+    for machine in cluster.machines.values():
+        machine.files, machine.clock_offset = SimFiles(rng.getrandbits(32)), rng.uniform(0, 1e7)
+    clusters.append(cluster)
+    cluster.start_all()
+    while any(each.node.features.level < SUPPORTED for each in cluster.processes.values()):
+        sleep(0.1)
+    return cluster
+
+
 def _cuts_in(archive: Path) -> list[Cut]:
     """Those that the archive says that it can restore."""
     cuts = []
     for each in chain.from_iterable(Catalog(archive).runs):
         with each.file.reader() as reader:
-            found = (item for item in reader.items() if isinstance(item, Cut))
-            cuts += (cut for cut in found if each.span.first_ms <= cut.time_ms <= each.span.last_ms)
+            read = (item for item in reader.items() if isinstance(item, Cut))
+            cuts += (cut for cut in read if each.span.first_ms <= cut.time_ms <= each.span.last_ms)
     return cuts
 
 
@@ -312,6 +318,6 @@ def _settled_view(ports: Ports) -> View:
     return after
 
 
-def _stop(cluster: SimCluster) -> None:
+def stop(cluster: SimCluster) -> None:
     for name in list(cluster.processes):
         cluster.kill(name, power_loss=False)

@@ -1,0 +1,69 @@
+"""Seeds with everything at once, and the planted bugs that their check of no harm finds."""
+
+from functools import partial
+
+import pytest
+from msgspec.structs import replace
+
+from tests.sim.__main__ import report, run_seed
+from tests.sim.checks.coverage import Coverage
+from tests.sim.planted.bugs import MUTATIONS
+from tests.sim.planted.replay import replay
+from tests.sim.planted.verdicts import Verdict
+from tests.sim.runs.aim import Aim
+from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S
+from tests.sim.runs.together.scenario import PARTS, Together
+
+BUGS = {
+    "wrong_replica_answers": ("wrong_value scrub", "known to be wrong"),
+    "wrong_replica_gives_snapshots": ("wrong_value scrub down http", "is copied from"),
+    "repair_without_comparison": ("wrong_value damage backup", "no right majority|rebuilt from a wrong"),
+    "lowering_without_comparison": ("wrong_value replication", "drops the right copy"),
+    "vote_given_up_without_room": ("full damage scrub", "no room for its rebuild"),
+    "conversion_without_scrub": ("damage conversion", "a scrub would have found"),
+    "background_work_over_damage": ("damage conversion scrub down", "a conversion halts"),
+    "restart_starts_conversion": ("conversion", "a restart starts"),
+    "can_stop_ignores_full_disks": ("full stop", "stopped taking writes"),
+    "switchover_to_full_standby": ("mirror", "not exactly one site"),
+}
+"""For each planted bug: the parts that it needs, and a pattern in the verdict."""
+
+
+def test_the_summary_counts_the_pairs_that_were_at_work_together():
+    aim = Aim(faults=("http", "wrong_value"), nodes=3)
+    outcome, total = run_seed(2, SHORT_FAULT_PHASE_S, kind=partial(Together, aim=aim)), Coverage()
+    assert not outcome.failures
+    assert (outcome.overlaps["wrong_value + http"], outcome.overlaps["down + http"]) == (1, 0)
+    total.add(outcome)
+    assert "down + http" in total.summary(1.0).partition("NEVER OVERLAPPED")[2]
+    total.add(replace(outcome, overlaps=dict.fromkeys(outcome.overlaps, 1)))
+    assert total.summary(1.0).endswith("every pair overlapped")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [2, 4, 7])
+def test_mechanisms_that_overlap_do_no_harm(seed):
+    outcome = run_seed(seed, kind=Together)
+    assert not outcome.failures, report(outcome, FAULT_PHASE_S) + " --together"
+
+
+@pytest.mark.slow
+def test_a_seed_with_all_parts_replays_exactly():
+    kind = partial(Together, aim=Aim(faults=tuple(PARTS)))
+    first, second = (run_seed(1, SHORT_FAULT_PHASE_S, kind=kind) for _ in range(2))
+    assert not first.failures
+    assert first == second
+
+
+def test_the_listed_bugs_are_planted():
+    assert BUGS.keys() <= MUTATIONS.keys()
+
+
+@pytest.mark.sim_long
+@pytest.mark.parametrize("name", BUGS)
+def test_seeds_find_a_planted_bug(name):
+    parts, sign = BUGS[name]
+    aim = Aim("together", tuple(parts.split()), fault_s=FAULT_PHASE_S, nodes=3)
+    found = replay(MUTATIONS[name]._replace(aim=aim, shown_by="", sign=sign), 1)
+    print(name, found)
+    assert isinstance(found.result, Verdict), str(found)

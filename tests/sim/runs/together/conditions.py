@@ -1,0 +1,112 @@
+"""Conditions that last: for much of a run, or until its end."""
+
+from __future__ import annotations
+
+from kvstore.base.runtime.promises import spawn
+from kvstore.node.replication.replica import Replica
+from kvstore.types import NodeId, node_of
+from tests.sim.faults.lasting import BrokenPair, SlowDisk
+from tests.sim.runs.together.harm import COLD, FRESH_S
+from tests.sim.runs.together.part import Part
+from tests.sim.world.bad_blocks import DAMAGED, RIGHT, WRONG, mark_of
+
+FREE_BYTES_MIN = 16 << 20
+FULL_BYTES, CRAMPED_BYTES = 8 << 20, 48 << 20
+"""The sizes of a disk that counts as full, and of one that takes writes but no snapshot."""
+
+
+class Condition(Part):
+    share = 0.35
+    begins = (0.0, 0.0, 0.25, 0.4)
+
+    def _last_a_while(self, what: str, *remote: NodeId) -> None:
+        self.harm.blow(what)
+        self.harm.remote.update(remote)
+        self.is_busy = True
+        self.site.goes_on(self.rng.choice((10.0, 20.0, 3600.0, 3600.0)))
+        self.is_busy = False
+        self.world.after(FRESH_S, self.harm.remote.subtract, remote)
+        self.world.note(f"no longer: {what}")
+
+
+class Down(Condition):
+    def run(self) -> None:
+        if (name := self.site.some_node()) in self.cluster.processes:
+            self.cluster.kill(name, power_loss=self.rng.random() < 0.5)
+            self._last_a_while(f"{name} is down")
+            self.cluster.start(name)
+
+
+class Full(Condition):
+    def run(self) -> None:
+        name = self.site.some_node()
+        files = self.cluster.machines[name].files
+        files.capacity_bytes = self.rng.choice((FULL_BYTES, FULL_BYTES, CRAMPED_BYTES))
+        self.harm.cramped_at[name] = self.world.now
+        self._last_a_while(f"the disk of {name} has {files.capacity_bytes >> 20} MiB")
+        files.capacity_bytes = None
+        del self.harm.cramped_at[name]
+
+
+class Slow(Condition):
+    def run(self) -> None:
+        name = self.site.some_node()
+        spawn(SlowDisk(self.cluster, self.rng, name).run())
+        self._last_a_while(f"the disk of {name} is slow", name)
+        self.cluster.machines[name].disk.recover()
+
+
+class BrokenLink(Condition):
+    def run(self) -> None:
+        fault = BrokenPair(self.cluster, self.rng, self.site.some_node())
+        spawn(fault.run())
+        self._last_a_while(f"a link of {fault.sick} is broken", fault.sick)
+        self.cluster.network.reconnect()
+        fault.end()
+
+
+class Flaw(Condition):
+    share = 0.5
+    mark: bytes
+
+    def is_active(self) -> bool:
+        return self.harm.has(self.mark)
+
+    def _plant(self, key: str) -> None:
+        if self.site.wait_for(lambda: self._victims(key)):
+            victims = self._victims(key)
+            leaders = [each for each in victims if each.led_term is not None]
+            self.harm.plant(self.rng.choice(victims + leaders), key, self.mark)
+
+    def _victims(self, key: str) -> list[Replica]:
+        """A replica that is being copied for a split is spared, because `births.py` would blame the copy."""
+        return [
+            each
+            for each in self.site.replicas(self.cluster.shard_of(key))
+            if mark_of(each, key) == RIGHT
+            and not each.machine.is_paused
+            and each.shard not in self.cluster.processes[node_of(each.me)].node.local_splits.copies
+        ]
+
+
+class DamagedBlock(Flaw):
+    """No client reads it. Sometimes two replicas have it."""
+
+    mark = DAMAGED
+
+    def run(self) -> None:
+        key = self.rng.choice(COLD[1:])
+        for _ in range(self.rng.choice((1, 1, 1, 2))):
+            self._plant(key)
+
+
+class WrongValue(Flaw):
+    mark = WRONG
+
+    def run(self) -> None:
+        self._plant(COLD[0])
+        while self.site.goes_on(0.5):
+            began_at, name = self.world.now, self.site.some_node()
+            query = self.rng.choice(("", "?consistency=lease", "?consistency=stale"))
+            if answer := self.site.ask("GET", f"/v1/kv/{COLD[0]}{query}", via=name):
+                self.harm.on_read(f"a read at {name}", COLD[0], answer.body, began_at)

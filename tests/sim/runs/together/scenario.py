@@ -1,0 +1,275 @@
+"""Each seed draws some of `PARTS`, and lets them overlap. The verdict is that of any other seed
+(`../scenario.py`), and of the check of no harm (`harm.py`).
+
+    python -m tests.sim --together --seeds 1-50
+
+An `Aim` names as its faults the parts that a run has.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from itertools import combinations
+from random import Random
+from typing import Any
+from unittest.mock import patch
+
+from msgspec.structs import replace
+
+from kvstore import levels
+from kvstore.base.config.settings import PlacementSettings
+from kvstore.node.features import SUPPORTED
+from kvstore.node.replication.replica import Replica
+from kvstore.types import ShardId, node_of
+from tests.sim.clients.caller import Caller
+from tests.sim.clients.crowd import Stage
+from tests.sim.runs.aim import ANYTHING, Aim
+from tests.sim.runs.cluster_changes import debris
+from tests.sim.runs.scenario import (
+    HEAL_S,
+    SHORT_HISTORY,
+    SHORT_LOGS,
+    START_S,
+    Outcome,
+    Scenario,
+    small_splits,
+)
+from tests.sim.runs.together import conditions, people, work
+from tests.sim.runs.together.harm import COLD, NoHarm
+from tests.sim.runs.together.part import Part
+from tests.sim.runs.together.site import Site
+from tests.sim.stages.splits import unfinished_splits
+from tests.sim.world.bad_blocks import DAMAGED, RIGHT, WRONG, BlockEngines, mark_of, set_mark
+from tests.sim.world.cluster import Process, SimCluster
+from tests.sim.world.kvctl import virtual_kvctl
+from tests.sim.world.large_values import large_above
+from tests.sim.world.threads import sleep
+
+PARTS: dict[str, type[Part]] = {
+    "scrub": work.Scrub,
+    "repair": work.Repair,
+    "conversion": work.Conversion,
+    "compaction": work.Compaction,
+    "expiry": work.Expiry,
+    "move": work.Move,
+    "split": work.Split,
+    "replication": work.Replication,
+    "level": work.Level,
+    "backup": work.Backup,
+    "down": conditions.Down,
+    "full": conditions.Full,
+    "slow": conditions.Slow,
+    "broken_link": conditions.BrokenLink,
+    "damage": conditions.DamagedBlock,
+    "wrong_value": conditions.WrongValue,
+    "http": people.Http,
+    "etcd": people.Etcd,
+    "redis": people.Redis,
+    "queues": people.Queues,
+    "stop": people.Stop,
+    "advice": people.Advice,
+    # Last, because its switchover closes the cluster.
+    "mirror": work.Mirror,
+}
+LOOK_S = 0.25
+"""Two parts overlap if both are at work within one such interval."""
+MEND_S = 90.0
+
+
+class Together(Scenario):
+    """The parts run for twice `fault_s`."""
+
+    def __init__(self, seed: int, *, aim: Aim = ANYTHING, **how: Any) -> None:
+        assert PARTS.keys() >= {*(aim.faults or ())}, f"expected some of {list(PARTS)}"
+        self.drawn = [
+            name
+            for name, part in PARTS.items()
+            if aim.has(name, by_seed=Random(f"{seed}/has {name}").random() < part.share)
+        ]
+        super().__init__(seed, aim=aim._replace(faults=()), **how)
+        self.cluster.maintenance = replace(SHORT_LOGS, free_bytes_min=conditions.FREE_BYTES_MIN)
+        self.append_bytes_max = 1 << 20
+        self.faults.is_healing = True  # so that no start fails
+        self.site = Site(self.cluster, Random(f"{seed}/site"))
+        self.harm = NoHarm(self.site, self.failures)
+        self.parts: dict[str, Any] = {
+            name: part(self.site, self.harm, Random(f"{seed}/{name}")) for name, part in PARTS.items()
+        }
+        self._overlaps = dict.fromkeys(map(" + ".join, combinations(PARTS, 2)), 0)
+        self._running: list[str] = []
+        if self.invariants is not None:
+            self.invariants.is_altered = lambda replica: mark_of(replica, COLD[0]) == WRONG
+
+    def _make_cluster(self) -> SimCluster:
+        rng = self.rng
+        nodes = self.aim.nodes or rng.choice((4, 4, 5) if "move" in self.drawn else (3, 3, 3, 5))
+        history = SHORT_HISTORY if "compaction" in self.drawn else 100_000
+        cluster = SimCluster(self.world, nodes, rng.choice((1, 1, 2)), 3, history)
+        scrub_s = rng.choice((0.0, 8.0)) if "scrub" in self.drawn else 0.0
+        cluster.config = replace(
+            cluster.config,
+            storage=replace(
+                cluster.config.storage,
+                scrub_s=scrub_s,
+                reserve_bytes=1 << 16,
+                free_bytes_min=conditions.FREE_BYTES_MIN,
+            ),
+            placement=PlacementSettings(down_s=2.0, replace_s=rng.choice((8.0, 600.0)), transfer_s=5.0),
+        )
+        cluster.think_s = 3.0
+        level = rng.randrange(levels.STANDBY, SUPPORTED) if "level" in self.drawn else SUPPORTED
+        for machine in cluster.machines.values():
+            machine.engines, machine.supported = partial(BlockEngines, machine.files), level
+        return cluster
+
+    def _make_clients(self, stage: Stage) -> list[Caller]:
+        return []
+
+    def _watch(self, process: Process) -> None:
+        super()._watch(process)
+        self.harm.watch(process)
+        scrub = process.node.scrubber.scrub
+        process.node.scrubber.scrub = lambda *what, **how: self.cluster.count("scrubs") or scrub(*what, **how)
+
+    def outcome(self) -> Outcome:
+        return replace(super().outcome(), overlaps=self._overlaps)
+
+    # ---- the run ---------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        self.world.note(f"parts: {', '.join(self.drawn)}")
+        with (
+            virtual_kvctl(self.world),
+            large_above(work.LARGE_BYTES),
+            small_splits(self.rng),
+            patch("kvstore.node.disk.layouts.REST_S", 0.2),
+            patch("kvstore.store.kv.large_values.MANY_KEYS", work.MANY_KEYS),
+            self.site.cleanup,
+        ):
+            for phase in (self._prepare, self._overlap, self._mend, self._check_outcome, self._finish):
+                if not (self.failures or self.errors):
+                    phase()
+
+    def _prepare(self) -> None:
+        def fill() -> None:
+            puts = [{"op": "put", "key": key, "value": RIGHT.decode()} for key in COLD]
+            while self.site.levels() != {self.cluster.machines["n1"].supported}:
+                sleep(LOOK_S)
+            while not self.cluster.has_all_leaders():
+                sleep(LOOK_S)
+            while not self.site.ask("POST", "/v1/txn", {"then": puts}):
+                sleep(LOOK_S)
+            sleep(2.0)
+            for replica in self.site.replicas():
+                replica.core.compact(min(replica.machine.flush()(), replica.core.durable_commit))
+            for name in self.cluster.node_ids() if "level" in self.drawn else ():
+                self.cluster.machines[name].supported = SUPPORTED
+                self.site.restart(name)
+
+        self.cluster.start_all()
+        self._spawn("the start", fill)
+        self._join(START_S)
+
+    def _overlap(self) -> None:
+        seconds, shard_map = 2 * self.fault_s, self.cluster.shard_map
+        for name in self.drawn:
+            part = self.parts[name]
+            self.faults.count(name)
+            begin_s = part.rng.choice(part.begins) * seconds + part.rng.uniform(0, 1.5)
+            self.world.after(begin_s, self._spawn, name, part.run)
+            if isinstance(part, people.Clients):
+                self.clients += part.gather(self.history)
+        for client in self.clients:
+            client.start()
+        for parent in shard_map.shards:
+            for shard in shard_map.children_of(parent) if "split" in self.drawn else (parent,):
+                self._spawn("a probe", partial(self.harm.probe, self.cluster.key_in(shard, "probe")))
+        for part in self.parts.values():
+            part.is_active()
+        self._look()
+        self.world.run_until(self.world.now + seconds)
+        self.world.run_while(lambda: bool(self.harm.failing), HEAL_S, LOOK_S)
+        self.world.note("the healing begins")
+        self.site.healing.set()
+        self._join(HEAL_S)
+
+    def _look(self) -> None:
+        self.harm.look()
+        if not self.site.healing.is_set():
+            active = [name for name, part in self.parts.items() if part.is_active()]
+            self._overlaps |= dict.fromkeys(map(" + ".join, combinations(active, 2)), 1)
+        self.world.after(LOOK_S, self._look)
+
+    def _mend(self) -> None:
+        """With nothing but `cluster verify` and `doctor`'s advice, the cluster must become whole."""
+
+        def operate() -> None:
+            until = self.world.now + MEND_S
+            sleep(2.0)
+            for client in self.clients:
+                client.is_stopped = True
+            while self._unmended() and self.world.now < until:
+                for shard in sorted({each.shard for each in self._held()} & self.harm.voters.keys()):
+                    if not self.harm.is_repairable(shard):
+                        self._undo_damage(shard)
+                work.verify(self.site, self.harm)
+                self.parts["advice"].follow()
+                sleep(2.0)
+            self.failures += [f"long after the healing, {each}" for each in self._unmended()]
+
+        self._spawn("the repair", operate)
+        self._join(2 * MEND_S)
+        if not self.failures:
+            self._heal()
+            self.world.run_until(self.world.now + 6.0)
+            self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S / 10)
+
+    def _unmended(self) -> list[str]:
+        nodes = {name: each.node for name, each in self.cluster.processes.items()}
+        wanted = max(each.cluster_map.splits.wanted for each in nodes.values())
+        problems = {
+            "a replica is wrong": {RIGHT, WRONG} <= self._marks(COLD[0]),
+            "a replica is damaged": self.harm.has(DAMAGED) or any(each.damage for each in self._held()),
+            "a replica is quarantined": any(each.host.damaged for each in nodes.values()),
+            "the level is not raised": self.site.levels() != {SUPPORTED},
+            "the replication is not reached": self.parts["replication"].is_active(),
+            "a conversion is unfinished": any(each.layouts.conversions for each in nodes.values()),
+        }
+        splits = unfinished_splits(self.cluster, max(wanted, self.cluster.shard_map.count))
+        return [*filter(problems.get, problems), *splits, *debris(self.cluster)]
+
+    def _held(self) -> list[Replica]:
+        halted = (
+            each for process in self.cluster.processes.values() for each in process.node.quarantine.halted()
+        )
+        return [*self.site.replicas(), *halted]
+
+    def _undo_damage(self, shard: ShardId) -> None:
+        """Without a right majority only a backup would help. The run goes on as if the damage had been in the
+        machines' memory, so that all other checks still apply."""
+        for replica in self._held():
+            for key in COLD if replica.shard == shard else ():
+                if mark_of(replica, key) == DAMAGED:
+                    self.world.note(f"shard {shard} has no right majority: {replica.me} becomes readable")
+                    self.cluster.count("excused: no right majority is left")
+                    set_mark(replica, key, RIGHT)
+                    self.site.restart(node_of(replica.me))
+
+    def _marks(self, key: str) -> set[bytes]:
+        return {mark_of(each, key) for each in self.site.replicas(self.cluster.shard_of(key))}
+
+    def _finish(self) -> None:
+        for key in COLD:
+            if self._marks(key) != {RIGHT} and not (key == COLD[0] and self.harm.has_spread):
+                self.harm.fail(f"{key} is lost")
+        self._spawn("a last check", lambda: [self.parts[name].finish() for name in self.drawn])
+        self._join(MEND_S)
+
+    def _spawn(self, name: str, work: Callable[[], object]) -> None:
+        self._running.append(name)
+        self.site.program.spawn(lambda: (work(), self._running.remove(name)))
+
+    def _join(self, seconds: float) -> None:
+        self.world.run_while(lambda: bool(self._running), seconds, LOOK_S)
+        self.errors += [f"{name} does not end" for name in self._running]
