@@ -171,6 +171,24 @@ def against_fitting(voter: ReplicaId, led: LedShard, statuses: Statuses) -> str:
     return f"its rebuild needs {((needed - status.room_bytes) >> 20) + 1} MiB more on {node_of(voter)}'s disk"
 
 
+def against_losing_room(
+    voters: Sequence[NodeId],
+    following: Sequence[NodeId],
+    statuses: Statuses,
+) -> str:
+    """A change of voters must not end writes that work now. Those need a leader with links to a majority that
+    has room, and a full node does not lead."""
+    full = [node for node, status in statuses.items() if "disk_space" in dict(status.troubles)]
+
+    def takes_writes(nodes: Sequence[NodeId]) -> bool:
+        roomy = [node for node in nodes if node in statuses and node not in full]
+        return any(sum(_are_linked(a, b, statuses) for b in roomy) >= majority(len(nodes)) for a in roomy)
+
+    if takes_writes(following) or not takes_writes(voters):
+        return ""
+    return ", ".join(f"{node} {Flaw.FULL}" for node in following if node in full)
+
+
 def against_upgrading(statuses: Statuses) -> str:
     """Replicas may differ through a bug of the new release, and a higher level rules out the rollback."""
     found = (shard for each in statuses.values() for shard in (*each.wrong_tablets, *each.disputed_tablets))
@@ -239,11 +257,8 @@ def against_promoting(found: Verdicts, learner: ReplicaId, live: Container[Repli
     return against_trusting(found, needed, len(needed))
 
 
-def against_lowering(found: Verdicts, staying: Collection[ReplicaId], full: Container[NodeId]) -> str:
+def against_lowering(found: Verdicts, staying: Collection[ReplicaId]) -> str:
     """`staying` are the voters that are left once the replication has been lowered."""
-    roomy = {each for each in found if node_of(each) not in full}
-    if len(roomy) >= majority(len(found)) and len(roomy.intersection(staying)) < majority(len(staying)):
-        return ", ".join(f"{node_of(each)} {Flaw.FULL}" for each in staying if each not in roomy)
     # Fewer than three voters cannot rebuild one of them, so all must be intact.
     if why := against_trusting(found, staying, len(staying) if len(staying) < 3 else majority(len(staying))):
         return why

@@ -147,7 +147,12 @@ class Moves:
         if candidates:
             self._handed_over[replica.shard] = self._host.runtime.now()
             successor = max(
-                candidates, key=lambda voter: (node_of(voter) in desired, core.progress[voter].match)
+                candidates,
+                key=lambda voter: (
+                    node_of(voter) in desired,
+                    not self.is_full(node_of(voter)),
+                    core.progress[voter].match,
+                ),
             )
             log.info(
                 "shard=%d leadership is transferred to %s: this replica leaves", replica.shard, successor
@@ -187,6 +192,9 @@ class Moves:
 
     def is_connected(self, node: NodeId) -> bool:
         return node == self._host.me or self._host.transport.is_connected(node)
+
+    def is_full(self, node: NodeId) -> bool:
+        return node in self._host.full_nodes
 
     def is_live(self, replica: Replica, member: ReplicaId) -> bool:
         if member == replica.me:
@@ -233,8 +241,8 @@ class LeaderView:
     def is_live(self, replica: ReplicaId) -> bool:
         return self._moves.is_live(self._replica, replica)
 
-    def is_damaged(self, replica: ReplicaId) -> bool:
-        return replica in self._replica.damaged_peers
+    def is_flawed(self, replica: ReplicaId) -> bool:
+        return replica in self._replica.damaged_peers or self._moves.is_full(node_of(replica))
 
     def keeps_pace(self, learner: ReplicaId) -> bool:
         learner_state = self._moves.learner_state(self._replica, learner)

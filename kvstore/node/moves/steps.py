@@ -37,8 +37,8 @@ class PeerView(Protocol):
         """Whether the replica's node is connected and has not quarantined the replica."""
         ...
 
-    def is_damaged(self, replica: ReplicaId) -> bool:
-        """Whether the replica is known to be damaged or wrong, although it is in service."""
+    def is_flawed(self, replica: ReplicaId) -> bool:
+        """Whether the replica is in service, but known to be damaged, wrong or on a full disk."""
         ...
 
     def keeps_pace(self, learner: ReplicaId) -> bool: ...
@@ -139,14 +139,14 @@ def _replaced_by(
 def _surplus(
     configuration: Configuration, desired: Sequence[NodeId], view: PeerView
 ) -> tuple[ReplicaId, ...]:
-    """Choose a voter on an undesired node to remove: a dead or damaged one first, the leader last. Returns
+    """Choose a voter on an undesired node to remove: a dead or flawed one first, the leader last. Returns
     an empty tuple if the shard has fewer voters than desired nodes."""
     if len(configuration.voters) < len(desired):
         return ()
     undesired = [voter for voter in configuration.voters if node_of(voter) not in desired]
     return tuple(
         sorted(
-            undesired, key=lambda each: (view.is_live(each), not view.is_damaged(each), each == view.me, each)
+            undesired, key=lambda each: (view.is_live(each), not view.is_flawed(each), each == view.me, each)
         )[:1]
     )
 

@@ -6,7 +6,8 @@ new leader or a restarted node just inspects again.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+import math
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
 from weakref import WeakKeyDictionary
@@ -22,9 +23,10 @@ from kvstore.node.moves.driver import Moves
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.state_hashes import StateHashes
+from kvstore.node.replication.status import Status
 from kvstore.node.scrub.comparison import compare
 from kvstore.node.scrub.exchange import POLL_S, SILENCE, UNASKED_S, ScrubExchange
-from kvstore.types import NodeId, ReplicaId, node_of, shard_name
+from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of, shard_name
 
 RESULT_S: Final = 3.0
 """How long a result allows its caller to go ahead."""
@@ -55,21 +57,25 @@ class Inspections:
         scrubs: ScrubExchange,
         moves: Moves,
         state_hashes: StateHashes,
-        reached: Callable[[], Collection[NodeId]],
+        status: Status,
     ) -> None:
         self._host = host
         self._scrubs = scrubs
         self._moves = moves
         self._state_hashes = state_hashes
-        self._reached = reached
+        self._status = status
+        self._statuses: judgement.Statuses = {}
+        self._statuses_at = -math.inf
         self._latest: WeakKeyDictionary[Replica, dict[str, _Inspection]] = WeakKeyDictionary()
+        self._refused: dict[ShardId, tuple[float, str]] = {}
+        """When and why each shard's change of voters was last refused."""
 
     def problems(self) -> list[str]:
         since = self._host.runtime.now() - RESULT_S
         return [
-            f"shard {shard_name(shard)} keeps its voters, because {each.refusal}"
-            for shard, replica in self._host.replicas.items()
-            if (each := self._latest.get(replica, {}).get(_CHANGE)) and each.refusal and each.asked_at > since
+            f"shard {shard_name(shard)} keeps its voters, because {why}"
+            for shard, (at, why) in self._refused.items()
+            if at > since
         ]
 
     def against_repair(
@@ -90,17 +96,40 @@ class Inspections:
     def against_change(self, replica: Replica, change: Change, desired: Sequence[NodeId]) -> str:
         """On a leader: compare the replicas before a rebuild ends, and before the number of voters falls. A
         move waits for a comparison only if there is a reason for doubt."""
-        if not self._host.features.may_ask_scrubs:
+        voters = replica.core.configuration.voters
+        if not change.voters and {*change.removed}.isdisjoint(voters):
             return ""
         if change.voters:
-            return self._against_promotion(replica, change.voters[0])
-        voters, full = replica.core.configuration.voters, self._host.full_nodes
-        if {*change.removed}.isdisjoint(voters):
+            following = [*(each for each in voters if each not in change.removed), *change.voters]
+        else:
+            following = [each for each in voters if node_of(each) in desired]
+        why = self._against_losing_room(replica, following)
+        if not why and self._host.features.may_ask_scrubs:
+            if change.voters:
+                why = self._against_promotion(replica, change.voters[0])
+            else:
+                why = self._ask(
+                    replica, _CHANGE, voters, lambda found: judgement.against_lowering(found, following)
+                )
+        self._refused.pop(replica.shard, None)
+        if why not in ("", UNDER_WAY):
+            self._refused[replica.shard] = self._host.runtime.now(), why
+        return why
+
+    def _against_losing_room(self, replica: Replica, following: Sequence[ReplicaId]) -> str:
+        host, nodes = self._host, [*map(node_of, following)]
+        if replica.shard == META_SHARD or host.full_nodes.isdisjoint(nodes):  # Then no write is refused.
             return ""
-        staying = [each for each in voters if node_of(each) in desired]
-        return self._ask(
-            replica, _CHANGE, voters, lambda found: judgement.against_lowering(found, staying, full)
+        detach(self._ask_statuses())
+        if host.runtime.now() - self._statuses_at > RESULT_S:
+            return UNDER_WAY
+        return judgement.against_losing_room(
+            [*map(node_of, replica.core.configuration.voters)], nodes, self._statuses
         )
+
+    async def _ask_statuses(self) -> None:
+        self._statuses = await self._status.ask_all()
+        self._statuses_at = self._host.runtime.now()
 
     def _against_promotion(self, replica: Replica, learner: ReplicaId) -> str:
         configuration, live = replica.core.configuration, self.live_voters(replica)
@@ -117,7 +146,7 @@ class Inspections:
 
     def live_voters(self, replica: Replica) -> list[ReplicaId]:
         """The voters whose node answers, and has not quarantined them."""
-        reached, voters = (self._host.me, *self._reached()), replica.core.configuration.voters
+        reached, voters = (self._host.me, *self._status.reached()), replica.core.configuration.voters
         return [each for each in voters if node_of(each) in reached and self._moves.is_live(replica, each)]
 
     def _ask(
@@ -152,7 +181,7 @@ class Inspections:
         runtime, shard, learner = self._host.runtime, replica.shard, this.learner
         began_at, run = runtime.now(), runtime.rng.getrandbits(53)
         members = [*this.voters, *filter(None, [learner])]
-        newest, reached = {node_of(each): each for each in members}, (self._host.me, *self._reached())
+        newest, reached = {node_of(each): each for each in members}, (self._host.me, *self._status.reached())
         asked = [each for node, each in newest.items() if node in reached]
         unasked = {
             each: SILENCE if each in newest.values() else ScrubReply(0, damage="it is being rebuilt")

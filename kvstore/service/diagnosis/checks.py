@@ -292,7 +292,10 @@ def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
     if differing:
         step = "replace the replica that differs from the others: docs/operations/repair.md"
         if any(DISPUTED in each for each in differing):
-            step = "replace no replica: any may be the right one. Start all nodes; docs/operations/repair.md"
+            step = (
+                "replace no replica yet: any may be the right one. If this persists while all nodes run, "
+                "you must decide: docs/operations/repair.md#if-no-majority-agrees"
+            )
         elif any(WRONG in each for each in differing):
             step = "wait: the wrong replica serves nothing, and the check `scrubs` shows its rebuild"
         elif now.cluster.feature_level >= levels.VERIFY:

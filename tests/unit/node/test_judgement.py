@@ -90,21 +90,36 @@ def test_a_new_voter_agrees_with_all_that_can_be_known(
 
 
 @pytest.mark.parametrize(
-    ("voters", "staying", "full", "may"),
+    ("voters", "staying", "may"),
     [
-        ("112", "a", "", True),
-        ("211", "a", "", False),
-        ("1dd", "a", "", False),
-        ("12", "a", "", False),
-        ("1d", "a", "", True),
-        ("1-", "a", "", False),
-        ("1dd11", "abc", "", False),
-        ("111", "a", "a", False),
-        ("111", "a", "abc", True),
+        ("112", "a", True),
+        ("211", "a", False),
+        ("1dd", "a", False),
+        ("12", "a", False),
+        ("1d", "a", True),
+        ("1-", "a", False),
+        ("1dd11", "abc", False),
     ],
 )
-def test_a_lower_replication_keeps_good_copies(voters: str, staying: str, full: str, may: bool) -> None:
-    assert (not judgement.against_lowering(compared(voters), ids(staying), full)) == may
+def test_a_lower_replication_keeps_good_copies(voters: str, staying: str, may: bool) -> None:
+    assert (not judgement.against_lowering(compared(voters), ids(staying))) == may
+
+
+@pytest.mark.parametrize(
+    ("following", "full", "cut", "may"),
+    [
+        ("a", "a", "", False),
+        ("a", "ab", "", True),
+        ("acd", "a", "", True),
+        ("acd", "ad", "", False),
+        ("acd", "a", "cd", False),
+    ],
+)
+def test_new_voters_take_the_writes_that_work_now(following: str, full: str, cut: str, may: bool) -> None:
+    _, statuses = reports(
+        "abcd", **dict.fromkeys(full, FULL), **{node: {"reached": ("a", "b")} for node in cut}
+    )
+    assert (not judgement.against_losing_room("abc", following, statuses)) == may
 
 
 def test_a_conversion_needs_all_live_voters_and_a_majority() -> None:

@@ -241,6 +241,26 @@ def test_an_operator_ends_a_dispute_by_taking_one_tablet_away() -> None:
 
 
 @slow
+def test_a_voter_that_is_too_far_behind_to_settle_a_dispute_waits_for_the_operator() -> None:
+    with rotting() as script:
+        script.kill(N2)
+        script.fill(N1, 3)
+        script.run(1.0)
+        falsify(script, N1)
+        script.verify()
+        script.restart(N2)
+        script.run(5.0)
+        assert holders(script) == [N1]
+        assert "decide" in finding(script, "state hashes").next
+        script.process(N1).node.host.halt(script.replica(N1), "its tablet is gone", is_lost=True)
+        script.run_until(lambda: not script.replica(N3).is_disputed, 70.0, "the end of the dispute")
+        script.run(8.0)
+        assert rebuild(script, N1) == 202
+        script.run(8.0)
+        assert (holders(script), script.verify()) == ([], INTACT)
+
+
+@slow
 def test_a_rebuilt_replica_does_not_give_a_wrong_leader_the_majority() -> None:
     with rotting() as script:
         falsify(script, N1)
@@ -342,6 +362,22 @@ def test_a_node_cannot_stop_if_writes_need_its_disk_but_can_once_they_are_refuse
         set_free(script, N3, almost)
         assert script.put(N1, "zebra", "1").status == 507
         assert all(map(can_stop, (N1, N2, N3)))
+
+
+@slow
+def test_a_move_waits_while_it_would_leave_no_linked_majority_with_room() -> None:
+    with rotting() as script:
+        assert script.join(N4) == 201
+        set_free(script, N2, script.process(N1).node.config.storage.free_bytes_min // 2)
+        script.run(2.0)
+        script.part(N4, N1)
+        script.run(5.0)
+        script.lead(N3)
+        assert script.ask(N3, "POST", "/v1/shards/0/move", b'{"from":"n3","to":"n4"}').status == 202
+        script.run(10.0)
+        assert (script.voters(), script.put(N3, "zebra", "1").status) == (FOUNDERS, 201)
+        script.mend()
+        script.run_until(lambda: "n4/2" in script.voters(), 20.0, "the move")
 
 
 # ---- background work

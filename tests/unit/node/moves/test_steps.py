@@ -29,7 +29,7 @@ class Sees:
     def is_live(self, replica: ReplicaId) -> bool:
         return replica not in self.dead
 
-    def is_damaged(self, replica: ReplicaId) -> bool:
+    def is_flawed(self, replica: ReplicaId) -> bool:
         return False
 
     def keeps_pace(self, learner: ReplicaId) -> bool:

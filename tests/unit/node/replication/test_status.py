@@ -24,6 +24,7 @@ def status_of(node: HostedNode, *, is_hosting: bool) -> Status:
         vitals=lambda: Vitals(None, 0, None),
         round_trips_s=dict,
         penalties=tuple,
+        room_bytes=lambda: None,
         on_leader=ignore,
         on_min_level=ignore,
     )
