@@ -1,12 +1,13 @@
-"""Requests a minute of the gateway beside nginx, and its processor time per request beside another commit.
+"""Requests a minute of the gateway beside nginx, or beside another commit.
 
-    python -m tests.bench.gateway_rate
+    python -m tests.bench.gateway_rate [--against da47dc07]
     python -m tests.bench.gateway_rate --revision 097fbee5
 
 The first runs one and two workers. Requests come in turn from 10,000 clients, whose addresses a trusted proxy
 gives in X-Forwarded-For. Each has a limit that it does not reach. `local` counts in a sliding log in each
 worker (`address_limit`), and `shared` in one in a store of one node, which is asked for every request. nginx
-has no sliding window, and counts by `limit_req`. Load, backend and store share the cores with the proxy.
+has no sliding window, and counts by `limit_req`. Load, backend and store share the cores with the proxy. With
+`--against`, two workers of this tree and of that commit take turns, each with a store of its own tree.
 
 The second sends plain requests, without authentication and limits, to this tree's gateway and to that of the
 commit. Both run at the same time on one core, so that a change of the machine's speed hits both. All write an
@@ -32,12 +33,16 @@ from kvstore.client import Client
 from tests.bench.gateway_compare import run_wrk, wait_until
 from tests.bench.processes import cpu_s
 from tests.support.gateway_process import exchange
-from tests.support.local_cluster import served_cluster
+from tests.support.local_cluster import LocalCluster
+from tests.support.releases import released
 
 ROOT = Path(__file__).parents[2]
 CLIENTS = 10_000
 LIMIT = "1000/minute"
 MARK_PER_MINUTE = 1_000_000
+COUNTINGS = ("local", "shared")
+WARM_UP_S = 4
+"""Opens the connections to backend and store, and creates the counters."""
 
 _CLIENTS_LUA = f"""
 local requests, turn = {{}}, 0
@@ -50,6 +55,9 @@ end
 function request()
   turn = (turn + 1) % {CLIENTS}
   return requests[turn]
+end
+function done(summary, latency)
+  print(summary.requests, summary.duration, latency:percentile(99))
 end
 """
 _NGINX = """
@@ -71,51 +79,97 @@ _PASS_ON = (
 
 def main() -> None:
     parser = argparse.ArgumentParser(description="Requests a minute beside nginx.")
-    parser.add_argument("--seconds", type=int, help="of each run (default: 7, or 2 with --revision)")
+    parser.add_argument("--seconds", type=int, help="of each run (default: 7, or 2 beside a commit)")
     parser.add_argument("--connections", type=int, default=64)
     parser.add_argument("--revision", metavar="COMMIT", help="compare the cost of a plain request instead")
-    parser.add_argument("--rounds", type=int, default=12, help="with --revision")
+    parser.add_argument("--against", metavar="COMMIT", help="compare the rates with those of a commit")
+    parser.add_argument("--rounds", type=int, help="default: 12 with --revision, 5 with --against")
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
         with nginx(directory, 1, _ANSWER, "off", backend=1) as backend:
-            (compare_revision if options.revision else compare_rates)(directory, backend, options)
+            rates = compare_trees if options.against else compare_nginx
+            (compare_revision if options.revision else rates)(directory, backend, options)
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
 
 
-def compare_rates(directory: Path, backend: int, options: argparse.Namespace) -> None:
-    script = directory / "clients.lua"
-    script.write_text(_CLIENTS_LUA)
-
+def compare_nginx(directory: Path, backend: int, options: argparse.Namespace) -> None:
     def per_minute(port: int) -> float:
-        load = f"-c{options.connections}", "-s", str(script), f"http://127.0.0.1:{port}/x"
-        run_wrk("-d1s", *load)  # opens the connections to backend and store
-        output = run_wrk(f"-d{options.seconds or 7}s", *load)
-        return 60 * float(re.search(r"Requests/sec:\s*([\d.]+)", output)[1])
+        load(directory, port, options.connections, WARM_UP_S)
+        return load(directory, port, options.connections, options.seconds or 7)[0]
 
-    with served_cluster(directory / "cluster", nodes=1, shards=1) as cluster:
-        [store] = cluster.client.values()
-        with Client(store) as client:
-            client.fetch("PUT", "/v1/limits/policies/clients", {"by": "ip", "rate": LIMIT})
-        print(f"requests a minute of {CLIENTS:,} clients; the mark is {MARK_PER_MINUTE:,}")
-        for workers in (1, 2):
-            with nginx(directory, workers, _PASS_ON, "access.log", backend) as port:
-                theirs = per_minute(port)
-            print(f"{workers} worker(s)  nginx   {theirs:12,.0f}", flush=True)
-            for name, limit in (("local", f"address_limit: {LIMIT}"), ("shared", f"store: ['{store}']")):
-                more = f"trusted_proxies: [127.0.0.1]\n{limit}"
-                with gateway(directory, ROOT, backend, workers, more) as (port, _):
-                    ours = per_minute(port)
-                if "did not answer" in (directory / f"{port}.err").read_text():
-                    raise SystemExit("void: the gateway counted alone, because the store was late")
-                ratios = f"{ours / theirs:.2f} of nginx, {ours / MARK_PER_MINUTE:.2f} of the mark"
-                print(f"{workers} worker(s)  {name:7} {ours:12,.0f}  {ratios}", flush=True)
+    print(f"requests a minute of {CLIENTS:,} clients; the mark is {MARK_PER_MINUTE:,}")
+    for workers in (1, 2):
+        with nginx(directory, workers, _PASS_ON, "access.log", backend) as port:
+            theirs = per_minute(port)
+        print(f"{workers} worker(s)  nginx   {theirs:12,.0f}", flush=True)
+        for counting in COUNTINGS:
+            with limiting(directory, ROOT, backend, workers, counting) as (port, _):
+                ours = per_minute(port)
+            ratios = f"{ours / theirs:.2f} of nginx, {ours / MARK_PER_MINUTE:.2f} of the mark"
+            print(f"{workers} worker(s)  {counting:7} {ours:12,.0f}  {ratios}", flush=True)
+
+
+def compare_trees(directory: Path, backend: int, options: argparse.Namespace) -> None:
+    trees = {"this tree": ROOT, options.against: tree_of(options.against, directory)}
+    for counting in COUNTINGS:
+        runs: dict[str, list[tuple[float, ...]]] = {name: [] for name in trees}
+        with ExitStack() as stack:
+            running = {
+                name: stack.enter_context(limiting(directory, tree, backend, 2, counting))
+                for name, tree in trees.items()
+            }
+            for port, _ in running.values():
+                load(directory, port, options.connections, WARM_UP_S)
+            for _ in range(options.rounds or 5):
+                for name, (port, pids) in running.items():
+                    before_s = sum(map(cpu_s, pids))
+                    rate, p99_ms, count = load(directory, port, options.connections, options.seconds or 2)
+                    runs[name].append((rate, p99_ms, (sum(map(cpu_s, pids)) - before_s) * 1e6 / count))
+        for name, own in runs.items():
+            rate, p99_ms, cost_us = map(statistics.median, zip(*own, strict=True))
+            print(f"{counting:7} {name:10} {rate:10,.0f} a minute  p99 {p99_ms:5.1f} ms  {cost_us:4.0f} us")
+        ratio = statistics.median(ours[0] / theirs[0] for ours, theirs in zip(*runs.values(), strict=True))
+        print(f"{counting:7} {ratio:.2f} times {options.against}", flush=True)
+
+
+def load(directory: Path, port: int, connections: int, seconds: int) -> tuple[float, float, int]:
+    """Sends the clients' requests. Returns their rate a minute, their p99 in ms, and their number."""
+    (script := directory / "clients.lua").write_text(_CLIENTS_LUA)
+    output = run_wrk(f"-d{seconds}s", f"-c{connections}", "-s", str(script), f"http://127.0.0.1:{port}/x")
+    count, took_us, p99_us = map(int, output.split()[-3:])
+    return count * 60e6 / took_us, p99_us / 1000, count
+
+
+@contextmanager
+def limiting(
+    directory: Path, tree: Path, backend: int, workers: int, counting: str
+) -> Iterator[tuple[int, list[int]]]:
+    """Runs a gateway that limits each client. Yields its port, and the ids of its and the store's processes."""
+    with ExitStack() as stack:
+        limit, pids = f"address_limit: {LIMIT}", []
+        if counting == "shared":
+            cluster = stack.enter_context(LocalCluster(Path(tempfile.mkdtemp(dir=directory)), 1, 1))
+            cluster.python_path = [tree]
+            cluster.start()
+            cluster.wait_until_served(120)
+            with Client(cluster.client["n1"]) as client:
+                client.fetch("PUT", "/v1/limits/policies/clients", {"by": "ip", "rate": LIMIT})
+            limit, pids = f"store: ['{cluster.client['n1']}']", [cluster.pid("n1")]
+        more = f"trusted_proxies: [127.0.0.1]\n{limit}"
+        port, pid = stack.enter_context(gateway(directory, tree, backend, workers, more))
+        children = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=False).stdout
+        yield port, [*pids, pid, *map(int, children.split())]
+        if "did not answer" in (directory / f"{port}.err").read_text():
+            raise SystemExit("void: the gateway counted alone, because the store was late")
+
+
+def tree_of(revision: str, directory: Path) -> Path:
+    return released(revision, Path(tempfile.mkdtemp(dir=directory)))
 
 
 def compare_revision(directory: Path, backend: int, options: argparse.Namespace) -> None:
-    (earlier := directory / "earlier").mkdir()
-    archive = subprocess.check_output(["git", "archive", options.revision, "kvstore"], cwd=ROOT)
-    subprocess.run(["tar", "x"], input=archive, cwd=earlier, check=True)
+    earlier = tree_of(options.revision, directory)
 
     def cost_us(port: int, pid: int, seconds: int) -> float:
         before_s = cpu_s(pid)
@@ -137,7 +191,7 @@ def compare_revision(directory: Path, backend: int, options: argparse.Namespace)
 
         costs_us(1)
         ratios = []
-        for _ in range(options.rounds):
+        for _ in range(options.rounds or 12):
             costs = costs_us(options.seconds or 2)
             ratios.append(costs["this tree"] / costs[options.revision])
             print("  ".join(f"{name} {costs[name]:.1f} us" for name in trees), flush=True)
@@ -166,7 +220,6 @@ def gateway(
         f"backends: {{b: {{urls: ['http://127.0.0.1:{backend}'], concurrent: 1000}}}}\n"
         "routes: [{match: /*, backend: b, auth: none}]\n"
     )
-    # With -m, Python imports from the working directory first.
     command = [sys.executable, "-m", "kvstore.gateway", "--config", str(file)]
     command += ["--workers", str(workers)] if workers > 1 else []
     with started(command, directory, port, admin, cwd=tree) as process:
@@ -180,7 +233,9 @@ def started(
 ) -> Iterator[subprocess.Popen[bytes]]:
     errors = directory / f"{port}.err"
     with (directory / f"{port}.out").open("wb") as out, errors.open("wb") as err:
-        process = subprocess.Popen(command, stdout=out, stderr=err, cwd=cwd)
+        # With -m, Python imports from the working directory first, but a gateway's workers do not.
+        environment = os.environ | {"PYTHONPATH": str(cwd or "")}
+        process = subprocess.Popen(command, stdout=out, stderr=err, cwd=cwd, env=environment)
     try:
         wait_until(lambda: process.poll() is not None or exchange(ready_port, "GET", "/readyz", {})[0] == 200)
         if process.poll() is not None:

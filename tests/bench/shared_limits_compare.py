@@ -116,8 +116,14 @@ def main() -> None:
     parser.add_argument("--at-once", type=int, default=64)
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument(
+        "--shards", type=int, default=4, help="default: what `shards: auto` gives three nodes"
+    )
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory, served_cluster(Path(directory)) as cluster:
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        served_cluster(Path(directory), shards=options.shards) as cluster,
+    ):
         asyncio.run(measure(list(cluster.client.values()), options))
 
 
