@@ -10,6 +10,7 @@ from typing import NamedTuple
 from msgspec import UNSET
 
 from kvstore.base.config import ConfigError
+from kvstore.base.tcp.stages import Stages
 from kvstore.base.tls.certificates import CertificateError
 from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.backends.breaker import Breaker
@@ -50,6 +51,8 @@ class Upstream(NamedTuple):
 class Registry:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
+        self.stages = Stages(loop)
+        """Shared by the connections of callers and to backends."""
         self._targets: dict[_Key, Target] = {}
         self._checks: dict[_Key, HealthCheck] = {}
         self._tls: dict[BackendTlsSettings, BackendTls] = {}
@@ -147,7 +150,7 @@ class Registry:
         # request until the timeout.
         probe_s = min(2 * key.timeout, key.breaker.open)
         breaker = Breaker(key.breaker.failures, key.breaker.open, probe_s)
-        return Target(self._loop, key.origin, breaker, key.path, key.tls)
+        return Target(self._loop, key.origin, breaker, key.path, key.tls, self.stages)
 
 
 def _shedder(earlier: Upstream | None, name: str, limit: int) -> Shedder:

@@ -118,7 +118,11 @@ class Server:
         # Behind a load balancer all callers share one address, so there is no lower limit per address.
         limits = HttpLimits(connections_max=connections, connections_per_address_max=connections)
         self._http = HttpServer(
-            self._gateway.handle, limits, refusal=self._gateway.refusal, takes_uploads=True
+            self._gateway.handle,
+            limits,
+            refusal=self._gateway.refusal,
+            takes_uploads=True,
+            stages=self._parts.registry.stages,
         )
         admin = Admin(
             self.readiness, lambda: self.metrics().exposition(), lambda: document(self._loaded.settings)

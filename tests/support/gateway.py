@@ -147,7 +147,9 @@ async def gateway(
     )
     serving = Gateway(chain, loop.time, lambda call, now_s: calls.append(call), "test")
     limits = HttpLimits(sweep_s=0.02, linger_s=0.3)
-    server = HttpServer(serving.handle, limits, refusal=serving.refusal, takes_uploads=True)
+    server = HttpServer(
+        serving.handle, limits, refusal=serving.refusal, takes_uploads=True, stages=parts.registry.stages
+    )
     await server.start("127.0.0.1", 0)
     parts.registry.check_health()
     try:

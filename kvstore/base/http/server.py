@@ -20,6 +20,7 @@ from kvstore.base.http.known_heads import KnownHeads
 from kvstore.base.http.messages import Headers, Request, Response, reason_of
 from kvstore.base.http.pacer import Pacer
 from kvstore.base.tcp.listener import Listener, ListenerLimits, TlsPort
+from kvstore.base.tcp.stages import Stages
 from kvstore.errors import KvError
 
 log = logging.getLogger("kvstore.http.server")
@@ -76,8 +77,9 @@ class HttpServer(Listener):
         body_limit: Callable[[str, str], tuple[str, int]] | None = None,
         refusal: Callable[[KvError, Headers], Response] | None = None,
         takes_uploads: bool = False,
+        stages: Stages | None = None,
     ) -> None:
-        super().__init__(_consistent(limits or HttpLimits()))
+        super().__init__(_consistent(limits or HttpLimits()), stages)
         self.known_heads = KnownHeads(self.limits.target_bytes_max)
         self.pacer = Pacer()
         self.body_limit = body_limit or (

@@ -22,6 +22,7 @@ import msgspec
 
 from kvstore.base.tcp.acceptor import Acceptor
 from kvstore.base.tcp.connection import Connection
+from kvstore.base.tcp.stages import StagedTransport, Stages
 from kvstore.base.tls.certificates import common_name_of
 from kvstore.base.tls.transport import ServerTransport
 
@@ -64,8 +65,9 @@ class Listener:
     """The base class of a port's server. Each protocol subclasses both `Listener` and `Connection`, and
     implements `_new_connection`."""
 
-    def __init__(self, limits: ListenerLimits) -> None:
+    def __init__(self, limits: ListenerLimits, stages: Stages | None = None) -> None:
         self.limits = limits
+        self._stages = stages
         self.loop: asyncio.AbstractEventLoop = None  # type: ignore[assignment] # set by start
         self.now_s = 0.0
         """The loop time of the last sweep. It is cheap to read, and exact enough for idle times."""
@@ -105,7 +107,8 @@ class Listener:
         self.loop = asyncio.get_running_loop()
 
         def new_protocol() -> asyncio.BaseProtocol:
-            return self._new_connection() if tls is None else self._tls_connection(tls)
+            protocol = self._new_connection() if tls is None else self._tls_connection(tls)
+            return protocol if self._stages is None else StagedTransport(protocol, self._stages)
 
         server = await self.loop.create_server(
             new_protocol,

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Final
 
+from kvstore.base.tcp.stages import StagedTransport, Stages
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.connection import BackendConnection
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
@@ -33,6 +34,7 @@ class Target:
         breaker: Breaker,
         path: str = "",
         tls: BackendTls | None = None,
+        stages: Stages | None = None,
     ) -> None:
         scheme, _, authority = origin.partition("://")
         host, _, port = authority.rpartition(":")
@@ -43,6 +45,7 @@ class Target:
         self.running = 0
         """The number of requests in flight to this URL."""
         self.loop = loop
+        self._stages = stages or Stages(loop)
         self._host, self._port = host.strip("[]"), int(port)
         self._age_s_max = math.inf if _is_address(self._host) else NAME_S
         self._failures = FailureLog(log)
@@ -103,7 +106,7 @@ class Target:
             try:
                 async with asyncio.timeout(timeout_s):
                     await self.loop.create_connection(
-                        lambda: connection,
+                        lambda: StagedTransport(connection, self._stages),
                         self._host,
                         self._port,
                         ssl=None if self._tls is None else self._tls.context,
