@@ -74,6 +74,8 @@ gateway.steps.lookups: UNKNOWN_MAX
 gateway.store: TOKENS_MAX
 gateway.workers.supervisor: PAUSE_S_MIN PAUSE_S_MAX
 server.supervisor: RESTART_S_MIN RESTART_S_MAX
+base.tcp.stages: HELD_BYTES_MAX
+extensions.limits.policies: KNOWN_COUNT_MAX KNOWN_BYTES_MAX
 base.http.known_heads: HEAD_BYTES_MAX COUNT_MAX
 base.http.parser: _BODY_BYTES_MAX
 base.http.single_request: BODY_BYTES_MAX

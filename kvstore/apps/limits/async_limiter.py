@@ -5,14 +5,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from kvstore.apps.contact import ELECTION_S, SILENCE_S
 from kvstore.apps.document_file import FilePath
 from kvstore.apps.limits.base_limiter import BaseLimiter
-from kvstore.apps.limits.shared_limits import Own, RequestKind, WithoutPolicies, check_cost
+from kvstore.apps.limits.shared_limits import Identities, Own, RequestKind, WithoutPolicies, check_cost
 from kvstore.apps.limits.waiting import AsyncQueues
 from kvstore.apps.verdict import Verdict
 from kvstore.client.aio.client import AsyncClient
@@ -24,6 +25,9 @@ from kvstore.reserved import LIMITS
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
+
+_REQUEST_S: Final = ELECTION_S + SILENCE_S
+"""A request with checks has ended after this time, so a check with a longer timeout needs no timer."""
 
 
 class AsyncLimiter(BaseLimiter):
@@ -172,7 +176,39 @@ class AsyncLimiter(BaseLimiter):
             self._prefetch_soon(kind)
         return verdict
 
-    async def _combine(self, check: bytes, limit_s: float) -> Any:
+    def _ask_then(
+        self, identities: Identities, own: Own, done: Callable[[Verdict | Exception], None]
+    ) -> bool:
+        """Finish without a task what `check_here` could not decide: `done` later gets what `check` would
+        return or raise. Returns False and does nothing if the check may need more than one plain request."""
+        limits = self._limits
+        kind = limits.kind_of(identities, own)
+        is_ready = self._has_policies.is_set() and limits.contact.is_healthy
+        if not is_ready or kind.prefetches or self._driver.timeout_s < _REQUEST_S:
+            return False
+        answer = cast("asyncio.Future[Any]", self._coalescer.combine(self._send, kind.encoded(1), ELECTION_S))
+        answer.add_done_callback(partial(self._on_answer, kind, done))
+        return True
+
+    def _on_answer(
+        self, kind: RequestKind, done: Callable[[Verdict | Exception], None], answer: asyncio.Future[Any]
+    ) -> None:
+        try:
+            try:
+                verdict = self._limits.settle(kind, 1, answer.result())
+            except self._check_errors as error:
+                verdict = self._limits.settle_failure(kind, 1, error)
+        except Exception as error:  # noqa: BLE001 - passed on
+            done(error)
+        else:
+            done(verdict)
+
+    def _combine(self, check: bytes, limit_s: float) -> Awaitable[Any]:
+        if limit_s < _REQUEST_S:
+            return self._combine_within(check, limit_s)
+        return self._coalescer.combine(self._send, check, ELECTION_S)
+
+    async def _combine_within(self, check: bytes, limit_s: float) -> Any:
         # Checks with different timeouts may be sent in one request, so each enforces its own timeout.
         async with asyncio.timeout(limit_s):
             return await self._coalescer.combine(self._send, check, ELECTION_S)

@@ -17,7 +17,6 @@ from kvstore.apps.limits.shared_limits import (
 )
 from kvstore.client.clock import claim_s
 from kvstore.client.following import WatchCallbacks
-from kvstore.client.transport import codec
 from kvstore.errors import KvError
 
 if TYPE_CHECKING:
@@ -87,12 +86,10 @@ class BaseLimiter:
             if verdict is not None:
                 return verdict
         try:
-            answer = yield self._combine(codec.pack({**kind.fields, "cost": cost}), limit_s)
+            answer = yield self._combine(kind.encoded(cost), limit_s)
         except self._check_errors as error:
-            if self._limits.contact.is_refusal(error):
-                raise
             with self._lock:
-                return self._limits.decide_in_outage(kind, cost)
+                return self._limits.settle_failure(kind, cost, error)
         with self._lock:
             return self._limits.settle(kind, cost, answer)
 

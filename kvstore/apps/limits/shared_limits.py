@@ -23,6 +23,7 @@ from kvstore.apps.limits.limit_requests import take
 from kvstore.apps.verdict import Verdict
 from kvstore.client import arguments
 from kvstore.client.changes import Change, Resynced
+from kvstore.client.transport import codec
 from kvstore.client.transport.plan import ApiCall
 from kvstore.errors import InvalidArgument, Unavailable
 from kvstore.reserved import LIMITS
@@ -40,6 +41,7 @@ KINDS_MAX: Final = 20_000
 OUTAGE_BYTES_MAX: Final = 16 << 20
 """The memory limit of one policy's local counters, which are used during an outage."""
 
+_ALLOWED: Final = Verdict(True)
 _CLOSED: Final = Verdict(False, ASK_GAP_S, is_outage=True)
 _OWN: Final = ""
 """The key of the local counters of limits that are passed with a check. No policy can have this name."""
@@ -131,7 +133,7 @@ class Prefetch:
 class RequestKind:
     """The cached state for all requests with the same caller, endpoint and tier."""
 
-    __slots__ = ("fields", "last", "matches", "prefetches", "shadows")
+    __slots__ = ("_encoded", "fields", "last", "matches", "prefetches", "shadows")
 
     def __init__(self, fields: dict[str, Any], matches: list[Match], prefetches: list[Prefetch]) -> None:
         self.fields = fields
@@ -140,8 +142,17 @@ class RequestKind:
         self.prefetches = prefetches
         """The allowance for each match. Empty if any matching policy must be checked at the cluster for each
         request."""
-        self.last = Verdict(True)
-        """The cluster's last verdict that allowed such a request."""
+        self.last = _ALLOWED
+        """With `prefetches`, the cluster's last verdict that allowed such a request."""
+        self._encoded = b""
+
+    def encoded(self, cost: int) -> bytes:
+        """The check to send to the cluster."""
+        if cost != 1:
+            return codec.pack({**self.fields, "cost": cost})
+        if not self._encoded:
+            self._encoded = codec.pack({**self.fields, "cost": 1})
+        return self._encoded
 
 
 def copy_of_policies(file: FilePath | None) -> DocumentCopy[Rule]:
@@ -328,8 +339,15 @@ class SharedLimits:
         )
         if not is_allowed:
             return verdict
-        kind.last = Verdict(True, judged=verdicts)
+        if kind.prefetches:
+            kind.last = Verdict(True, judged=verdicts)
         return self._charge_after_outage(kind, cost) or verdict
+
+    def settle_failure(self, kind: RequestKind, cost: int, error: Exception) -> Verdict:
+        """Decide as in an outage. Raises `error` instead if it is the cluster's final answer."""
+        if self.contact.is_refusal(error):
+            raise error
+        return self.decide_in_outage(kind, cost)
 
     def _policy_verdicts(
         self, kind: RequestKind, cost: int, answer: Mapping[str, Any]

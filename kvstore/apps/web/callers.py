@@ -7,6 +7,8 @@ from functools import lru_cache
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import NamedTuple
 
+from kvstore.rules.limits.subject import PLAIN_IPV4
+
 Network = IPv4Network | IPv6Network
 
 
@@ -29,6 +31,8 @@ class Callers:
     def behind(self, peer: Hops, forwarded_for: str) -> Hops:
         """Return the hops from the X-Forwarded-For header of a trusted `peer`. Entries to the left of the
         caller are dropped, because the caller could have forged them."""
+        if PLAIN_IPV4.fullmatch(forwarded_for):  # a single hop is the caller, whether it is trusted or not
+            return Hops(forwarded_for, f"{forwarded_for}, {peer.caller}", True)
         caller, hops = peer.caller, [peer.caller]
         for hop in reversed(forwarded_for.split(",")):
             address = plain_address(hop)

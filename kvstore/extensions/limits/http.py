@@ -200,10 +200,16 @@ def _fields(outcome: Outcome, verdicts: list[PolicyVerdict]) -> dict[str, Any]:
     """Return the `VerdictFields` of one check."""
     tightest, clocks, limits, delay_ms = tightest_of(verdicts), outcome.at_ms, [], 0
     for policy, limit, verdict in verdicts:
-        shown: dict[str, Any] = {"policy": policy, "limit": limit.rate, "remaining": verdict.remaining}
+        shown: dict[str, Any] = {
+            "policy": policy,
+            "limit": limit.rate,
+            "remaining": verdict.remaining,
+            "reset_ms": verdict.reset_ms,
+            "period_ms": limit.period_ms,
+            "revision": limit.revision,
+        }
         if limit.only_counts:
             shown |= {"limit": None, "remaining": None, "count": limit.rate - verdict.remaining}
-        shown |= {"reset_ms": verdict.reset_ms, "period_ms": limit.period_ms, "revision": limit.revision}
         limits.append(shown)
         delay_ms = max(delay_ms, verdict.delay_ms)
     if len(clocks) > 1:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from hashlib import sha256
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+import msgspec
 
 from kvstore.errors import CostTooHigh, InvalidArgument, NotFound
 from kvstore.extensions.limits.requests import CallerFields, OneCheck
@@ -20,12 +22,18 @@ from kvstore.store.counters.ops import COUNTERS_MAX, SUBJECT_BYTES_MAX, Counted
 log = logging.getLogger(__name__)
 
 OWN_LIMITS_MAX: Final = 16
+KNOWN_COUNT_MAX: Final = 20_000
+"""How many counters the cache of matched checks holds. A check without any counts as one."""
+KNOWN_BYTES_MAX: Final = 512
+"""A check whose encoding is longer is not cached."""
 OWN_GROUP: Final = b""
 """The group for the counters of limits that callers pass in their checks. The counters of a group share one
 memory bound. Each stored policy has a group of its own."""
 
+_encode: Final = msgspec.msgpack.Encoder().encode
 
-class Counter(NamedTuple):
+
+class Counter(msgspec.Struct, frozen=True, gc=False):
     name: str
     """The name of the policy, or of the limit that is given in the check."""
     group: bytes
@@ -39,7 +47,7 @@ class Counter(NamedTuple):
         return self.group, self.subject, self.limit.packed
 
 
-class MatchedCheck(NamedTuple):
+class MatchedCheck(msgspec.Struct, frozen=True, gc=False):
     counters: list[Counter]
     cost: int
     shadows: Sequence[Counter] = ()
@@ -57,6 +65,9 @@ class Policies:
         """The number of endpoint patterns in all policies. A policy without patterns counts as one."""
         self._rules: dict[str, Rule] = {}
         """The rules by policy name. Each change replaces the dict, because a thread may be reading it."""
+        self._known: dict[bytes, MatchedCheck] = {}
+        """What `match` returned under the current rules, by the encoded check."""
+        self._known_count = 0
         self._copy = copy
         copy.on_change.append(self._on_change)
 
@@ -65,11 +76,28 @@ class Policies:
         # retry may read it through another node.
         self._rules = dict(sorted(self._copy.active.items()))
         self.pattern_count = sum(len(rule.policy.endpoints) or 1 for rule in self._rules.values())
+        self._known, self._known_count = {}, 0
 
     def rule(self, policy: str) -> Rule:
         if policy not in self._rules:
             raise NotFound(f"there is no policy {policy!r:.80}", policy=policy[:80])
         return self._rules[policy]
+
+    def match_cached(self, check: OneCheck) -> MatchedCheck:
+        """Like `match`, but fast for a check that came before. Call it only on the event loop."""
+        try:
+            encoded = _encode(check)
+        except (OverflowError, RecursionError):  # JSON allows what MessagePack does not
+            return self.match(check)
+        matched = self._known.get(encoded)
+        if matched is None:
+            matched = self.match(check)
+            if len(encoded) <= KNOWN_BYTES_MAX:
+                if self._known_count >= KNOWN_COUNT_MAX:
+                    self._known, self._known_count = {}, 0
+                self._known[encoded] = matched
+                self._known_count += len(matched.counters) + len(matched.shadows) or 1
+        return matched
 
     def match(self, check: OneCheck) -> MatchedCheck:
         """Validate a check and find all its counters. Raises: InvalidArgument, CostTooHigh."""

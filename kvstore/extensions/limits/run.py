@@ -39,6 +39,7 @@ from kvstore.node.replication.routing.parts import Part, ask_by_key
 from kvstore.rules.limits import algorithms
 from kvstore.rules.limits.algorithms import Verdict
 from kvstore.rules.limits.headers import PolicyVerdict, never_passes
+from kvstore.rules.limits.limit import Limit
 from kvstore.service.backend import Backend
 from kvstore.store import commands
 from kvstore.store.counters.apply import newer_limit
@@ -53,6 +54,7 @@ COUNTERS_PER_ROUND: Final = 1024
 """A request with more counters is sent in rounds, so that evaluating it does not block the event loop."""
 ROUND_S: Final = 0.1
 """The longest wait for the previous round, so that a failed shard does not delay the other shards."""
+_ONE_VERDICT_LENGTH: Final = 3 + len(CounterVerdict.__struct_fields__)
 
 Ask = Callable[[Part], Coroutine[Any, Any, None]]
 
@@ -92,15 +94,18 @@ class Outcome:
         self.check = check
         self.is_allowed = True
         self.is_replayed = True
-        self.shards = [shard_map.shard_of(counter.home) for counter in counters]
+        self.shards: list[ShardId] = []
+        self.limits: list[Limit] = []
+        """The limit that each counter was evaluated against. It may come from a newer policy than this node
+        has."""
+        for counter in counters:
+            self.shards.append(shard_map.shard_of(counter.home))
+            self.limits.append(counter.limit)
         self.is_spread = len(counters) > 1 and len(set(self.shards)) > 1
         self.charged_in: tuple[ShardId, ...] = ()
         """For a spread check, the shards that have charged their counters."""
         self.error: BaseException | None = None
         """Why the check has no verdict. A refusal by one shard is a verdict even if other shards failed."""
-        self.limits = [counter.limit for counter in counters]
-        """The limit that each counter was evaluated against. It may come from a newer policy than this node
-        has."""
         self.verdicts: list[Verdict | None] = [None] * len(counters)
         """One for each counter. None if the shard replayed an attempt that was made under other policies."""
         self.at_ms: dict[ShardId, int] = {}
@@ -255,11 +260,14 @@ class Run:
         touches, even if step 1 has refused it, because a retry may skip that step."""
         shard_map = self._backend.router.shard_map
         counts: dict[ShardId, int] = {}
+        known: dict[tuple[ShardId, ...], dict[ShardId, ShardId]] = {}
         runs: dict[ShardId, list[tuple[list[int], list[int]]]] = {}
         for position, outcome in enumerate(self._outcomes):
             if outcome.check.is_refused:
                 continue
-            founders = {shard: shard_map.founder_of(shard) for shard in outcome.shards}
+            shards = tuple(outcome.shards)
+            if (founders := known.get(shards)) is None:
+                founders = known[shards] = {shard: shard_map.founder_of(shard) for shard in shards}
             if outcome.error is None and (outcome.is_allowed or self._was_tried):
                 # Forget the verdict of step 1.
                 outcome.is_allowed, outcome.at_ms = True, {}
@@ -372,6 +380,13 @@ def _take_result(
     went to an ancestor of the shard."""
     if code_of(result) != OK:
         outcome.error = error_of(result)
+        return
+    if len(result) == _ONE_VERDICT_LENGTH and len(outcome.limits) == 1 and result[2] == position:
+        # Fast path for a check with one counter. `Charge.result_of` has the layout.
+        outcome.at_ms[shard] = result[1]
+        verdict = outcome.verdicts[0] = Verdict(*result[3:-1])
+        outcome.limits[0] = limit_of(result[-1])
+        outcome.is_allowed = outcome.is_allowed and verdict.allowed
         return
     if len(result) <= len(CounterVerdict.__struct_fields__):  # Too short to hold a verdict.
         outcome.error = foreign_result()

@@ -92,7 +92,7 @@ class RateLimits:
             await slices.pause()
             try:
                 if count <= COMPARISONS_ON_LOOP:
-                    matched[position] = match(checks[position])
+                    matched[position] = self._policies.match_cached(checks[position])
                 else:
                     matched[position] = await slices.in_thread(partial(match, checks[position]), "checks")
             except InvalidArgument as error:

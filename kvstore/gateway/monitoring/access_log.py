@@ -14,6 +14,7 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
@@ -108,5 +109,10 @@ def _encodable(value: Any) -> Any:
 
 def _line(record: RequestRecord) -> Line:
     wall_s, seconds, request_id, method, path, status = record[:6]
-    ended = datetime.fromtimestamp(wall_s, UTC).isoformat(timespec="milliseconds")
-    return Line(ended, request_id, method, path, status, round(seconds * 1000, 2), *record[6:])
+    ended = _time_text(int(wall_s * 1000))
+    return Line(ended, request_id, method, path, status, round(seconds * 100_000) / 100, *record[6:])
+
+
+@lru_cache(1)
+def _time_text(wall_ms: int) -> str:
+    return datetime.fromtimestamp(wall_ms / 1000, UTC).isoformat(timespec="milliseconds")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Any
 
 from kvstore.apps.limits.limiter import Limiter
@@ -14,7 +14,7 @@ from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
 from kvstore.gateway.store import Store
 from kvstore.rules.limits.limit import Algorithm
 from kvstore.rules.limits.policy import parse_rate
-from kvstore.rules.limits.subject import caller, subject_of
+from kvstore.rules.limits.subject import subject_of_address
 
 
 class AddressLimit:
@@ -27,7 +27,7 @@ class AddressLimit:
 
     def __call__(self, call: GatewayCall) -> None:
         """Raises: LimitReached."""
-        verdict = self._limiter.judge(subject_of("ip", caller(ip=call.address)) or "")
+        verdict = self._limiter.judge(call.address and subject_of_address(call.address))
         if not verdict.allowed:
             after_s = max(1, -(-verdict.retry_after_ms // 1000))
             raise LimitReached("too many requests came from this address", {"Retry-After": str(after_s)})
@@ -63,15 +63,20 @@ class SharedLimits:
             return None
         admitted: Promise[None] = Promise()
         call.on_gone = lambda: admitted.fail(CallerGone("the caller left while its limits were checked"))
-        checking = limiter.check(user=user, key=key, ip=call.address, endpoint=endpoint, tier=tier, own=own)
-        self._store.run(checking).on_done(lambda checked: self._checked(call, checked, admitted))
+        done = partial(self._checked, call, admitted)
+        if not limiter._ask_then((user, key, call.address, endpoint, tier), own, done):
+            check = limiter.check(user=user, key=key, ip=call.address, endpoint=endpoint, tier=tier, own=own)
+            self._store.run(check).on_done(lambda checked: done(checked.error or checked.result()))
         return admitted
 
-    def _checked(self, call: GatewayCall, checked: Promise[Verdict], admitted: Promise[None]) -> None:
+    def _checked(self, call: GatewayCall, admitted: Promise[None], verdict: Verdict | BaseException) -> None:
         if not self._store.limiter.is_in_contact:
             self._store.report("the store did not answer a limit check: each policy applies its on_outage")
+        if isinstance(verdict, BaseException):
+            self._store.report(f"a limit check failed: {verdict}")
+            admitted.fail(verdict)
+            return
         try:
-            verdict = checked.result()
             _admit(call, verdict)
         except Exception as error:  # noqa: BLE001 - passed on in the promise
             admitted.fail(error)

@@ -44,6 +44,8 @@ def headers_of(evaluated: Sequence[PolicyVerdict]) -> dict[str, str]:
 
 def tightest_of(evaluated: Sequence[PolicyVerdict]) -> PolicyVerdict | None:
     """The refusal with the longest wait or, if all policies allow, the verdict with the least remaining."""
+    if len(evaluated) == 1:
+        return None if evaluated[0].limit.only_counts else evaluated[0]
     limiting = [each for each in evaluated if not each.limit.only_counts]
     return min(limiting, key=_slack) if len(limiting) > 1 else limiting[0] if limiting else None
 

@@ -24,6 +24,9 @@ MOUNTED: Final = "? under "
 application mounted at `/api`. No real request target contains this text, and an older node ignores it as a
 query string."""
 _HASHED: Final = re.compile(r"sha256:[0-9a-f]{64}", re.ASCII)
+_OCTET: Final = r"(?:1[0-9][0-9]|2[0-4][0-9]|25[0-5]|[1-9]?[0-9])"
+PLAIN_IPV4: Final = re.compile(r"\.".join([_OCTET] * 4))
+"""An IPv4 address in its canonical form. Matching it is many times as fast as parsing it with `ipaddress`."""
 
 
 class Caller(msgspec.Struct, frozen=True):
@@ -90,6 +93,11 @@ def subject_of(identity: IdentityKind, caller: Caller) -> str | None:
     return None if name is None else named(identity, name)
 
 
+def subject_of_address(text: str) -> str:
+    """The subject under which an IP address is counted, like `ip:203.0.113.7`. Raises: InvalidArgument."""
+    return f"ip:{text if PLAIN_IPV4.fullmatch(text) else _counted_address(parse_address(text))}"
+
+
 def parse_subject(given: Any) -> str:
     """Parses a subject like `user:ann`, or a list of them for a policy that counts by several identities."""
     parts = given if isinstance(given, list) and 0 < len(given) <= len(IDENTITIES) else [given]
@@ -131,6 +139,8 @@ def _sha256(text: str) -> str:
 
 def parse_address(text: str) -> Address:
     """Parses an IP address without a port. Drops a zone, and converts an IPv4-mapped address to IPv4."""
+    if PLAIN_IPV4.fullmatch(text):
+        return IPv4Address(bytes(map(int, text.split("."))))
     try:
         address = ip_address(text.strip().partition("%")[0])
     except ValueError:
