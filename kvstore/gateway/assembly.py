@@ -11,6 +11,7 @@ from msgspec import UNSET
 
 from kvstore.apps.web.callers import Callers, network_of
 from kvstore.gateway import passport
+from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.call import Step
 from kvstore.gateway.chain import Chain
 from kvstore.gateway.registry import Registry, Upstream
@@ -96,7 +97,10 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
     for path, page in settings.pages.items():
         sections = {
             name: PageSection(
-                _through(upstreams[each.backend], parts), each.path, each.required, each.fallback
+                _through(upstreams[each.backend], parts.registry.section_backends.get((path, name)), parts),
+                each.path,
+                each.required,
+                each.fallback,
             )
             for name, each in page.sections.items()
         }
@@ -153,8 +157,10 @@ def _idempotency(route: RouteSettings, parts: Parts) -> Step | None:
     return partial(parts.idempotency, is_per_host=True) if is_per_host else parts.idempotency
 
 
-def _through(upstream: Upstream, parts: Parts) -> list[Step]:
-    return [upstream.shedder, Proxy(upstream.backend, parts.now, upstream.shedder.offer)]
+def _through(upstream: Upstream, own: Backend | None, parts: Parts) -> list[Step]:
+    """The steps of a section. An optional section has its `own` view of the backend."""
+    backend, shedder = upstream
+    return [shedder if own is None else shedder.lend, Proxy(own or backend, parts.now, shedder.offer)]
 
 
 def _to_backend(route: RouteSettings, parts: Parts, cors: CorsSettings | None) -> list[Step]:

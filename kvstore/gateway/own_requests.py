@@ -22,12 +22,13 @@ class _Collector:
     def __init__(self) -> None:
         self.pieces: list[bytes] = []
         self.response: Response | None = None
+        self._bytes = 0
         self.is_open = True
         self.is_cut = False
 
     def answer(self, request: Request, response: Response) -> None:
         self.response = response
-        self.pieces.append(response.body)
+        self.write(response.body)
 
     def open_stream(self, request: Request, response: Response) -> BodyStream:
         self.answer(request, response)
@@ -37,7 +38,8 @@ class _Collector:
 
     def write(self, piece: bytes) -> bool:
         """Stops collecting past `ANSWER_BYTES_MAX`. `fetch` then fails."""
-        if sum(map(len, self.pieces)) <= ANSWER_BYTES_MAX:
+        if self._bytes <= ANSWER_BYTES_MAX:
+            self._bytes += len(piece)
             self.pieces.append(piece)
         return True
 

@@ -41,6 +41,8 @@ class _Key(NamedTuple):
     timeout: Seconds
     health: HealthSettings | None
     tls: BackendTls | None
+    section: tuple[str, ...] = ()
+    """For the target of an optional section: its page, name and path."""
 
 
 class Upstream(NamedTuple):
@@ -60,6 +62,8 @@ class Registry:
         """Each backend with its shedder (the limit on concurrent requests), by backend name."""
         self.stream_upstreams: dict[str, Upstream] = {}
         """The same for routes that set `streams`, by route name. Each has its own shedder."""
+        self.section_backends: dict[tuple[str, str], Backend] = {}
+        """The backend of each optional section, with targets of its own, by page and section."""
         self.route_names: set[str] = set()
         """The patterns of all routes and pages, as they appear in logs and metrics."""
         self.address_limit: AddressLimit | None = None
@@ -84,7 +88,7 @@ class Registry:
         """Start the health checks of new targets. This is separate from `configure`, which is also used for
         dry runs of a configuration."""
         for key, target in self._targets.items():
-            if key.health is not None and key not in self._checks:
+            if key.health is not None and not key.section and key not in self._checks:
                 self._checks[key] = HealthCheck(target, key.health, key.health.timeout or key.timeout)
 
     def refresh_certificates(self) -> None:
@@ -133,9 +137,31 @@ class Registry:
             upstreams[name] = Upstream(
                 Backend(name, of_backend, each.timeout, each.breaker.statuses), shedder
             )
+        targets |= self._configure_sections(wanted, upstreams, {each: key for key, each in targets.items()})
         for key in self._targets.keys() - targets.keys():
             self._retire(key)
         self._targets, self.upstreams = targets, upstreams
+
+    def _configure_sections(
+        self, wanted: Settings, upstreams: dict[str, Upstream], keys: dict[Target, _Key]
+    ) -> dict[_Key, Target]:
+        """Set `section_backends`, and return their targets."""
+        targets: dict[_Key, Target] = {}
+        self.section_backends = {}
+        for path, page in wanted.pages.items():
+            for name, section in page.sections.items():
+                if section.required:
+                    continue
+                shared, own = upstreams[section.backend].backend, []
+                for parent in shared.targets:
+                    key = keys[parent]._replace(section=(path, name, section.path))
+                    kept = targets.get(key) or self._targets.get(key)
+                    targets[key] = kept or parent.for_section(f"section {name} of {path}", _breaker(key))
+                    own.append(targets[key])
+                self.section_backends[path, name] = Backend(
+                    shared.name, own, shared.timeout_s, shared.failing
+                )
+        return targets
 
     def _configure_streams(self, routes: Iterable[RouteSettings]) -> None:
         upstreams: dict[str, Upstream] = {}
@@ -146,11 +172,13 @@ class Registry:
         self.stream_upstreams = upstreams
 
     def _target(self, key: _Key) -> Target:
-        # Cap the probe time: if the probe is a long poll, a recovered backend would otherwise get no other
-        # request until the timeout.
-        probe_s = min(2 * key.timeout, key.breaker.open)
-        breaker = Breaker(key.breaker.failures, key.breaker.open, probe_s)
-        return Target(self._loop, key.origin, breaker, key.path, key.tls, self.stages)
+        return Target(self._loop, key.origin, _breaker(key), key.path, key.tls, self.stages)
+
+
+def _breaker(key: _Key) -> Breaker:
+    # Cap the probe time: if the probe is a long poll, a recovered backend would otherwise get no other
+    # request until the timeout.
+    return Breaker(key.breaker.failures, key.breaker.open, min(2 * key.timeout, key.breaker.open))
 
 
 def _shedder(earlier: Upstream | None, name: str, limit: int) -> Shedder:

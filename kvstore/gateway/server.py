@@ -277,7 +277,7 @@ class Server:
             warnings.append(f"the configuration was not reloaded: {self._config_problem}")
         for target in self._parts.registry.targets:
             if not target.breaker.is_closed:
-                warnings.append(f"{target.url} has failed too often and gets no requests")
+                warnings.append(f"{target.name} has failed too often and gets no requests")
         if self._parts.limits is not None and not self._parts.limits.knows_policies:
             is_open = self._started_with.without_policies == "open"
             effect = "shared rate limits are not enforced" if is_open else "requests are refused"

@@ -40,15 +40,15 @@ class Backend:
         circuit breaker allows a request. Ties go round-robin. A target in `tried` is chosen only as a last
         resort. Raises: CircuitOpen."""
         targets = self._rotation
-        if len(targets) == 1 and targets[0].breaker.is_closed:
+        if len(targets) == 1 and targets[0].breaker.is_closed and targets[0].parent is None:
             return targets[0]
         chosen, least = None, math.inf
         for number, target in enumerate(targets):
             load = target.running + (_TRIED_LOAD if target in tried else 0)
-            if load < least and not target.breaker.wait_s(now_s):
+            if load < least and not target.wait_s(now_s):
                 chosen, least = number, load
         if chosen is None:
-            wait_s = min(target.breaker.wait_s(now_s) for target in targets)
+            wait_s = min(target.wait_s(now_s) for target in targets)
             raise CircuitOpen(f"backend {self.name!r} has failed too often", retry_after=wait_s)
         self._rotation = targets[chosen + 1 :] + targets[: chosen + 1]
         return targets[chosen]

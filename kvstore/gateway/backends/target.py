@@ -25,7 +25,9 @@ log = logging.getLogger(__name__)
 
 class Target:
     """`origin` is `http://host:port` or `https://host:port`. With https, the server's host name is verified.
-    `path` is put before the path of each request, and has no final slash."""
+    `path` is put before the path of each request, and has no final slash.
+
+    An optional section of a page has a target of its own for each URL, made by `for_section`."""
 
     def __init__(
         self,
@@ -40,6 +42,9 @@ class Target:
         host, _, port = authority.rpartition(":")
         self.origin, self.path, self.url = origin, path, origin + path
         self.breaker = breaker
+        self.parent: Target | None = None
+        """For a section's target, the target that all other requests to the URL use."""
+        self.name = self.url
         is_default = port == ("443" if scheme == "https" else "80")
         self.host_line = f"Host: {host if is_default else authority}\r\n"
         self.running = 0
@@ -55,25 +60,42 @@ class Target:
         self._openings: set[asyncio.Task[None]] = set()
         self._is_closed = False
 
+    def for_section(self, section: str, breaker: Breaker) -> Target:
+        """Return a target with its own breaker, idle connections and log throttle. It obeys this target's
+        breaker too, but never takes its probe, and tells it only of successes and of failures to connect."""
+        own = Target(self.loop, self.origin, breaker, self.path, self._tls, self._stages)
+        own.parent, own.name, own._connections = self, f"{self.url} for {section}", self._connections
+        return own
+
     @property
     def connection_count(self) -> int:
+        """The open connections to the URL, those of sections included."""
         return len(self._connections)
+
+    def wait_s(self, now_s: float) -> float:
+        """Seconds until the breakers allow a request, or 0 if they do now."""
+        wait_s = self.breaker.wait_s(now_s)
+        return wait_s if self.parent is None else max(wait_s, self.parent.wait_s(now_s))
 
     def succeed(self, now_s: float) -> None:
         """Report a success to the breaker."""
         was_closed = self.breaker.is_closed
         self.breaker.succeed(now_s)
         if self.breaker.is_closed and not was_closed:
-            log.info("%s answers again: its breaker is closed", self.url)
+            log.info("%s answers again: its breaker is closed", self.name)
+        if self.parent is not None:
+            self.parent.succeed(now_s)
 
-    def fail(self, now_s: float, what: str) -> None:
+    def fail(self, now_s: float, what: str, *, is_sent: bool = True) -> None:
         """Report a failure to the breaker and the log."""
+        if self.parent is not None and not is_sent:
+            self.parent.fail(now_s, what)
         was_closed = self.breaker.is_closed
         self.breaker.fail(now_s)
         if was_closed and not self.breaker.is_closed:
             log.error(
                 "the breaker of %s is open after %d failures in a row; the last was %s",
-                self.url,
+                self.name,
                 self.breaker.failures,
                 what,
             )
@@ -82,7 +104,7 @@ class Target:
 
     def report(self, now_s: float, what: str) -> None:
         """Report a failure to the log only."""
-        self._failures.write(now_s, f"{self.url} failed {what}")
+        self._failures.write(now_s, f"{self.name} failed {what}")
 
     def idle_connection(self) -> BackendConnection | None:
         """Take the most recently used idle connection, so that surplus connections time out and close."""

@@ -7,7 +7,8 @@ from typing import Final
 
 from kvstore import __version__
 from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
-from kvstore.base.runtime.metrics import Metrics
+from kvstore.base.runtime.metrics import Metrics, Number
+from kvstore.gateway.backends.target import Target
 from kvstore.gateway.monitoring.journal import RequestRecord
 from kvstore.gateway.registry import Registry
 
@@ -31,7 +32,11 @@ class GatewayMetrics(Metrics):
         backend, url = ("backend",), ("backend", "url")
         self.running = self.gauge("kvgateway_backend_requests", "Requests in flight at the backend.", backend)
         self.shed = self.counter("kvgateway_backend_shed_total", "Requests shed for lack of a slot.", backend)
-        self.open = self.gauge("kvgateway_backend_open", "1 while the breaker is open.", url)
+        self.open = self.gauge(
+            "kvgateway_backend_open",
+            "1 while the breaker is open. Only an optional section's breaker has `page` and `section`.",
+            (*url, "page", "section"),
+        )
         self.links = self.gauge("kvgateway_backend_connections", "Open connections to the URL.", url)
         self.connections = self.gauge("kvgateway_http_connections", "Open connections of callers.")
         self.dropped = self.counter(
@@ -67,11 +72,19 @@ class GatewayMetrics(Metrics):
             self.running.of(backend.name).value += shedder.running
             self.shed.of(backend.name).value += shedder.shed_count
             for target in backend.targets:
-                self.open.of(backend.name, target.url).value = not target.breaker.is_closed
+                self._show_breaker(backend.name, target)
                 self.links.of(backend.name, target.url).value = target.connection_count
+        for section, backend in registry.section_backends.items():
+            for target in backend.targets:
+                self._show_breaker(backend.name, target, *section)
         for cells in (self.requests.cells, self.seconds.cells):
             for labels in [each for each in cells if each[0] and each[0] not in registry.route_names]:
                 del cells[labels]
+
+    def _show_breaker(self, backend: str, target: Target, *section: str) -> None:
+        cell = Number()
+        cell.value = not target.breaker.is_closed
+        self.open.show(cell, backend, target.url, *section)  # labels without a value are left out
 
 
 class WorkerMetrics(Metrics):

@@ -21,7 +21,7 @@ from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
 from kvstore.gateway.call import GatewayCall, Step
 from kvstore.gateway.failure_log import FailureLog
 from kvstore.gateway.own_requests import fetch
-from kvstore.gateway.problems import CallerGone
+from kvstore.gateway.problems import CallerGone, Shed
 from kvstore.gateway.steps.section_paths import PageParameters, filled, placeholders_of
 
 PAGE_ONLY_HEADERS: Final = frozenset(
@@ -58,6 +58,8 @@ class PageComposer:
         call_later: Callable[[float, Callable[[], None]], Timer],
     ) -> None:
         self._sections = sections
+        self._starts = sorted(enumerate(sections), key=lambda each: not sections[each[1]].is_required)
+        """The sections' numbers and names. Required ones start first, so that they get the last slots."""
         self._paths = {name: section.path for name, section in sections.items()}
         used = {name for path in self._paths.values() for name in placeholders_of(path)}
         self._parameters = parameters if used & parameters.names else None
@@ -108,6 +110,15 @@ class PageComposer:
                 timer.cancel()
                 done.resolve({each: found[each] for each in self._sections})
 
+        def on_end(name: str, promise: Promise[bytes]) -> None:
+            if not running[name].is_displaced:
+                settle(name, promise)
+                return
+            shed: Promise[bytes] = Promise()
+            shed.fail(Shed("a required request needed its slot"))
+            # Answering the page now could start its caller's next request, which would take the slot.
+            self._call_later(0, partial(settle, name, shed))
+
         def time_out() -> None:
             late: Promise[bytes] = Promise()
             late.fail(BackendTimeout(f"it missed the page's budget of {self._budget_s:g} s", is_sent=True))
@@ -126,10 +137,10 @@ class PageComposer:
             partial(pass_on, GatewayCall.half_close),
         )
         fields = call.fields + _ACCEPT
-        for number, (name, section) in enumerate(self._sections.items()):
-            section_id = f"{call.id}.{number}"
+        for number, name in self._starts:
+            section, section_id = self._sections[name], f"{call.id}.{number}"
             running[name], promise = fetch(section.steps, paths[name], fields, section_id, began_s)
-            promise.on_done(partial(settle, name))
+            promise.on_done(partial(on_end, name))
         return done
 
 

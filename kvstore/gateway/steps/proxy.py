@@ -155,7 +155,8 @@ class _Relay:
             call.is_sent = True
         if failure is None:
             # Skip `succeed` in the usual case, in which the breaker has no failures to reset.
-            if not self._is_reported and (target.breaker.failures or not target.breaker.is_closed):
+            breaker = target.breaker
+            if not self._is_reported and (breaker.failures or not breaker.is_closed or target.parent):
                 target.succeed(self._proxy.now())
             self.done.resolve(None)
             return
@@ -221,7 +222,7 @@ class _Relay:
         target, now_s = self._target, self._proxy.now()
         if isinstance(failure, BackendFailure):
             if not (self._is_reported or is_stale or self._is_excused(failure)):
-                target.fail(now_s, self._described(failure.detail))
+                target.fail(now_s, self._described(failure.detail), is_sent=failure.is_sent)
                 return
             if not (is_stale and self._may_repeat(failure, is_stale)):
                 target.report(now_s, self._described(failure.detail))

@@ -10,7 +10,7 @@ class Shedder:
     """Has `limit` slots, one per running request. There is no queue: a request that finds no slot gets a
     503."""
 
-    __slots__ = ("_offered", "limit", "name", "running", "shed_count")
+    __slots__ = ("_borrowers", "_late", "_offered", "limit", "name", "running", "shed_count")
 
     def __init__(self, name: str, limit: int) -> None:
         self.limit = limit
@@ -18,26 +18,55 @@ class Shedder:
         self.running = 0
         self.shed_count = 0
         self._offered: dict[GatewayCall, None] = {}
+        self._late: dict[GatewayCall, None] = {}
+        """Sections whose page has been answered without them."""
+        self._borrowers: dict[GatewayCall, None] = {}
 
     def acquire(self) -> None:
-        """Take a slot, if necessary by aborting a request that was passed to `offer`. Raises: Shed."""
-        while self.running >= self.limit and self._offered:
+        """Take a slot, if necessary by aborting a request that was passed to `offer` or `lend`.
+
+        Raises: Shed."""
+        while self.running >= self.limit:
             # Abort the newest, so that the oldest can time out and count as a failure for the circuit
-            # breaker.
-            self._offered.popitem()[0].leave()
-        if self.running >= self.limit:
-            self.shed_count += 1
-            raise Shed(f"{self.name} has {self.limit} concurrent requests, which is its limit", retry_after=1)
+            # breaker. A caller that has half-closed may still be reading, so it comes last.
+            if self._late:
+                self._late.popitem()[0].leave()
+            elif self._borrowers:
+                self.shed_count += 1
+                call = self._borrowers.popitem()[0]
+                call.is_displaced = True
+                call.leave()
+            elif self._offered:
+                self._offered.popitem()[0].leave()
+            else:
+                raise self._shed()
         self.running += 1
+
+    def lend(self, call: GatewayCall) -> None:
+        """Give an optional section a slot until another request needs it. Raises: Shed."""
+        while self.running >= self.limit:
+            if not self._late:
+                raise self._shed()
+            self._late.popitem()[0].leave()
+        self(call)
+        _list_until_end(call, self._borrowers)
 
     def release(self) -> None:
         self.running -= 1
 
     def offer(self, call: GatewayCall) -> None:
         """Mark a call whose caller has probably left, to be aborted when another call needs its slot."""
-        self._offered[call] = None
-        call.at_end(lambda: self._offered.pop(call, None))
+        _list_until_end(call, self._late if call.is_late else self._offered)
 
     def __call__(self, call: GatewayCall) -> None:
         self.acquire()
         call.at_end(self.release)
+
+    def _shed(self) -> Shed:
+        self.shed_count += 1
+        return Shed(f"{self.name} has {self.limit} concurrent requests, which is its limit", retry_after=1)
+
+
+def _list_until_end(call: GatewayCall, calls: dict[GatewayCall, None]) -> None:
+    calls[call] = None
+    call.at_end(lambda: calls.pop(call, None))
