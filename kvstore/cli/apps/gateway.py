@@ -21,7 +21,7 @@ from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.keys.kv import value_of
 from kvstore.cli.security.access import print_secret
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, KvError
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -70,8 +70,9 @@ def create(
     """
     with settings.client() as client:
         secret, record = new_token(client, routes or ("/*",), rate, expires, name, tier)
-    print_secret(settings, secret)
-    settings.hint(f"token {record.id}: its secret is not shown again")
+        print_secret(settings, secret)
+        settings.hint(f"token {record.id}: its secret is not shown again")
+        _warn_of_unknown_tiers(client, [record])
 
 
 def new_token(
@@ -223,6 +224,7 @@ def import_(settings: Settings, file: str) -> None:
     records = _records(found, file)
     with settings.client() as client:
         _write(client, records)
+        _warn_of_unknown_tiers(client, [record for record, _ in records])
     settings.hint(f"{len(records)} tokens written")
 
 
@@ -302,6 +304,21 @@ def _write(client: Client, records: Iterable[tuple[Record, str | None]]) -> None
         if name is not None:  # write the name first, so that a failure leaves no token without it
             client.put(token_names.key_of(record.key), name)
         client.put(record.key, msgspec.json.encode(record), content_type="application/json")
+
+
+def _warn_of_unknown_tiers(client: Client, records: Iterable[Record]) -> None:
+    tiers = {record.tier for record in records if record.tier}
+    if not tiers:
+        return
+    try:
+        policies = client.fetch("GET", "/v1/limits/policies")["policies"]
+    except KvError:
+        return  # the tokens are written, which needs no grant to read policies
+    selectors = {each for policy in policies.values() for each in policy.get("rates", ())}
+    known = sorted(each.removeprefix("tier:") for each in selectors if each.startswith("tier:"))
+    hint = f"; they name {', '.join(known):.200}" if known else ""
+    for tier in sorted(tiers.difference(known)):
+        output.warn(f"the policies have no rate for the tier {tier!r}, so it gets the general rates{hint}")
 
 
 def _fields(value: bytes) -> dict[str, Any]:

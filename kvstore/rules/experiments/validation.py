@@ -18,7 +18,16 @@ from kvstore.rules.experiments.targeting import AFFIXES, OPERATORS, ORDERS, VERS
 
 _PERCENT: Final = BUCKETS // 100
 _LIKE_A_NUMBER: Final = re.compile(r"[-+]?[$€£]? ?\d[\d,.' ]*([eE][-+]?\d+| ?[%kKM€])?")
-_LIKE_A_DATE: Final = re.compile(r"\d\d?[-./ ](\d\d?|[A-Za-z]{3,9})[-./ ]\d{4}|[A-Za-z]{3,9} \d\d?,? \d{4}")
+_LIKE_A_DATE: Final = re.compile(
+    r"(?!\d{4}-\d\d-\d\d)"
+    r"(\d\d?[-./ ](\d\d?|[A-Za-z]{3,9})[-./ ]\d{4}|[A-Za-z]{3,9} \d\d?,? \d{4}|\d\d?/\d\d?/\d\d"
+    r"|(19|20)\d\d[-./ ](\d\d?|[A-Za-z]{3,9})[-./ ]\d\d?)"
+    r"(,?[T ]\d\d?:\d\d.*)?"
+)
+"""A date, perhaps with a time, in another spelling than 2027-01-31."""
+_LIKE_A_VERSION: Final = re.compile(r"\d{4}\.\d+\.\d+")
+_CURLY_QUOTES: Final = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
+_EQUALITIES: Final = ("eq", "ne", "in", "not_in")
 
 
 def validate_definition(definition: Definition, at: str = "") -> None:
@@ -45,7 +54,15 @@ def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
     for number, rule in enumerate(definition.rules):
         for attribute, operator, wanted in rule:
             where = f"{at}{_place_of(definition, number)}.{attribute}.{operator}"
-            if wanted == "" and operator in (*AFFIXES, "contains"):
+            values = wanted if isinstance(wanted, list) else [wanted]
+            texts = [each for each in values if isinstance(each, str)]
+            if quoted := next(filter(_is_in_curly_quotes, texts), None):
+                problem = f": the curly quotes of {shown(quoted)} are part of the text"
+                yield str(field_error(where, f"{problem}: write straight quotes, or none"))
+            elif operator in _EQUALITIES and (day := next(filter(_is_misspelt_date, texts), None)):
+                problem = f": {shown(day)} is text, which no date equals"
+                yield str(field_error(where, f"{problem}: write it like 2027-01-31"))
+            elif wanted == "" and operator in (*AFFIXES, "contains"):
                 yield str(field_error(where, " is empty, so every text meets it"))
             elif operator in ORDERS and _LIKE_A_DATE.fullmatch(str(wanted)):
                 yield str(
@@ -56,6 +73,14 @@ def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
             ):
                 problem = f": {shown(wanted)} is text, which no number is compared with"
                 yield str(field_error(where, f"{problem}: write a number like 1200 or 1200.5"))
+
+
+def _is_in_curly_quotes(text: str) -> bool:
+    return len(text) > 1 and text.startswith(_CURLY_QUOTES) and text.endswith((*_CURLY_QUOTES, '"', "'"))
+
+
+def _is_misspelt_date(text: str) -> bool:
+    return bool(_LIKE_A_DATE.fullmatch(text)) and not _LIKE_A_VERSION.fullmatch(text)
 
 
 def _is_like_a_number(wanted: Any) -> bool:

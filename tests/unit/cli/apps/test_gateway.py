@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from kvstore.gateway.tokens import PREFIX, hash_of, parse_record
-from tests.support.live_cluster import Answer, LiveCluster
+from tests.support.live_cluster import Answer, LiveCluster, problem
 from tests.support.status import CLUSTER
 from tests.unit.cli.conftest import Run
 
@@ -140,3 +140,19 @@ def test_a_tier_is_stored_and_listed(run: Run) -> None:
 def test_a_short_key_is_imported_with_a_warning_that_does_not_show_it(run: Run) -> None:
     done = run("gateway", "token", "import", "-", stdin=b'{"api_key":"xxx-xxx-xxx","allowed_routes":["/*"]}')
     assert (done.exit_code, "fewer than 16" in done.stderr, "xxx" in done.stderr) == (0, True, False)
+
+
+def test_a_tier_that_no_policy_names_gets_a_warning(run: Run, cluster: LiveCluster) -> None:
+    cluster.put_policy("plans", {"by": "key", "rate": "9/minute", "rates": {"tier:free": "3/day"}})
+    assert "warning" not in run("gateway", "token", "create", "--tier", "free").stderr
+    made = run("gateway", "token", "create", "--tier", "Free")
+    assert (made.exit_code, len(made.stdout.split())) == (0, 1)
+    assert "tier 'Free', so it gets the general rates; they name free\n" in made.stderr
+    listed = run("gateway", "token", "ls", "-o", "json").stdout.encode()
+    assert "tier 'Free'" in run("gateway", "token", "import", "-", stdin=listed).stderr
+
+
+def test_a_token_with_a_tier_needs_no_grant_to_read_policies(run: Run, cluster: LiveCluster) -> None:
+    cluster.before = lambda seen: problem(403, "denied") if "policies" in seen.target else None
+    made = run("gateway", "token", "create", "--tier", "free")
+    assert (made.exit_code, "warning" in made.stderr, len(cluster.keys)) == (0, False, 1)

@@ -73,6 +73,10 @@ def test_a_rule_that_cannot_work_is_refused_by_name(target, field):
         *(({"ge": text}, 0) for text in (1200, "01067", "2027-01-31", "12:30", "m")),
         ({"ne": "1,200", "ends_with": ""}, 2),
         ({"eq": "1.2.3"}, 0),
+        *(({"lt": text}, 1) for text in ("2027/01/31", "2027-1-5", "2027-01-5 10:00", "1/31/27")),
+        *(({"eq": text}, 0) for text in ("2027.1.5", "2027-01-31 10:00", "\u2019s-Gravenhage")),
+        ({"ne": "2027/01/31", "not_in": [7, "31.01.2027", "1.2.2027"]}, 2),
+        ({"ne": "\u201cfree\u201d", "in": ["a", "\u2018b\u2019"], "starts_with": "\u201ec\u201c"}, 3),
     ],
 )
 def test_text_that_looks_like_a_number_or_a_date_is_a_likely_mistake(conditions, count):
