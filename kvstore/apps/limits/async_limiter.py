@@ -8,16 +8,16 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.apps.contact import ELECTION_S, SILENCE_S
 from kvstore.apps.document_file import FilePath
 from kvstore.apps.limits.base_limiter import BaseLimiter
+from kvstore.apps.limits.check_coalescer import CheckCoalescer
 from kvstore.apps.limits.shared_limits import Identities, Own, RequestKind, WithoutPolicies, check_cost
 from kvstore.apps.limits.waiting import AsyncQueues
 from kvstore.apps.verdict import Verdict
 from kvstore.client.aio.client import AsyncClient
-from kvstore.client.aio.coalesce import Coalescer
 from kvstore.client.following import AsyncBackgroundWatch
 from kvstore.client.steps import run_async
 from kvstore.errors import KvError
@@ -55,12 +55,13 @@ class AsyncLimiter(BaseLimiter):
     ) -> None:
         if not isinstance(kv, AsyncClient):
             raise TypeError(f"expected an AsyncClient, not {type(kv).__name__}")
+        self._coalescer = CheckCoalescer(kv._driver)
         super().__init__(kv._driver, file, without_policies)
-        self._coalescer = Coalescer(kv._driver)
         self._following = AsyncBackgroundWatch(kv, self._callbacks, prefix=LIMITS, snapshot=True)
 
     def _forked(self) -> None:
         super()._forked()
+        self._coalescer.forget_funnel()
         self._has_policies: asyncio.Event = asyncio.Event()
         self._queues = AsyncQueues()
         self._tasks = set[asyncio.Task[None]]()
@@ -186,7 +187,7 @@ class AsyncLimiter(BaseLimiter):
         is_ready = self._has_policies.is_set() and limits.contact.is_healthy
         if not is_ready or kind.prefetches or self._driver.timeout_s < _REQUEST_S:
             return False
-        answer = cast("asyncio.Future[Any]", self._coalescer.combine(self._send, kind.encoded(1), ELECTION_S))
+        answer = self._coalescer.combine(self._send, kind.encoded(1), ELECTION_S)
         answer.add_done_callback(partial(self._on_answer, kind, done))
         return True
 

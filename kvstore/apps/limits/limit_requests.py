@@ -89,7 +89,7 @@ class _Checks:
         if earlier is not None:
             later = [new if is_unsettled(old) else old for old, new in zip(earlier, later, strict=True)]
         for number, outcome in enumerate(later):
-            if not is_unsettled(outcome):
+            if type(outcome) is dict or not is_unsettled(outcome):
                 self._on_outcome(number, outcome)
         return later
 

@@ -118,6 +118,8 @@ class Outcome:
 
     @property
     def policy_verdicts(self) -> list[PolicyVerdict]:
+        if len(self.verdicts) == 1 and (only := self.verdicts[0]) is not None:
+            return [PolicyVerdict(self.check.counters[0].name, self.limits[0], only)]
         return [
             PolicyVerdict(counter.name, limit, verdict)
             for counter, limit, verdict in zip(self.check.counters, self.limits, self.verdicts, strict=True)

@@ -98,7 +98,10 @@ class RateLimits:
             except InvalidArgument as error:
                 errors[position] = error
             counter_count += len(matched[position].counters)
-            self._guard.check_count("the request", "check_counters_max", counter_count, "counters or more")
+            if counter_count > self._backend.limits.check_counters_max:
+                self._guard.check_count(
+                    "the request", "check_counters_max", counter_count, "counters or more"
+                )
         outcomes = await self._charge(context, matched, is_retry, deadline)
         for position, refusal in errors.items():
             outcomes[position].error = refusal
@@ -185,7 +188,8 @@ class RateLimits:
         if sender.endpoint is not None and len(sender.endpoint) > ENDPOINT_CHARS:
             # The added constant stands for the work of making the endpoint canonical.
             count = (count + ENDPOINT_CHARS) * -(-len(sender.endpoint) // ENDPOINT_CHARS)
-        self._check_comparisons(count)
+        if count > self._backend.limits.check_patterns_max:
+            self._check_comparisons(count)
         return count
 
     def _check_comparisons(self, count: int) -> None:

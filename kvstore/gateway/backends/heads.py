@@ -7,6 +7,7 @@ lines and control characters, some of which aiohttp's parser accepts.
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Final
 
 import msgspec
@@ -32,6 +33,7 @@ _DATE: Final = b"date"
 _KINDS: Final[dict[bytes, bytes]] = {}
 """Caches `_kind_of` by header name, because backends send the same names again and again."""
 _KINDS_MAX: Final = 1000
+_CACHED_BYTES: Final = 1024
 
 
 class AnswerHead(msgspec.Struct, frozen=True, gc=False):
@@ -51,6 +53,11 @@ class AnswerHead(msgspec.Struct, frozen=True, gc=False):
 
 def read_head(data: bytes) -> AnswerHead | None:
     """Parse the head at the start of `data`, or return None if it is incomplete. Raises: InvalidArgument."""
+    end = data.find(b"\r\n\r\n", 0, _CACHED_BYTES)
+    return _parse(data) if end < 0 else _parse_cached(data[: end + 4])
+
+
+def _parse(data: bytes) -> AnswerHead | None:
     match = _HEAD.match(data)
     if match is None:
         if b"\n\r\n" in data or b"\n\n" in data or not b"HTTP/1.".startswith(data[:7]):
@@ -95,6 +102,10 @@ def read_head(data: bytes) -> AnswerHead | None:
         is_last,
         is_dated,
     )
+
+
+_parse_cached: Final = lru_cache(256)(_parse)
+"""Within one second, the heads of a busy backend often differ only in their length."""
 
 
 def _kind_of(name: bytes) -> bytes:

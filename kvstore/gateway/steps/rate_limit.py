@@ -73,7 +73,7 @@ class SharedLimits:
         if not self._store.limiter.is_in_contact:
             self._store.report("the store did not answer a limit check: each policy applies its on_outage")
         if isinstance(verdict, BaseException):
-            self._store.report(f"a limit check failed: {verdict}")
+            self._store.report(f"a request to the store failed: {verdict}")
             admitted.fail(verdict)
             return
         try:

@@ -28,5 +28,5 @@ def next_traceparent(received: str | None, getrandbits: Callable[[int], int]) ->
 
 def _new_trace(getrandbits: Callable[[int], int]) -> str:
     """Sets the sampled flag, because OpenTelemetry by default records nothing under an unsampled parent."""
-    ids = f"{getrandbits(192):048x}"
+    ids = getrandbits(192).to_bytes(24).hex()
     return f"00-{ids[:32]}-{ids[32:]}-01"
