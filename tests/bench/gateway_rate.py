@@ -70,7 +70,7 @@ http {{
   server {{ listen 127.0.0.1:{port} reuseport; location / {{ {action} }} }}
 }}
 """
-_ANSWER = f'return 200 "{"x" * 64}";'
+ANSWER = f'return 200 "{"x" * 64}";'
 _PASS_ON = (
     "limit_req zone=clients burst=1000 nodelay; "
     'proxy_pass http://backend; proxy_http_version 1.1; proxy_set_header Connection "";'
@@ -87,7 +87,7 @@ def main() -> None:
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        with nginx(directory, 1, _ANSWER, "off", backend=1) as backend:
+        with nginx(directory, 1, ANSWER, "off", backend=1) as backend:
             rates = compare_trees if options.against else compare_nginx
             (compare_revision if options.revision else rates)(directory, backend, options)
     print(f"{os.cpu_count()} cores, load {os.getloadavg()[0]:.1f}")
@@ -145,7 +145,7 @@ def load(directory: Path, port: int, connections: int, seconds: int) -> tuple[fl
 def limiting(
     directory: Path, tree: Path, backend: int, workers: int, counting: str
 ) -> Iterator[tuple[int, list[int]]]:
-    """Runs a gateway that limits each client. Yields its port, and the ids of its and the store's processes."""
+    """Runs a gateway that limits each client. Yields its port, and all process ids, the store's too."""
     with ExitStack() as stack:
         limit, pids = f"address_limit: {LIMIT}", []
         if counting == "shared":

@@ -94,7 +94,7 @@ async def test_section_over_the_budget_is_no_failure_of_its_backend(answer, capl
         async with gateway(config.replace("']}", "'], timeout: 1h, concurrent: 2}")) as running:
             codes = [content_of(await running.exchange(get("/home", LAST)))["a"]["code"] for _ in range(6)]
             assert codes == ["backend-timeout"] * 6
-            assert running.parts.registry.targets[0].breaker.failures == 0
+            assert not any(each.breaker.failures for each in running.parts.registry.targets)
     assert "section a of GET /home failed request test-1: it missed the page's budget of 0.1 s" in caplog.text
 
 
@@ -103,7 +103,8 @@ async def test_section_over_the_timeout_of_its_backend_opens_the_breaker():
         config = page({"slow": slow.url}, "a: {backend: slow, path: /a}")
         async with gateway(config.replace("']}", "'], timeout: 200ms, breaker: {failures: 1}}")) as running:
             assert content_of(await running.exchange(get("/home", LAST)))["a"]["code"] == "backend-timeout"
-            await until(lambda: not running.parts.registry.targets[0].breaker.is_closed)
+            [own] = running.parts.registry.section_backends["/home", "a"].targets
+            await until(lambda: not own.breaker.is_closed)
             assert content_of(await running.exchange(get("/home", LAST)))["a"]["code"] == "circuit-open"
 
 
@@ -134,7 +135,7 @@ async def test_caller_who_leaves_ends_all_sections():
             reset(writer)
             await until(lambda: len(running.calls) == 1)
             await until(lambda: running.parts.registry.targets[0].connection_count == 0)
-            assert running.parts.registry.targets[0].breaker.failures == 0
+            assert not any(each.breaker.failures for each in running.parts.registry.targets)
 
 
 @pytest.mark.parametrize("target", ["/home/", "/home"])

@@ -12,7 +12,7 @@ from kvstore.gateway.call import Principal
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import hash_of, parse_record
 from tests.support.gateway import backend, gateway, to
-from tests.support.http_socket import problem_of, status_of, until
+from tests.support.http_socket import get, problem_of, status_of, until
 from tests.support.live_cluster import LiveCluster, problem
 
 SECRET = "kvg_0123456789abcdef"
@@ -229,3 +229,25 @@ async def test_a_call_names_the_shadow_policies_that_would_refuse_it(cluster):
     async with limited(cluster, "none") as running:
         assert [status_of(await ask(running)) for _ in range(2)] == [200, 200]
         assert [call.would_refuse for call in running.calls] == [(), ("trial",)]
+
+
+async def test_checks_need_no_task_and_share_requests_of_bounded_size(cluster, monkeypatch):
+    monkeypatch.setattr("kvstore.client.coalesce.OPS_MAX", 4)
+    cluster.put_policy("all", {"by": "all", "rate": "6/hour"})
+    async with limited(cluster, "none") as running:
+        running.store.limiter.start()
+        await until(lambda: running.store.limiter.has_policies)
+        monkeypatch.setattr(running.store, "run", None)
+        received = await running.exchange(get("/") * 9 + get("/", b"Connection: close\r\n"))
+        assert (received.count(b"HTTP/1.1 200"), received.count(b"HTTP/1.1 429")) == (6, 4)
+        assert 3 <= len(cluster.limit_requests) < 10
+
+
+async def test_a_check_that_the_store_denies_is_no_outage(cluster, caplog):
+    cluster.put_policy("all", {"by": "all", "rate": "6/hour", "on_outage": "open"})
+    async with limited(cluster, "none") as running:
+        await ask(running)
+        await until(lambda: running.store.limiter.has_policies)
+        cluster.before = lambda seen: problem(403, "denied")
+        assert status_of(await ask(running)) == 403
+        assert "a request to the store failed" in caplog.text

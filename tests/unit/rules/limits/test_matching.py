@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 
 from kvstore.errors import InvalidArgument
 from kvstore.rules.limits.matching import Rule, matches
 from kvstore.rules.limits.policy import parse_policy
-from kvstore.rules.limits.subject import caller
+from kvstore.rules.limits.subject import caller, subject_of_address
 from kvstore.rules.patterns import Pattern
 
 
@@ -135,3 +135,15 @@ def test_of_many_patterns_the_first_that_covers_counts_and_few_are_tried(monkeyp
     for endpoint in (*paths, *(f"POST {path}" for path in paths), "no path"):
         assert subject(many, endpoint=endpoint) == subject(few, endpoint=endpoint)
     assert len(tried) < 500
+
+
+def test_the_short_path_for_addresses_agrees_with_ipaddress():
+    for octet in (*map(str, range(300)), "01", "00", "", "1.1", "+1", "1_0", "\u0661", "1\n"):
+        for text in (f"{octet}.0.0.1", f"10.0.0.{octet}"):
+            try:
+                expected = IPv4Address(text.strip())
+            except ValueError:
+                with pytest.raises(InvalidArgument):
+                    subject_of_address(text)
+            else:
+                assert (caller(ip=text).address, subject_of_address(text)) == (expected, f"ip:{expected}")

@@ -1,0 +1,132 @@
+"""An optional section fails alone: its page, and the routes to its backend, go on."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import asynccontextmanager
+
+import pytest
+
+from kvstore.gateway.monitoring.metrics import GatewayMetrics
+from tests.support.gateway import backend, dead_port, gateway, to
+from tests.support.http_socket import get, problem_of, status_of, until
+
+GOOD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}"
+BAD = GOOD.replace(b"200 OK", b"500 Error")
+PAGES = """
+auth: none
+pages:
+  /home:
+    budget: 60s
+    sections: {ads: {backend: b, path: /top, fallback: []}, me: {backend: b, path: /me, required: true}}
+  /extra: {budget: 60s, sections: {news: {backend: b, path: /news}}}
+"""
+
+
+@asynccontextmanager
+async def site(answers: dict[str, bytes], more: str = "breaker: {failures: 1, open: 1h}"):
+    """A gateway before one service, which answers `GOOD` unless `answers` has the path."""
+
+    async def by_path(reader, writer):
+        writer.write(answers.get(service.requests[-1].split()[1].decode(), GOOD))
+
+    async with backend(by_path) as service:
+        config = to(service.url, more=f"timeout: 1h, {more}") + PAGES
+        async with gateway(config) as running:
+            running.service, running.config = service, config
+            yield running
+
+
+async def ask(running, path: str) -> bytes:
+    return await running.exchange(get(path, b"Connection: close\r\n"))
+
+
+async def codes(running, path: str) -> dict[str, str]:
+    """The error codes of a page's failed sections."""
+    received = await ask(running, path)
+    assert status_of(received) == 200
+    sections = json.loads(received.partition(b"\r\n\r\n")[2])["sections"]
+    return {name: each["code"] for name, each in sections.items() if "code" in each}
+
+
+async def test_its_failures_open_only_its_own_breaker_which_the_metrics_show():
+    async with site({"/top": BAD}) as running:
+        assert await codes(running, "/home") == {"ads": "bad-backend"}
+        assert await codes(running, "/home") == {"ads": "circuit-open"}
+        assert await codes(running, "/extra") == {}
+        assert status_of(await ask(running, "/other")) == 200
+        metrics, url = GatewayMetrics(), running.service.url
+        metrics.show(running.parts.registry)
+        assert {
+            f'kvgateway_backend_open{{backend="b",url="{url}"}} 0.0',
+            f'kvgateway_backend_open{{backend="b",page="/home",section="ads",url="{url}"}} 1.0',
+        } < set(metrics.exposition().decode().splitlines())
+
+
+async def test_a_reload_keeps_its_breaker_unless_its_path_changes():
+    async with site({"/top": BAD}) as running:
+        await codes(running, "/home")
+        running.reconfigure(running.config)
+        assert await codes(running, "/home") == {"ads": "circuit-open"}
+        running.reconfigure(running.config.replace("/top", "/best"))
+        assert await codes(running, "/home") == {}
+
+
+async def test_a_required_section_opens_the_breaker_for_all():
+    async with site({"/me": BAD}) as running:
+        assert status_of(await ask(running, "/home")) == 503
+        assert problem_of(await ask(running, "/other"))["code"] == "circuit-open"
+        assert await codes(running, "/extra") == {"news": "circuit-open"}
+
+
+async def test_its_failure_to_connect_counts_for_the_url():
+    with dead_port() as port:
+        config = to(f"http://127.0.0.1:{port}", more="breaker: {failures: 1, open: 1h}") + PAGES
+        async with gateway(config) as running:
+            assert await codes(running, "/extra") == {"news": "bad-backend"}
+            assert problem_of(await ask(running, "/other"))["code"] == "circuit-open"
+
+
+async def test_it_leaves_the_urls_probe_to_others_but_its_success_closes_the_breaker():
+    answers = {"/news": BAD}
+    async with site(answers, "breaker: {failures: 2, open: 1h}") as running:
+        breaker, now_s = running.parts.registry.targets[0].breaker, running.parts.now()
+        for _ in range(2):
+            breaker.fail(now_s - 3601)
+        assert await codes(running, "/extra") == {"news": "bad-backend"}
+        assert (breaker.is_closed, breaker.wait_s(now_s)) == (False, 0)
+        answers.clear()
+        assert await codes(running, "/extra") == {}
+        assert breaker.is_closed
+
+
+async def test_no_other_request_gets_a_connection_that_it_may_have_broken():
+    async with site({}) as running:
+        for path in ("/extra", "/other") * 2:
+            await ask(running, path)
+        assert running.service.connections == running.parts.registry.targets[0].connection_count == 2
+
+
+@pytest.mark.parametrize("begun", [b"", GOOD[:-1]])
+@pytest.mark.parametrize("path", ["/home", "/other"])
+async def test_it_yields_its_slot_to_a_required_request(path, begun):
+    async with site({"/news": begun}, "concurrent: 1") as running:
+        hanging = asyncio.create_task(codes(running, "/extra"))
+        await until(lambda: running.service.requests)
+        assert await codes(running, "/extra") == {"news": "shed"}
+        assert not hanging.done()
+        assert status_of(await ask(running, path)) == 200
+        assert await hanging == {"news": "shed"}
+        assert running.parts.registry.upstreams["b"].shedder.running == 0
+        assert not any(each.breaker.failures for each in running.parts.registry.targets)
+
+
+async def test_it_does_not_take_the_slot_of_a_caller_that_has_half_closed():
+    async with site({"/other": b""}, "concurrent: 1") as running:
+        _, writer = await running.connect()
+        writer.write(get("/other"))
+        writer.write_eof()
+        await until(lambda: running.service.requests)
+        assert await codes(running, "/extra") == {"news": "shed"}
+        writer.close()
