@@ -53,8 +53,8 @@ def main() -> None:
             "1 WebSocket": partial(pieces, listener, 1, None),
         }
         for backend, more, loads in (
-            (answering, TLS, {"TLS, 16 callers": partial(requests, "https", 16)}),
-            (answering, "", {"1 caller": partial(requests, "http", 1)}),
+            (answering, TLS, {"TLS, 16 callers": partial(requests, "https", 16, 3)}),
+            (answering, "", {"1 caller": partial(requests, "http", 1, 1)}),
             (listener.getsockname()[1], "", streams),
         ):
             with ExitStack() as running:
@@ -74,8 +74,8 @@ def ratios(load: Load, gateways: list[tuple[int, int]]) -> list[float]:
     return [ours / theirs for ours, theirs in zip(*found, strict=True)]
 
 
-def requests(scheme: str, connections: int, port: int) -> tuple[int, float]:
-    output = run_wrk(f"-c{connections}", "-d1s", f"{scheme}://127.0.0.1:{port}/x")
+def requests(scheme: str, connections: int, seconds: int, port: int) -> tuple[int, float]:
+    output = run_wrk(f"-c{connections}", f"-d{seconds}s", f"{scheme}://127.0.0.1:{port}/x")
     return int(re.search(r"(\d+) requests in", output)[1]), float(re.search(r"sec:\s*([\d.]+)", output)[1])
 
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from kvstore.base.http.messages import RelayedResponse, Response
+from kvstore.base.tcp.stages import bypass_stages
 
 if TYPE_CHECKING:
     from kvstore.base.http.connection import Connection
@@ -77,6 +78,7 @@ class Stream:
         if transport is None or waiting is None:
             return
         self._waiting = None
+        bypass_stages(transport, True)
         transport.write(b"".join((self._head, *map(self._framed, waiting))))
         if self._is_ended:
             self._close()
@@ -104,4 +106,5 @@ class Stream:
             return
         if self._is_chunked and self._exchange.method != "HEAD":
             connection.transport.write(b"0\r\n\r\n")
+        bypass_stages(connection.transport, False)
         connection.finish(self._exchange)

@@ -11,6 +11,7 @@ from typing import Any, Final, cast
 
 HELD_BYTES_MAX: Final = 4096
 """What a connection may hold in each direction. More is passed on at once, so that backpressure works."""
+_STAGED: Final = "staged_transport"
 
 
 class Stages:
@@ -39,11 +40,18 @@ class Stages:
             self.schedule()
 
 
+def bypass_stages(transport: asyncio.BaseTransport | None, is_bypassed: bool) -> None:
+    """Take a connection out of the stages, if it has any, or put it back. A stream or a WebSocket needs so
+    little work for each piece that holding it would cost more than it saves."""
+    if transport is not None and isinstance(staged := transport.get_extra_info(_STAGED), StagedTransport):
+        staged.bypass(is_bypassed)
+
+
 class StagedTransport(asyncio.Transport, asyncio.Protocol):
     """Stands between a socket's transport and `protocol`, and holds small input and output until their stage.
 
     The order of a connection's events is kept: input comes before its end, and output before a close. An
-    error in `protocol` ends only this connection. Calls on a closed socket do nothing."""
+    error in `protocol` ends only this connection."""
 
     def __init__(self, protocol: asyncio.Protocol, stages: Stages) -> None:
         super().__init__()
@@ -52,7 +60,19 @@ class StagedTransport(asyncio.Transport, asyncio.Protocol):
         self._socket = cast("asyncio.Transport", None)  # set by connection_made
         self._input = self._output = b""
         self._error: Exception | None = None
-        self.is_reading_paused = False
+        self.is_reading_paused = self._is_bypassed = False
+
+    def bypass(self, is_bypassed: bool) -> None:
+        self.flush()
+        # A connection that holds input stays in the stages, or later input would overtake it.
+        if is_bypassed == self._is_bypassed or self._input or self._socket.is_closing():
+            return
+        self._is_bypassed = is_bypassed
+        self._socket.set_protocol(self._protocol if is_bypassed else self)
+        if is_bypassed:
+            self.write = self._socket.write  # type: ignore[method-assign]
+        else:
+            del self.write
 
     def deliver(self) -> None:
         held, self._input = self._input, b""
@@ -72,6 +92,7 @@ class StagedTransport(asyncio.Transport, asyncio.Protocol):
 
     def _fail(self, error: Exception) -> None:
         self._error = error
+        self.bypass(False)  # so that `connection_lost` can pass the error on
         self.abort()
         self._stages.loop.call_exception_handler(
             {"message": "a connection failed", "exception": error, "protocol": self._protocol}
@@ -168,4 +189,4 @@ class StagedTransport(asyncio.Transport, asyncio.Protocol):
             self._socket.set_write_buffer_limits(high, low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return self._socket.get_extra_info(name, default)
+        return self if name == _STAGED else self._socket.get_extra_info(name, default)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Final, Protocol, cast
 
 from kvstore.base.http.body import Body, ChunkedBody, SizedBody
+from kvstore.base.tcp.stages import bypass_stages
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
 from kvstore.gateway.backends.heads import NO_BODY, AnswerHead, read_head
@@ -254,6 +255,7 @@ class BackendConnection(asyncio.Protocol):
             return
         if head.code < 200:
             if head.code == 101:
+                bypass_stages(self._transport, True)
                 receiver.on_switch(head)
                 self._body = _UntilClose()
                 self._read_body(data[head.end :], receiver)
@@ -278,6 +280,7 @@ class BackendConnection(asyncio.Protocol):
         self._body = body
         end = body.feed(data, head.end)
         if not body.is_complete:
+            bypass_stages(self._transport, True)
             self._restart_timeout()
             receiver.on_answer(head, body.content(), False)
             return
@@ -289,6 +292,7 @@ class BackendConnection(asyncio.Protocol):
         assert body is not None
         end = body.feed(data, 0)
         if body.is_complete:
+            bypass_stages(self._transport, False)
             self._finish(is_reusable=end == len(data))
         else:
             self._restart_timeout()

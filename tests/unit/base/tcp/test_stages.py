@@ -8,7 +8,7 @@ import socket
 import pytest
 import uvloop
 
-from kvstore.base.tcp.stages import HELD_BYTES_MAX, StagedTransport, Stages
+from kvstore.base.tcp.stages import HELD_BYTES_MAX, StagedTransport, Stages, bypass_stages
 
 
 class Echo(asyncio.Protocol):
@@ -144,3 +144,16 @@ def test_an_error_ends_only_its_own_connection_and_is_no_clean_close(rig):
     other.transport.data_received(b"a")
     rig.turn()
     assert (broken.events, broken.peer.recv(9), other.peer.recv(9)) == ([rig.errors.pop()], b"", b"a")
+
+
+def test_a_bypass_keeps_the_order_and_can_be_undone(rig):
+    echo = rig.connect()
+    for piece, is_bypassed in ((b"a", False), (b"b", True), (b"c", False)):
+        bypass_stages(echo.transport, is_bypassed)
+        echo.transport.write(piece)
+    assert echo.peer.recv(9) == b"ab"
+    echo.transport.data_received(b"d")
+    bypass_stages(echo.transport, True)
+    echo.peer.send(b"e")
+    rig.turn()
+    assert echo.peer.recv(9) == b"cde"
