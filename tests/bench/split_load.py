@@ -1,10 +1,10 @@
 """Measures how long a large shard takes to split, and the latency of calls meanwhile:
 
     python -m tests.bench.split_load [--keys 1000000] [--seconds 20] [--rate 100]
-    python -m tests.bench.split_load --keys 60000 --value-bytes 3000 --seconds 2 --fill 45 --against da47dc07
+    python -m tests.bench.split_load --keys 50000 --value-bytes 3000 --seconds 2 --fill 50 --against da47dc07
 
 Three nodes have two shards, and the keys are loaded into the first. Two groups of callers read and write at a
-steady rate, one in each shard: first for `--seconds`, then until the cluster has four shards. With `--fill`,
+steady rate, one in each shard: first for `--seconds`, then until the large shard has split. With `--fill`,
 a second cluster splits while another process adds keys to both shards as fast as it can.
 """
 
@@ -37,6 +37,9 @@ class Result(NamedTuple):
     took_s: float
     has_ended: bool
     p99_ms: float
+    copying_p99_ms: float
+    """Without the first and last tenth of the calls. They meet the pauses in which tablets are opened and
+    leaders elected, and those weigh more in a shorter split."""
 
 
 def random_keys(name: str) -> Iterator[str]:
@@ -87,7 +90,7 @@ async def split(client: AsyncClient, limit_s: float) -> bool:
     await client.fetch("PATCH", "/v1/cluster", {"shards": 4})
     while time.monotonic() < deadline:
         shards = (await client.fetch("GET", "/v1/routes"))["shards"]
-        if len(shards) == 4:
+        if len(shards) > 2:
             return True
         await asyncio.sleep(0.1)
     return False
@@ -116,7 +119,9 @@ async def run(endpoints: list[str], options: argparse.Namespace, limit_s: float)
     for name in groups:
         report(f"{name} before", before[name])
         report(f"{name} during", during[name])
-    return Result(took_s, has_ended, report("both during", during["large"] + during["other"]))
+    middle = [wait for each in during.values() for wait in each[len(each) // 10 : len(each) * 9 // 10]]
+    p99_ms = report("both during", during["large"] + during["other"])
+    return Result(took_s, has_ended, p99_ms, report("both copying", middle))
 
 
 def measure(code: Path, options: argparse.Namespace, is_filled: bool) -> Result:
@@ -137,7 +142,10 @@ def measure(code: Path, options: argparse.Namespace, is_filled: bool) -> Result:
 
 def comparison(ours: Result, theirs: Result) -> str:
     speed = f"{'' if theirs.has_ended else 'more than '}{theirs.took_s / ours.took_s:.1f} times the speed"
-    return f"{speed if ours.has_ended else 'unfinished'}, and {ours.p99_ms / theirs.p99_ms:.2f} times the p99"
+    return (
+        f"{speed if ours.has_ended else 'unfinished'}, and {ours.p99_ms / theirs.p99_ms:.2f} times the p99 "
+        f"({ours.copying_p99_ms / theirs.copying_p99_ms:.2f} while copying)"
+    )
 
 
 def main() -> None:

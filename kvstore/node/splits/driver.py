@@ -31,8 +31,9 @@ REST_TIMES: Final = 4
 """Before the seal, each slice of a copy costs a rest this many times as long. So all copies together take a
 fifth of the event loop's time."""
 REST_S_MIN: Final = 0.001
-TURN_S_MAX: Final = 0.025
-"""Copies that are behind catch up for this long at a time, plus one slice."""
+TURN_S_MAX: Final = 0.1
+"""Copies that are behind catch up for this long at a time, plus one slice. So they get their fifth while
+a pass of the event loop takes up to 0.4 s, and lengthen a pass by a quarter."""
 
 
 class LocalSplits:

@@ -120,15 +120,15 @@ def test_all_copies_of_a_node_take_a_fifth_of_its_time_until_the_seal() -> None:
     assert min(later - earlier for earlier, later in pairwise(began_at)) == pytest.approx(0.010)
 
 
-@pytest.mark.parametrize(("late_s", "turn_s"), [(0.04, 0.01), (0.3, TURN_S_MAX)])
+@pytest.mark.parametrize(("late_s", "turn_s"), [(0.2, 0.05), (0.6, TURN_S_MAX)])
 def test_a_copy_gets_its_fifth_of_a_busy_loop_in_bounded_turns(late_s: float, turn_s: float) -> None:
     script, _ = started(nodes=1)
     script.fill(N1, 50, prefix="many")
     runtime, step, take_turn, turns = script.process(N1).runtime, Copier.step, LocalSplits._take_turn, []
 
     def slow_step(copier: Copier) -> None:
-        runtime.offset += 0.001
-        turns[-1] += 0.001
+        runtime.offset += 0.004
+        turns[-1] += 0.004
         step(copier, 1)
 
     def late_turn(splits: LocalSplits) -> None:
@@ -138,7 +138,7 @@ def test_a_copy_gets_its_fifth_of_a_busy_loop_in_bounded_turns(late_s: float, tu
 
     with patch.object(Copier, "step", slow_step), patch.object(LocalSplits, "_take_turn", late_turn):
         script.split(2)
-    assert turns[:3] == pytest.approx([turn_s] * 3, abs=0.0011)
+    assert turns[:3] == pytest.approx([turn_s] * 3, abs=0.0041)
 
 
 def test_a_ready_copy_is_flushed_again_after_many_writes() -> None:
