@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -130,7 +130,13 @@ class AsyncLimiter(BaseLimiter):
             check_cost(cost)
         verdict = self._limits.decide_locally(kind, cost)
         if verdict is None:
-            return await run_async(self._ask(kind, cost, timeout, asyncio.get_running_loop().time()))
+            if timeout is not None or (sent := self._send_plain(kind, cost)) is None:
+                return await run_async(self._ask(kind, cost, timeout, asyncio.get_running_loop().time()))
+            try:
+                answer = await sent
+            except self._check_errors as error:
+                return self._limits.settle_failure(kind, cost, error)
+            return self._limits.settle(kind, cost, answer)
         if self._limits.is_low:
             self._prefetch_soon(kind)
             if any(each.is_asking for each in kind.prefetches):
@@ -182,14 +188,17 @@ class AsyncLimiter(BaseLimiter):
     ) -> bool:
         """Finish without a task what `check_here` could not decide: `done` later gets what `check` would
         return or raise. Returns False and does nothing if the check may need more than one plain request."""
-        limits = self._limits
-        kind = limits.kind_of(identities, own)
-        is_ready = self._has_policies.is_set() and limits.contact.is_healthy
-        if not is_ready or kind.prefetches or self._driver.timeout_s < _REQUEST_S:
+        kind = self._limits.kind_of(identities, own)
+        if not self._has_policies.is_set() or (sent := self._send_plain(kind, 1)) is None:
             return False
-        answer = self._coalescer.combine(self._send, kind.encoded(1), ELECTION_S)
-        answer.add_done_callback(partial(self._on_answer, kind, done))
+        sent.add_done_callback(partial(self._on_answer, kind, done))
         return True
+
+    def _send_plain(self, kind: RequestKind, cost: int) -> asyncio.Future[Any] | None:
+        """Send a check, unless it needs `_ask`: for an allowance, the circuit breaker or a short timeout."""
+        if kind.prefetches or not self._limits.contact.is_healthy or self._driver.timeout_s < _REQUEST_S:
+            return None
+        return self._coalescer.combine(self._send, kind.encoded(cost), ELECTION_S)
 
     def _on_answer(
         self, kind: RequestKind, done: Callable[[Verdict | Exception], None], answer: asyncio.Future[Any]
@@ -204,12 +213,7 @@ class AsyncLimiter(BaseLimiter):
         else:
             done(verdict)
 
-    def _combine(self, check: bytes, limit_s: float) -> Awaitable[Any]:
-        if limit_s < _REQUEST_S:
-            return self._combine_within(check, limit_s)
-        return self._coalescer.combine(self._send, check, ELECTION_S)
-
-    async def _combine_within(self, check: bytes, limit_s: float) -> Any:
+    async def _combine(self, check: bytes, limit_s: float) -> Any:
         # Checks with different timeouts may be sent in one request, so each enforces its own timeout.
         async with asyncio.timeout(limit_s):
             return await self._coalescer.combine(self._send, check, ELECTION_S)

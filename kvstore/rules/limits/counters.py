@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
 from kvstore.rules.limits.algorithms import (
@@ -16,7 +17,7 @@ from kvstore.rules.limits.algorithms import (
     look,
     spent_permille,
 )
-from kvstore.rules.limits.limit import Algorithm, Limit, packed_rate
+from kvstore.rules.limits.limit import HEAD_BYTES, Algorithm, Limit, packed_rate
 
 if TYPE_CHECKING:
     from threading import Lock
@@ -147,8 +148,12 @@ class Counters:
 def reserved_bytes(name_bytes: int, state: bytes) -> int:
     """Return the memory to reserve for a counter. A sliding log reserves twice its size, up to that of a full
     log. So a log above half of its limit never needs more memory, and cannot lose a charge for lack of it."""
-    size = len(state)
-    if state[0] == Algorithm.SLIDING_LOG:
-        full = TIMES + packed_rate(state) * TIME_BYTES
+    return name_bytes + _reserved_without_name(state[:HEAD_BYTES], len(state))
+
+
+@lru_cache(4096)
+def _reserved_without_name(limit: bytes, size: int) -> int:
+    if limit[0] == Algorithm.SLIDING_LOG:
+        full = TIMES + packed_rate(limit) * TIME_BYTES
         size = max(size, min(2 * (size // STEP_BYTES + 1) * STEP_BYTES, full))
-    return COUNTER_BYTES + name_bytes + size
+    return COUNTER_BYTES + size
