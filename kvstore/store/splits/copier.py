@@ -30,9 +30,9 @@ if TYPE_CHECKING:
     from kvstore.store.machine import Machine
 
 SLICE_RECORDS_MAX: Final = 128
-SLICE_BYTES_MAX: Final = 256 << 10
+SLICE_BYTES_MAX: Final = 128 << 10
 """A slice ends with the record that reaches either bound. It then takes one or two milliseconds."""
-CHANGE_WEIGHT: Final = 16
+CHANGE_WEIGHT: Final = 8
 """The bytes of a change record count this many times, because each of its changes is decoded and hashed."""
 FIRST_INDEX: Final = LogIndex(1)
 """A child starts as if from a snapshot at this index. At index 0, its leader would treat the empty log as the
