@@ -119,10 +119,10 @@ def _has_link(status: StatusReply, node: NodeId) -> bool:
 
 
 def is_full(voters: Sequence[ReplicaId], led: LedShard, statuses: Statuses) -> bool:
-    """Whether the shard already refuses writes that add data: too few of the voters that its leader reaches
-    have room. A voter whose report is merely missing counts as having room."""
-    leader = node_of(led.leader)
-    reached = [each for each in voters if node_of(each) in (leader, *statuses[leader].reached)]
+    """Whether the shard already refuses writes that add data: too few of its running voters have room. A
+    voter counts as running if it has reported, or answers the leader."""
+    running = {*statuses, *statuses[node_of(led.leader)].reached}
+    reached = [each for each in voters if node_of(each) in running]
     return sum(Flaw.FULL not in flaws(each, led, statuses) for each in reached) < majority(len(voters))
 
 

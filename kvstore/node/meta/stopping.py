@@ -71,7 +71,7 @@ def _risk(
             return "too_few_copies", f"it needs {needed} of its copies on {_nodes(voters)}"
         # Full disks matter only if the stop would end writes that work now. The meta shard refuses none.
         needs_room = led.shard != META_SHARD and not judgement.is_full(voters, led, statuses)
-        despite = {Flaw.DISPUTED} if needs_room else {Flaw.DISPUTED, Flaw.FULL}
+        despite = () if needs_room else (Flaw.FULL,)
         if why := judgement.against_relying_on(others, needed, led, statuses, despite, goal):
             return "no_majority", why
     return None

@@ -94,8 +94,8 @@ class Inspections:
         )
 
     def against_change(self, replica: Replica, change: Change, desired: Sequence[NodeId]) -> str:
-        """On a leader: compare the replicas before a rebuild ends, and before the number of voters falls. A
-        move waits for a comparison only if there is a reason for doubt."""
+        """On a leader: compare the replicas before a rebuild ends, and before the number of voters changes. A
+        move is compared only if there is a reason for doubt, because that slows all the shard's nodes."""
         voters = replica.core.configuration.voters
         if not change.voters and {*change.removed}.isdisjoint(voters):
             return ""
@@ -106,7 +106,7 @@ class Inspections:
         why = self._against_losing_room(replica, following)
         if not why and self._host.features.may_ask_scrubs:
             if change.voters:
-                why = self._against_promotion(replica, change.voters[0])
+                why = self._against_promotion(replica, change)
             else:
                 why = self._ask(
                     replica, _CHANGE, voters, lambda found: judgement.against_lowering(found, following)
@@ -131,10 +131,13 @@ class Inspections:
         self._statuses = await self._status.ask_all()
         self._statuses_at = self._host.runtime.now()
 
-    def _against_promotion(self, replica: Replica, learner: ReplicaId) -> str:
+    def _against_promotion(self, replica: Replica, change: Change) -> str:
+        (learner,) = change.voters
         configuration, live = replica.core.configuration, self.live_voters(replica)
         is_rebuild = node_of(learner) in map(node_of, configuration.voters)
-        if not (is_rebuild or replica.needs_comparison or self._state_hashes.differing(replica)):
+        # Further copies of a wrong leader would outvote the majority that could now condemn it.
+        is_raise = not change.removed and len(configuration.voters) >= 3
+        if not (is_rebuild or is_raise or replica.needs_comparison or self._state_hashes.differing(replica)):
             return ""
 
         def judge(found: Verdicts) -> str:

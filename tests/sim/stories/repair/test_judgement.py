@@ -310,6 +310,17 @@ def test_a_lower_replication_does_not_keep_the_wrong_copy() -> None:
 
 
 @slow
+def test_a_higher_replication_does_not_multiply_a_wrong_leader() -> None:
+    with rotting(nodes=5, moves_max=2) as script:
+        script.set_cluster(replication=3)
+        script.run_until(lambda: len(script.voters()) == 3, 60.0, "three copies")
+        script.run(3.0)
+        falsify(script, script.leader())
+        script.set_cluster(replication=5)
+        script.run_until(lambda: len(script.voters()) == 5 and not holders(script), 40.0, "five right copies")
+
+
+@slow
 def test_the_level_is_not_raised_while_replicas_differ() -> None:
     with rotting(level=4) as script:
         falsify(script, N1)

@@ -65,6 +65,8 @@ def test_new_writes_do_not_make_a_voter_behind() -> None:
     [
         ("c", {"hosted": None}),
         ("c", {"damaged_tablets": (0,)}),
+        ("c", {"disputed_tablets": (0,)}),
+        ("c", {"troubles": (("disk_space", ""),)}),
         ("c", {"troubles": (("running", ""),)}),
         ("c", {"troubles": (("caught_up", ""),)}),
         ("a", {"reached": ("b",)}),
@@ -83,3 +85,10 @@ def test_the_next_leader_needs_links_to_a_majority(voters: str, expected: str) -
     statuses["b"] = replace(statuses["b"], reached=tuple(voters.replace("c", "")))
     assert reason(voters, statuses, stopping="a") == expected
     assert reason(voters, statuses, stopping="b") == ""
+
+
+def test_a_voter_behind_a_broken_link_may_be_what_lets_a_shard_take_writes() -> None:
+    statuses = reports("abc")
+    statuses["a"] = replace(statuses["a"], reached=("c",))
+    statuses["c"] = replace(statuses["c"], troubles=(("disk_space", ""),))
+    assert reason("abc", statuses) == "no_majority"
