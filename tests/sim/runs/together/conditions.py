@@ -76,7 +76,8 @@ class Flaw(Condition):
         if self.site.wait_for(lambda: self._victims(key)):
             victims = self._victims(key)
             leaders = [each for each in victims if each.led_term is not None]
-            self.harm.plant(self.rng.choice(victims + leaders), key, self.mark)
+            cramped = [each for each in victims if node_of(each.me) in self.harm.cramped_at]
+            self.harm.plant(self.rng.choice(victims + leaders + 3 * cramped), key, self.mark)
 
     def _victims(self, key: str) -> list[Replica]:
         """A replica that is being copied for a split is spared, because `births.py` would blame the copy."""
