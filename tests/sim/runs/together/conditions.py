@@ -22,9 +22,11 @@ class Condition(Part):
     def _last_a_while(self, what: str, *remote: NodeId) -> None:
         self.harm.blow(what)
         self.harm.remote.update(remote)
+        self.harm.condition_count += 1
         self.is_busy = True
         self.site.goes_on(self.rng.choice((10.0, 20.0, 3600.0, 3600.0)))
         self.is_busy = False
+        self.harm.condition_count -= 1
         self.world.after(FRESH_S, self.harm.remote.subtract, remote)
         self.world.note(f"no longer: {what}")
 

@@ -32,6 +32,8 @@ FRESH_S = 6.0
 """A scrub or a comparison may have missed a flaw that is younger than this."""
 OUTAGE_S = 12.0
 """A shard has stopped if it takes no write for this long."""
+STALL_S = 0.5
+"""A voter with slower syncs misses election timeouts, so with a second condition there may be no majority."""
 LEADERS_MAX = 12
 """Of a shard within `OUTAGE_S`. With more, two mechanisms hand the leadership back and forth."""
 CONVERSIONS = {each.__struct_config__.tag for each in (SeparateValues, IndexKeys)}
@@ -52,6 +54,7 @@ class NoHarm:
         """Since when a node has no room for a snapshot."""
         self.remote = Counter[NodeId]()
         """The nodes that a leader may not reach in time."""
+        self.condition_count = 0
         self.failing: set[str] = set()
         """The probed keys whose last write has failed without an excuse."""
         self.has_spread = False
@@ -186,6 +189,8 @@ class NoHarm:
             began_at, names, turn = self._world.now, sorted(self._cluster.processes), turn + 1
             if names and self._site.ask("PUT", f"/v1/kv/{key}", via=names[turn % len(names)]):
                 served_at = began_at
+            elif self._needs_stalling_disk():
+                self.blow("the majority may need a disk that is too slow for elections")
             if served_at == began_at or self._blow_at >= served_at - NEWS_S:
                 self.failing.discard(key)
                 continue
@@ -194,6 +199,10 @@ class NoHarm:
                 down = ", ".join(sorted(self._cluster.machines.keys() - names)) or "no node"
                 self.fail(f"shard {self._cluster.shard_of(key)} has stopped taking writes, with {down} down")
                 served_at = -math.inf
+
+    def _needs_stalling_disk(self) -> bool:
+        is_stalling = any(each.disk.low > STALL_S for each in self._cluster.machines.values())
+        return is_stalling and self.condition_count > 1
 
     def _on_leader(self, shard: ShardId, term: int) -> None:
         by_term = self._led_at.setdefault(shard, {})
@@ -228,7 +237,9 @@ class NoHarm:
 
     def _on_halt(self, replica: Replica, reason: str, **_: Any) -> None:
         which = f"{replica.me} of shard {replica.shard}"
-        if DAMAGED not in self.flaws.get((replica.shard, replica.me), ()):
+        if self._site.healing.is_set() and mark_of(replica, COLD[0]) == WRONG:
+            self._world.note(f"{which} halts: {reason}")
+        elif DAMAGED not in self.flaws.get((replica.shard, replica.me), ()):
             self.fail(f"{which} halts without damage: {reason}")
         elif replica in self._endangered:
             self.fail(f"a conversion halts {which} at damage that {self._endangered[replica]}")

@@ -96,8 +96,10 @@ class Advice(Part):
         while self.site.goes_on(self.rng.uniform(1, 6)):
             self.follow()
 
-    def follow(self) -> None:
-        for finding in self.site.json("GET", "/v1/overview").get("findings", ()):
+    def follow(self) -> str:
+        """Runs the commands in the advice, and returns its text."""
+        findings = self.site.json("GET", "/v1/overview").get("findings", ())
+        for finding in findings:
             if finding["next"].endswith("kvctl cluster verify"):
                 self.cluster.count("advice_followed")
                 verify(self.site, self.harm)
@@ -106,6 +108,7 @@ class Advice(Part):
                     self.world.note(f"doctor advises {advised[0]}: {finding['found']}")
                     self.cluster.count("advice_followed")
                     self.site.ask(method, advised.expand(target), advised.expand(body).encode())
+        return "\n".join(each["next"] for each in findings)
 
     def is_active(self) -> bool:
         return self._has_changed(self.cluster.counts.get("advice_followed", 0))

@@ -20,12 +20,9 @@ from msgspec.structs import replace
 from kvstore import levels
 from kvstore.base.config.settings import PlacementSettings
 from kvstore.node.features import SUPPORTED
-from kvstore.node.replication.replica import Replica
-from kvstore.types import ShardId, node_of
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.crowd import Stage
 from tests.sim.runs.aim import ANYTHING, Aim
-from tests.sim.runs.cluster_changes import debris
 from tests.sim.runs.scenario import (
     HEAL_S,
     SHORT_HISTORY,
@@ -37,10 +34,10 @@ from tests.sim.runs.scenario import (
 )
 from tests.sim.runs.together import conditions, people, work
 from tests.sim.runs.together.harm import COLD, NoHarm
+from tests.sim.runs.together.mending import MEND_S, Mending
 from tests.sim.runs.together.part import Part
 from tests.sim.runs.together.site import Site
-from tests.sim.stages.splits import unfinished_splits
-from tests.sim.world.bad_blocks import DAMAGED, RIGHT, WRONG, BlockEngines, mark_of, set_mark
+from tests.sim.world.bad_blocks import RIGHT, WRONG, BlockEngines, mark_of
 from tests.sim.world.cluster import Process, SimCluster
 from tests.sim.world.kvctl import virtual_kvctl
 from tests.sim.world.large_values import large_above
@@ -74,7 +71,6 @@ PARTS: dict[str, type[Part]] = {
 }
 LOOK_S = 0.25
 """Two parts overlap if both are at work within one such interval."""
-MEND_S = 90.0
 
 
 class Together(Scenario):
@@ -93,9 +89,10 @@ class Together(Scenario):
         self.faults.is_healing = True  # so that no start fails
         self.site = Site(self.cluster, Random(f"{seed}/site"))
         self.harm = NoHarm(self.site, self.failures)
-        self.parts: dict[str, Any] = {
+        self.parts = {
             name: part(self.site, self.harm, Random(f"{seed}/{name}")) for name, part in PARTS.items()
         }
+        self._mending = Mending(self.site, self.harm, self.rng)
         self._overlaps = dict.fromkeys(map(" + ".join, combinations(PARTS, 2)), 0)
         self._running: list[str] = []
         if self.invariants is not None:
@@ -147,9 +144,11 @@ class Together(Scenario):
             patch("kvstore.store.kv.large_values.MANY_KEYS", work.MANY_KEYS),
             self.site.cleanup,
         ):
-            for phase in (self._prepare, self._overlap, self._mend, self._check_outcome, self._finish):
-                if not (self.failures or self.errors):
-                    phase()
+            for phase in (self._prepare, self._overlap, self._mend, self._rest, self._finish):
+                if self.failures or self.errors or self._mending.needs_recovery:
+                    self._check_history()
+                    return
+                phase()
 
     def _prepare(self) -> None:
         def fill() -> None:
@@ -202,66 +201,21 @@ class Together(Scenario):
         self.world.after(LOOK_S, self._look)
 
     def _mend(self) -> None:
-        """With nothing but `cluster verify` and `doctor`'s advice, the cluster must become whole."""
-
-        def operate() -> None:
-            until = self.world.now + MEND_S
-            sleep(2.0)
-            for client in self.clients:
-                client.is_stopped = True
-            while self._unmended() and self.world.now < until:
-                for shard in sorted({each.shard for each in self._held()} & self.harm.voters.keys()):
-                    if not self.harm.is_repairable(shard):
-                        self._undo_damage(shard)
-                work.verify(self.site, self.harm)
-                self.parts["advice"].follow()
-                sleep(2.0)
-            self.failures += [f"long after the healing, {each}" for each in self._unmended()]
-
-        self._spawn("the repair", operate)
+        self.world.run_until(self.world.now + 2.0)
+        for client in self.clients:
+            client.is_stopped = True
+        self._spawn("the repair", self._mending.run)
         self._join(2 * MEND_S)
-        if not self.failures:
-            self._heal()
-            self.world.run_until(self.world.now + 6.0)
-            self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S / 10)
 
-    def _unmended(self) -> list[str]:
-        nodes = {name: each.node for name, each in self.cluster.processes.items()}
-        wanted = max(each.cluster_map.splits.wanted for each in nodes.values())
-        problems = {
-            "a replica is wrong": {RIGHT, WRONG} <= self._marks(COLD[0]),
-            "a replica is damaged": self.harm.has(DAMAGED) or any(each.damage for each in self._held()),
-            "a replica is quarantined": any(each.host.damaged for each in nodes.values()),
-            "the level is not raised": self.site.levels() != {SUPPORTED},
-            "the replication is not reached": self.parts["replication"].is_active(),
-            "a conversion is unfinished": any(each.layouts.conversions for each in nodes.values()),
-        }
-        splits = unfinished_splits(self.cluster, max(wanted, self.cluster.shard_map.count))
-        return [*filter(problems.get, problems), *splits, *debris(self.cluster)]
-
-    def _held(self) -> list[Replica]:
-        halted = (
-            each for process in self.cluster.processes.values() for each in process.node.quarantine.halted()
-        )
-        return [*self.site.replicas(), *halted]
-
-    def _undo_damage(self, shard: ShardId) -> None:
-        """Without a right majority only a backup would help. The run goes on as if the damage had been in the
-        machines' memory, so that all other checks still apply."""
-        for replica in self._held():
-            for key in COLD if replica.shard == shard else ():
-                if mark_of(replica, key) == DAMAGED:
-                    self.world.note(f"shard {shard} has no right majority: {replica.me} becomes readable")
-                    self.cluster.count("excused: no right majority is left")
-                    set_mark(replica, key, RIGHT)
-                    self.site.restart(node_of(replica.me))
-
-    def _marks(self, key: str) -> set[bytes]:
-        return {mark_of(each, key) for each in self.site.replicas(self.cluster.shard_of(key))}
+    def _rest(self) -> None:
+        self._heal()
+        self.world.run_until(self.world.now + 6.0)
+        self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S / 10)
+        self._check_outcome()
 
     def _finish(self) -> None:
         for key in COLD:
-            if self._marks(key) != {RIGHT} and not (key == COLD[0] and self.harm.has_spread):
+            if self.site.marks(key) != {RIGHT} and not (key == COLD[0] and self.harm.has_spread):
                 self.harm.fail(f"{key} is lost")
         self._spawn("a last check", lambda: [self.parts[name].finish() for name in self.drawn])
         self._join(MEND_S)

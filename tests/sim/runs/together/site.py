@@ -15,6 +15,7 @@ import msgspec
 from kvstore.base.http.messages import Response
 from kvstore.node.replication.replica import Replica
 from kvstore.types import NodeId, ShardId, node_of
+from tests.sim.world.bad_blocks import mark_of
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.kvctl import Kvctl, endpoints, exchange
 from tests.sim.world.threads import Event, Future, Program
@@ -95,6 +96,16 @@ class Site:
         """For each learner, whether it rebuilds a voter of its own node."""
         configurations = (each.core.configuration for each in self.leaders())
         return [node_of(new) in map(node_of, each.voters) for each in configurations for new in each.learners]
+
+    def marks(self, key: str) -> set[bytes]:
+        return {mark_of(each, key) for each in self.replicas(self.cluster.shard_of(key))}
+
+    def is_resizing(self) -> bool:
+        return any(
+            len(each.core.configuration.voters)
+            != self.cluster.processes[node_of(each.me)].node.cluster_map.settings.replication
+            for each in self.leaders()
+        )
 
     def levels(self) -> set[int]:
         return {each.node.features.level for each in self.cluster.processes.values()}

@@ -144,11 +144,7 @@ class Replication(Resize):
             self._set(replication=3)
 
     def is_active(self) -> bool:
-        return any(
-            len(each.core.configuration.voters)
-            != self.cluster.processes[node_of(each.me)].node.cluster_map.settings.replication
-            for each in self.site.leaders()
-        )
+        return self.site.is_resizing()
 
 
 class Level(Part):

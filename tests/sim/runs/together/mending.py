@@ -1,0 +1,84 @@
+"""After the healing, `cluster verify` and `doctor`'s advice must suffice to make the cluster whole."""
+
+from __future__ import annotations
+
+from kvstore.node.features import SUPPORTED
+from kvstore.node.replication.replica import Replica
+from kvstore.types import ShardId, node_of
+from tests.sim.runs.cluster_changes import debris
+from tests.sim.runs.together.harm import COLD
+from tests.sim.runs.together.people import Advice
+from tests.sim.runs.together.work import verify
+from tests.sim.stages.splits import unfinished_splits
+from tests.sim.world.bad_blocks import DAMAGED, RIGHT, WRONG, mark_of, set_mark
+from tests.sim.world.threads import sleep
+
+MEND_S = 150.0
+UNDECIDED_ROUNDS = 6
+"""After this many rounds in which `doctor` leaves a dispute to the operator, the operator decides."""
+
+
+class Mending(Advice):
+    needs_recovery = False
+    """Whether only `cluster recover` would help, which `--bad-day` tests."""
+
+    def run(self) -> None:
+        until, undecided_count = self.world.now + MEND_S, 0
+        while self._unmended() and self.world.now < until:
+            for shard in sorted({each.shard for each in self._held()} & self.harm.voters.keys()):
+                if not self.harm.is_repairable(shard):
+                    self._undo_damage(shard)
+            if "you must decide" in self.follow():
+                undecided_count += 1
+            else:
+                undecided_count = 0
+                verify(self.site, self.harm)
+            if undecided_count == UNDECIDED_ROUNDS:
+                self._decide(self.cluster.shard_of(COLD[0]))
+            if self.needs_recovery:
+                return
+            sleep(2.0)
+        for each in self._unmended():
+            self.harm.fail(f"long after the healing, {each}")
+
+    def _decide(self, shard: ShardId) -> None:
+        """Takes the wrong tablet away, as the manual says."""
+        voters = [each for each in self.site.replicas(shard) if each.me in self.harm.voters[shard]]
+        wrong = [each for each in voters if mark_of(each, COLD[0]) == WRONG]
+        self.needs_recovery = bool(wrong) and 2 * (len(voters) - len(wrong)) <= len(self.harm.voters[shard])
+        self.cluster.count(
+            f"excused: a dispute needs {'a recovery' if self.needs_recovery else 'a decision'}"
+        )
+        for each in () if self.needs_recovery else wrong:
+            self.cluster.processes[node_of(each.me)].node.host.halt(each, "it is taken away", is_lost=True)
+
+    def _unmended(self) -> list[str]:
+        nodes = {name: each.node for name, each in self.cluster.processes.items()}
+        wanted = max(each.cluster_map.splits.wanted for each in nodes.values())
+        problems = {
+            "a replica is wrong": {RIGHT, WRONG} <= self.site.marks(COLD[0]),
+            "a replica is damaged": self.harm.has(DAMAGED) or any(each.damage for each in self._held()),
+            "a replica is quarantined": any(each.host.damaged for each in nodes.values()),
+            "the level is not raised": self.site.levels() != {SUPPORTED},
+            "the replication is not reached": self.site.is_resizing(),
+            "a conversion is unfinished": any(each.layouts.conversions for each in nodes.values()),
+        }
+        splits = unfinished_splits(self.cluster, max(wanted, self.cluster.shard_map.count))
+        return [*filter(problems.get, problems), *splits, *debris(self.cluster)]
+
+    def _held(self) -> list[Replica]:
+        halted = (
+            each for process in self.cluster.processes.values() for each in process.node.quarantine.halted()
+        )
+        return [*self.site.replicas(), *halted]
+
+    def _undo_damage(self, shard: ShardId) -> None:
+        """Without a right majority only a backup would help. The run goes on as if the damage had been in the
+        machines' memory, so that all other checks still apply."""
+        for replica in self._held():
+            for key in COLD if replica.shard == shard else ():
+                if mark_of(replica, key) == DAMAGED:
+                    self.world.note(f"shard {shard} has no right majority: {replica.me} becomes readable")
+                    self.cluster.count("excused: no right majority is left")
+                    set_mark(replica, key, RIGHT)
+                    self.site.restart(node_of(replica.me))
