@@ -72,10 +72,20 @@ class Scrubber:
 
     def note_verdict(self, replica: Replica, *, differs: bool, is_wrong: bool) -> None:
         """Act on a comparison of the replica's present tablet. The caller must then save the findings."""
+        if self._record(replica, differs=differs, is_wrong=is_wrong) and differs:
+            for child in self._children_of(replica):
+                self.note_verdict(child, differs=True, is_wrong=is_wrong)
+            # A voter that has missed the seal would make its children of this parent's snapshot.
+            for parent in self._host.replicas.values():
+                if replica in self._children_of(parent):
+                    self._record(parent, differs=True, is_wrong=False)
+
+    def _record(self, replica: Replica, *, differs: bool, is_wrong: bool) -> bool:
+        """Return whether the verdict is new."""
         if replica.core.configuration.learners:
             replica.doubt_learners()
         if replica.is_wrong or (differs == replica.is_disputed and not is_wrong):
-            return
+            return False
         replica.note_dispute(is_disputed=differs)
         if is_wrong:
             replica.become_wrong()
@@ -85,8 +95,7 @@ class Scrubber:
         if differs:
             log.critical("%s", _difference(replica))
             self._on_differs(replica.shard)
-            for child in self._children_of(replica):
-                self.note_verdict(child, differs=True, is_wrong=is_wrong)
+        return True
 
     def _children_of(self, parent: Replica) -> list[Replica]:
         """The replicas that a split has made of this one's records."""

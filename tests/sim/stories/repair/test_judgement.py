@@ -180,6 +180,23 @@ def test_the_children_of_a_wrong_replica_are_wrong() -> None:
 
 
 @slow
+def test_the_sealed_parent_of_a_disputed_replica_gives_no_snapshot() -> None:
+    with rotting() as script:
+        script.world.after_event = lambda: None  # The simulator would find that the children differ.
+        falsify(script, N1)
+        script.set_cluster(shards=2)
+        script.world.run_while(lambda: not script.replica(N1).may_be_sealed, 20.0)
+        script.cut_power(N3)
+        script.run(3.0)
+        script.flush()
+        assert script.verify(shard=script.cluster.shard_of(KEY))[N1] == "differs"
+        script.restart(N3)
+        script.run(10.0)
+        assert {*holders(script)} == {N1}, "the wrong value was copied"
+        script.cut_power(N1)  # The final check expects equal replicas.
+
+
+@slow
 @pytest.mark.parametrize("level", [4, SUPPORTED])
 def test_what_release_0_5_has_stored_leads_only_to_a_new_comparison(level: int) -> None:
     with rotting(level=level) as script:
