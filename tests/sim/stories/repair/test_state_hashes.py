@@ -7,6 +7,7 @@ import re
 import msgspec
 import pytest
 
+from kvstore.core.raft.membership import Change
 from kvstore.store.machine import HASH_EVERY
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -68,6 +69,17 @@ def test_two_replicas_alone_do_not_blame_each_other() -> None:
     diverge(script, N3)
     script.run(5.0)
     assert all("all its nodes must run" in findings(script)[node] for node in (N1, N3))
+
+
+@pytest.mark.slow
+def test_a_learner_does_not_vouch_for_the_voter_that_it_was_copied_from() -> None:
+    script = started()
+    script.replica(N1).core.propose_configuration(Change(learners=(script.replica(N2).me,)))
+    script.process(N1).node.host.mark_dirty(script.replica(N1))
+    script.run(1.0)
+    diverge(script, N3)
+    script.run(5.0)
+    assert all("all its nodes must run" in findings(script)[node] for node in (N1, N2, N3))
 
 
 @pytest.mark.slow
