@@ -18,6 +18,7 @@ BUGS = {
     "wrong_replica_answers": ("wrong_value scrub", "known to be wrong"),
     "wrong_replica_gives_snapshots": ("wrong_value scrub down http", "is copied from"),
     "repair_without_comparison": ("wrong_value damage backup", "no right majority|rebuilt from a wrong"),
+    "promotion_without_comparison": ("wrong_value damage scrub move", "and votes|rebuilt from a wrong"),
     "lowering_without_comparison": ("wrong_value replication", "drops the right copy"),
     "vote_given_up_without_room": ("full damage scrub", "no room for its rebuild"),
     "conversion_without_scrub": ("damage conversion", "a scrub would have found"),
@@ -63,7 +64,7 @@ def test_the_listed_bugs_are_planted():
 @pytest.mark.parametrize("name", BUGS)
 def test_seeds_find_a_planted_bug(name):
     parts, sign = BUGS[name]
-    aim = Aim("together", tuple(parts.split()), fault_s=FAULT_PHASE_S, nodes=3)
+    aim = Aim("together", tuple(parts.split()), fault_s=FAULT_PHASE_S, nodes=4 if "move" in parts else 3)
     found = replay(MUTATIONS[name]._replace(aim=aim, shown_by="", sign=sign), 1)
     print(name, found)
     assert isinstance(found.result, Verdict), str(found)

@@ -34,21 +34,22 @@ class Mending(Advice):
                 undecided_count = 0
                 verify(self.site, self.harm)
             if undecided_count == UNDECIDED_ROUNDS:
-                self._decide(self.cluster.shard_of(COLD[0]))
+                self._decide()
             if self.needs_recovery:
                 return
             sleep(2.0)
         for each in self._unmended():
             self.harm.fail(f"long after the healing, {each}")
 
-    def _decide(self, shard: ShardId) -> None:
-        """Takes the wrong tablet away, as the manual says."""
-        voters = [each for each in self.site.replicas(shard) if each.me in self.harm.voters[shard]]
-        wrong = [each for each in voters if mark_of(each, COLD[0]) == WRONG]
-        self.needs_recovery = bool(wrong) and 2 * (len(voters) - len(wrong)) <= len(self.harm.voters[shard])
-        self.cluster.count(
-            f"excused: a dispute needs {'a recovery' if self.needs_recovery else 'a decision'}"
-        )
+    def _decide(self) -> None:
+        """Takes the wrong tablets away, as the manual says."""
+        voters = [each for each in self.site.replicas() if each.me in self.harm.voters.get(each.shard, ())]
+        if not (wrong := [each for each in voters if mark_of(each, COLD[0]) == WRONG]):
+            return
+        shard = self.cluster.shard_of(COLD[0])
+        right_count = sum(each.shard == shard and each not in wrong for each in voters)
+        self.needs_recovery = 2 * right_count <= len(self.harm.voters[shard])
+        self.cluster.count(f"excused: a dispute needs a {'recovery' if self.needs_recovery else 'decision'}")
         for each in () if self.needs_recovery else wrong:
             self.cluster.processes[node_of(each.me)].node.host.halt(each, "it is taken away", is_lost=True)
 
