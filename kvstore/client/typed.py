@@ -123,7 +123,7 @@ class Typed(BaseTyped[T]):
         timeout: Duration | None = None,
     ) -> T:
         """Replace the value with `change(value)`, and return that. The key keeps its lease, the time that
-        it had left to live, and fields that the class does not have.
+        it had left to live, and fields that the class does not have, where their object remains.
         If another client writes the key meanwhile, `change` is called again.
 
         Args:

@@ -6,7 +6,7 @@ from __future__ import annotations
 import dataclasses
 import logging
 from codecs import BOM_UTF8
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
@@ -14,9 +14,12 @@ from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 
 import msgspec
 
+from kvstore.client.unknown_fields import Merge, Node, fields_of, items_of
+
 T = TypeVar("T")
 
 _BY_IDENTITY: Final[object] = object.__eq__
+_UNREADABLE: Final = (ValueError, RecursionError, msgspec.MsgspecError)
 _CODECS: Final = 256
 """Preparing a codec takes up to a millisecond, so the codecs of this many types are kept."""
 
@@ -73,7 +76,12 @@ class JsonCodec(Generic[T]):
     def rewriter(self, stored: bytes, old: T) -> Callable[[T], bytes]:
         """Return a function like `encode` that preserves unknown fields: those that the JSON `stored` has,
         but that were ignored when it was decoded into `old`. The caller may modify `old` afterwards."""
-        known = self._dump(old)
+        stored, known = stored.removeprefix(BOM_UTF8).strip(), self._dump(old)
+        if stored == known:
+            return self.encode
+        merge = None
+        with suppress(*_UNREADABLE):
+            merge = Merge(_node_of(old, known))
 
         def encode(new: T) -> bytes:
             plain = self.encode(new)
@@ -81,9 +89,9 @@ class JsonCodec(Generic[T]):
                 return plain
             # Keep the unknown fields only if the result still decodes to the new value. A validator that
             # renames an old field could otherwise undo the change.
-            with suppress(ValueError, RecursionError, msgspec.MsgspecError):
-                merged = _with_unknown(stored.removeprefix(BOM_UTF8).strip(), known, plain)
-                if merged == plain or _difference(new, self.decode(merged), False) is None:
+            with suppress(*_UNREADABLE):
+                merged = merge and merge.into(_node_of(new, plain), stored)
+                if merged and (merged == plain or _difference(new, self.decode(merged), False) is None):
                     return merged
             log.warning("the stored fields that %s does not write cannot be kept in this update", self.name)
             return plain
@@ -119,59 +127,33 @@ def codec_of(kind: Any) -> JsonCodec[Any]:
 _kept_codec: Callable[[Any], JsonCodec[Any]] = lru_cache(_CODECS)(JsonCodec)
 
 
-def _with_unknown(stored: bytes, known: bytes, new: bytes) -> bytes:
-    """Add to the JSON `new` the fields that `stored` has and `known` lacks, at any depth, byte for byte."""
-    texts = stored, known, new
-    if stored == known:
-        return new
-    if all(each.startswith(b"{") for each in texts):
-        given, before, after = (msgspec.json.decode(each, type=dict[str, msgspec.Raw]) for each in texts)
-        for name, value in given.items():
-            if name not in before:
-                after.setdefault(name, value)
-            elif name in after:
-                after[name] = msgspec.Raw(_with_unknown(*map(bytes, (value, before[name], after[name]))))
-        return msgspec.json.encode(after)
-    if all(each.startswith(b"[") for each in texts):
-        lists = ([*map(bytes, msgspec.json.decode(each, type=list[msgspec.Raw]))] for each in texts)
-        return b"[%b]" % b",".join(_items_with_unknown(*lists))
-    return new
+def _node_of(value: Any, text: bytes) -> Node:
+    """Pair a value and everything in it with its part of the JSON `text`."""
+    kind = _unparametrized(type(value)) if _is_model(type(value)) else None
+    inner = value.root if getattr(value, "__pydantic_root_model__", False) else value
+    if text.startswith(b"{"):
+        texts = fields_of(text)
+        values = _by_json_name(inner, list(texts))
+        return Node(value, kind, text, {name: _node_of(values.get(name), texts[name]) for name in texts}, [])
+    if text.startswith(b"["):
+        items = items_of(text)
+        if isinstance(inner, msgspec.Struct):
+            inner = (None,) * (inner.__struct_config__.tag is not None) + msgspec.structs.astuple(inner)
+        known = inner if isinstance(inner, Collection) and len(inner) == len(items) else [None] * len(items)
+        return Node(value, kind, text, {}, list(map(_node_of, known, items)))
+    return Node(value, kind, text, {}, [])
 
 
-def _items_with_unknown(stored: list[bytes], known: list[bytes], new: list[bytes]) -> list[bytes]:
-    """Like `_with_unknown`, for lists. An unchanged item is matched wherever it has moved. A changed one is
-    matched by its index, if no item has moved."""
-    if len(stored) != len(known):
-        return new
-    stored = _in_order_of(known, stored)
-    origins = {at: at for at, each in enumerate(new[: len(known)]) if each == known[at]}
-    unmatched: dict[bytes, list[int]] = {}
-    for at in reversed(range(len(known))):
-        if at not in origins:
-            unmatched.setdefault(known[at], []).append(at)
-    moved = {
-        at: unmatched[each].pop() for at, each in enumerate(new) if at not in origins and unmatched.get(each)
-    }
-    origins |= moved if moved or len(new) < len(known) else {at: at for at in range(len(known))}
-    return [
-        _with_unknown(stored[origins[at]], known[origins[at]], each) if at in origins else each
-        for at, each in enumerate(new)
-    ]
-
-
-def _in_order_of(known: list[bytes], stored: list[bytes]) -> list[bytes]:
-    """Sort the stored objects like the decoded ones, which a set or a validator may have reordered. They are
-    paired by the fields that decoding has not changed."""
-    if not known or not all(each.startswith(b"{") for each in (*known, *stored)):
-        return stored
-    sides = [[*map(msgspec.json.decode, side)] for side in (known, stored)]
-    columns = ([[repr(each.get(name)) for each in side] for side in sides] for name in sides[0][0])
-    kept = [pair for pair in columns if sorted(pair[0]) == sorted(pair[1])]
-
-    def ranking(side: int) -> list[int]:
-        return sorted(range(len(known)), key=lambda at: [pair[side][at] for pair in kept])
-
-    return [stored[at] for _, at in sorted(zip(ranking(0), ranking(1), strict=True))]
+def _by_json_name(value: Any, names: list[str]) -> dict[str, Any]:
+    """Return the fields of a model, or the items of a mapping whose JSON has `names`."""
+    if isinstance(value, Mapping):
+        is_renamed = len(value) == len(names) and value.keys() != set(names)
+        return dict(zip(names, value.values(), strict=True)) if is_renamed else dict(value)
+    if isinstance(value, msgspec.Struct):
+        return dict(zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True))
+    declared = getattr(type(value), "model_fields", None) or getattr(value, "__pydantic_fields__", {})
+    renamed = {each.serialization_alias: name for name, each in declared.items()}
+    return {name: getattr(value, renamed.get(name, name), None) for name in names}
 
 
 def _has_pydantic(kind: Any) -> bool:

@@ -1,0 +1,137 @@
+"""Carries the stored fields that a class does not have into an updated value, byte for byte.
+
+They stay with their object. Where it is unclear which new object continues an old one they are dropped,
+because a field like `is_admin` must not pass to another object.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Callable, Hashable, Iterator
+from typing import Final, NamedTuple
+
+import msgspec
+
+_IDS: Final = ("id", "_id", "Id", "ID")
+_NAMING: Final = re.compile(r"(?i:.*name|(.*_)?(id|uid|uuid|key))|.*[a-z](Id|ID)")
+"""Matches the fields that usually say which thing an object stands for."""
+
+
+class Node(NamedTuple):
+    """A Python value with its JSON. Later changes of the value do not change the node."""
+
+    value: object
+    kind: type | None
+    """The class, if the value is a model."""
+    text: bytes
+    fields: dict[str, Node]
+    items: list[Node]
+
+    @property
+    def is_object(self) -> bool:
+        return self.text.startswith(b"{")
+
+    def address(self) -> int | None:
+        """Identify the Python object, which stays the same if it is modified in place."""
+        return id(self.value) if self.value is not None and (self.is_object or self.items) else None
+
+    def own_id(self) -> Hashable:
+        found = next(filter(None, map(self.field, _IDS)), None)
+        return None if found in (None, b"null") else (self.kind, found)
+
+    def field(self, name: str) -> bytes | None:
+        return self.fields[name].text if name in self.fields else None
+
+    def first_field(self) -> Hashable:
+        return next(((name, each.text) for name, each in self.fields.items()), None)
+
+    def walk(self) -> Iterator[Node]:
+        yield self
+        for each in (*self.fields.values(), *self.items):
+            yield from each.walk()
+
+
+class Merge:
+    def __init__(self, old: Node) -> None:
+        self._old = old
+        self._old_addresses = {each.address() for each in old.walk()} - {None}
+
+    def into(self, new: Node, stored: bytes) -> bytes:
+        """Return the JSON of `new` with the fields that `stored` has and the old value lacks."""
+        return self._merged(stored, self._old, new)
+
+    def _merged(self, stored: bytes, old: Node, new: Node) -> bytes:
+        has_moved_here = new.value is not old.value and new.address() in self._old_addresses
+        if stored == old.text or has_moved_here or (old.kind, old.own_id()) != (new.kind, new.own_id()):
+            return new.text
+        if stored.startswith(b"{") and old.is_object and new.is_object:
+            after = {name: each.text for name, each in new.fields.items()}
+            for name, text in fields_of(stored).items():
+                if name not in old.fields:
+                    after.setdefault(name, text)
+                elif name in after:
+                    after[name] = self._merged(text, old.fields[name], new.fields[name])
+            return msgspec.json.encode({name: msgspec.Raw(text) for name, text in after.items()})
+        if stored.startswith(b"[") and new.items and len(given := items_of(stored)) == len(old.items):
+            given = _in_order_of([each.text for each in old.items], given)
+            texts = [each.text for each in new.items]
+            for at, origin in _origins(old.items, new.items).items():
+                texts[at] = self._merged(given[origin], old.items[origin], new.items[at])
+            return b"[%b]" % b",".join(texts)
+        return new.text
+
+
+def fields_of(text: bytes) -> dict[str, bytes]:
+    return {name: bytes(raw) for name, raw in msgspec.json.decode(text, type=dict[str, msgspec.Raw]).items()}
+
+
+def items_of(text: bytes) -> list[bytes]:
+    return list(map(bytes, msgspec.json.decode(text, type=list[msgspec.Raw])))
+
+
+def _origins(old: list[Node], new: list[Node]) -> dict[int, int]:
+    """Map the index of each new item that continues an old one to the old item's index."""
+    origins: dict[int, int] = {}
+    for mark in (Node.address, Node.own_id, lambda each: each.text):
+        before, after = _unique(old, mark, {*origins.values()}), _unique(new, mark, {*origins})
+        origins |= {at: before[found] for found, at in after.items() if found in before}
+    if len(new) < len(old) or any(at != origin for at, origin in origins.items()):
+        return origins
+    # Nothing has moved, so each remaining item is either an edited copy or a replacement.
+    is_unchanged = all(one.text == other.text for one, other in zip(old, new, strict=False))
+    before, after = (_unique(side, Node.first_field, set()) for side in (old, new))
+    last_kept = max(origins, default=-1)
+    for at, (one, other) in enumerate(zip(old, new, strict=False)):
+        changed = [name for name in one.fields | other.fields if one.field(name) != other.field(name)]
+        has_same_key = before.get(one.first_field()) == after.get(one.first_field()) == at
+        has_same_texts = not any(
+            b'"' in (each.field(name) or b"") for name in changed for each in (one, other)
+        )
+        # Removing an item and appending another would have moved the items behind it.
+        is_edit = has_same_key or (has_same_texts and at < last_kept)
+        if is_unchanged or not one.is_object or (is_edit and not any(map(_NAMING.fullmatch, changed))):
+            origins[at] = at
+    return origins
+
+
+def _unique(items: list[Node], mark: Callable[[Node], Hashable], matched: set[int]) -> dict[Hashable, int]:
+    """Return the marks that exactly one of the unmatched items has, each with the index of that item."""
+    marks = {at: mark(each) for at, each in enumerate(items) if at not in matched}
+    counts = Counter(marks.values())
+    return {found: at for at, found in marks.items() if found is not None and counts[found] == 1}
+
+
+def _in_order_of(known: list[bytes], stored: list[bytes]) -> list[bytes]:
+    """Sort the stored objects like the decoded ones, which a set or a validator may have reordered. They are
+    paired by the fields that decoding has not changed."""
+    if not known or not all(each.startswith(b"{") for each in (*known, *stored)):
+        return stored
+    sides = [[*map(msgspec.json.decode, side)] for side in (known, stored)]
+    columns = ([[repr(each.get(name)) for each in side] for side in sides] for name in sides[0][0])
+    kept = [pair for pair in columns if sorted(pair[0]) == sorted(pair[1])]
+
+    def ranking(side: int) -> list[int]:
+        return sorted(range(len(known)), key=lambda at: [pair[side][at] for pair in kept])
+
+    return [stored[at] for _, at in sorted(zip(ranking(0), ranking(1), strict=True))]

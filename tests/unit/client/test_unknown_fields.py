@@ -1,0 +1,86 @@
+"""Which object keeps the stored fields that its class does not have."""
+
+import copy
+import json
+from dataclasses import make_dataclass
+
+import msgspec
+import pydantic
+import pytest
+
+from kvstore.client.typed_json import codec_of
+
+MAKERS = {
+    "dataclass": lambda name, /, **fields: make_dataclass(name, fields.items()),
+    "struct": lambda name, /, **fields: msgspec.defstruct(name, fields.items()),
+    "pydantic": lambda name, /, **fields: pydantic.create_model(
+        name, **{k: (v, ...) for k, v in fields.items()}
+    ),
+}
+STORED = [{"id": 1, "name": "cy", "role": "a"}, {"id": 2, "name": "ann", "role": "b", "is_admin": True}]
+
+
+def updated(kind, stored, change):
+    codec, text = codec_of(kind), json.dumps(stored).encode()
+    old = codec.decode(text)
+    return json.loads(codec.rewriter(text, old)(change(old)))
+
+
+def modified(item, **fields):
+    for name, value in fields.items():
+        if hasattr(item, name):
+            setattr(item, name, value)
+    return item
+
+
+def copied(item, **fields):
+    return modified(copy.copy(item), **fields)
+
+
+@pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
+@pytest.mark.parametrize(
+    ("change", "admins_with_id", "admins_without"),
+    [
+        (lambda cy, ann: [cy, copied(ann, id=3, name="bob")], [], []),
+        (lambda cy, ann: [cy, copied(ann, name="anne")], ["anne"], []),
+        (lambda cy, ann: [cy, copied(ann, role="c")], ["ann"], ["ann"]),
+        (lambda cy, ann: [copied(ann, role="c"), copied(ann, id=3, name="bob")], ["ann"], []),
+        (lambda cy, ann: [modified(ann, name="anne")], ["anne"], ["anne"]),
+        (lambda cy, ann: [cy, modified(ann, id=3)], [], ["ann"]),
+        (lambda cy, ann: [copied(ann), copied(cy)], ["ann"], ["ann"]),
+    ],
+)
+def test_an_item_of_a_list_inherits_only_its_own_fields(make, change, admins_with_id, admins_without):
+    for fields, admins in (({"id": int}, admins_with_id), ({}, admins_without)):
+        kind = dict[int, make("Team", members=list[make("Member", **fields, name=str, role=str)])]
+        new = updated(
+            kind, {7: {"members": STORED}}, lambda old: {7: copied(old[7], members=change(*old[7].members))}
+        )
+        assert [each["name"] for each in new["7"]["members"] if "is_admin" in each] == admins
+
+
+@pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
+def test_a_nested_object_with_another_id_or_from_another_place_inherits_nothing(make):
+    stored = dict(zip(("deputy", "owner"), STORED, strict=True))
+    with_id, without = dict[str, make("Member", id=int, name=str)], dict[str, make("Member", name=str)]
+    assert (
+        "is_admin" in updated(with_id, stored, lambda old: {"owner": copied(old["owner"], name="x")})["owner"]
+    )
+    assert (
+        "is_admin" not in updated(with_id, stored, lambda old: {"owner": copied(old["owner"], id=3)})["owner"]
+    )
+    assert updated(without, stored, lambda old: {"owner": old["deputy"]}) == {"owner": {"name": "cy"}}
+
+
+def test_an_object_of_another_class_inherits_nothing():
+    card, cash = (msgspec.defstruct(name, [], tag=True) for name in ("Card", "Cash"))
+    order = msgspec.defstruct("Order", [("paid_by", card | cash)], rename="camel")
+    stored = {"paidBy": {"type": "Card", "number": 4}, "note": 1}
+    assert updated(order, stored, lambda _: order(cash())) == {"paidBy": {"type": "Cash"}, "note": 1}
+
+
+def test_items_that_look_alike_are_not_mistaken_for_each_other():
+    kind, stored = list[make_dataclass("Seat", [("row", int)])], [{"row": 1, "for": each} for each in "ab"]
+    assert updated(kind, stored, lambda old: old[1:]) == stored[1:]
+    assert updated(kind, stored, lambda old: [copied(old[1])]) == [{"row": 1}]
+    assert updated(kind, stored, copy.deepcopy) == stored
