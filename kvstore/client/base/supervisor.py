@@ -8,7 +8,7 @@ import logging
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final
@@ -46,10 +46,10 @@ class Supervisor:
             has_failed = True
             yield self._pause(PAUSE_S)
 
-    def outlast(self, error: Exception) -> Steps[None]:
-        """Handle an error of the user's code. After an outage, log it and pause, so that the caller can try
-        again. Raise any other error, and every error once `is_over`."""
-        if self._is_over() or not is_outage(error):
+    def outlast(self, error: Exception, addresses: Iterable[str]) -> Steps[None]:
+        """Handle an error of the user's code. After an outage of the cluster at `addresses`, log it and
+        pause, so that the caller can try again. Raise any other error, and every error once `is_over`."""
+        if self._is_over() or not is_outage(error) or _is_from_elsewhere(error, addresses):
             raise error
         self._log.warning("%s begins again, because its job met an outage: %s", self._what, error)
         yield self._pause(PAUSE_S)
@@ -61,6 +61,19 @@ def is_outage(error: BaseException | None) -> bool:
     if error.fields.get("reason") == "failed-after-commit":  # `transact` has wrapped the real error
         return is_outage(error.__cause__)
     return error.retryable or isinstance(error, OutcomeUnknown)
+
+
+def _is_from_elsewhere(error: BaseException | None, addresses: Iterable[str]) -> bool:
+    """Whether the failed call names the nodes that it tried, and none of them is among `addresses`."""
+    if not isinstance(error, KvError):
+        return False
+    if not (tried := error.fields.get("tried")):
+        return _is_from_elsewhere(error.__cause__, addresses)
+    return {*map(_canonical, addresses)}.isdisjoint(_canonical(address) for address, _ in tried)
+
+
+def _canonical(address: str) -> str:
+    return address.lower().replace("localhost:", "127.0.0.1:")
 
 
 class Stop:

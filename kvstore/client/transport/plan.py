@@ -290,7 +290,8 @@ class _Execution(Generic[T]):
     def run(self) -> Plan[T]:
         call, failed_at = self.call, None
         if self.timeout_s <= 0:
-            raise Unavailable("there was no time left to send it")
+            self.tried = dict.fromkeys(self.routes.addresses, Fault.NOT_SENT.value)
+            raise self.final(Unavailable("there was no time left to send it"))
         probing = self.probing() if call.wait_s or call.is_long else None
         try:
             while True:
@@ -510,7 +511,7 @@ class _Execution(Generic[T]):
         either, the write starts again with a new identity and the clock from this response."""
         if is_session_unknown(error):
             if not self.may_start_anew():
-                raise error
+                raise self.final(error, error.request_id)
             self.start_anew()
         self.is_maybe_applied = True
 

@@ -9,7 +9,7 @@ import os
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from unittest.mock import create_autospec
 
 import pytest
@@ -489,3 +489,20 @@ def test_the_puts_of_a_transaction_take_a_lease(kv):
     with pytest.raises(LeaseNotFound):
         register()
     assert kv.count(prefix="w/") == 0
+
+
+@pytest.mark.parametrize("is_own", [True, False])
+def test_a_leader_repeats_its_job_only_after_an_outage_of_its_own_cluster(kv, cluster, monkeypatch, is_own):
+    fail_campaigns(cluster, monkeypatch, 0)
+    cluster.before = lambda seen: problem(503, "no-leader") if "report" in seen.target else None
+    address, runs = cluster.endpoints[0].replace("127.0.0.1", "localhost") if is_own else "127.0.0.1:1", []
+
+    def job(held):
+        runs.append(held)
+        if len(runs) == 1:
+            with Client(address, timeout=0.05) as other:
+                other.get("report")
+
+    with nullcontext() if is_own else pytest.raises(Unavailable):
+        kv.lead("boss", job)
+    assert len(runs) == 1 + is_own
