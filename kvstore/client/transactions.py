@@ -6,18 +6,20 @@ writes; it then commits the writes on the condition that those revisions are unc
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.client import api_calls, arguments, op, telemetry
+from kvstore.client.arguments import INT64_MAX, INT64_MIN
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
 from kvstore.client.transport import codec
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import Reply
 from kvstore.client.transport.plan import LAST_ATTEMPT_S_MIN, ApiCall, Kind
-from kvstore.errors import Conflict, InvalidArgument, KvError, NotApplied
+from kvstore.errors import Conflict, InvalidArgument, KvError, NotANumber, NotApplied, OutOfRange
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -249,6 +251,19 @@ class OptimisticTxn:
         """Delete the key when the transaction commits."""
         self._write(op.delete(key))
 
+    def incr(self, key: str | bytes, by: int = 1) -> None:
+        """Add `by` to the key's integer when the transaction commits, as `Client.incr` does. The key is not
+        read, so other clients' changes of it cause no conflict. If it has no integer or would overflow, the
+        commit raises NotANumber or OutOfRange and writes nothing."""
+        self._check_open()
+        by, earlier = op.incr(key, by).fields["by"], self._writes.get(self._stored(key))
+        if earlier is None or earlier.name == "incr":
+            self._write(op.incr(key, by if earlier is None else by + earlier.fields["by"]))
+        elif earlier.name == "delete":
+            self.put(key, _added(b"0", by))
+        else:
+            earlier.fields["value"] = _added(earlier.fields["value"], by)
+
     def enqueue(self, queue: BaseQueue[Any] | str, value: str | bytes, *, delay: Duration = 0) -> None:
         """Put an item into a work queue when the transaction commits. `queue` is a queue of the same cluster,
         or its name."""
@@ -277,13 +292,18 @@ class OptimisticTxn:
         """Return `(item,)` if the transaction has read or written the key, else None. A buffered write has
         revision and version 0."""
         written = self._writes.get(key)
-        if written is not None:
+        if written is not None and written.name != "incr":
             if written.name == "delete":
                 return (None,)
             return (Item(key, written.fields["value"], 0, 0, 0),)
         if key in self._applied:
             self._remember(key, self._applied[key])
-        return (self._reads[key],) if key in self._reads else None
+        if key not in self._reads:
+            return None
+        item = self._reads[key]
+        if written is not None:
+            item = Item(key, _added(b"0" if item is None else item.value, written.fields["by"]), 0, 0, 0)
+        return (item,)
 
     def _unknown(self, keys: Sequence[bytes]) -> list[bytes]:
         return [key for key in dict.fromkeys(keys) if self._known(key) is None]
@@ -318,9 +338,22 @@ class OptimisticTxn:
                         version=result.version,
                         create_revision=0,
                     )
+                elif written.name == "incr":
+                    item = Item(
+                        key, b"%d" % result.value, revision=result.revision, version=0, create_revision=0
+                    )
                 self._applied[key] = item
                 if key in self._reads:  # the next commit must not conflict with this one
                     self._remember(key, item)
+
+
+def _added(value: bytes, by: int) -> bytes:
+    """Return what an incr makes of `value`."""
+    if not re.fullmatch(rb"0|-?[1-9][0-9]{0,18}", value) or not INT64_MIN <= int(value) <= INT64_MAX:
+        raise NotANumber("the value is not a decimal integer of 64 bits")
+    if not INT64_MIN <= (total := int(value) + by) <= INT64_MAX:
+        raise OutOfRange("the sum does not fit into 64 bits")
+    return b"%d" % total
 
 
 class Runs:

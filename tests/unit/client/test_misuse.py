@@ -133,6 +133,7 @@ ROWS = {
     "Batch.add": Row(lambda batch: batch.add(op.get(NEW)), WARNS, WARNS, ENDED),
     "Transaction.put": Row(lambda t: t.put(NEW, ""), False, False, ENDED),
     "Transaction.delete": Row(lambda t: t.delete(FULL), False, False, ENDED),
+    "Transaction.incr": Row(lambda t: t.incr(NEW), False, False, ENDED),
     "Transaction.enqueue": Row(lambda t: t.enqueue(NEW, ""), False, False, ENDED),
     "Transaction.ack": Row(lambda t: t.ack("a token"), TypeError, TypeError, TypeError),
     "Transaction.get": Row(lambda t: t.get(FULL), True, True, True),
