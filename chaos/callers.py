@@ -169,6 +169,10 @@ class Caller:
         """The node that this caller currently uses."""
         return self._node
 
+    @property
+    def address(self) -> str:
+        return self._endpoints[self.choose_node()]
+
     def connect(self, node: str = "") -> Connection:
         """Open a separate connection, for a stream. The caller must close it."""
         return Connection(self._endpoints[node or self._node])

@@ -244,6 +244,22 @@ tests:
         exp_samples:
           - {labels: '{quota="logs"}', value: 1}
 
+  - name: stuck queues and dead letters, also across a change of leader, but no delayed item
+    interval: 1m
+    input_series:
+      - {series: 'kv_queue_oldest_running_seconds{job="kvstore", instance="n1", queue="hooks"}', values: "4000x4 stale"}
+      - {series: 'kv_queue_oldest_running_seconds{job="kvstore", instance="n2", queue="hooks"}', values: "_x5 4300x5"}
+      - {series: 'kv_queue_oldest_seconds{job="kvstore", instance="n1", queue="mail"}', values: "901+60x10"}
+      - {series: 'kv_queue_items{job="kvstore", instance="n1", queue="bills", state="dead"}', values: "1x10"}
+      - {series: 'kv_queue_items{job="kvstore", instance="n1", queue="reminders", state="held"}', values: "1x10"}
+    promql_expr_test:
+      - expr: 'count by (alertname, queue) (ALERTS{queue!="", alertstate="firing"})'
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{alertname="KvstoreQueueJobStuck", queue="hooks"}', value: 1}
+          - {labels: '{alertname="KvstoreQueueStuck", queue="mail"}', value: 1}
+          - {labels: '{alertname="KvstoreQueueDeadLetters", queue="bills"}', value: 1}
+
   - name: the other nodes tell a node without a target from a broken link
     interval: 1m
     input_series:

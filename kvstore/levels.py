@@ -67,3 +67,6 @@ WHOLE_COUNTS: Final = 4
 
 TABLET_NOTICES: Final = 5
 """A damaged or disputed replica that still votes tells the other members of its shard."""
+QUEUE_TURNS: Final = 5
+"""One request can put, acknowledge or take several items of a queue, and held items can be listed and
+cancelled."""

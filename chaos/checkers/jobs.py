@@ -3,19 +3,24 @@
 | kind | argument | result |
 |---|---|---|
 | enqueue | the value | the item's id |
+| enqueue_many | the values | their ids |
+| turn | the request's body | the answer's body, and `is_replayed` |
 | take_job | `{"ttl_s"}` | `None`, or `{"id", "value", "deliveries", "token"}` |
 | ack_job, release_job, keep_job | the token | whether the token held its item |
+| cancel_job | the value | whether its item was deleted |
 | jobs_left | `None` | the values in the queue, after all clients have ended |
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
-from itertools import pairwise
+from itertools import chain, pairwise, zip_longest
 from math import inf
+
+from msgspec.structs import replace
 
 from chaos.history import Operation
 
-KINDS = ("enqueue", "take_job", "ack_job", "release_job", "keep_job", "jobs_left")
+KINDS = ("enqueue", "take_job", "ack_job", "release_job", "keep_job", "cancel_job", "jobs_left")
 TTL_SHARE = 0.85
 """The share of a TTL that must pass on the clients' clock, which may be slower than a shard's."""
 
@@ -23,17 +28,35 @@ TTL_SHARE = 0.85
 def check_jobs(history: Iterable[Operation], *, is_timed: bool = True) -> list[str]:
     """Describe the first violation in each queue. Without `is_timed`, a hold may end at any time."""
     queues: dict[str, list[Operation]] = defaultdict(list)
-    for operation in history:
+    for operation in chain.from_iterable(map(_parts, history)):
         if operation.kind in KINDS and operation.outcome != "refused":
             queues[operation.key].append(operation)
     found = {name: next(_Queue(each).violations(is_timed), None) for name, each in queues.items()}
     return [f"queue {name}: {violation}" for name, violation in found.items() if violation]
 
 
+def _parts(operation: Operation) -> Iterator[Operation]:
+    """Split a request for several items into an operation for each."""
+    argument, result = operation.argument, operation.result
+    if operation.kind == "enqueue_many":
+        for value, item_id in zip_longest(argument, result or ()):
+            yield replace(operation, kind="enqueue", argument=value, result=item_id)
+    elif operation.kind == "turn":
+        for token, is_acked in zip_longest(argument["ack"], result["acked"] if result else ()):
+            yield replace(operation, kind="ack_job", argument=token, result=is_acked)
+        for _, job in zip_longest(range(argument["take"]), result["jobs"] if result else ()):
+            take = replace(operation, kind="take_job", argument={"ttl_s": argument["ttl"]}, result=job)
+            # A replayed turn leaves out the items that it has lost.
+            yield replace(take, outcome="conflict") if result and result["is_replayed"] and not job else take
+    else:
+        yield operation
+
+
 class _Queue:
     def __init__(self, operations: list[Operation]) -> None:
         self.puts = {each.argument: each for each in operations if each.kind == "enqueue"}
         self.takes = [each for each in operations if each.kind == "take_job"]
+        self.cancels = [each for each in operations if each.kind == "cancel_job"]
         self.left = [each.result for each in operations if each.kind == "jobs_left" and each.outcome == "ok"]
         self.deliveries: dict[str, list[Operation]] = defaultdict(list)
         """By value, in the order of the store's count."""
@@ -88,6 +111,12 @@ class _Queue:
         for value, put in self.puts.items():
             tokens = (take.result["token"] for take in self.deliveries.get(value, ()))
             acks = [use for token in tokens for use in self.uses[token] if use.kind == "ack_job"]
+            acks += (each for each in self.cancels if each.argument == value and each.result is not False)
+            if (
+                any(ack.result and ack.kind == "cancel_job" for ack in acks)
+                and sum(ack.result is True for ack in acks) > 1
+            ):
+                yield f"{value} was cancelled, and also ended in another way"
             if value in left and any(ack.result for ack in acks):
                 yield f"{value} was acknowledged, and is still there"
             if put.outcome == "ok" and value not in left and not acks:

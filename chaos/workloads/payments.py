@@ -1,11 +1,12 @@
 """Jobs that are put and acknowledged in transactions, each of which adds the job's amount to a balance.
 
-Workers fail, die before or during their commits, or finish just when their holds end. At the end the queue is
-worked off, and exactly what was ordered must have been paid.
+Workers fail, die before or during their commits, or finish just when their holds or time limits end. At the
+end the queue is worked off, and exactly what was ordered must have been paid.
 """
 
 import asyncio
 import json
+import logging
 import time
 from collections.abc import Sequence
 from contextlib import closing, suppress
@@ -15,15 +16,19 @@ from chaos.callers import Caller
 from chaos.exchange import Lost, NotSent, Reply
 from chaos.history import Operation
 from chaos.workloads.base import FinalRead, Workload
+from kvstore.client import AsyncClient, AsyncJob, KvError
 
 QUEUE = "payments"
 PATH = f"/v1/queues/{QUEUE}"
 TTL_S = 1.0
 ORDER_SHARE = 0.3
+CLIENT_SHARE = 0.02
+LIMIT_S = 0.1
 BALANCE_COUNT = 16
 WORK_OFF_S = 120.0
 JSON = {"Content-Type": "application/json"}
 LOST = frozenset({"item-lost"})
+_SILENCE = logging.NullHandler()
 
 
 class Payments(Workload):
@@ -37,6 +42,8 @@ class Payments(Workload):
             amount, delay_s = rng.randrange(1, 10**6), rng.choice((0, 0, 0.5))
             put = {"op": "enqueue", "queue": QUEUE, "value": str(amount), "delay": delay_s}
             await _post(caller, "order", "/v1/txn", amount, _adding(caller, "ordered", amount, put))
+        elif rng.random() < CLIENT_SHARE:
+            await _work_with_client(caller)
         elif job := await _take(caller):
             fate = rng.choices(("pays", "is late", "fails", "dies", "dies paying"), (70, 5, 10, 5, 10))[0]
             if fate == "fails":
@@ -69,6 +76,23 @@ class Payments(Workload):
 
 def _totals(history: Sequence[Operation]) -> list[Any]:
     return [each.result for each in history if each.kind == "totals" and each.outcome == "ok"]
+
+
+async def _work_with_client(caller: Caller) -> None:
+    """Run the Python client's worker for a moment, and stop it. Some jobs commit around their time limit."""
+
+    async def pay(job: AsyncJob) -> None:
+        await asyncio.sleep(caller.rng.choice((0, caller.rng.uniform(0.8, 1.1) * LIMIT_S)))
+        async with kv.txn() as t:
+            t.incr(f"balances/paid/{caller.rng.randrange(BALANCE_COUNT)}", int(job.text))
+            t.ack(job)
+
+    logging.getLogger("kvstore.client").addHandler(_SILENCE)
+    async with AsyncClient(caller.address, timeout=TTL_S, direct=False) as kv:
+        queue = kv.queue(QUEUE, ttl=TTL_S, retry_after=0, max_deliveries=2)
+        asyncio.get_running_loop().call_later(caller.rng.uniform(0, TTL_S), queue.stop)
+        with suppress(KvError):
+            await queue.work(pay, concurrency=4, time_limit=LIMIT_S)
 
 
 async def _work_off(caller: Caller) -> None:

@@ -28,7 +28,7 @@ The modules:
     steps                    methods of several calls, written once for a class and its asyncio twin
     namespace, environment   views of a client with a prefix, and `from_env`
     telemetry                debug logs and OpenTelemetry spans
-    queues                   the requests of work queues, and the plan of a take
+    queues                   the requests of work queues; `queue_puts` and `queue_takes` have their plans
     routes, session          the client's state: leaders, clocks, failed nodes, identities of writes
 """
 
@@ -103,7 +103,7 @@ if TYPE_CHECKING:
     from kvstore.client.blocking.watch import Watch
     from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
     from kvstore.client.live import AsyncLive, Live
-    from kvstore.client.queues import QueueInfo, QueueItem
+    from kvstore.client.queues import HeldItem, QueueInfo, QueueItem
     from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
     from kvstore.client.transactions import Committed, Compare, when
     from kvstore.client.typed import AsyncTyped, Typed
@@ -154,6 +154,7 @@ __all__ = [
     "Denied",
     "Expire",
     "Held",
+    "HeldItem",
     "IncrResult",
     "InvalidArgument",
     "InvalidValue",
@@ -212,7 +213,7 @@ _LAZY = {
     "blocking.watch": ("Watch",),
     "changes": ("Change", "Delete", "Expire", "Progress", "Put", "Resynced"),
     "live": ("AsyncLive", "Live"),
-    "queues": ("QueueInfo", "QueueItem"),
+    "queues": ("HeldItem", "QueueInfo", "QueueItem"),
     "results": ("DeleteResult", "IncrResult", "Leader", "LeaseInfo", "PutResult", "TouchResult"),
     "transactions": ("Committed", "Compare", "when"),
     "typed": ("AsyncTyped", "Typed"),

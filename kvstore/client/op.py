@@ -21,7 +21,8 @@ from kvstore.errors import InvalidArgument, KvError, RevisionInFuture
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
-    from kvstore.client.base.queue import BaseJob, BaseQueue
+    from kvstore.client.base.job import BaseJob
+    from kvstore.client.base.queue import BaseQueue
     from kvstore.client.item import Item
     from kvstore.client.results import DeleteResult, IncrResult, PutResult
     from kvstore.client.transport.exchange import Reply

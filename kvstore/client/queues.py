@@ -1,8 +1,4 @@
-"""The requests and plans of work queues. This module does no I/O: callers pass in the clock.
-
-A worker's hold on an item is a claim, like a lock (`coordination.py`): it expires unless it is renewed, and
-the client counts its TTL from the moment at which it sent the take or the last renewal.
-"""
+"""The requests of work queues, and the plans that list their items. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -10,21 +6,22 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
+from kvstore import levels
 from kvstore.client import arguments
 from kvstore.client.api_calls import ACCEPT_MSGPACK
-from kvstore.client.coordination import RELEASE_S_MAX, RENEWALS_PER_TTL, HeldClaim
 from kvstore.client.transport import codec
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import Event, Reply, Sleep
 from kvstore.client.transport.plan import ApiCall, ClientCore, Kind, Plan, execute
 from kvstore.client.transport.session import Ticket
-from kvstore.errors import InvalidArgument, ItemLost, NotApplied
+from kvstore.errors import InvalidArgument, KvError, MethodNotAllowed, NotApplied, NotFound, Unsupported
 from kvstore.reserved import queue_tag
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 T = TypeVar("T")
+Listed = TypeVar("Listed", "QueueItem", "HeldItem")
 
 DELAY_S_MAX = 43_200
 """The longest delay of a release that nodes accept. The client checks it early, because the release at the
@@ -33,8 +30,9 @@ DELIVERIES_MAX = 1_000_000
 TTL_S_MAX = 43_200
 ERROR_BYTES_MAX = 1000
 """The error of a release is cut to this length."""
-POLL_S = 10.0
-"""How long one request waits for an item."""
+ITEMS_MAX = 256
+"""The most items that one request may put, acknowledge or take."""
+_IN_MSGPACK = (("Content-Type", codec.MSGPACK), ACCEPT_MSGPACK)
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,11 +69,41 @@ class QueueItem:
         return self.value.decode()
 
 
+@dataclass(frozen=True, slots=True)
+class HeldItem:
+    """An item that is running or delayed."""
+
+    id: int
+    """The item's id, which `cancel` takes."""
+    value: bytes
+    """The item's bytes."""
+    deliveries: int
+    """How often the item has been taken."""
+    age_s: float | None
+    """The seconds since a running item was taken. None if it is delayed, or was taken before the cluster was
+    upgraded, restored or promoted."""
+    due_in_s: float
+    """The seconds until its delay ends, or until its hold ends unless that is renewed."""
+
+    @property
+    def text(self) -> str:
+        """The value as UTF-8. Raises UnicodeDecodeError for other bytes."""
+        return self.value.decode()
+
+
 class Taken(NamedTuple):
     id: int
     value: bytes
     deliveries: int
     token: str
+    ttl_s: float
+    is_suspect: bool
+    """Whether the item may have crashed its previous worker, because that hold may have expired."""
+
+
+class Turned(NamedTuple):
+    acked: list[bool]
+    taken: list[Taken]
 
 
 class Retries(NamedTuple):
@@ -115,7 +143,10 @@ class Retries(NamedTuple):
 class QueueCalls:
     """Builds the requests for one queue."""
 
-    def __init__(self, name: str | bytes) -> None:
+    def __init__(
+        self, name: str | bytes, deliveries_max: int | None = None, is_ordered: bool = False
+    ) -> None:
+        self._deliveries_max, self._is_ordered = deliveries_max, is_ordered
         encoded = arguments.octets(name, "the name of a queue")
         if not encoded:
             raise InvalidArgument("the name of a queue must have at least one byte")
@@ -127,13 +158,59 @@ class QueueCalls:
         target = codec.query(f"{self._path}/items", delay=_duration(delay_s))
         return ApiCall(Kind.WRITE, "POST", target, _field("id"), codec.value_bytes(value), key=self._key)
 
-    def take(self, ttl_s: float, wait_s: float, deliveries_max: int | None = None) -> ApiCall[Taken | None]:
-        def waiting(left_s: float) -> tuple[str, bytes]:
-            ttl, wait = codec.milliseconds(ttl_s), _duration(left_s)
-            return codec.query(f"{self._path}/take", ttl=ttl, wait=wait, max_deliveries=deliveries_max), b""
+    def put_many(self, values: list[bytes], delay_s: float) -> ApiCall[list[int | KvError]]:
+        def decode(reply: Reply) -> list[int | KvError]:
+            return [
+                codec.integer(each, "id")
+                if "id" in each
+                else codec.from_fields(each, codec.integer(each, "status"), is_write=True)
+                for each in _list(codec.document(reply), "results", dict, len(values))
+            ]
 
-        call = ApiCall(Kind.WRITE, "POST", waiting(wait_s)[0], _taken, b"", (ACCEPT_MSGPACK,), self._key)
+        delay = _duration(delay_s)
+        body = codec.pack({"items": [{"value": value, "delay": delay} for value in values]})
+        return ApiCall(Kind.WRITE, "POST", f"{self._path}/batch", decode, body, _IN_MSGPACK, self._key)
+
+    def take(self, ttl_s: float, wait_s: float) -> ApiCall[Turned]:
+        def waiting(left_s: float) -> tuple[str, bytes]:
+            target = codec.query(
+                f"{self._path}/take",
+                ttl=codec.milliseconds(ttl_s),
+                wait=_duration(left_s),
+                max_deliveries=self._deliveries_max,
+                ordered=1 if self._is_ordered else None,
+            )
+            return target, b""
+
+        def decode(reply: Reply) -> Turned:
+            return Turned([], [] if reply.status == 204 else [_taken(codec.document(reply))])
+
+        call = ApiCall(Kind.WRITE, "POST", waiting(wait_s)[0], decode, b"", (ACCEPT_MSGPACK,), self._key)
         return call._replace(wait_s=wait_s, waiting=waiting)
+
+    def turn(self, tokens: list[str], ttls_s: list[float], wait_s: float) -> ApiCall[Turned]:
+        """Build the request that acknowledges `tokens`, and takes up to one item for each TTL."""
+        fields = {
+            "ack": tokens,
+            "take": len(ttls_s),
+            "ttl": list(map(codec.milliseconds, ttls_s)),
+            "max_deliveries": self._deliveries_max,
+            "ordered": self._is_ordered,
+        }
+
+        def waiting(left_s: float) -> tuple[str, bytes]:
+            return f"{self._path}/turn", codec.pack(fields | {"wait": _duration(left_s)})
+
+        def decode(reply: Reply) -> Turned:
+            found = codec.document(reply)
+            return Turned(
+                _list(found, "acked", bool, len(tokens)), [*map(_taken, _list(found, "jobs", dict))]
+            )
+
+        target, body = waiting(wait_s)
+        return ApiCall(
+            Kind.WRITE, "POST", target, decode, body, _IN_MSGPACK, self._key, wait_s=wait_s, waiting=waiting
+        )
 
     def withdraw(self, ticket: Ticket) -> ApiCall[None]:
         """Build the request that gives back any item that the take with the identity `ticket` has got."""
@@ -153,6 +230,23 @@ class QueueCalls:
         cut = error.encode(errors="backslashreplace")[:ERROR_BYTES_MAX].decode(errors="ignore")
         target = codec.query(self._of(token, "release"), delay=_duration(delay_s), error=cut.encode() or None)
         return ApiCall(Kind.WRITE, "POST", target, lambda _: None, key=self._key)
+
+    def release_unstarted(self, token: str) -> ApiCall[None]:
+        return ApiCall(
+            Kind.WRITE, "POST", self._of(token, "release?unstarted=1"), lambda _: None, key=self._key
+        )
+
+    def cancel(self, item_id: int) -> ApiCall[bool]:
+        def decode(reply: Reply) -> bool:
+            return codec.document(reply).get("cancelled") is True
+
+        target = codec.query(f"{self._path}/cancel", id=arguments.integer(item_id, "id"))
+        return ApiCall(Kind.WRITE, "POST", target, decode, key=self._key)
+
+    def held_page(self, state: str, cursor: str | None) -> ApiCall[tuple[list[HeldItem], str | None]]:
+        """The result is a page of the "running" or the "delayed" items, and the cursor of the next."""
+        target = codec.query(f"{self._path}/{state}", cursor=cursor)
+        return ApiCall(Kind.READ, "GET", target, _page("items", _held), b"", (ACCEPT_MSGPACK,), self._key)
 
     def info(self) -> ApiCall[QueueInfo]:
         return ApiCall(
@@ -196,14 +290,19 @@ def _field(name: str) -> Callable[[Reply], int]:
     return lambda reply: codec.integer(codec.document(reply), name)
 
 
-def _taken(reply: Reply) -> Taken | None:
-    if reply.status == 204:
-        return None
-    fields = codec.document(reply)
+def _list(fields: dict[str, Any], name: str, kind: type, count: int | None = None) -> list[Any]:
+    found = fields.get(name)
+    if not isinstance(found, list) or count not in (None, len(found)) or {*map(type, found)} - {kind}:
+        raise Garbled(f"expected {name}")
+    return found
+
+
+def _taken(fields: dict[str, Any]) -> Taken:
     if not isinstance(fields.get("token"), str):
         raise Garbled("an item without a token")
     value, deliveries = codec.octets(fields, "value"), codec.integer(fields, "deliveries")
-    return Taken(codec.integer(fields, "id"), value, deliveries, fields["token"])
+    ttl_s, is_suspect = codec.integer(fields, "ttl_ms") / 1000, fields.get("after_expiry", deliveries > 1)
+    return Taken(codec.integer(fields, "id"), value, deliveries, fields["token"], ttl_s, is_suspect)
 
 
 def _info(fields: Any, prefix: str = "") -> QueueInfo:
@@ -223,27 +322,35 @@ def _item(fields: Any) -> QueueItem:
     return QueueItem(codec.integer(fields, "id"), value, deliveries, str(fields.get("error", "")))
 
 
+def _held(fields: Any) -> HeldItem:
+    item = _item(fields)
+    age_s = None if fields.get("age_ms") is None else codec.integer(fields, "age_ms") / 1000
+    return HeldItem(item.id, item.value, item.deliveries, age_s, codec.integer(fields, "due_in_ms") / 1000)
+
+
 def _page(name: str, decode: Callable[[Any], T]) -> Callable[[Reply], tuple[list[T], str | None]]:
     def page(reply: Reply) -> tuple[list[T], str | None]:
         fields = codec.document(reply)
-        rows, cursor = fields.get(name), fields.get("next")
-        if not isinstance(rows, list):
-            raise Garbled(f"expected {name}")
+        rows, cursor = _list(fields, name, dict), fields.get("next")
         return list(map(decode, rows)), cursor if isinstance(cursor, str) else None
 
     return page
 
 
-def dead_letters(
-    core: ClientCore, calls: QueueCalls, limit: int | None, page_timeout_s: float, start: Event
-) -> Plan[list[QueueItem]]:
-    found: list[QueueItem] = []
+def all_items(
+    core: ClientCore,
+    page: Callable[[str | None], ApiCall[tuple[list[Listed], str | None]]],
+    limit: int | None,
+    page_timeout_s: float,
+    start: Event,
+) -> Plan[list[Listed]]:
+    found: dict[int, Listed] = {}  # A renewal can move a running item to a later page.
     event, cursor = start, None
     while True:
-        items, cursor = yield from execute(core, calls.dead_page(cursor), page_timeout_s, event)
-        found += items
+        items, cursor = yield from execute(core, page(cursor), page_timeout_s, event)
+        found |= {item.id: item for item in items}
         if cursor is None or (limit is not None and len(found) >= limit):
-            return found[:limit]
+            return list(found.values())[:limit]
         event = yield Sleep(0.0)  # to learn the current time
 
 
@@ -265,76 +372,18 @@ def all_queues(
         event = yield Sleep(0.0)  # to learn the current time
 
 
-class Taking:
-    """Takes one item. A `take` that fails or is cancelled may still have got an item, so run `give_up` then
-    to return it."""
+def may_batch(core: ClientCore) -> bool:
+    """Whether the routes for several items are worth trying."""
+    return core.routes.level is None or core.routes.level >= levels.QUEUE_TURNS
 
-    def __init__(
-        self,
-        core: ClientCore,
-        calls: QueueCalls,
-        ttl_s: float,
-        clock: Callable[[], float],
-        deliveries_max: int | None = None,
-    ) -> None:
-        self._deliveries_max = deliveries_max
-        self._core, self._calls, self._ttl_s, self._clock = core, calls, ttl_s, clock
-        self._token: str | None = None
-        self._ticket: Ticket | None = None
-        """The identity of a take whose outcome is unknown. It is kept open, so that the store keeps the
-        take's result for `give_up`."""
 
-    def take(self, wait_s: float, timeout_s: float, start: Event) -> Plan[tuple[Taken, HeldClaim] | None]:
-        """Wait for an item, and return it with its claim. The result is None when `wait_s` has passed."""
-        clock, ttl_s, event = self._clock, self._ttl_s, start
-        until = clock() + wait_s
-        while True:
-            sent_at = clock()
-            poll_s = min(max(0.0, until - sent_at), POLL_S)
-            try:
-                taken = yield from self._ask(poll_s, timeout_s, event)
-                if taken is not None:
-                    self._token = taken.token
-                    claim = HeldClaim(self._calls.keep(taken.token), ttl_s, sent_at, clock, has_token=False)
-                    if clock() - sent_at > ttl_s / (2 * RENEWALS_PER_TTL):
-                        # We do not know when during the wait the TTL began. A renewal gives a known start.
-                        yield from claim.renew(self._core, timeout_s, (yield Sleep(0.0)))
-                    return taken, claim
-                if clock() >= until or not poll_s:
-                    return None
-            except ItemLost:
-                # The hold expired before this worker could renew it, so try for another item.
-                self._token = None
-            event = yield Sleep(0.0)
-
-    def _ask(self, poll_s: float, timeout_s: float, event: Event) -> Plan[Taken | None]:
-        call = self._calls.take(self._ttl_s, poll_s, self._deliveries_max)._replace(
-            on_identity=self._set_ticket
-        )
-        try:
-            taken = yield from execute(self._core, call, poll_s + timeout_s, event)
-        except NotApplied:
-            self._set_ticket(None)
+def if_supported(core: ClientCore, plan: Plan[T]) -> Plan[T | None]:
+    """Run the plan of a request for several items. The result is None if the cluster lacks its route. No
+    attempt has been applied then, because `execute` would have raised OutcomeUnknown."""
+    try:
+        return (yield from plan)
+    except NotApplied as error:
+        if type(error) not in (NotFound, MethodNotAllowed, Unsupported):
             raise
-        self._set_ticket(None)
-        return taken
-
-    def _set_ticket(self, ticket: Ticket | None) -> None:
-        if ticket is not None:
-            ticket.keep_open()
-        earlier, self._ticket = self._ticket, ticket
-        if earlier is not None:
-            earlier.finish()
-
-    def give_up(self, start: Event) -> Plan[None] | None:
-        if self._ticket is not None:
-            return self._withdraw(self._ticket, start)
-        if self._token is None:
-            return None
-        return execute(self._core, self._calls.release(self._token, 0.0), RELEASE_S_MAX, start)
-
-    def _withdraw(self, ticket: Ticket, start: Event) -> Plan[None]:
-        try:
-            yield from execute(self._core, self._calls.withdraw(ticket), RELEASE_S_MAX, start)
-        finally:
-            self._set_ticket(None)
+    core.routes.level = 0
+    return None

@@ -23,7 +23,8 @@ from kvstore.errors import Conflict, InvalidArgument, KvError, NotANumber, NotAp
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
-    from kvstore.client.base.queue import BaseJob, BaseQueue
+    from kvstore.client.base.job import BaseJob
+    from kvstore.client.base.queue import BaseQueue
     from kvstore.client.namespace import Namespace
     from kvstore.client.transport.session import Ticket
 
@@ -159,6 +160,10 @@ def commit(
         "else": [operation.fields for operation in otherwise],
     }
     jobs = [each.job for each in named if isinstance(each, op.QueueOperation) and each.job]
+
+    for each in then:
+        if isinstance(each, op.QueueOperation) and each.job:
+            each.job._check_in_time()
 
     def tell_jobs(ticket: Ticket) -> None:
         for job in jobs:

@@ -27,7 +27,7 @@ from kvstore.store.machine import Machine
 from kvstore.store.ops import OPS, BaseOp, Packed
 from kvstore.store.queues.apply import PURGED_MAX
 from kvstore.store.queues.layout import Layout, id_in
-from kvstore.store.queues.ops import COMPLETE, Acknowledge, ClearDead, Purge
+from kvstore.store.queues.ops import COMPLETE, Acknowledge, Cancel, ClearDead, Purge
 from kvstore.store.redis.ops import Write
 from kvstore.store.results import Ok
 from kvstore.store.standby import apply as standby
@@ -36,7 +36,7 @@ from kvstore.store.txn.ops import Prepare, Txn, branch_op
 
 DELETING: Final = (
     *(Delete, DeleteRange, Txn, Prepare, Expire, Ended),
-    *(EtcdTxn, EtcdRevoke, Write, Acknowledge, Purge, ClearDead, Drain),
+    *(EtcdTxn, EtcdRevoke, Write, Acknowledge, Cancel, Purge, ClearDead, Drain),
 )
 _CODES: Final = frozenset(code for code, op in OPS.items() if issubclass(op.shape, DELETING))
 _PAGE_RECORDS: Final = 256
@@ -78,7 +78,7 @@ def copied_bytes(machine: Machine, op: BaseOp[Ok], clock_ms: int) -> Iterator[in
             yield from _of_etcd_lease(machine, space.lease_id(op.lease))
         case Write():
             yield from (_of_key(machine, key) for key, record in op.writes.items() if record is None)
-        case Acknowledge():
+        case Acknowledge() | Cancel():
             yield _of_key(machine, Layout(op.name).item(op.item_id))
         case Purge():
             items = keys.HEAD + Layout(op.name).items

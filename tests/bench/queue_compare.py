@@ -10,11 +10,13 @@ its `SimpleWorker` does not.
 
 The workers are started, and warmed by some jobs. Then each producer, a thread of this process, puts jobs one
 by one while the workers run. `puts/s` is their rate, and `jobs/s` counts until the last job has run. A job
-appends one byte to a file, by which it is counted.
+appends one byte to a file, by which it is counted. `lone job` is the median time from a put until an idle
+worker has run it.
 """
 
 import argparse
 import os
+import shutil
 import statistics
 import subprocess
 import sys
@@ -26,10 +28,13 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
+import kvstore
 from chaos.targets.local import LocalCluster
 from kvstore.client import Client
+from kvstore.node.features import SUPPORTED
 from tests.bench.etcd_compare import filesystem_of, machine
 from tests.programs.redis.servers import real_redis
+from tests.support.releases import check_out
 
 VALUE = "v" * 64
 RUN_S_MAX = 120
@@ -58,6 +63,7 @@ work = dramatiq.actor(jobs.work)
 """
 
 Put = Callable[[], object]
+Sample = tuple[float, ...]
 
 
 @contextmanager
@@ -89,13 +95,16 @@ def synced_redis(directory: Path) -> Iterator[str]:
 
 @contextmanager
 def ours(directory: Path, workers: int) -> Iterator[Put]:
-    with LocalCluster(directory) as cluster:
+    code = str(Path(kvstore.__file__).parents[1])
+    with LocalCluster(directory, environment={"PYTHONPATH": code}) as cluster:
         cluster.start()
         cluster.wait_until_served(60)
         endpoints = list(cluster.client.values())
         with Client(*endpoints) as kv:
-            cluster.wait_until(lambda: kv.fetch("GET", "/v1/cluster")["feature_level"] >= 4, 60, "level 4")
-            with running(directory, workers, "-c", OUR_WORKER, *endpoints):
+            cluster.wait_until(
+                lambda: kv.fetch("GET", "/v1/cluster")["feature_level"] == SUPPORTED, 60, "the level"
+            )
+            with running(directory, workers, "-c", OUR_WORKER, *endpoints, PYTHONPATH=code):
                 yield partial(kv.queue("default").put, VALUE)
 
 
@@ -146,6 +155,35 @@ def run(put: Put, count: int, producers: int, done: Path) -> tuple[float, float]
     return count / put_s, count / (time.monotonic() - began)
 
 
+def lone_ms(put: Put, done: Path) -> float:
+    time.sleep(0.02)
+    size, began = done.stat().st_size, time.monotonic()
+    put()
+    while done.stat().st_size == size and time.monotonic() - began < RUN_S_MAX:
+        time.sleep(0.0002)
+    return 1000 * (time.monotonic() - began)
+
+
+def measure(name: str, options: argparse.Namespace) -> Sample:
+    count = max(1, options.jobs // 10) if name.startswith("RQ") else options.jobs
+    with tempfile.TemporaryDirectory(dir=options.directory) as place:
+        done = Path(place, "done")
+        done.touch()
+        done.with_name("jobs.py").write_text(WORK)
+        with SYSTEMS[name](Path(place), options.workers) as put:
+            run(put, max(1, count // 4), options.producers, done)
+            rates = run(put, count, options.producers, done)
+            return *rates, statistics.median(lone_ms(put, done) for _ in range(min(count, 40)))
+
+
+def measure_revision(revision: str) -> Sample:
+    """Run this file in the tree of another commit."""
+    with tempfile.TemporaryDirectory() as place:
+        shutil.copy(__file__, check_out(revision, Path(place)) / "tests/bench")
+        command = [sys.executable, "-m", __spec__.name, *sys.argv[1:], "--measure", "kv.queue"]
+        return tuple(map(float, subprocess.check_output(command, cwd=place).split()))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
@@ -155,29 +193,29 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=4, help="processes")
     parser.add_argument("--producers", type=int, default=32, help="threads")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
+    parser.add_argument("--revision", help="also measure the nodes and clients of this commit")
+    parser.add_argument("--without-rq", action="store_true")
+    parser.add_argument("--measure", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if filesystem_of(options.directory) in ("tmpfs", "ramfs"):
         raise SystemExit(f"{options.directory} is in memory; name a directory on a disk")
+    if options.measure:
+        print(*measure(options.measure, options))
+        return
     print(machine(options.directory))
-    samples: dict[str, list[tuple[float, float]]] = {name: [] for name in SYSTEMS}
+    names = [name for name in SYSTEMS if not (options.without_rq and name.startswith("RQ"))]
+    samples: dict[str, list[Sample]] = {name: [] for name in (*names, options.revision) if name}
     for number in range(options.rounds):
-        for name in SYSTEMS if number % 2 == 0 else reversed(SYSTEMS):
-            count = max(1, options.jobs // 10) if name.startswith("RQ") else options.jobs
-            with tempfile.TemporaryDirectory(dir=options.directory) as place:
-                done = Path(place, "done")
-                done.touch()
-                done.with_name("jobs.py").write_text(WORK)
-                with SYSTEMS[name](Path(place), options.workers) as put:
-                    run(put, max(1, count // 4), options.producers, done)
-                    samples[name].append(run(put, count, options.producers, done))
+        for name in samples if number % 2 == 0 else reversed(samples):
+            samples[name].append(measure(name, options) if name in SYSTEMS else measure_revision(name))
             print(f"round {number + 1}: {name}: {samples[name][-1][1]:,.0f} jobs/s", flush=True)
     rates = {
         name: [statistics.median(each) for each in zip(*found, strict=True)]
         for name, found in samples.items()
     }
-    print("\n| queue | puts/s | jobs/s | `kv.queue` is times that |\n|---|---|---|---|")
-    for name, (puts, jobs) in rates.items():
-        print(f"| {name} | {puts:,.0f} | {jobs:,.0f} | {rates['kv.queue'][1] / jobs:.2f} |")
+    print("\n| queue | puts/s | jobs/s | `kv.queue` is times that | lone job, ms |\n|---|---|---|---|---|")
+    for name, (puts, jobs, lone) in rates.items():
+        print(f"| {name} | {puts:,.0f} | {jobs:,.0f} | {rates['kv.queue'][1] / jobs:.2f} | {lone:.1f} |")
 
 
 if __name__ == "__main__":

@@ -68,6 +68,11 @@ QUEUE_OPS: dict[str, commands.Op] = {
     "jobs-decide": txn_commands.Decide(b"t", True, True),
     "jobs-take-next": queues.TakeInTurn(b"q", SECRET, 1_000, 0),
     "jobs-complete": queues.Complete(b"q", 2, SECRET),
+    "jobs-take-many": queues.TakeMany(b"q", SECRET, [1_000, 2_000], 3, True),
+    "jobs-take-none": queues.TakeMany(b"q", SECRET, [], 0, False),
+    "jobs-extend-span": queues.Extend(b"q", 3, SECRET),
+    "jobs-undeliver": queues.Undeliver(b"q", 3, SECRET),
+    "jobs-cancel": queues.Cancel(b"q", 3),
 }
 TIMELINE_OPS: dict[str, commands.Op] = {
     "timeline-begin": BeginTimeline(7),

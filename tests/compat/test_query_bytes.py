@@ -38,7 +38,7 @@ from kvstore.store.locks.queries import FindClaim, FindHolder, LastHold
 from kvstore.store.majority_loss.queries import Txns, Written
 from kvstore.store.ops import type_argument
 from kvstore.store.queries import QUERIES, decode
-from kvstore.store.queues.queries import DeadLetters, Decided, Front
+from kvstore.store.queues.queries import DeadLetters, Decided, Front, HeldItems
 from kvstore.store.quotas.queries import QuotaUse, Sizes
 from kvstore.store.redis.queries import CountRedisKeys
 from kvstore.store.request_identity import RequestIdentity
@@ -82,6 +82,7 @@ SENT = [
     (Front(b"q", 7, True), ("queue_front", b"q", 7, True)),
     (Decided(b"q"), ("queue_decided", b"q")),
     (DeadLetters(b"q", 7), ("queue_dead", b"q", 7)),
+    (HeldItems(b"q", True, 7, 8, 9), ("queue_held", b"q", True, 7, 8, 9)),
     (QuotaUse([b"p"]), ("quota_use", [b"p"])),
     (Sizes(b"", b"/", b"a"), ("sizes", b"", b"/", b"a")),
     (CountRedisKeys(b"p", b"a", b"z", 7, 5), ("redis_keys", b"p", b"a", b"z", 7, 5)),

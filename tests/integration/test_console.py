@@ -376,6 +376,21 @@ def test_queues_show_their_counts_and_their_names_as_text(page, api):
     expect(cells).to_have_text([f"é{MARKUP}", "2", re.compile(r"\d s"), "1", "1"])
 
 
+def test_running_and_delayed_jobs_are_listed_and_cancelled(page, api):
+    for query in ("", "?delay=2h"):
+        api("POST", f"/v1/queues/hooks/items{query}", MARKUP.encode())
+    api("POST", "/v1/queues/hooks/take?ttl=1h")
+    page.goto("#/queues")
+    page.get_by_role("link", name="hooks").click()
+    shows(page, MARKUP)
+    page.get_by_role("button", name="Cancel job").click()
+    page.get_by_role("button", name="Delete").click()
+    shows(page, "No item is running.")
+    page.get_by_role("link", name="Delayed items").click()
+    shows(page, MARKUP)
+    assert api("DELETE", "/v1/queues/hooks") == {"deleted": 1}
+
+
 def test_the_audit_page_shows_a_deleted_prefix_as_text(page, api):
     api("DELETE", "/v1/kv?confirm=*&prefix=" + quote(f"audited{MARKUP}", safe=""))
     page.goto("#/audit?match=audited")

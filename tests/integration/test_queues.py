@@ -10,6 +10,7 @@ import pytest
 from chaos.targets.local import LocalCluster
 from kvstore.client import Client, QueueInfo
 from kvstore.reserved import queue_tag
+from tests.support.releases import PROJECT, RELEASES, released
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -96,3 +97,39 @@ def test_a_restore_into_other_shards_has_all_items_and_keeps_their_holds(tmp_pat
         jobs = [queue.take() for _ in range(2)]
         assert [(job.value, job.deliveries) for job in jobs] == [(b"c", 1), (b"d", 1)]
         assert held.id not in [job.id for job in jobs]
+
+
+PROGRAM = """
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from kvstore.client import Client
+
+def handle(job):
+    ran.append(job.id)
+    if len(ran) == len(ids):
+        queue.stop()
+
+for direct in (True, False):
+    with Client(sys.argv[1], timeout=60, direct=direct) as kv, ThreadPoolExecutor(8) as threads:
+        queue, ran = kv.queue("jobs", ttl=600), []
+        ids = list(threads.map(queue.put, "v" * 40))
+        if direct and hasattr(queue, "put_many"):
+            ids += queue.put_many(["a", "b", "c"])
+        if hasattr(queue, "work"):
+            queue.work(handle)
+        else:
+            while job := queue.take(wait=0):
+                with job:
+                    ran.append(job.id)
+        assert (sorted(ran), queue.length()) == (sorted(ids), 0)
+"""
+
+
+@pytest.mark.parametrize("old", ["client", "node"])
+@pytest.mark.parametrize("release", ["0.4", "0.5"])
+def test_clients_and_nodes_of_different_releases_run_each_job_once(tmp_path, release, old):
+    code = {"client": PROJECT, "node": PROJECT} | {old: released(RELEASES[release], tmp_path)}
+    with ExitStack() as stack:
+        environment = {"PYTHONPATH": str(code["node"])}
+        cluster, _ = started(stack, tmp_path / "cluster", nodes=1, shards=1, environment=environment)
+        subprocess.run([sys.executable, "-c", PROGRAM, cluster.client["n1"]], cwd=code["client"], check=True)

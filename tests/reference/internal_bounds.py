@@ -45,8 +45,8 @@ cli.monitoring.stored_patterns: NAMED_MAX
 cli.output: CELL_WIDTH_MAX
 cli.processes.process_group: KILLED_S_MAX
 cli.shell.suggestions: PAGES_MAX
-client.base.queue: CONCURRENCY_MAX
-client.queues: DELAY_S_MAX DELIVERIES_MAX ERROR_BYTES_MAX TTL_S_MAX
+client.base.worker: CONCURRENCY_MAX
+client.queues: DELAY_S_MAX DELIVERIES_MAX ERROR_BYTES_MAX ITEMS_MAX TTL_S_MAX
 client.aio.http: CONNECT_S_MAX IDLE_S_MAX UNREAD_BYTES_MAX
 client.arguments: INT64_MAX INT64_MIN
 client.blocking.client: THREADS_MAX

@@ -136,8 +136,19 @@ GROUPS = {
         ("the delay of a put", "store.queues.ops:PUT_DELAY_MS_MAX", INVALID),
         ("`max_deliveries`", "store.queues.ops:DELIVERIES_MAX", INVALID),
         ("characters of a job's error", "store.queues.ops:ERROR_CHARS_MAX", "it is cut"),
-        ("dead letters in a page", "store.queues.queries:DEAD_LISTED_MAX", "the next page has more"),
-        ("their size", "store.queues.queries:DEAD_LISTED_BYTES_MAX", "the next page has more"),
+        ("items that one request puts, acknowledges or takes", "store.queues.ops:ITEMS_MAX", TOO_LARGE),
+        ("the size of those that it takes", "store.queues.ops:TAKEN_BYTES_MAX", "it takes no further item"),
+        (
+            "held items that a page looks at",
+            "store.queues.queries:HOLDS_SEARCHED_MAX",
+            "the next page has more",
+        ),
+        (
+            "running, delayed or dead items in a page",
+            "store.queues.queries:ITEMS_LISTED_MAX",
+            "the next page has more",
+        ),
+        ("their size", "store.queues.queries:LISTED_BYTES_MAX", "the next page has more"),
         ("one request's wait for an item", "service.coordination.queue_takes:WAIT_MS_MAX", INVALID),
         ("takes that wait at a node", "limits.waiting_reads_max", OVERLOADED),
         (
@@ -154,6 +165,11 @@ GROUPS = {
             "the same in a node's metrics, shared by its queues",
             "node.telemetry.queues:RETURNED_COUNTED_MAX",
             "the rest count as held",
+        ),
+        (
+            "held items that a node's metrics look at",
+            "node.telemetry.queues:HOLDS_COUNTED_MAX",
+            "those that end last are `uncounted`",
         ),
         ("queues in a node's metrics", "node.telemetry.queues:REPORTED_MAX", "the smallest are left out"),
         (

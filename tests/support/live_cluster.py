@@ -122,6 +122,9 @@ class LiveCluster(Interceptor):
     def limit_requests(self) -> list[Seen]:
         return self.requests("POST", "/v1/limits/")
 
+    def waiting_takes(self) -> int:
+        return sum(each.api.service.queue_lines.waiting_count for each in self._sim.processes.values())
+
     def key_of_shard(self, shard: int, name: str = "key") -> bytes:
         keys = (f"{name}{number}".encode() for number in range(1000))
         return next(key for key in keys if self.map.shard_of(key) == shard)

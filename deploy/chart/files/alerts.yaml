@@ -190,6 +190,27 @@ groups:
         annotations:
           summary: "quota {{ $labels.quota }} has used over 90 % of its {{ $labels.unit }}: see `kvctl quota ls`"
 
+      - alert: KvstoreQueueStuck
+        expr: max by (job, namespace, queue) (kv_queue_oldest_seconds) > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "an item of queue {{ $labels.queue }} has waited over 15 minutes: its workers are down, stuck or too few"
+
+      - alert: KvstoreQueueJobStuck
+        expr: max by (job, namespace, queue) (kv_queue_oldest_running_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "a job of queue {{ $labels.queue }} has run for over an hour: see `kvctl queue running`"
+
+      - alert: KvstoreQueueDeadLetters
+        expr: max by (job, namespace, queue) (kv_queue_items{state="dead"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "queue {{ $labels.queue }} has dead letters: see `kvctl queue dead`"
+
       - alert: KvstoreFilesRunOut
         expr: |
           (process_open_fds{job="kvstore"} or (process_open_fds and on (job, instance) kv_disk_full))

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import asdict
+from functools import partial
 from typing import Any, TypeVar
 
 import click
@@ -15,7 +16,8 @@ from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
 from kvstore.cli.keys.kv import key_of, value_of
 from kvstore.client.clock import claim_s
-from kvstore.client.queues import QueueCalls, Taking
+from kvstore.client.queue_takes import Taking
+from kvstore.client.queues import Listed, QueueCalls
 from kvstore.client.transport.plan import ApiCall
 
 T = TypeVar("T")
@@ -27,6 +29,7 @@ Examples:
   kvctl queue put mail ann@example.org       append an item
   kvctl queue take mail --ttl 5m -o json     hold the first item; print it and its token
   kvctl queue ls                             count the items of all queues
+  kvctl queue running mail                   list the items that workers hold
   kvctl queue dead mail                      list its dead letters
   kvctl queue rm mail                        delete all its items
 """
@@ -61,7 +64,10 @@ def put(settings: Settings, name: str, value: str, delay: float) -> None:
     metavar="N",
     help="An item that fails N times becomes a dead letter.",
 )
-def take(settings: Settings, name: str, ttl: float, wait: float | None, max_deliveries: int | None) -> None:
+@click.option("--ordered", is_flag=True, help="An item that has come back always goes ahead of new ones.")
+def take(
+    settings: Settings, name: str, ttl: float, wait: float | None, max_deliveries: int | None, ordered: bool
+) -> None:
     """Take the first item of the queue NAME, and print its token, id, deliveries and value. With -o raw, the
     first line is the token and the rest is the value. Exits 3 if no item comes within --wait.
 
@@ -72,8 +78,8 @@ def take(settings: Settings, name: str, ttl: float, wait: float | None, max_deli
     """
     with settings.client(is_long=True) as client:
         driver = client._driver
-        taking = Taking(driver.core, QueueCalls(key_of(name)), ttl, claim_s, max_deliveries)
-        plan = taking.take(math.inf if wait is None else wait, settings.timeout(), driver.event())
+        taking = Taking(driver.core, QueueCalls(key_of(name), max_deliveries, ordered), claim_s)
+        plan = taking.take(ttl, math.inf if wait is None else wait, settings.timeout(), driver.event())
         found = driver.claim(plan, lambda: taking.give_up(driver.event()))
     if found is None:
         raise Failure(f"no item in queue {name}", exit_codes.NOT_FOUND)
@@ -177,6 +183,62 @@ def ls(settings: Settings, prefix: str) -> None:
     settings.show_rows("queues", rows, ("name", "waiting", "held", "dead", "oldest"))
 
 
+@queue.command("running", short_help="List the items that workers hold.")
+@click.argument("name")
+def running(settings: Settings, name: str) -> None:
+    """List the items of the queue NAME that workers hold. AGE is the time since each was taken.
+
+    \b
+    Examples:
+      kvctl queue running mail
+      kvctl queue running mail -o jsonl
+    """
+    _show_held(settings, name, "running", "age")
+
+
+@queue.command("delayed", short_help="List the items whose delay has not passed.")
+@click.argument("name")
+def delayed(settings: Settings, name: str) -> None:
+    """List the items of the queue NAME that were put or given back with a delay, the earliest first.
+
+    \b
+    Examples:
+      kvctl queue delayed mail
+      kvctl queue delayed mail -o jsonl
+    """
+    _show_held(settings, name, "delayed", "due_in")
+
+
+def _show_held(settings: Settings, name: str, state: str, column: str) -> None:
+    def rows() -> Iterator[dict[str, Any]]:
+        for item in _items(settings, partial(QueueCalls(key_of(name)).held_page, state)):
+            row: dict[str, Any] = {"id": item.id, "deliveries": item.deliveries}
+            seconds = row[f"{column}_s"] = getattr(item, f"{column}_s")
+            if settings.form() in ("table", "raw"):
+                row[column] = None if seconds is None else f"{seconds:.0f}s"
+            yield row | _value_field(item.value, settings.form())
+
+    settings.show_rows("items", rows(), ("id", "deliveries", column, "value"))
+
+
+@queue.command("cancel", is_write=True, short_help="Delete a running or delayed item.")
+@click.argument("name")
+@click.argument("item_id", metavar="ID", type=click.IntRange(0))
+def cancel(settings: Settings, name: str, item_id: int) -> None:
+    """Delete the running or delayed item ID of the queue NAME. Its worker learns of that at its next renewal.
+    Exits 3 if there is no such item.
+
+    \b
+    Examples:
+      kvctl queue cancel mail "$(kvctl queue put mail later --delay 1h)"
+      kvctl queue cancel mail 7 || echo not held
+    """
+    if not _call(settings, QueueCalls(key_of(name)).cancel(item_id)):
+        raise Failure(f"the queue has no running or delayed item {item_id}", exit_codes.NOT_FOUND)
+    settings.show_on_request({"cancelled": True})
+    settings.hint("cancelled")
+
+
 @queue.command("dead", short_help="List dead letters.")
 @click.argument("name")
 def dead(settings: Settings, name: str) -> None:
@@ -187,18 +249,23 @@ def dead(settings: Settings, name: str) -> None:
       kvctl queue dead mail
       kvctl queue dead mail -o jsonl
     """
-    rows = _dead_rows(settings, QueueCalls(key_of(name)))
+    rows = (
+        {"id": item.id, "deliveries": item.deliveries, "error": item.error}
+        | _value_field(item.value, settings.form())
+        for item in _items(settings, QueueCalls(key_of(name)).dead_page)
+    )
     settings.show_rows("items", rows, ("id", "deliveries", "value", "error"))
 
 
-def _dead_rows(settings: Settings, calls: QueueCalls) -> Iterator[dict[str, Any]]:
-    cursor, form = None, settings.form()
+def _items(
+    settings: Settings, page: Callable[[str | None], ApiCall[tuple[list[Listed], str | None]]]
+) -> Iterator[Listed]:
+    cursor, seen = None, set[int]()  # A renewal can move a running item to a later page.
     with settings.client(is_long=True) as client:
         while True:
-            items, cursor = client._driver.call(calls.dead_page(cursor), settings.timeout())
-            for item in items:
-                fields = {"id": item.id, "deliveries": item.deliveries, "error": item.error}
-                yield fields | _value_field(item.value, form)
+            items, cursor = client._driver.call(page(cursor), settings.timeout())
+            yield from (item for item in items if item.id not in seen)
+            seen.update(item.id for item in items)
             if cursor is None:
                 return
 

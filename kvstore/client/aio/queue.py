@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -13,10 +12,12 @@ from typing import TYPE_CHECKING, Any, cast, overload
 
 from kvstore.client import steps
 from kvstore.client.aio.awaited import awaited
+from kvstore.client.aio.coalesce import Coalescer
 from kvstore.client.aio.coordination import Renewer
 from kvstore.client.aio.driver import Driver
-from kvstore.client.base.queue import SPANS, BaseJob, BaseQueue, JobCommands, QueueCommands, Slot, log
-from kvstore.client.base.supervisor import Stop
+from kvstore.client.aio.worker import Worker, until_stopped
+from kvstore.client.base.job import BaseJob, JobCommands
+from kvstore.client.base.queue import SPANS, BaseQueue, QueueCommands
 from kvstore.client.telemetry import with_spans
 from kvstore.errors import KvError
 
@@ -74,8 +75,14 @@ class Queue(BaseQueue[Job]):
 
     _driver: Driver
     _job_type = Job
+    _coalescer_type = Coalescer
+    _runner = steps.ASYNC
 
     put = awaited(QueueCommands.put)
+    put_many = awaited(QueueCommands.put_many)
+    running = awaited(QueueCommands.running)
+    delayed = awaited(QueueCommands.delayed)
+    cancel = awaited(QueueCommands.cancel)
     peek = awaited(QueueCommands.peek)
     dead_letters = awaited(QueueCommands.dead_letters)
     retry_dead = awaited(QueueCommands.retry_dead)
@@ -102,56 +109,20 @@ class Queue(BaseQueue[Job]):
         return self._job_of(await cast("Awaitable[Any]", self._take(wait, timeout)))
 
     async def __aiter__(self) -> AsyncIterator[Job]:
-        while job := await self._next(self._stop):
+        claim = partial(until_stopped, self._stop, self._driver.claim)
+        pause = partial(until_stopped, self._stop, self._driver.pause)
+        while job := await steps.run_async(self._next_job(claim, pause)):
             yield job
             self._require_settled(job)
 
-    async def work(self, handler: Callable[[Job], Awaitable[object]], *, concurrency: int = 8) -> None:
+    async def work(
+        self,
+        handler: Callable[[Job], Awaitable[object]],
+        *,
+        concurrency: int = 8,
+        time_limit: Duration | None = None,
+    ) -> None:
         """Await `handler(job)` for each item, in `concurrency` tasks. Cancelling the call cancels the running
-        jobs, and gives their items back. The rest is as in `Queue.work`."""
-
-        async def run(slot: Slot) -> None:
-            try:
-                while job := await self._next(stop, slot):
-                    await _handle(handler, job)
-            finally:
-                stop.set()
-
-        self._driver.check_loop()
-        with self._working(handler, concurrency) as stop:
-            ends = await asyncio.gather(*map(run, self._slots(concurrency)), return_exceptions=True)
-        for error in ends:
-            if error is not None:
-                raise error
-
-    async def _next(self, stop: Stop, slot: Slot | None = None) -> Job | None:
-        driver, loop = self._driver, self._driver.check_loop()
-
-        def interrupt() -> None:
-            with suppress(RuntimeError):  # `reschedule` raises RuntimeError if the wait has already ended.
-                scope.reschedule(0)
-
-        with suppress(TimeoutError):
-            async with asyncio.timeout(None) as scope:
-                with stop.calling(partial(loop.call_soon_threadsafe, interrupt)):
-                    waiting = self._next_job(stop, driver.claim, driver.pause, slot)
-                    return await steps.run_async(waiting)
-        return None
-
-
-async def _handle(handler: Callable[[Job], Awaitable[object]], job: Job) -> None:
-    misuse = TypeError("the handler must be an async def; for a plain function, use Client")
-    try:
-        async with job:
-            result = handler(job)
-            if not inspect.isawaitable(result):
-                raise misuse
-            if inspect.iscoroutine(forgotten := await result):
-                forgotten.close()
-                raise TypeError("the handler has returned a coroutine that never ran: await it")
-    except (Exception, asyncio.CancelledError) as error:
-        # Unless this task itself is being cancelled, a CancelledError comes from something that the handler
-        # awaited, and counts as an ordinary failure of the job.
-        if error is misuse or cast("asyncio.Task[None]", asyncio.current_task()).cancelling():
-            raise
-        log.exception("%s failed", repr(job))
+        jobs, and gives their items back. A job that passes `time_limit` is cancelled too. The rest is as in
+        `Queue.work`."""
+        await Worker(self, handler, concurrency, time_limit).run()

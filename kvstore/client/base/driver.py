@@ -52,7 +52,7 @@ class BaseDriver(forks.PerProcess):
         self.timeout_s = time_limit_s(timeout)
         """The default timeout of a call."""
         self.attached: dict[object, Any] = {}
-        """State shared by all objects of `kvstore.apps` that use this client."""
+        """State shared by all queues and objects of `kvstore.apps` that use this client."""
         self._endpoints = endpoints
         self._token = arguments.token(token)
         self._is_routing, self._is_patient = is_routing, is_patient
@@ -106,6 +106,10 @@ class BaseDriver(forks.PerProcess):
         return result
 
     def drive(self, plan: Plan[T]) -> T:
+        raise NotImplementedError
+
+    def in_background(self, plan: Plan[Any]) -> object:
+        """Run a plan and ignore its errors. `close` waits briefly for it."""
         raise NotImplementedError
 
     def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:

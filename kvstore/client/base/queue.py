@@ -1,37 +1,39 @@
-"""Base classes of a work queue (`Queue`) and of an item that a worker holds (`Job`)."""
+"""Base classes of a work queue (`Queue`)."""
 
 from __future__ import annotations
 
 import logging
 import math
-import traceback
 import warnings
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, TypeVar
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
+from kvstore.base.forks import now_s
 from kvstore.client import arguments
-from kvstore.client.base.coordination import Flag
 from kvstore.client.base.driver import BaseDriver
-from kvstore.client.base.supervisor import Stop, Supervisor, is_outage, set_at_sigterm
+from kvstore.client.base.job import BaseJob
+from kvstore.client.base.supervisor import Stop, Supervisor
 from kvstore.client.base.txn import may_run_again
 from kvstore.client.clock import claim_s
-from kvstore.client.coordination import HeldClaim, Release
+from kvstore.client.queue_puts import Puts
+from kvstore.client.queue_takes import Received, Taking
 from kvstore.client.queues import (
     DELAY_S_MAX,
-    TTL_S_MAX,
+    HeldItem,
+    Listed,
     QueueCalls,
     QueueInfo,
     QueueItem,
     Retries,
-    Taken,
-    Taking,
-    dead_letters,
+    all_items,
+    may_batch,
 )
-from kvstore.client.steps import Steps
+from kvstore.client.steps import Runner, Steps, stepwise
+from kvstore.client.transport import codec
 from kvstore.client.transport.plan import ApiCall, Plan
-from kvstore.errors import ItemLost, KvError
+from kvstore.errors import KvError
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -39,185 +41,12 @@ if TYPE_CHECKING:
 log = logging.getLogger("kvstore.client")
 
 Job = TypeVar("Job", bound="BaseJob[Any]")
-Lost = TypeVar("Lost", covariant=True)
-
-CONCURRENCY_MAX = 1000
-START_CHECK_S = 0.05
-
-
-@dataclass(slots=True)
-class _Start:
-    """The first phase of `work`, in which only one of its threads or tasks takes items. `Slot` explains
-    why."""
-
-    until_s: float
-
-    @property
-    def is_over(self) -> bool:
-        return claim_s() >= self.until_s
-
-
-class Slot(NamedTuple):
-    """One thread or task of `work`.
-
-    A job that crashes its process also interrupts the jobs that run beside it, and would do so again if they
-    were redelivered together. So each slot holds its items with a different TTL, which makes them come back
-    one by one. But all those TTLs may have expired by the time a new process starts, so `work` begins by
-    running one job at a time. That phase ends when it gets an item that was never delivered before, when the
-    queue is empty, or after one TTL."""
-
-    is_first: bool
-    ttl_s: float
-    start: _Start
-
-
-class _Renewer(Protocol[Lost]):
-    _is_inherited: bool
-    _release: Release
-
-    @property
-    def claim(self) -> HeldClaim: ...
-
-    @property
-    def lost(self) -> Lost: ...
-
-    def start(self) -> None: ...
-
-    def stop(self) -> None:
-        """Stop renewing, and give the item back in the background unless the claim is gone."""
-
-
-class BaseJob(Generic[Flag]):
-    _renewer_type: Callable[[Any, HeldClaim, Release, str, str], _Renewer[Flag]]
-
-    def __init__(self, queue: BaseQueue[Any], taken: Taken, claim: HeldClaim) -> None:
-        self.id = taken.id
-        """The item's id, which `put` returned. It is the same in each delivery, and no other item of the
-        queue has it."""
-        self.value = taken.value
-        """The item's bytes."""
-        self.deliveries = taken.deliveries
-        """How often the item has been taken, including this time."""
-        self._queue, self._token = queue, taken.token
-        self._is_settled = False
-        """Whether the worker has tried to acknowledge the item or to give it back."""
-        self._outcome = ""
-        self._is_in_loop = False
-        self._delay_s = queue._retries.delay_s(taken.deliveries)
-        release = queue._calls.release(taken.token, self._delay_s)
-        self._renewer = type(self)._renewer_type(
-            queue._driver, claim, release, queue.name, f"job {self.id} of queue"
-        )
-        self._renewer.start()
-
-    def __repr__(self) -> str:
-        return f"<job {self.id} of queue {self._queue.name!r}, delivery {self.deliveries}>"
-
-    def __del__(self) -> None:
-        if not self._renewer.claim.is_over:
-            log.warning("%s was dropped without ack() or release(), and goes back", repr(self))
-            self._abandon()
-
-    @property
-    def text(self) -> str:
-        """The value as UTF-8. Raises UnicodeDecodeError for other bytes."""
-        return self.value.decode()
-
-    @property
-    def lost(self) -> Flag:
-        """An event that is set when the item may have gone back to the queue, because no renewal succeeded in
-        time."""
-        return self._renewer.lost
-
-    @property
-    def is_held(self) -> bool:
-        """Whether this worker certainly holds the item now."""
-        return self._renewer.claim.remaining_s > 0
-
-    def check(self) -> None:
-        """Raise ItemLost unless this worker certainly holds the item now."""
-        if not self.is_held:
-            raise ItemLost(f"{self!r} is no longer held")
-
-    @property
-    def _is_open(self) -> bool:
-        """Whether the item must still be acknowledged or given back. A forked child leaves that to its
-        parent."""
-        self._renewer.claim  # noqa: B018 - notices a fork
-        return not self._is_settled and not self._renewer._is_inherited
-
-    @property
-    def _patience_s(self) -> float:
-        """The timeout of the ack at the end of a `with` block. The ack is worth retrying for as long as the
-        hold lasts."""
-        return max(self._queue._driver.timeout_s, self._renewer.claim.remaining_s)
-
-    def _enter(self) -> None:
-        if self._is_settled:
-            raise RuntimeError(f"{self!r} has ended: take the next one")
-
-    def _on_failure(self, error: BaseException) -> None:
-        """Prepare the release at the end of a failed `with` block. The error is sent only with
-        `max_deliveries`, because only dead letters show it, and an older cluster would refuse it."""
-        self._is_settled = True
-        if self._queue._retries.deliveries_max is not None:
-            text = "".join(traceback.format_exception_only(error)).strip()
-            self._renewer._release = self._queue._calls.release(self._token, self._delay_s, text)
-
-    def _on_ack_failure(self, error: KvError) -> None:
-        """Raise the error of the ack at the end of a `with` block. In a worker's loop, an outage or a lost
-        hold is only logged, so that the loop goes on."""
-        if not self._is_in_loop or not (isinstance(error, ItemLost) or is_outage(error)):
-            raise error
-        log.warning("%s is done, but its acknowledgement failed, so it may run again: %s", repr(self), error)
-
-    def _on_committed(self) -> None:
-        """Note that a transaction has acknowledged the item, and stop renewing its hold."""
-        self._outcome = "acknowledged"
-        self._end_renewals()
-
-    def _end_renewals(self) -> None:
-        self._is_settled = True
-        self._renewer.claim.gone()
-        self._renewer.stop()
-
-    def _abandon(self) -> None:
-        self._is_settled = True
-        self._renewer.claim.end()
-        self._renewer.stop()
-
-    def _settle(self, outcome: str, call: ApiCall[None], timeout: Duration | None) -> None:
-        """Acknowledge the item or give it back, once. Renewals stop first, so that the hold expires if the
-        call fails."""
-        driver = self._queue._driver
-        limit_s = driver.limit(timeout)
-        if self._outcome == outcome:
-            return driver.ready(None)
-        if self._outcome:
-            raise RuntimeError(f"{self!r} has been {self._outcome} already")
-        self._end_renewals()
-        return driver.call_then(call, limit_s, lambda _: setattr(self, "_outcome", outcome))
-
-
-class JobCommands(BaseJob[Flag]):
-    def ack(self, *, timeout: Duration | None = None) -> None:
-        """Acknowledge the item, which deletes it. A second call does nothing.
-
-        Raises:
-            ItemLost: the item has come back or was deleted, and another worker may have it.
-        """
-        return self._settle("acknowledged", self._queue._calls.ack(self._token), timeout)
-
-    def release(self, *, delay: Duration = 0, error: str = "", timeout: Duration | None = None) -> None:
-        """Give the item back. A take can get it again after `delay`. If the item becomes a dead letter,
-        `error` is stored with it. Raises ItemLost, like `ack`."""
-        delay_s = arguments.seconds(delay, "delay", may_be_zero=True)
-        call = self._queue._calls.release(self._token, delay_s, arguments.text(error, "error"))
-        return self._settle("given back", call, timeout)
 
 
 class BaseQueue(Generic[Job]):
     _job_type: type[Job]
+    _coalescer_type: type[Any]
+    _runner: Runner
 
     def __init__(
         self,
@@ -229,13 +58,16 @@ class BaseQueue(Generic[Job]):
         backoff: float = 1.0,
         max_retry_after: Duration = DELAY_S_MAX,
         max_deliveries: int | None = None,
+        ordered: bool = False,
     ) -> None:
         self.name = arguments.encodable_text(name, "the name of a queue")
         """The queue's name, as it was given to `kv.queue`."""
         self._driver = driver
-        self._calls = QueueCalls(name and namespace + name.encode())
         self._ttl_s = arguments.seconds(ttl, "ttl")
         self._retries = Retries.of(retry_after, backoff, max_retry_after, max_deliveries)
+        if not isinstance(ordered, bool):
+            raise TypeError(f"ordered must be True or False, not {type(ordered).__name__}")
+        self._calls = QueueCalls(name and namespace + name.encode(), self._retries.deliveries_max, ordered)
         self._stop = Stop()
         self._has_contact = False
 
@@ -247,7 +79,7 @@ class BaseQueue(Generic[Job]):
         later end at once. It does not wait. Any thread, a job or a signal handler may call it."""
         self._stop.set()
 
-    def _take(self, wait: Duration | None, timeout: Duration | None) -> tuple[Taken, HeldClaim] | None:
+    def _take(self, wait: Duration | None, timeout: Duration | None) -> Received | None:
         wait_s = math.inf
         if wait is not None:
             wait_s = arguments.seconds(wait, "wait", may_be_zero=True, may_be_endless=True)
@@ -257,43 +89,31 @@ class BaseQueue(Generic[Job]):
         return self._driver.claim(*self._plans(wait_s, timeout))
 
     def _plans(
-        self, wait_s: float, timeout: Duration | None = None, slot: Slot | None = None
-    ) -> tuple[Plan[tuple[Taken, HeldClaim] | None], Callable[[], Plan[None] | None]]:
+        self, wait_s: float, timeout: Duration | None = None
+    ) -> tuple[Plan[Received | None], Callable[[], Plan[None] | None]]:
         """Return the arguments of the driver's `claim` for one take."""
-        driver, ttl_s = self._driver, slot.ttl_s if slot else self._ttl_s
-        taking = Taking(driver.core, self._calls, ttl_s, claim_s, self._retries.deliveries_max)
-        plan = taking.take(wait_s, driver.limit(timeout), driver.event())
+        driver = self._driver
+        taking = Taking(driver.core, self._calls, claim_s)
+        plan = taking.take(self._ttl_s, wait_s, driver.limit(timeout), driver.event())
         return plan, lambda: taking.give_up(driver.event())
 
-    def _job_of(self, found: tuple[Taken, HeldClaim] | None) -> Job | None:
+    def _job_of(self, found: Received | None) -> Job | None:
         self._has_contact = True
         return None if found is None else self._job_type(self, *found)
 
-    def _next_job(
-        self, stop: Stop, claim: Callable[..., Any], pause: Callable[[float], object], slot: Slot | None
-    ) -> Steps[Job | None]:
-        """Wait for a loop's next job, or return None when the loop should end. Outages are waited out. But a
-        `for` loop fails if the cluster has never answered, because the address may be wrong."""
+    def _next_job(self, claim: Callable[..., Any], pause: Callable[[float], object]) -> Steps[Job | None]:
+        """Wait for a loop's next job, or return None when the loop should end. Outages are waited out, unless
+        the cluster has never answered, because then the address may be wrong."""
 
         def is_over() -> bool:
-            return stop.is_set or self._driver.is_closing
-
-        def take(wait_s: float) -> Any:
-            return claim(*self._plans(wait_s, slot=slot))
+            return self._stop.is_set or self._driver.is_closing
 
         supervisor, job = Supervisor(f"the wait for queue {self.name!r}", log, is_over, pause), None
         try:
-            if not (slot or self._has_contact or is_over()):
-                job = self._job_of((yield take(0.0)))
-            while slot and not (job or slot.start.is_over or is_over()):
-                if slot.is_first:
-                    job = self._job_of((yield from supervisor.win(lambda: take(0.0))))
-                    if job is None or job.deliveries == 1:
-                        slot.start.until_s = -math.inf
-                else:
-                    yield pause(START_CHECK_S)
+            if not (self._has_contact or is_over()):
+                job = self._job_of((yield claim(*self._plans(0.0))))
             if job is None and not is_over():
-                job = self._job_of((yield from supervisor.win(lambda: take(math.inf))))
+                job = self._job_of((yield from supervisor.win(lambda: claim(*self._plans(math.inf)))))
         except KvError:
             if not is_over():
                 raise
@@ -301,21 +121,30 @@ class BaseQueue(Generic[Job]):
             job._is_in_loop = True
         return job
 
-    @contextmanager
-    def _working(self, handler: object, concurrency: int) -> Iterator[Stop]:
-        """Check the arguments of `work`, and yield a `Stop` for this one call, which `stop` and SIGTERM
-        set."""
-        if not callable(handler):
-            raise TypeError(f"the handler must be a function that takes a job, not {type(handler).__name__}")
-        arguments.integer(concurrency, "concurrency", 1, CONCURRENCY_MAX)
-        stop = Stop()
-        with self._stop.calling(stop.set), set_at_sigterm(stop):
-            yield stop
+    def _may_share(self) -> bool:
+        """Whether a put may wait for others, to share their request."""
+        core = self._driver.core
+        return core.is_routing and may_batch(core)
 
-    def _slots(self, count: int) -> list[Slot]:
-        start = _Start(claim_s() + self._ttl_s)
-        step_s = max(0.0, min(self._ttl_s, TTL_S_MAX - self._ttl_s)) / count
-        return [Slot(index == 0, self._ttl_s + index * step_s, start) for index in range(count)]
+    @stepwise
+    def _put_shared(self, value: bytes, delay_s: float, limit_s: float) -> Steps[int]:
+        driver, kind, deadline = self._driver, self._coalescer_type, now_s() + limit_s
+        coalescer = driver.attached.get(Puts) or driver.attached.setdefault(Puts, kind(driver))
+        item_id: int | None = yield coalescer.combine(
+            Puts(driver.core, self._calls.name, delay_s), value, limit_s
+        )
+        if item_id is None:
+            item_id = yield driver.call_within(self._calls.put(value, delay_s), deadline - now_s())
+        return cast("int", item_id)
+
+    def _list(
+        self,
+        page: Callable[[str | None], ApiCall[tuple[list[Listed], str | None]]],
+        limit: int | None,
+        timeout: Duration | None,
+    ) -> list[Listed]:
+        driver, limit = self._driver, None if limit is None else arguments.integer(limit, "limit")
+        return driver.drive(all_items(driver.core, page, limit, driver.limit(timeout), driver.event()))
 
     def _require_settled(self, job: Job) -> None:
         if job._is_open:
@@ -329,11 +158,26 @@ class BaseQueue(Generic[Job]):
 class QueueCommands(BaseQueue[Job]):
     def put(self, value: str | bytes, *, delay: Duration = 0, timeout: Duration | None = None) -> int:
         """Append an item, and return its id. Text is encoded as UTF-8. No take gets it before `delay`."""
-        if may_run_again():
-            message = "queue.put() inside transact() is repeated with each run: use t.enqueue(queue, value)"
-            warnings.warn(message, RuntimeWarning, stacklevel=3)
+        _warn_if_repeated("put")
         delay_s = arguments.seconds(delay, "delay", may_be_zero=True)
+        if self._may_share():
+            return self._put_shared(codec.value_bytes(value), delay_s, self._driver.limit(timeout))
         return self._driver.call(self._calls.put(value, delay_s), timeout)
+
+    def put_many(
+        self, values: Iterable[str | bytes], *, delay: Duration = 0, timeout: Duration | None = None
+    ) -> list[int]:
+        """Append items in their order with few requests, and return their ids. `timeout` applies to each
+        request.
+
+        This is not atomic. A refusal after some items were put raises OutcomeUnknown, with the refusal as its
+        cause. An error's `fields["ids"]` has the id of each value that was certainly put, and else None."""
+        _warn_if_repeated("put_many")
+        if isinstance(values, str | bytes | bytearray | Mapping):
+            raise TypeError(f"expected a list of values, not {type(values).__name__}: for one, use put()")
+        driver, delay_s = self._driver, arguments.seconds(delay, "delay", may_be_zero=True)
+        puts = Puts(driver.core, self._calls.name, delay_s)
+        return driver.drive(puts.in_order(list(map(codec.value_bytes, values)), driver.limit(timeout)))
 
     def peek(self, *, timeout: Duration | None = None) -> QueueItem | None:
         """Return the item that a take would get, or None, and leave it in the queue."""
@@ -341,11 +185,20 @@ class QueueCommands(BaseQueue[Job]):
 
     def dead_letters(self, *, limit: int | None = None, timeout: Duration | None = None) -> list[QueueItem]:
         """Return the items that have used up `max_deliveries`. `timeout` applies to each page of them."""
-        driver = self._driver
-        limit = None if limit is None else arguments.integer(limit, "limit")
-        return driver.drive(
-            dead_letters(driver.core, self._calls, limit, driver.limit(timeout), driver.event())
-        )
+        return self._list(self._calls.dead_page, limit, timeout)
+
+    def running(self, *, limit: int | None = None, timeout: Duration | None = None) -> list[HeldItem]:
+        """Return the items that workers hold. `timeout` applies to each page of them."""
+        return self._list(partial(self._calls.held_page, "running"), limit, timeout)
+
+    def delayed(self, *, limit: int | None = None, timeout: Duration | None = None) -> list[HeldItem]:
+        """Return the items whose `delay` or `retry_after` has not passed, the earliest first."""
+        return self._list(partial(self._calls.held_page, "delayed"), limit, timeout)
+
+    def cancel(self, id: int, *, timeout: Duration | None = None) -> bool:
+        """Delete an item that is running or delayed, or is waiting after that. Returns False for any other
+        id. A running job is not interrupted, but its `lost` is set at its next renewal."""
+        return self._driver.call(self._calls.cancel(id), timeout)
 
     def retry_dead(self, id: int | None = None, *, timeout: Duration | None = None) -> int:
         """Put one dead letter back, or all, with a new count of deliveries. Returns their number."""
@@ -372,6 +225,12 @@ class QueueCommands(BaseQueue[Job]):
 
 
 SPANS = {name: f"queue.{name}" for name in vars(QueueCommands) if not name.startswith("_")}
+
+
+def _warn_if_repeated(method: str) -> None:
+    if may_run_again():
+        message = f"queue.{method}() inside transact() is repeated with each run: use t.enqueue(queue, value)"
+        warnings.warn(message, RuntimeWarning, stacklevel=4)
 
 
 def _length(found: QueueInfo) -> int:

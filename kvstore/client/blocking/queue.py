@@ -2,29 +2,23 @@
 
 from __future__ import annotations
 
-import inspect
 import threading
-from collections.abc import Callable, Generator, Iterator
-from contextlib import closing
-from contextvars import copy_context
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, overload
 
 from kvstore.client import steps
-from kvstore.client.base.queue import SPANS, JobCommands, QueueCommands, Slot, log
-from kvstore.client.base.supervisor import Stop
+from kvstore.client.base.job import JobCommands
+from kvstore.client.base.queue import SPANS, QueueCommands
+from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.blocking.coordination import Renewer
-from kvstore.client.blocking.driver import Driver, Latch
+from kvstore.client.blocking.driver import Driver
+from kvstore.client.blocking.worker import Worker
 from kvstore.client.telemetry import with_spans
 from kvstore.errors import KvError
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
-
-SIGNAL_CHECK_S = 0.5
-"""How often the main thread wakes up. Python handles signals only there, even one that the kernel gave to
-another thread."""
-_NOT_PLAIN = "the handler must be a plain function, not a generator; for an async def, use AsyncClient"
 
 
 class JobRenewer(Renewer):
@@ -81,6 +75,8 @@ class Queue(QueueCommands[Job]):
 
     _driver: Driver
     _job_type = Job
+    _coalescer_type = Coalescer
+    _runner = steps.BLOCKING
 
     @overload
     def take(self, *, wait: None = None, timeout: Duration | None = None) -> Job: ...
@@ -100,9 +96,16 @@ class Queue(QueueCommands[Job]):
         return self._job_of(self._take(wait, timeout))
 
     def __iter__(self) -> Iterator[Job]:
-        return self._jobs(self._stop)
+        driver = self._driver
+        with driver.own_pool() as pool, self._stop.calling(partial(driver.close_pool, pool)):
+            claim, pause = partial(driver.claim, pool=pool), partial(driver.pause, pool=pool)
+            while job := steps.run(self._next_job(claim, pause)):
+                yield job
+                self._require_settled(job)
 
-    def work(self, handler: Callable[[Job], object], *, concurrency: int = 8) -> None:
+    def work(
+        self, handler: Callable[[Job], object], *, concurrency: int = 8, time_limit: Duration | None = None
+    ) -> None:
         """Call `handler(job)` for each item, in `concurrency` threads and through any outage.
 
         A job is acknowledged when its handler returns. An exception is logged, and gives the item back.
@@ -111,60 +114,15 @@ class Queue(QueueCommands[Job]):
         After `stop`, the call takes no more items, waits for the running jobs and returns. In the main
         thread SIGTERM does the same, and a signal handler that the program had set is still called. Ctrl-C,
         a handler's SystemExit and errors that will not pass, like Denied, are raised after the running jobs.
+
+        Args:
+            time_limit: a job that takes longer fails: its item goes back, `job.lost` is set, and it can no
+                longer be acknowledged. Its thread takes no item until the handler returns, but a stop does
+                not wait for it. If all threads are stuck like that for two seconds, the call raises
+                TimeoutError.
         """
-        if inspect.iscoroutinefunction(handler) or inspect.isgeneratorfunction(handler):
-            raise TypeError(_NOT_PLAIN)
-        errors: list[BaseException] = []
-        # Latches are used because `Thread.join` cannot safely be repeated after a Ctrl-C.
-        ends: list[Latch] = []
+        Worker(self, handler, concurrency, time_limit).run()
 
-        def run(slot: Slot, ended: Latch) -> None:
-            try:
-                with closing(self._jobs(stop, slot)) as jobs:
-                    for job in jobs:
-                        _handle(handler, job)
-            except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
-                errors.append(error)
-                stop.set()
-            finally:
-                ended.release()
-
-        with self._working(handler, concurrency) as stop:
-            try:
-                for slot in self._slots(concurrency):
-                    target = partial(copy_context().run, run, slot, ended := Latch())
-                    threading.Thread(target=target, name="kvstore-worker", daemon=True).start()
-                    ends.append(ended)
-                _wait_for(ends)
-            finally:
-                stop.set()
-                _wait_for(ends)
-        if errors:
-            raise errors[0]
-
-    def _jobs(self, stop: Stop, slot: Slot | None = None) -> Generator[Job, None, None]:
-        driver = self._driver
-        with driver.own_pool() as pool, stop.calling(partial(driver.close_pool, pool)):
-            claim, pause = partial(driver.claim, pool=pool), partial(driver.pause, pool=pool)
-            while job := steps.run(self._next_job(stop, claim, pause, slot)):
-                yield job
-                self._require_settled(job)
-
-
-def _handle(handler: Callable[[Job], object], job: Job) -> None:
-    misuse = TypeError(_NOT_PLAIN)
-    try:
-        with job:
-            result = handler(job)
-            if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
-                raise misuse  # The handler's code has not run, so the job must not be acknowledged.
-    except Exception as error:
-        if error is misuse:
-            raise
-        log.exception("%s failed", repr(job))
-
-
-def _wait_for(ends: list[Latch]) -> None:
-    for ended in ends:
-        while not ended.wait(SIGNAL_CHECK_S):
-            pass
+    def _may_share(self) -> bool:
+        """The main thread sends alone, for the reason in `Coalescer.call`."""
+        return threading.current_thread() is not threading.main_thread() and super()._may_share()

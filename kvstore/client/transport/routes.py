@@ -121,6 +121,8 @@ class Routes:
         self._suspects: dict[str, _Suspect] = {}
         self._probed_at: dict[str, float] = {}
         self.epoch: str | None = None
+        self.level: int | None = None
+        """A lower bound of the cluster's feature level. None while nothing is known of it."""
         self._fetched_at: float | None = None
         self._asked_at: float | None = None
         self._is_stale = False
@@ -260,7 +262,7 @@ class Routes:
                 for node in routes["nodes"]
                 if not self.is_tls or node.get("tls")
             }
-            epoch = routes["epoch"]
+            epoch, level = routes["epoch"], int(routes.get("feature_level", 0))
         except (KeyError, TypeError, ValueError, InvalidArgument) as error:
             raise Garbled(f"routes: {error!r}") from error
         if not shards or shards[0].start != 0:
@@ -271,7 +273,7 @@ class Routes:
         self._machines = {address: node.partition("+")[0] for node, address in nodes.items()}
         self._leaders = {shard.id: node for shard in shards if (node := shard.leader or self._guess(shard))}
         self._addresses = tuple(dict.fromkeys([*nodes.values(), *self._seeds]))
-        self.epoch = str(epoch)
+        self.epoch, self.level = str(epoch), level
         self._fetched_at, self._is_stale = now, False
         for each in routes["shards"]:
             if isinstance(clock_ms := each.get("clock_ms"), int):

@@ -19,7 +19,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from kvstore.core.wal import ClockRecord
+from kvstore.errors import Fatal
 from kvstore.node.replication.replica import Replica
+from kvstore.store.queues.queries import has_queues
 from kvstore.types import NodeId, ShardId, Term, node_of
 
 LOG_EVERY_S: Final = 10.0
@@ -89,7 +91,7 @@ class ShardClocks:
         return by_node
 
     def sweep(self) -> None:
-        """Log the clocks of shards with deadlines every `LOG_EVERY_S`. Runs every tick."""
+        """Log the clocks of shards with deadlines or queues every `LOG_EVERY_S`. Runs every tick."""
         now = self._now()
         if now - self._logged_at < LOG_EVERY_S:
             return
@@ -97,7 +99,15 @@ class ShardClocks:
         clocks = tuple(
             (shard, replica.stamp_ms(now))
             for shard, replica in sorted(self._replicas.items())
-            if replica.machine.next_deadline_ms is not None
+            if replica.machine.next_deadline_ms is not None or _may_have_queues(replica)
         )
         if clocks:
             self._write_down([ClockRecord(clocks)])
+
+
+def _may_have_queues(replica: Replica) -> bool:
+    """The holds and delays of queues end without a write, so they are not among the shard's deadlines."""
+    try:
+        return has_queues(replica.machine.engine)
+    except Fatal:  # The scrub reports the damage.
+        return True

@@ -18,7 +18,7 @@ from kvstore.reserved import is_queue_key, prefix_end
 from kvstore.store.kv.queries import CountKeys, Row, Scan
 from kvstore.store.queries import A, Query
 from kvstore.store.queues.layout import SUMMARIES, Layout, Summary, decoded, name_in
-from kvstore.store.queues.queries import Front
+from kvstore.store.queues.queries import Front, holds, running_until_ms
 
 SEEN_MAX: Final = 2000
 """One scrape looks at this many queues at most. Each shard gets an equal share of what the earlier shards
@@ -28,6 +28,9 @@ REPORTED_MAX: Final = 100
 RETURNED_COUNTED_MAX: Final = 5000
 """One scrape counts at most this many items whose hold or delay has ended, divided equally among the queues.
 Further ones are reported as held."""
+HOLDS_COUNTED_MAX: Final = 3000
+"""One scrape looks at this many held items, to tell running from delayed ones. In each queue it begins with
+those whose hold or delay ends first."""
 _UNREADABLE: Final = (KvError, Fatal)
 """The errors of reading a shard that is being restored or is damaged. They must not fail the scrape."""
 
@@ -47,6 +50,8 @@ class _Queue(NamedTuple):
 def fill_queues(metrics: NodeMetrics, replicas: Iterable[Replica], unix_ms: int) -> None:
     metrics.queue_items.cells.clear()
     metrics.queue_oldest_seconds.cells.clear()
+    metrics.queue_held_items.cells.clear()
+    metrics.queue_running_seconds.cells.clear()
     # Leave out standbys, where deadlines refer to the source's clocks and would give wrong counts.
     led = [each for each in replicas if each.led_term is not None and not each.machine.is_standby]
     seen, room, has_more = list[_Queue](), SEEN_MAX, False
@@ -59,9 +64,11 @@ def fill_queues(metrics: NodeMetrics, replicas: Iterable[Replica], unix_ms: int)
     metrics.queue_metrics_truncated.of().value = has_more or len(seen) > REPORTED_MAX
     reported = nlargest(REPORTED_MAX, seen, key=_Queue.item_count)
     returned_max = RETURNED_COUNTED_MAX // max(1, sum(map(_Queue.may_have_due, reported)))
-    for queue in reported:
+    room = HOLDS_COUNTED_MAX
+    for at, queue in enumerate(sorted(reported, key=lambda each: each.summary.hold_count)):
         with suppress(*_UNREADABLE):
-            _report(metrics, queue, returned_max, unix_ms)
+            held_count = _report(metrics, queue, returned_max, unix_ms)
+            room -= _report_held(metrics, queue, held_count, room // (len(reported) - at))
 
 
 def _queues_in(replica: Replica, rows: Iterable[Row]) -> Iterator[_Queue]:
@@ -70,7 +77,8 @@ def _queues_in(replica: Replica, rows: Iterable[Row]) -> Iterator[_Queue]:
             yield _Queue(name_in(row.key), summary, replica)
 
 
-def _report(metrics: NodeMetrics, queue: _Queue, returned_max: int, unix_ms: int) -> None:
+def _report(metrics: NodeMetrics, queue: _Queue, returned_max: int, unix_ms: int) -> int:
+    """Returns the number of held items."""
     name, summary, replica = queue
     clock_ms, returned = replica.known_clock_ms, 0
     if queue.may_have_due():
@@ -82,6 +90,21 @@ def _report(metrics: NodeMetrics, queue: _Queue, returned_max: int, unix_ms: int
     metrics.queue_items.of(label, "held").value = summary.hold_count - returned
     metrics.queue_items.of(label, "dead").value = summary.dead_count
     metrics.queue_oldest_seconds.of(label).value = waited_ms / 1000
+    return summary.hold_count - returned
+
+
+def _report_held(metrics: NodeMetrics, queue: _Queue, held_count: int, limit: int) -> int:
+    """Returns how many holds it has looked at."""
+    engine, clock_ms, layout = queue.replica.machine.engine, queue.replica.known_clock_ms, Layout(queue.name)
+    seen = list(holds(engine, layout, (clock_ms + 1, 0), running_until_ms(clock_ms), min(limit, held_count)))
+    ages_ms = [hold.age_ms(clock_ms) or 0 for _, hold in seen if hold.secret]
+    uncounted = held_count - limit if len(seen) == limit else 0
+    label = queue.name.decode("utf-8", "replace")
+    metrics.queue_held_items.of(label, "running").value = len(ages_ms)
+    metrics.queue_held_items.of(label, "delayed").value = held_count - len(ages_ms) - uncounted
+    metrics.queue_held_items.of(label, "uncounted").value = uncounted
+    metrics.queue_running_seconds.of(label).value = max(ages_ms, default=0) / 1000
+    return len(seen)
 
 
 def _ask(replica: Replica, query: Query[A]) -> A:

@@ -41,7 +41,7 @@ _NO_QUERY: Final = api.Query({})
 _PROMPT_ROUTES: Final = frozenset((
     "get", "put", "delete", "incr", "scan", "range_delete", "batch", "txn", "lease_grant", "lease_keepalive",
     "lease_revoke", "unlock", "lock_keepalive", "limit_check", "cached_get", "cached_put", "cached_delete",
-    "cached_batch", "evaluate", "evaluate_all", "queue_put", "queue_ack",
+    "cached_batch", "evaluate", "evaluate_all", "queue_put", "queue_put_many", "queue_ack",
 ))  # fmt: skip
 """The routes whose slow requests are listed. Others wait on purpose, or do an operator's long work."""
 

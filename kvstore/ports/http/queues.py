@@ -2,79 +2,40 @@
 
 from __future__ import annotations
 
+import re
 from itertools import starmap
-from typing import Any, Final, NotRequired, TypedDict
+from typing import Any, Final
 
-from kvstore import units
+from kvstore import levels, units
 from kvstore.base.encoding import api
-from kvstore.base.encoding.bodies import named_bytes
+from kvstore.base.encoding.bodies import Duration, bytes_of, named_bytes
 from kvstore.base.http.messages import Response
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, ItemLost
 from kvstore.ports.http.exchange import REPLAYED, Exchange
+from kvstore.ports.http.items import failure_fields
+from kvstore.ports.http.queue_bodies import (
+    AllEnqueued,
+    Cancelled,
+    DeadLetterPage,
+    Enqueued,
+    HeldItemPage,
+    Job,
+    JobEnded,
+    JobKept,
+    NewItems,
+    Peeked,
+    QueueCounts,
+    QueueDeleted,
+    QueuePage,
+    Retried,
+    Turn,
+    TurnResult,
+)
 from kvstore.ports.http.routes import IDENTITY, VALUE, Parameter, Routes
-from kvstore.service.coordination.queue_takes import WAIT_MS_MAX, Taking
-from kvstore.service.coordination.queues import Counts, Queue, Token
+from kvstore.service.coordination.queue_takes import WAIT_MS_MAX, Delivery, Taking, Wanted
+from kvstore.service.coordination.queues import Counts, Queue, Token, check_item_count
 from kvstore.store.queues.ops import DELAY_MS_MAX, DELIVERIES_MAX, PUT_DELAY_MS_MAX, TTL_MS_MAX, TTL_MS_MIN
-from kvstore.store.queues.queries import DeadRow
-
-
-class Enqueued(TypedDict):
-    id: int
-
-
-class Job(TypedDict):
-    id: int
-    token: str
-    deliveries: int
-    ttl_ms: int
-    value: NotRequired[str]
-    value_b64: NotRequired[str]
-
-
-class JobKept(TypedDict):
-    ttl_ms: int
-
-
-class JobEnded(TypedDict):
-    id: int
-
-
-class QueueCounts(TypedDict):
-    name: str
-    waiting: int
-    held: int
-    dead: int
-    oldest_ms: int | None
-
-
-class Peeked(TypedDict):
-    id: int
-    deliveries: int
-    value: NotRequired[str]
-    value_b64: NotRequired[str]
-
-
-class DeadLetter(Peeked):
-    error: str
-
-
-class DeadLetterPage(TypedDict):
-    items: list[DeadLetter]
-    next: str | None
-
-
-class Retried(TypedDict):
-    retried: int
-
-
-class QueuePage(TypedDict):
-    queues: list[QueueCounts]
-    next: str | None
-
-
-class QueueDeleted(TypedDict):
-    deleted: int
-
+from kvstore.store.queues.queries import DeadRow, HeldRow
 
 TTL_DEFAULT: Final = "30s"
 _READ: Final = {"grant": "queue", "errors": (413, 421, 501, 503, 504)}
@@ -82,6 +43,8 @@ _WAITS: Final = _READ | {"errors": (409, 413, 421, 501, 503, 504)}
 _WRITE: Final = {"grant": "queue", "headers": IDENTITY, "errors": (409, 413, 421, 422, 429, 501, 503, 504)}
 _HOLD: Final = _WRITE | {"errors": (404, 409, 413, 421, 422, 429, 501, 503, 504)}
 _ID: Final = Parameter("id", "integer", "Only the dead letter with this id. By default, all.")
+_CURSOR: Final = Parameter("cursor", "string", "Continue at the `next` of an earlier answer.")
+_HELD: Final = _WAITS | {"parameters": (_CURSOR,), "answers": {200: ("A page.", HeldItemPage)}}
 
 routes = Routes()
 
@@ -104,11 +67,33 @@ async def queue_put(exchange: Exchange, name: str) -> None:
 
 @routes.add(
     "POST",
+    "/v1/queues/{name}/batch",
+    body=NewItems,
+    body_limit="batch_bytes_max",
+    answers={200: ("One result for each item.", AllEnqueued)},
+    **_WRITE | {"errors": (413, 415, 421, 422, 429, 501, 503, 504, 507)},
+)
+async def queue_put_many(exchange: Exchange, name: str) -> None:
+    """Append several items to a queue, in their order."""
+    queue, items = _queue(exchange, name), []
+    for at, item in enumerate(exchange.body(NewItems, 'an object with a list "items"').items):
+        value = bytes_of(item.value, item.value_b64, "value", f"$.items[{at}]")
+        items.append((value, _field_ms(item.delay, f"$.items[{at}].delay", PUT_DELAY_MS_MAX)))
+    results = [
+        {"status": 201, "id": outcome} if isinstance(outcome, int) else failure_fields(outcome)
+        for outcome in await queue.put_many(items)
+    ]
+    _reply(exchange, queue, {"results": results})
+
+
+@routes.add(
+    "POST",
     "/v1/queues/{name}/take",
     parameters=(
         Parameter("wait", "duration", "How long to wait for an item. By default, not at all."),
         Parameter("ttl", "duration", f"The item comes back after this time. By default {TTL_DEFAULT}."),
         Parameter("max_deliveries", "integer", "After this many deliveries an item becomes a dead letter."),
+        Parameter("ordered", "boolean", "An item that has come back always goes ahead of new ones."),
         Parameter("withdraw", "boolean", "Give back what the take with this session and sequence has got."),
     ),
     answers={200: ("The item is held.", Job), 204: ("No item came in time.", None)},
@@ -116,27 +101,71 @@ async def queue_put(exchange: Exchange, name: str) -> None:
 )
 async def queue_take(exchange: Exchange, name: str) -> None:
     """Take the first item of a queue, or wait for one. No other take gets it while it is held."""
-    queue, request = _queue(exchange, name), exchange.request
+    queue = _queue(exchange, name)
     _refuse_body(exchange)
-    ttl_ms = _duration_ms(exchange, "ttl", TTL_DEFAULT, TTL_MS_MIN, TTL_MS_MAX)
-    wait_ms = _duration_ms(exchange, "wait", "0", 0, WAIT_MS_MAX)
-    deliveries_max = api.integer_of(exchange.query, "max_deliveries", 1, DELIVERIES_MAX) or 0
-    taking = Taking(exchange.service.queue_lines, queue, ttl_ms, wait_ms, deliveries_max)
+    wanted = Wanted(
+        [_duration_ms(exchange, "ttl", TTL_DEFAULT, TTL_MS_MIN, TTL_MS_MAX)],
+        _duration_ms(exchange, "wait", "0", 0, WAIT_MS_MAX),
+        api.integer_of(exchange.query, "max_deliveries", 1, DELIVERIES_MAX) or 0,
+        api.flag_of(exchange.query, "ordered"),
+    )
+    taking = Taking(exchange.service.queue_lines, queue, wanted)
     if api.flag_of(exchange.query, "withdraw"):
         await taking.withdraw()
-        exchange.respond(Response(204, exchange.head()))
+    elif deliveries := await _while_connected(exchange, taking):
+        _reply(exchange, queue, _job(exchange, deliveries[0], wanted))
         return
+    exchange.respond(Response(204, exchange.head()))
+
+
+@routes.add(
+    "POST",
+    "/v1/queues/{name}/turn",
+    body=Turn,
+    answers={200: ("Whether each token held its item, and the items that are held now.", TurnResult)},
+    **_HOLD | {"errors": (404, 409, 413, 415, 421, 422, 429, 501, 503, 504)},
+)
+async def queue_turn(exchange: Exchange, name: str) -> None:
+    """Acknowledge a worker's finished jobs and take new ones, in one request."""
+    queue, turn = _queue(exchange, name), exchange.body(Turn, 'an object with "ack" or "take"')
+    queue.backend.guard.check_level(levels.QUEUE_TURNS, "a turn")
+    check_item_count(turn.take, 0, "takes")
+    ttls = (
+        turn.ttl
+        if isinstance(turn.ttl, list)
+        else [TTL_DEFAULT if turn.ttl is None else turn.ttl] * turn.take
+    )
+    if len(ttls) != turn.take:
+        raise InvalidArgument(f"$.ttl has {len(ttls)} durations, expected one for each of {turn.take} items")
+    wanted = Wanted(
+        [units.duration_ms(str(ttl), "$.ttl", TTL_MS_MIN, TTL_MS_MAX) for ttl in ttls],
+        _field_ms(turn.wait, "$.wait", WAIT_MS_MAX),
+        turn.max_deliveries or 0,
+        turn.ordered,
+    )
+    try:
+        finished = list(map(Token.parsed, turn.ack))
+    except ItemLost:
+        raise InvalidArgument("$.ack must have only tokens that takes have given out") from None
+    taking = Taking(exchange.service.queue_lines, queue, wanted, finished)
+    deliveries = await _while_connected(exchange, taking)
+    jobs = [_job(exchange, each, wanted) | {"after_expiry": each.has_expired} for each in deliveries]
+    _reply(exchange, queue, {"acked": taking.acknowledged, "jobs": jobs})
+
+
+async def _while_connected(exchange: Exchange, taking: Taking) -> list[Delivery]:
+    request = exchange.request
     request.on_gone = request.on_end_of_input = taking.abandon
     try:
-        delivery = await taking.run()
+        return await taking.run()
     finally:
         request.on_gone = request.on_end_of_input = None
-    if delivery is None:
-        exchange.respond(Response(204, exchange.head()))
-        return
-    token, value, deliveries = delivery
-    job = {"id": token.item_id, "token": str(token), "deliveries": deliveries, "ttl_ms": ttl_ms}
-    _reply(exchange, queue, named_bytes("value", value, job, exchange.wants_msgpack))
+
+
+def _job(exchange: Exchange, delivery: Delivery, wanted: Wanted) -> dict[str, Any]:
+    token, ttl_ms = delivery.token, wanted.ttls_ms[delivery.place]
+    job = {"id": token.item_id, "token": str(token), "deliveries": delivery.deliveries, "ttl_ms": ttl_ms}
+    return named_bytes("value", delivery.value, job, exchange.wants_msgpack)
 
 
 @routes.add("POST", "/v1/queues/{name}/{token}/ack", answers={200: ("Deleted.", JobEnded)}, **_HOLD)
@@ -153,6 +182,7 @@ async def queue_ack(exchange: Exchange, name: str, token: str) -> None:
     parameters=(
         Parameter("delay", "duration", "No take gets the item for this long."),
         Parameter("error", "string", "Why the job failed. A dead letter shows its last error."),
+        Parameter("unstarted", "boolean", "The job has not begun, so this delivery does not count."),
     ),
     answers={200: ("Given back.", JobEnded)},
     **_HOLD,
@@ -162,7 +192,13 @@ async def queue_release(exchange: Exchange, name: str, token: str) -> None:
     queue, held = _queue(exchange, name), Token.parsed(token)
     _refuse_body(exchange)
     error = (exchange.query.get("error") or b"").decode(errors="replace")
-    await queue.give_back(held, _duration_ms(exchange, "delay", "0", 0, DELAY_MS_MAX), error)
+    delay_ms = _duration_ms(exchange, "delay", "0", 0, DELAY_MS_MAX)
+    if not api.flag_of(exchange.query, "unstarted"):
+        await queue.give_back(held, delay_ms, error)
+    elif delay_ms or error:
+        raise InvalidArgument("an unstarted job goes back without a delay or an error")
+    else:
+        await queue.undeliver(held)
     _reply(exchange, queue, JobEnded(id=held.item_id))
 
 
@@ -194,10 +230,58 @@ async def queue_peek(exchange: Exchange, name: str) -> None:
         exchange.reply(named_bytes("value", front.value, fields, exchange.wants_msgpack))
 
 
+@routes.add("GET", "/v1/queues/{name}/running", **_HELD)
+async def queue_running(exchange: Exchange, name: str) -> None:
+    """List the items that workers hold, with their ages."""
+    await _list_held(exchange, name, is_running=True)
+
+
+@routes.add("GET", "/v1/queues/{name}/delayed", **_HELD)
+async def queue_delayed(exchange: Exchange, name: str) -> None:
+    """List the items whose delay has not passed, the earliest first."""
+    await _list_held(exchange, name, is_running=False)
+
+
+async def _list_held(exchange: Exchange, name: str, *, is_running: bool) -> None:
+    queue = _queue(exchange, name)
+    cursor = re.fullmatch(rb"(\d{1,18})-(\d{1,18})", exchange.query.get("cursor") or b"0-0")
+    if cursor is None:
+        raise InvalidArgument("query parameter 'cursor' must be the `next` of an earlier answer")
+    page = await queue.held((int(cursor[1]), int(cursor[2])), is_running=is_running)
+    items: list[Any] = []
+    for row in starmap(HeldRow, page.rows):
+        fields = {
+            "id": row.item_id,
+            "deliveries": row.deliveries,
+            "age_ms": row.age_ms,
+            "due_in_ms": row.left_ms,
+        }
+        items.append(named_bytes("value", row.value, fields, exchange.wants_msgpack))
+    exchange.reply(HeldItemPage(items=items, next="-".join(map(str, page.following or ())) or None))
+
+
+@routes.add(
+    "POST",
+    "/v1/queues/{name}/cancel",
+    parameters=(Parameter("id", "integer", "The id of the item. Required."),),
+    answers={200: ("Whether there was such an item.", Cancelled)},
+    **_WRITE,
+    audit="queue cancel",
+)
+async def queue_cancel(exchange: Exchange, name: str) -> None:
+    """Delete a running or delayed item. Its worker learns of that at its next renewal."""
+    queue, item_id = _queue(exchange, name), _item_id(exchange)
+    if item_id is None:
+        raise InvalidArgument("query parameter 'id' must name the item to cancel")
+    is_cancelled = await queue.cancel(item_id)
+    exchange.act.totals["deleted"] = int(is_cancelled)
+    _reply(exchange, queue, Cancelled(cancelled=is_cancelled))
+
+
 @routes.add(
     "GET",
     "/v1/queues/{name}/dead",
-    parameters=(Parameter("cursor", "string", "Continue at the `next` of an earlier answer."),),
+    parameters=(_CURSOR,),
     answers={200: ("A page.", DeadLetterPage)},
     **_READ,
 )
@@ -223,7 +307,7 @@ async def queue_dead(exchange: Exchange, name: str) -> None:
 async def queue_retry(exchange: Exchange, name: str) -> None:
     """Put dead letters back into their queue, with their ids and a new count of deliveries."""
     queue = _queue(exchange, name)
-    _reply(exchange, queue, Retried(retried=await queue.clear_dead(_dead_id(exchange), puts_back=True)))
+    _reply(exchange, queue, Retried(retried=await queue.clear_dead(_item_id(exchange), puts_back=True)))
 
 
 @routes.add(
@@ -237,7 +321,7 @@ async def queue_retry(exchange: Exchange, name: str) -> None:
 async def queue_discard(exchange: Exchange, name: str) -> None:
     """Delete dead letters."""
     queue = _queue(exchange, name)
-    count = exchange.act.totals["deleted"] = await queue.clear_dead(_dead_id(exchange), puts_back=False)
+    count = exchange.act.totals["deleted"] = await queue.clear_dead(_item_id(exchange), puts_back=False)
     _reply(exchange, queue, QueueDeleted(deleted=count))
 
 
@@ -266,7 +350,7 @@ async def queue_delete(exchange: Exchange, name: str) -> None:
     "/v1/queues",
     parameters=(
         Parameter("prefix", "string", "Queues whose names begin with this."),
-        Parameter("cursor", "string", "Continue at the `next` of an earlier answer."),
+        _CURSOR,
     ),
     answers={200: ("A page.", QueuePage)},
     **_READ,
@@ -282,7 +366,7 @@ def _queue(exchange: Exchange, name: str) -> Queue:
     return exchange.service.queues.open(exchange, api.percent_decoded(name, "the name"))
 
 
-def _dead_id(exchange: Exchange) -> int | None:
+def _item_id(exchange: Exchange) -> int | None:
     _refuse_body(exchange)
     return api.integer_of(exchange.query, "id", 0, api.INT64_MAX)
 
@@ -295,6 +379,10 @@ def _refuse_body(exchange: Exchange) -> None:
 def _duration_ms(exchange: Exchange, name: str, default: str, low_ms: int, high_ms: int) -> int:
     text = api.text_of(exchange.query, name)
     return units.duration_ms(default if text is None else text, f"query parameter {name!r}", low_ms, high_ms)
+
+
+def _field_ms(duration: Duration, where: str, high_ms: int) -> int:
+    return 0 if duration is None else units.duration_ms(str(duration), where, 0, high_ms)
 
 
 def _shown(counts: Counts) -> QueueCounts:

@@ -1,4 +1,4 @@
-"""Takes an item from a work queue, and waits for one if there is none.
+"""Takes items from a work queue, and waits if there is none.
 
 The takes that wait for one queue at one node form a *line*. The line watches the queue's summary with a
 single long poll, and lets only as many takes write to the log as there are items. So a put causes at most one
@@ -10,22 +10,24 @@ never learns the outcome, the item comes back after its TTL.
 
 from __future__ import annotations
 
-from itertools import islice
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from kvstore import levels
-from kvstore.base.runtime.promises import Promise, settled, sleep, spawn
+from kvstore.base.runtime.promises import Promise, gather, settled, sleep, spawn
 from kvstore.errors import InvalidArgument, ItemLost, KvError, OutcomeUnknown, Overloaded
-from kvstore.node.replication.calls import ReadAnswer
+from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.service.backend import Backend
-from kvstore.service.coordination.queues import Queue, Token, result_of
+from kvstore.service.coordination.queues import Queue, Token, check_item_count, result_of
 from kvstore.service.guard import check_duration
 from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import Wait
 from kvstore.store.ops import INT64_MAX
 from kvstore.store.queues import ops
 from kvstore.store.queues.layout import Summary, decoded
-from kvstore.store.results import OK, REFUSED
+from kvstore.store.results import ITEM_LOST, OK, REFUSED, foreign_result
 
 WAIT_MS_MAX: Final = 60_000
 """The longest time for which a take may wait for an item. A shard refuses a request as too old after half a
@@ -43,6 +45,18 @@ class Delivery(NamedTuple):
     token: Token
     value: bytes
     deliveries: int
+    has_expired: bool
+    """Whether the item's previous hold ran out."""
+    place: int
+    """The index of its TTL in the request."""
+
+
+class Wanted(NamedTuple):
+    ttls_ms: list[int]
+    """One for each item."""
+    wait_ms: int
+    deliveries_max: int
+    is_ordered: bool
 
 
 class Lines:
@@ -76,7 +90,12 @@ class Lines:
             futile_count = 0
             while line:
                 count = await self._ready_count(key, line)
-                takings = list(islice(line, count))
+                takings = []
+                for taking in line:
+                    if count <= 0:
+                        break
+                    takings.append(taking)
+                    count -= taking.wanted_count
                 await settled([spawn(taking.attempt()) for taking in takings])
                 futile_count = futile_count + 1 if all(taking.has_met_pins for taking in takings) else 0
                 if futile_count > 2:
@@ -89,7 +108,7 @@ class Lines:
             del self._lines[key]
 
     async def _ready_count(self, key: bytes, line: dict[Taking, None]) -> int:
-        """Wait until the queue may have items, and return how many takes should try."""
+        """Wait until the queue may have items, and return how many should be asked for."""
         router, now = self._backend.router, self._backend.runtime.now
         known_revision, wait_s = INT64_MAX, 0.0
         while line:
@@ -108,19 +127,26 @@ class Lines:
 
 
 class Taking:
-    """One request for an item. The port must call `abandon` if its caller disconnects during `run`."""
+    """One request for items, which may acknowledge others in the same command. The port must call `abandon`
+    if its caller disconnects during `run`."""
 
-    def __init__(
-        self, lines: Lines, queue: Queue, ttl_ms: int, wait_ms: int, deliveries_max: int = 0
-    ) -> None:
-        check_duration(ttl_ms, "the ttl", ops.TTL_MS_MIN, ops.TTL_MS_MAX)
+    def __init__(self, lines: Lines, queue: Queue, wanted: Wanted, finished: Sequence[Token] = ()) -> None:
+        self.wanted_count, wait_ms = len(wanted.ttls_ms), wanted.wait_ms
+        check_item_count(self.wanted_count, 0, "takes")
+        check_item_count(len(finished), 0, "acknowledges")
+        for ttl_ms in wanted.ttls_ms:
+            check_duration(ttl_ms, "the ttl", ops.TTL_MS_MIN, ops.TTL_MS_MAX)
         check_duration(wait_ms, "the wait", 0, WAIT_MS_MAX)
+        if not (finished or self.wanted_count):
+            raise InvalidArgument("a turn must acknowledge or take at least one item")
+        if finished and wait_ms:
+            raise InvalidArgument("a turn that acknowledges cannot wait: wait in a turn of its own")
         self._lines = lines
         self._queue = queue
-        self._op = ops.Take(queue.name, queue.backend.fresh_bytes(ops.SECRET_BYTES), ttl_ms)
-        if deliveries_max or queue.backend.router.level >= levels.JOB_QUEUES:
-            queue.backend.guard.check_level(levels.JOB_QUEUES, "max_deliveries")
-            self._op = ops.TakeInTurn(queue.name, self._op.secret, ttl_ms, deliveries_max)
+        self._op = _take_op(queue, wanted)
+        self._acks = [ops.Acknowledge(queue.name, *token) for token in finished]
+        self.acknowledged: list[bool] = []
+        """For each finished item, whether its token still held it."""
         self._waits = wait_ms > 0
         self.has_met_pins = False
         """Whether the last attempt found no item while prepared transactions were about to change the
@@ -132,45 +158,49 @@ class Taking:
         self._wait_until = started_s + min(wait_s, max(timeout_s - ANSWER_S, timeout_s / 2))
         self._deadline = started_s + timeout_s
         self._has_tried = self._is_writing = self._is_over = self._is_abandoned = False
-        self.outcome: Promise[Delivery | None] = Promise()
+        self.outcome: Promise[list[Delivery]] = Promise()
 
-    async def run(self) -> Delivery | None:
-        """Return an item, or None if none came in time. The first attempt is made at once, even if other
+    async def run(self) -> list[Delivery]:
+        """Return the items, or [] if none came in time. The first attempt is made at once, even if other
         takes are already waiting. The request may be a retry whose earlier try has already taken an item, and
         then it must not wait for another."""
         await self.attempt()
-        if self.has_met_pins and not self._waits:
+        if self.has_met_pins and not self._waits and not self._acks:
             await self._queue.until_decided(self._deadline)
             await self.attempt()
         runtime = self._queue.backend.runtime
         if not self.outcome.is_done:
             left_s = self._wait_until - runtime.now()
             if left_s <= 0:
-                return None
+                return []
             self._lines.join(self._queue.keys.summary, self)
             timer = runtime.call_later(left_s, self._end_wait)
             self.outcome.on_done(lambda _: timer.cancel())
         return await self.outcome
 
     async def withdraw(self) -> None:
-        """Cancel an earlier take that had the same session and sequence number, and give back its item.
+        """Cancel an earlier take that had the same session and sequence number, and give back its items.
 
-        It works by sending the take again. If the earlier take was applied, the shard returns the same item.
-        If not, this call takes an item and gives it back, so that the earlier take counts as a duplicate
-        should it arrive late."""
-        queue = self._queue
+        It works by sending a take with that identity. If the earlier take was applied, the shard returns its
+        items. If not, the earlier take counts as a duplicate should it arrive late. Below feature level 5
+        that needs an item, which this call then takes and gives back."""
+        queue, op = self._queue, self._op
         if queue.context.identity is None:
             raise InvalidArgument("withdraw needs the KV-Session and KV-Sequence of the take")
-        answer = await queue.write_once(self._op, self._deadline)
-        if answer.code == REFUSED:
+        if isinstance(op, ops.TakeMany):
+            secret, rows = _taken(await queue.write_once(replace(op, ttls_ms=[]), self._deadline))
+            if undos := [ops.Undeliver(queue.name, row.item_id, secret) for row in rows]:
+                answer = await queue.write_all(undos, None, self._deadline)
+                _was_held(answer, 0)
             return
-        taken = result_of(answer, ops.Take)
-        # First give the item back as undelivered, so that its count of deliveries does not rise. The shard
-        # refuses that if a retry of the take has renewed the hold. Then give the item back in the normal way.
-        for is_undelivered in (True, False):
-            undo = ops.GiveBack(queue.name, taken.item_id, taken.secret, 0, is_undelivered)
-            if (await queue.write(undo, None, self._deadline)).code == OK:
-                return
+        secret, rows = _taken(await queue.write_once(op, self._deadline))
+        for row in rows:
+            # First give the item back as undelivered, so that its count of deliveries does not rise. The
+            # shard refuses that if a retry of the take has renewed the hold. Then give it back normally.
+            for is_undelivered in (True, False):
+                undo = ops.GiveBack(queue.name, row.item_id, secret, 0, is_undelivered)
+                if (await queue.write(undo, None, self._deadline)).code == OK:
+                    break
 
     def abandon(self) -> None:
         self._is_abandoned = True
@@ -179,54 +209,95 @@ class Taking:
     def _end_wait(self) -> None:
         self._is_over = True
         if not self._is_writing:
-            self.outcome.resolve(None)
+            self.outcome.resolve([])
 
     async def attempt(self) -> None:
-        """Try once to take an item, and settle `outcome` unless the request goes on waiting."""
+        """Try once to take items, and settle `outcome` unless the request goes on waiting."""
         if self.outcome.is_done:
             return
         self._is_writing = True
         try:
-            delivery = await self._take()
+            deliveries = await self._take()
         except Exception as error:  # noqa: BLE001 - passed on to the caller
             self.outcome.fail(error)
             return
         self._is_writing = False
-        if delivery is not None or self._is_over:
-            self.outcome.resolve(delivery)
+        if deliveries or self._is_over:
+            self.outcome.resolve(deliveries)
 
-    async def _take(self) -> Delivery | None:
+    async def _take(self) -> list[Delivery]:
         queue = self._queue
         if self._has_tried:
             queue.backend.guard.authenticate_again(queue.context)
             queue.context.caller.queue(queue.name)
         self._has_tried = True
-        answer = await queue.write_once(self._op, self._deadline)
-        while answer.first == ops.TAKE_AGAIN and not self._is_over:
+        # The take comes first, because `withdraw` looks for its result there.
+        answer = await queue.write_all([self._op, *self._acks], queue.context.identity, self._deadline)
+        self.acknowledged = [_was_held(answer, at + 1) for at in range(len(self._acks))]
+        while answer.first == ops.TAKE_AGAIN and not (self._is_over or self._acks):
             answer = await queue.write_once(self._op, self._deadline)
         self.has_met_pins = answer.first == ops.TAKE_PINNED
-        if answer.code == REFUSED:
-            return None
-        taken = result_of(answer, ops.Take)
-        token, [value] = Token(taken.item_id, taken.secret), taken.item
-        is_own = taken.secret == self._op.secret
+        secret, rows = _taken(answer)
+        if len(rows) > self.wanted_count:
+            raise foreign_result()
+        is_own, values = secret == self._op.secret, [row.item[0] for row in rows]
+        if rows and not self._is_abandoned and (not is_own or None in values):
+            values = await gather(spawn(self._recover(row, secret)) for row in rows)
+        queue.last = answer
+        if self._is_abandoned:
+            if is_own and rows:
+                undos = [ops.GiveBack(queue.name, row.item_id, secret, 0, True) for row in rows]
+                queue.write_all(undos, None, queue.backend.runtime.now() + ANSWER_S)
+            return []
+        deliveries = [
+            Delivery(Token(row.item_id, secret), value, row.deliveries, row.has_expired, place)
+            for place, (row, value) in enumerate(zip(rows, values, strict=True))
+            if value is not None
+        ]
+        if answer.code == OK and not deliveries and not self._acks:
+            raise ItemLost("the item that this request had taken is gone")
+        return deliveries
+
+    async def _recover(self, row: ops.TakenRow, secret: bytes) -> bytes | None:
+        """Return the value of an item that an earlier try has taken, or None if its hold has ended."""
+        queue, [value] = self._queue, row.item
         try:
-            if not is_own and not self._is_abandoned:
-                # This request is a retry, and an earlier try took the item. The node that handled that try
-                # may give the item back because its caller has left. Renewing the hold prevents that.
-                await queue.extend(token, self._deadline)
-                queue.last = answer
-            if value is None:
-                value = await queue.read(queue.keys.item(token.item_id), self._deadline)
+            if secret != self._op.secret:
+                # The node that handled that try may give the item back because its caller has left. Renewing
+                # the hold prevents that.
+                await queue.extend(Token(row.item_id, secret), self._deadline)
+            return await queue.read(queue.keys.item(row.item_id), self._deadline) if value is None else value
         except ItemLost:
-            raise
+            return None
         except KvError as error:
             raise OutcomeUnknown(f"an item was taken, and comes back after its TTL: {error}") from error
-        if self._is_abandoned:
-            if is_own:
-                undo = ops.GiveBack(queue.name, *token, 0, True)
-                queue.write(undo, None, queue.backend.runtime.now() + ANSWER_S)
-            return None
-        if value is None:
-            raise ItemLost("the item that this request had taken is gone")
-        return Delivery(token, value, taken.deliveries)
+
+
+def _take_op(queue: Queue, wanted: Wanted) -> ops.Take | ops.TakeMany:
+    """Return the op that the cluster's feature level allows."""
+    backend, (ttls_ms, _, deliveries_max, is_ordered) = queue.backend, wanted
+    secret, level = backend.fresh_bytes(ops.SECRET_BYTES), backend.router.level
+    if level >= levels.QUEUE_TURNS or len(ttls_ms) != 1 or (is_ordered and deliveries_max):
+        backend.guard.check_level(levels.QUEUE_TURNS, "a turn, or ordered with max_deliveries,")
+        return ops.TakeMany(queue.name, secret, ttls_ms, deliveries_max, is_ordered)
+    if deliveries_max or (level >= levels.JOB_QUEUES and not is_ordered):
+        backend.guard.check_level(levels.JOB_QUEUES, "max_deliveries")
+        return ops.TakeInTurn(queue.name, secret, ttls_ms[0], deliveries_max)
+    return ops.Take(queue.name, secret, ttls_ms[0])
+
+
+def _taken(answer: Answer) -> tuple[bytes, list[ops.TakenRow]]:
+    """Return the secret and the items of a take. After the feature level has risen, a retry gets the result
+    of another op than its own."""
+    if answer.code == REFUSED:
+        return b"", []
+    if len(answer.first) == len(ops.TakeManyResult.__struct_fields__):
+        many = result_of(answer, ops.TakeMany)
+        return many.secret, [ops.TakenRow(*row) for row in many.rows]
+    one = result_of(answer, ops.Take)
+    return one.secret, [ops.TakenRow(OK, one.item_id, one.deliveries, one.deliveries > 1, one.item)]
+
+
+def _was_held(answer: Answer, at: int) -> bool:
+    """Whether the token of the op at this index held its item. Raises: the op's other errors."""
+    return answer.result.results[at][0] != ITEM_LOST and result_of(answer, ops.Acknowledge, at).code == OK

@@ -3,6 +3,7 @@ may wait."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -11,7 +12,15 @@ from kvstore import levels
 from kvstore.base.encoding import api
 from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.core.backup.changes import clocks_by_key
-from kvstore.errors import InvalidArgument, ItemLost, KvError, NotApplied, OutcomeUnknown
+from kvstore.errors import (
+    InvalidArgument,
+    ItemLost,
+    KvError,
+    NotApplied,
+    OutcomeUnknown,
+    QuotaExceeded,
+    TooLarge,
+)
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.reserved import QUEUES
 from kvstore.service.backend import Backend
@@ -24,8 +33,16 @@ from kvstore.store.ops import BaseOp, R
 from kvstore.store.queries import A, Query
 from kvstore.store.queues import layout, ops
 from kvstore.store.queues.layout import Layout, Summary
-from kvstore.store.queues.queries import DeadLetters, DeadPage, Decided, Front, FrontAnswer
-from kvstore.store.results import Ok, foreign_result, require_ok
+from kvstore.store.queues.queries import (
+    DeadLetters,
+    DeadPage,
+    Decided,
+    Front,
+    FrontAnswer,
+    HeldItems,
+    HeldPage,
+)
+from kvstore.store.results import Ok, error_of, foreign_result, require_ok
 from kvstore.store.standby.queries import FindStandby, StandbyAnswer
 from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_of
 
@@ -134,6 +151,18 @@ class Queue:
             op = ops.Enqueue(self.name, value)
         return result_of(await self.write_once(op), ops.Enqueue).item_id
 
+    async def put_many(self, items: Sequence[tuple[bytes, int]]) -> list[int | QuotaExceeded]:
+        """Append values, each with its delay in milliseconds, and return their ids. A quota refuses single
+        items. Any other error concerns them all, and is raised."""
+        self.backend.guard.check_level(levels.QUEUE_TURNS, "a put of several items")
+        check_item_count(len(items), 1, "puts")
+        puts = [self.put_op(value, delay_ms, b"") for value, delay_ms in items]
+        self.last = answer = await self.write_all(puts, self.context.identity, self.context.deadline)
+        return [
+            error if isinstance(error, QuotaExceeded) else result_of(answer, ops.Enqueue, at).item_id
+            for at, error in enumerate(map(error_of, answer.result.results))
+        ]
+
     def put_op(self, value: bytes, delay_ms: int, nonce: bytes) -> ops.Append:
         self.backend.guard.check_bytes("the item", "value_bytes_max", len(value))
         check_duration(delay_ms, "the delay", 0, ops.PUT_DELAY_MS_MAX)
@@ -160,6 +189,23 @@ class Queue:
             self.backend.guard.check_level(levels.JOB_QUEUES, "a release with an error")
             op = ops.Fail(self.name, *token, delay_ms, False, error[: ops.ERROR_CHARS_MAX])
         result_of(await self.write_once(op), ops.GiveBack)
+
+    async def undeliver(self, token: Token) -> None:
+        """Return an item whose job has not begun, without counting its delivery. Raises: ItemLost."""
+        self.backend.guard.check_level(levels.QUEUE_TURNS, "a release of an unstarted job")
+        result_of(await self.write_once(ops.Undeliver(self.name, *token)), ops.Undeliver)
+
+    async def cancel(self, item_id: int) -> bool:
+        """Delete an item that is running or delayed, or has come back. Return False if there is none."""
+        self.backend.guard.check_level(levels.QUEUE_TURNS, "cancelling an item")
+        return result_of(await self.write_once(ops.Cancel(self.name, item_id)), ops.Cancel).is_cancelled
+
+    async def held(self, first: tuple[int, int], *, is_running: bool) -> HeldPage:
+        """Return a page of the running or the delayed items, from the deadline and id `first` on."""
+        self.backend.guard.check_level(levels.QUEUE_TURNS, "a list of running or delayed items")
+        await self.until_decided(self.context.deadline)
+        query = HeldItems(self.name, is_running, await self._clock_ms(), *first)
+        return await self._ask(query, self.context.deadline)
 
     async def peek(self) -> FrontAnswer:
         self.backend.guard.check_level(levels.JOB_QUEUES, "peek")
@@ -258,10 +304,25 @@ class Queue:
     def write(
         self, op: ops.QueueOp[Ok], identity: commands.RequestIdentity | None, deadline: float
     ) -> Promise[Answer]:
+        return self.write_all((op,), identity, deadline)
+
+    def write_all(
+        self, all_ops: Sequence[ops.QueueOp[Ok]], identity: commands.RequestIdentity | None, deadline: float
+    ) -> Promise[Answer]:
         router, key = self.backend.router, self.keys.summary
         self.backend.activity.note(key, True)
-        may_repeat = identity is not None or isinstance(op, ops.Extend)
-        return router.write(router.shard_of(key), commands.encode(identity, (op,)), may_repeat, deadline, key)
+        may_repeat = identity is not None or isinstance(all_ops[0], ops.Extend | ops.Undeliver)
+        return router.write(
+            router.shard_of(key), commands.encode(identity, all_ops), may_repeat, deadline, key
+        )
+
+
+def check_item_count(count: int, least: int, verb: str) -> None:
+    if count < least:
+        raise InvalidArgument(f"the request {verb} {count} items, expected at least {least}")
+    if count > ops.ITEMS_MAX:
+        detail = f"the request {verb} {count} items, queue_items_max is {ops.ITEMS_MAX}"
+        raise TooLarge(detail, limit="queue_items_max", max=ops.ITEMS_MAX, size=count)
 
 
 def check_copied(backend: Backend, key: bytes, value: bytes) -> None:
@@ -272,10 +333,10 @@ def check_copied(backend: Backend, key: bytes, value: bytes) -> None:
         )
 
 
-def result_of(answer: Answer, op: type[BaseOp[R]]) -> R:
-    """Return the op's result. Raises: the error that it stands for; IdempotencyMismatch if the request's
-    identity was used for another kind of op."""
-    result = require_ok(answer.first)
+def result_of(answer: Answer, op: type[BaseOp[R]], at: int = 0) -> R:
+    """Return the result of the command's op at this index. Raises: the error that it stands for;
+    IdempotencyMismatch if the request's identity was used for another kind of op."""
+    result = require_ok(answer.result.results[at])
     kind: type[R] = op.RESULT
     if len(result) != len(kind.__struct_fields__):
         raise foreign_result()

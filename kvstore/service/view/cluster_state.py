@@ -93,6 +93,7 @@ class Routes(msgspec.Struct, frozen=True):
     epoch: int
     shards: list[RouteRow]
     nodes: list[RouteNode]
+    feature_level: int = 0
 
 
 class LostShardRow(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -183,7 +183,7 @@ class NodeView:
             )
             for node in self._map.running()
         ]
-        return Routes(self.epoch(), rows, nodes)
+        return Routes(self.epoch(), rows, nodes, self._node.router.level)
 
     def _route_of(self, shard: ShardId) -> NodeId | None:
         """The leader. Clients fetch routes right after a split, before the new shards have leaders, and keep

@@ -17,8 +17,10 @@ from kvstore.store.ops import INT64_MAX, applies
 from kvstore.store.queues.layout import Hold
 from kvstore.store.queues.ops import (
     TAKE_AGAIN,
+    TAKEN_BYTES_MAX,
     Acknowledge,
     Append,
+    Cancel,
     ClearDead,
     Complete,
     Enqueue,
@@ -28,6 +30,9 @@ from kvstore.store.queues.ops import (
     Purge,
     Take,
     TakeInTurn,
+    TakeMany,
+    TakenRow,
+    Undeliver,
 )
 from kvstore.store.queues.order import LOOKED_AT_MAX, Due, next_due
 from kvstore.store.queues.stored import StoredQueue
@@ -58,19 +63,52 @@ def _append(batch: WriteBatch, op: Append) -> Result:
 @applies(Take)
 def _take(batch: WriteBatch, op: Take) -> Result:
     with StoredQueue(batch, op.name) as queue:
-        return _deliver(queue, op, next(queue.due(1), None), 0) or [REFUSED]
+        taken = _deliver(queue, next(queue.due(1), None), _new_hold(batch, op.secret, op.ttl_ms))
+    return [OK, taken.item_id, op.secret, taken.deliveries, taken.item] if taken else [REFUSED]
 
 
 @applies(TakeInTurn)
 def _take_in_turn(batch: WriteBatch, op: TakeInTurn) -> Result:
     with StoredQueue(batch, op.name) as queue:
-        chosen = next_due(queue.summary, _living(queue, op.deliveries_max))
-        if chosen is None or chosen.hold.takes_turns:
-            queue.summary.is_fresh_turn = chosen is not None
-        result = _deliver(queue, op, chosen, op.deliveries_max)
-        if result is None and any(queue.due(1)):
-            return [*TAKE_AGAIN]
-    return result or [REFUSED, bool(batch.intents.written_under(queue.keys.pins))]
+        taken = _deliver_next(queue, _new_hold(batch, op.secret, op.ttl_ms, op.deliveries_max))
+        return [OK, taken.item_id, op.secret, taken.deliveries, taken.item] if taken else _no_item(queue)
+
+
+@applies(TakeMany)
+def _take_many(batch: WriteBatch, op: TakeMany) -> Steps[Result]:
+    with StoredQueue(batch, op.name) as queue:
+        rows, byte_count, dead_count = [], 0, queue.summary.dead_count
+        for ttl_ms in op.ttls_ms:
+            hold = _new_hold(batch, op.secret, ttl_ms, op.deliveries_max)
+            hold.span_ms = ttl_ms
+            if (taken := _deliver_next(queue, hold, is_ordered=op.is_ordered)) is None:
+                break
+            rows.append(taken.as_list())
+            byte_count += len(taken.item[0] or b"")
+            if byte_count >= TAKEN_BYTES_MAX or queue.summary.dead_count - dead_count >= LOOKED_AT_MAX:
+                break
+            if batch.spend():
+                yield
+        return [OK, len(rows), rows, op.secret] if rows or not op.ttls_ms else _no_item(queue)
+
+
+def _new_hold(batch: WriteBatch, secret: bytes, ttl_ms: int, deliveries_max: int = 0) -> Hold:
+    return Hold(secret, 1, ttl_ms, batch.clock_ms + ttl_ms, deliveries_max=deliveries_max)
+
+
+def _no_item(queue: StoredQueue) -> Result:
+    if any(queue.due(1)):
+        return [*TAKE_AGAIN]
+    return [REFUSED, bool(queue.batch.intents.written_under(queue.keys.pins))]
+
+
+def _deliver_next(queue: StoredQueue, hold: Hold, *, is_ordered: bool = False) -> TakenRow | None:
+    summary = queue.summary
+    summary.is_fresh_turn &= not is_ordered
+    chosen = next_due(summary, _living(queue, hold.deliveries_max))
+    if chosen is None or chosen.hold.takes_turns:
+        summary.is_fresh_turn = chosen is not None and not is_ordered
+    return _deliver(queue, chosen, hold)
 
 
 def _living(queue: StoredQueue, deliveries_max: int) -> Iterator[Due]:
@@ -84,19 +122,18 @@ def _living(queue: StoredQueue, deliveries_max: int) -> Iterator[Due]:
             yield due
 
 
-def _deliver(queue: StoredQueue, op: Take, due: Due | None, deliveries_max: int) -> Result | None:
-    """Gives the taker a hold on the item `due`, or else on the first item that was never taken. Returns None
+def _deliver(queue: StoredQueue, due: Due | None, hold: Hold) -> TakenRow | None:
+    """Places the new `hold` on the item `due`, or else on the first item that was never taken. Returns None
     if there is none."""
     summary = queue.summary
     if due is not None or summary.fresh_count > 0:
         item_id, old_due_ms = (due.item_id, due.hold.due_ms) if due else (summary.first_id, None)
         summary.first_id += due is None
         if (value := queue.read(queue.keys.item(item_id))) is not None:
-            deliveries, error = (due.hold.deliveries + 1, due.hold.error) if due else (1, "")
-            due_ms = queue.batch.clock_ms + op.ttl_ms
-            hold = Hold(op.secret, deliveries, op.ttl_ms, due_ms, deliveries_max=deliveries_max, error=error)
+            if due is not None:
+                hold.deliveries, hold.error = due.hold.deliveries + 1, due.hold.error
             queue.write_hold(item_id, hold, old_due_ms)
-            return [OK, item_id, op.secret, deliveries, [value]]
+            return TakenRow(OK, item_id, hold.deliveries, bool(due and due.hold.secret), [value])
         # The item has no value, which happens only if the queue's keys were copied incompletely. Drop it.
         queue.delete(item_id, old_due_ms)
     queue.batch.has_refused = True
@@ -109,6 +146,8 @@ def _extend(batch: WriteBatch, op: Extend) -> Result:
         if (hold := queue.hold_of(op)) is None:
             return [ITEM_LOST]
         extended = replace(hold, due_ms=batch.clock_ms + hold.ttl_ms, is_confirmed=True)
+        if hold.span_ms:
+            extended.span_ms += extended.due_ms - hold.due_ms
         queue.write_hold(op.item_id, extended, hold.due_ms)
     return [OK, hold.ttl_ms]
 
@@ -139,6 +178,24 @@ def _give_back(batch: WriteBatch, op: GiveBack) -> Result:
             )
             queue.write_hold(op.item_id, ended, hold.due_ms)
     return [OK]
+
+
+@applies(Undeliver)
+def _undeliver(batch: WriteBatch, op: Undeliver) -> Result:
+    with StoredQueue(batch, op.name) as queue:
+        if (hold := queue.hold_of(op)) is None:
+            return [ITEM_LOST]
+        ended = Hold(b"", max(0, hold.deliveries - 1), 0, batch.clock_ms, error=hold.error)
+        queue.write_hold(op.item_id, ended, hold.due_ms)
+    return [OK]
+
+
+@applies(Cancel)
+def _cancel(batch: WriteBatch, op: Cancel) -> Result:
+    with StoredQueue(batch, op.name) as queue:
+        if (hold := queue.hold(op.item_id)) is not None:
+            queue.delete(op.item_id, hold.due_ms)
+    return [OK, hold is not None]
 
 
 @applies(ClearDead)

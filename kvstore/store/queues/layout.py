@@ -10,7 +10,7 @@ the change log carry them like any others. The hash tag keeps those of one queue
 | `_kvstore/queues/x/{NAME}/ID` | the `Death` of a dead letter, which has no hold |
 
 The records are JSON, so that tools which show keys can show them. In keys, numbers have 16 hexadecimal
-digits, so that they sort. The fields of feature level 4 are left out while they are unused, so that the
+digits, so that they sort. The fields of later feature levels are left out while they are unused, so that the
 ops of level 3 write the same bytes in every release.
 
 Deadlines are times on the shard's clock, so a hold that is copied to another cluster must be converted with
@@ -86,6 +86,12 @@ class Hold(msgspec.Struct, array_like=True):
     """Whether the item was put with a delay or was a dead letter, and has not been taken since."""
     error: str = ""
     """The error that a worker reported when it last gave the item back."""
+    span_ms: Count = 0
+    """The time from the take to `due_ms`, or 0 if that is unknown, as it is below feature level 5."""
+
+    def age_ms(self, clock_ms: int) -> int | None:
+        """How long ago the item was taken, if that is known."""
+        return max(0, self.span_ms - (self.due_ms - clock_ms)) if self.span_ms else None
 
     @property
     def takes_turns(self) -> bool:
@@ -99,11 +105,12 @@ class Hold(msgspec.Struct, array_like=True):
     def moved(self, old_clock_ms: int, new_clock_ms: int) -> Hold:
         """Returns the hold with its deadline converted to another shard clock, which must not be behind the
         old one. A worker gets its whole TTL again, because it must reconnect and its last renewals may be
-        lost. A delayed item keeps the delay that was left."""
+        lost. A delayed item keeps the delay that was left. The span is dropped, because replicas of release
+        0.5 drop it, and all replicas must write the same bytes."""
         left_ms = self.due_ms - old_clock_ms
         if self.secret and left_ms > 0:
             left_ms = max(left_ms, self.ttl_ms)
-        return msgspec.structs.replace(self, due_ms=min(max(0, new_clock_ms + left_ms), INT64_MAX))
+        return msgspec.structs.replace(self, due_ms=min(max(0, new_clock_ms + left_ms), INT64_MAX), span_ms=0)
 
 
 class Death(msgspec.Struct, array_like=True):
@@ -189,6 +196,8 @@ def needs_level_4(key: bytes, value: bytes) -> bool:
     if not is_queue_key(key):
         return False
     record = decoded(value, Summary) if key.startswith(SUMMARIES) else hold_in(key, value)
+    if isinstance(record, Hold):
+        record.span_ms = 0  # Earlier releases ignore it.
     return key.startswith(DEATHS) if record is None else len(_used_fields(record)) > record.FIELDS_OF_LEVEL_3
 
 

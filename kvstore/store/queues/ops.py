@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 from msgspec import Meta
 
 from kvstore.reserved import QUEUES
-from kvstore.store.ops import BaseOp, Count, R, Runs, Spec
+from kvstore.store.ops import BaseOp, Count, Packed, R, Runs, Spec
 from kvstore.store.queues.layout import Layout
 from kvstore.store.results import REFUSED, Ok
 
@@ -26,6 +26,9 @@ TAKE_IN_TURN: Final = 77
 FAIL: Final = 78
 COMPLETE: Final = 79
 CLEAR_DEAD: Final = 69
+TAKE_MANY: Final = 65
+UNDELIVER: Final = 66
+CANCEL: Final = 67
 
 NAME_BYTES_MAX: Final = 200
 SECRET_BYTES: Final = 12
@@ -40,6 +43,10 @@ DELAY_MS_MAX: Final = 43_200_000
 PUT_DELAY_MS_MAX: Final = 365 * 86_400_000
 DELIVERIES_MAX: Final = 1_000_000
 ERROR_CHARS_MAX: Final = 1000
+ITEMS_MAX: Final = 256
+"""The most items that one request puts, acknowledges or takes."""
+TAKEN_BYTES_MAX: Final = 1 << 20
+"""A take gets no further item once it has this many bytes."""
 
 Secret = Annotated[bytes, Meta(min_length=SECRET_BYTES, max_length=SECRET_BYTES)]
 
@@ -117,6 +124,36 @@ class TakeInTurn(Take, frozen=True, tag=TAKE_IN_TURN):
     """The item becomes a dead letter if it fails this many deliveries. 0 means no limit."""
 
 
+class TakenRow(Ok):
+    item_id: int
+    deliveries: int
+    has_expired: bool
+    """Whether the item's previous hold ran out, so that the item may have crashed its worker."""
+    item: list[bytes | None]
+    """As in `TakeResult`."""
+
+
+class TakeManyResult(Ok):
+    """It is laid out like the result of a transaction, so that a session can drop large values from it."""
+
+    count: int
+    rows: list[Packed]
+    """Each is a `TakenRow`."""
+    secret: bytes
+
+
+class TakeMany(QueueOp[TakeManyResult], frozen=True, tag=TAKE_MANY):
+    """Like `TakeInTurn`, but takes up to one item for each TTL. Without a TTL it takes nothing and succeeds,
+    which keeps a late take with the same identity from being applied."""
+
+    SPEC = Spec(level=5, runs=Runs.ON_FULL_DISK, copies=True)
+    secret: Secret
+    ttls_ms: Annotated[list[Annotated[int, Meta(ge=TTL_MS_MIN, le=TTL_MS_MAX)]], Meta(max_length=ITEMS_MAX)]
+    deliveries_max: Annotated[int, Meta(ge=0, le=DELIVERIES_MAX)]
+    is_ordered: bool
+    """Whether every item whose hold or delay has ended goes ahead of the fresh ones."""
+
+
 class HolderOp(QueueOp[R], frozen=True):
     """An op by the worker that holds an item. Its result is ITEM_LOST unless `secret` is that of the current
     hold."""
@@ -169,6 +206,27 @@ class GiveBack(HolderOp[Ok], frozen=True, tag=GIVE_BACK):
 class Fail(GiveBack, frozen=True, tag=FAIL):
     SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK)
     error: Annotated[str, Meta(max_length=ERROR_CHARS_MAX)]
+
+
+class Undeliver(HolderOp[Ok], frozen=True, tag=UNDELIVER):
+    """Gives an item back without counting its delivery. The worker vouches that it has not begun the job."""
+
+    SPEC = Spec(level=5, runs=Runs.ON_FULL_DISK)
+
+
+class CancelResult(Ok):
+    is_cancelled: bool
+
+
+class Cancel(QueueOp[CancelResult], frozen=True, tag=CANCEL):
+    """Deletes an item that has a hold, even one that has ended. It waits for a prepared transaction that
+    acknowledges the item."""
+
+    SPEC = Spec(level=5, runs=Runs.ON_FULL_DISK, copies=True)
+    item_id: Count
+
+    def is_blocked(self, intents: Intents) -> bool:
+        return self.is_read(intents) or intents.is_blocked((Layout(self.name).item_pin(self.item_id),), ())
 
 
 class PurgeResult(Ok):

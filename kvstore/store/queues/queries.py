@@ -9,15 +9,28 @@ from typing import Final
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import Meta
-from kvstore.store.ops import Count, Packed
+from kvstore.store.ops import INT64_MAX, Count, Packed
 from kvstore.store.queries import Query, since_level
-from kvstore.store.queues.layout import Death, Hold, Layout, Summary, decoded, due_parts, id_in, put_at_ms
+from kvstore.store.queues.layout import (
+    SUMMARIES,
+    Death,
+    Hold,
+    Layout,
+    Summary,
+    decoded,
+    due_parts,
+    id_in,
+    put_at_ms,
+)
+from kvstore.store.queues.ops import TTL_MS_MAX
 from kvstore.store.queues.order import LOOKED_AT_MAX, Due, next_due
 from kvstore.store.results import Fields
 
-DEAD_LISTED_MAX: Final = 100
-DEAD_LISTED_BYTES_MAX: Final = 4 << 20
-"""A page of dead letters ends once it has `DEAD_LISTED_MAX` items or this many bytes."""
+ITEMS_LISTED_MAX: Final = 100
+LISTED_BYTES_MAX: Final = 4 << 20
+"""A page of items ends once it has `ITEMS_LISTED_MAX` of them or this many bytes."""
+HOLDS_SEARCHED_MAX: Final = 1000
+"""A page of running or delayed items also ends after looking at this many of either kind."""
 
 
 class FrontAnswer(Fields):
@@ -60,12 +73,8 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
         return found.as_list()
 
     def _due(self, engine: Engine, layout: Layout, summary: Summary) -> Iterator[Due]:
-        if not summary.may_have_due(self.clock_ms):
-            return
-        start, end = (keys.HEAD + layout.due(due_ms) for due_ms in (summary.floor_ms, self.clock_ms + 1))
-        for _, item_id in [due_parts(key) for key, _ in islice(engine.scan(start, end), LOOKED_AT_MAX)]:
-            if hold := decoded(_read(engine, layout.hold(item_id)), Hold):
-                yield Due(item_id, hold)
+        if summary.may_have_due(self.clock_ms):
+            yield from holds(engine, layout, (summary.floor_ms, 0), self.clock_ms, LOOKED_AT_MAX)
 
 
 @since_level(4)
@@ -105,14 +114,77 @@ class DeadLetters(Query[DeadPage], frozen=True, tag="queue_dead"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         layout, rows, byte_count = Layout(self.name), [], 0
         start, end = (keys.HEAD + layout.death(item_id) for item_id in (self.after_id + 1, (1 << 64) - 1))
-        found = list(islice(engine.scan(start, end), DEAD_LISTED_MAX + 1))
-        for key, head in found[:DEAD_LISTED_MAX]:
+        found = list(islice(engine.scan(start, end), ITEMS_LISTED_MAX + 1))
+        for key, head in found[:ITEMS_LISTED_MAX]:
             death = decoded(records.value_and_attributes(head, engine)[0], Death) or Death(0, "")
             value = _read(engine, layout.item(id_in(key))) or b""
             rows.append(DeadRow(id_in(key), death.deliveries, death.error, value).as_list())
-            if (byte_count := byte_count + len(value)) >= DEAD_LISTED_BYTES_MAX:
+            if (byte_count := byte_count + len(value)) >= LISTED_BYTES_MAX:
                 break
         return DeadPage(rows, len(rows) < len(found)).as_list()
+
+
+class HeldRow(Fields):
+    item_id: int
+    deliveries: int
+    left_ms: int
+    """Until the hold or the delay ends."""
+    age_ms: int | None
+    value: bytes
+
+
+class HeldPage(Fields):
+    rows: list[Packed]
+    """Each is a `HeldRow`."""
+    following: list[int] | None
+    """The deadline and the id at which the next page begins."""
+
+
+@since_level(5)
+class HeldItems(Query[HeldPage], frozen=True, tag="queue_held"):
+    """Lists the running or the delayed items, in the order of their deadlines."""
+
+    READS_KEYS = True
+    name: bytes
+    is_running: bool
+    clock_ms: Count
+    first_due_ms: Count
+    first_id: Count
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        layout, rows, byte_count = Layout(self.name), list[Packed](), 0
+        clock_ms = self.clock_ms
+        first = max((clock_ms + 1, 0), (self.first_due_ms, self.first_id))
+        last_ms = running_until_ms(clock_ms) if self.is_running else INT64_MAX
+        for count, (item_id, hold) in enumerate(
+            holds(engine, layout, first, last_ms, HOLDS_SEARCHED_MAX + 1)
+        ):
+            if count == HOLDS_SEARCHED_MAX or len(rows) == ITEMS_LISTED_MAX or byte_count >= LISTED_BYTES_MAX:
+                return HeldPage(rows, [hold.due_ms, item_id]).as_list()
+            if bool(hold.secret) == self.is_running:
+                value, left_ms = _read(engine, layout.item(item_id)) or b"", hold.due_ms - clock_ms
+                rows.append(
+                    HeldRow(item_id, hold.deliveries, left_ms, hold.age_ms(clock_ms), value).as_list()
+                )
+                byte_count += len(value)
+        return HeldPage(rows, None).as_list()
+
+
+def running_until_ms(clock_ms: int) -> int:
+    """Returns the time after which only delays end. It leaves room for a `clock_ms` that is a little old."""
+    return clock_ms + TTL_MS_MAX + 600_000
+
+
+def holds(engine: Engine, layout: Layout, first: tuple[int, int], last_ms: int, count: int) -> Iterator[Due]:
+    """Yields up to `count` holds, from the deadline and id `first` to the deadline `last_ms`."""
+    start, end = keys.HEAD + layout.due(*first), keys.HEAD + layout.due(last_ms + 1)
+    for _, item_id in [due_parts(key) for key, _ in islice(engine.scan(start, end), count)]:
+        if hold := decoded(_read(engine, layout.hold(item_id)), Hold):
+            yield Due(item_id, hold)
+
+
+def has_queues(engine: Engine) -> bool:
+    return any(engine.scan(keys.HEAD + SUMMARIES, keys.HEAD + SUMMARIES + b"\xff"))
 
 
 def _read(engine: Engine, key: bytes) -> bytes | None:

@@ -22,7 +22,7 @@ from kvstore.rules.limits import policy
 from kvstore.service.coordination import leases
 from kvstore.service.keys import watch
 from kvstore.store.locks import ops as locks
-from kvstore.store.queues.ops import NAME_BYTES_MAX
+from kvstore.store.queues.ops import ITEMS_MAX, NAME_BYTES_MAX
 from tests.integration.most_expensive.nodes import DEFAULTS, SHARDS, VALUE, WAIT_S, Cases, pieces
 from tests.support.api_node import ApiNode
 from tests.support.redis_nodes import url_of
@@ -459,6 +459,7 @@ def redis_keys(http):
 @CASES.add(
     *(f"queue_{each}" for each in ("put", "take", "keepalive", "release", "ack", "info", "list")),
     *(f"queue_{each}" for each in ("peek", "dead", "retry", "discard", "delete")),
+    *(f"queue_{each}" for each in ("put_many", "turn", "running", "delayed", "cancel")),
 )
 def queues(http):
     name = "%" * NAME_BYTES_MAX
@@ -475,6 +476,15 @@ def queues(http):
             http("queue_release", name, token, error="e" * 2000)
         http("queue_dead", name, headers=JSON)
         http(end, name)
+    for _ in range(5):
+        http("queue_put", name, body=ESCAPED, delay="1h")
+        http("queue_put", name, body=ESCAPED)
+        [job] = http("queue_turn", name, body={"take": ITEMS_MAX, "ttl": "1h"}, headers=JSON)["jobs"]
+    item = {"value": "v" * (DEFAULTS.limits.batch_bytes_max // ITEMS_MAX - 32)}
+    http("queue_put_many", name, body={"items": [item] * ITEMS_MAX})
+    http("queue_running", name, headers=JSON)
+    http("queue_delayed", name, headers=JSON)
+    http("queue_cancel", name, id=job["id"])
     http("queue_peek", name, headers=JSON)
     assert http("queue_info", name)["name"] in [each["name"] for each in http("queue_list")["queues"]]
     http("queue_delete", name, headers={"KV-Timeout": f"{WAIT_S}s"})

@@ -44,12 +44,23 @@ class PaymentClient(Caller):
         self._post(f"{PATH}/retry")
 
     def _work(self, job: Any) -> None:
-        """Some workers fail, some die, and some finish just when their holds end."""
+        """Some workers fail, some die, and some finish just when their holds or time limits end."""
         draw, ack = self.rng.random(), {"op": "ack", "queue": QUEUE, "token": job["token"]}
         if draw < 0.15:
             self._post(f"{PATH}/{job['token']}/release?error=failed")
         elif draw < 0.25:
             self.finished()
+        elif draw > 0.9:
+            release = (
+                self.node(),
+                "POST",
+                f"{PATH}/{job['token']}/release?error=late",
+                {},
+                b"",
+                lambda _: None,
+            )
+            self.world.after(self.rng.uniform(0, 0.01), self.cluster.request, *release)
+            self._transact(PAID, int(job["value"]), ack)
         else:
             work_s = self.rng.uniform(0.95, 1.1) * TTL_S if draw < 0.45 else 0.0
             self.world.after(work_s, self._transact, PAID, int(job["value"]), ack)

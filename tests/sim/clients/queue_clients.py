@@ -1,10 +1,13 @@
-"""Producers and workers of a few work queues. A worker may hang up while it waits, or abandon its item."""
+"""Producers and workers of a few work queues. A worker may hang up while it waits, or abandon its item.
+Some work in turns, and some jobs are cancelled while their workers go on."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
 from typing import Any
+
+from msgspec.json import encode
 
 from chaos.checkers.jobs import check_jobs
 from chaos.history import History, Operation, Outcome
@@ -29,6 +32,16 @@ class QueueClient(Caller):
 
     def ask_next(self) -> None:
         name = self.rng.choice(self.names)
+        if self.rng.random() < 0.15:
+            values = [f"{self.number}/{len(self.own.operations)}/{each}" for each in range(3)]
+            ask = Ask(
+                "POST",
+                f"/v1/queues/{name}/batch",
+                {},
+                encode({"items": [{"value": each} for each in values]}),
+            )
+            self._ask("enqueue_many", name, values, ask, lambda _: self._turn(name, [], 3))
+            return
         if self.rng.random() < 0.45:
             value = f"{self.number}/{len(self.own.operations)}"
             ask = Ask("POST", f"/v1/queues/{name}/items", {}, value.encode())
@@ -42,8 +55,26 @@ class QueueClient(Caller):
     def _taken(self, take: Operation) -> None:
         if take.result is None:
             self.finished()
+        elif self.rng.random() < 0.1:
+            name, job = take.key, take.result
+            ask = Ask("POST", f"/v1/queues/{name}/cancel?id={job['id']}", {})
+            self._ask("cancel_job", name, job["value"], ask, lambda _: self._work(name, job["token"]))
         else:
             self._work(take.key, take.result["token"])
+
+    def _turn(self, name: str, tokens: list[str], count: int) -> None:
+        def done(turn: Operation) -> None:
+            if turn.result and (jobs := turn.result["jobs"]):
+                self._turn(name, [job["token"] for job in jobs], self.rng.randrange(count))
+            else:
+                self.finished()
+
+        body = {"ack": tokens, "take": count, "ttl": TTL_S, "wait": 0 if tokens else 0.3}
+        attempt = self._ask(
+            "turn", name, body, Ask("POST", f"/v1/queues/{name}/turn", {}, encode(body)), done
+        )
+        if self.rng.random() < 0.15:
+            self.world.after(self.rng.uniform(0, 0.01), attempt.hang_up)
 
     def _work(self, name: str, token: str) -> None:
         kind = self.rng.choices((*_ACTIONS, ""), (2, 7, 1, 1))[0]
@@ -76,7 +107,7 @@ class QueueClient(Caller):
                 elif response.status == 404:
                     outcome = "conflict"
                 elif response.status != 204:
-                    result = parse(response.body)["id"] if kind == "enqueue" else parse(response.body)
+                    result = _result_of(kind, response)
             self.own.complete(operation, outcome, self.world.now, result)
             then(operation)
 
@@ -96,3 +127,15 @@ class QueueClient(Caller):
                 operations.append(Operation(self.number, "jobs_left", name, outcome="ok", result=values))
         # After a clock jump, a hold may rightly end sooner than its client measures.
         return check_jobs(operations, is_timed=not self.cluster.counts.get("clock_jumps"))
+
+
+def _result_of(kind: str, response: Response) -> Any:
+    body = parse(response.body)
+    match kind:
+        case "enqueue":
+            return body["id"]
+        case "enqueue_many":
+            return [each["id"] for each in body["results"]]
+        case "cancel_job":
+            return body["cancelled"]
+    return body | {"is_replayed": "Idempotency-Replayed" in response.headers}

@@ -118,7 +118,7 @@ async def test_a_take_that_is_cancelled_while_its_answer_travels_gives_the_item_
         await queue.put("2")
         ended.set()
     with Client(*cluster.endpoints, timeout=60) as other, other.queue("q").take(wait=0) as job:
-        assert (job.text, job.deliveries) == ("1", 1 + is_retried)
+        assert (job.text, job.deliveries) == ("1", 1)
 
 
 @pytest.mark.slow

@@ -7,6 +7,7 @@ import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import msgpack
 import pytest
 
 from kvstore.client import (
@@ -24,6 +25,10 @@ from kvstore.client.queues import Retries
 from tests.support.either_client import cluster, kv, loop_over  # noqa: F401
 from tests.support.live_cluster import problem
 from tests.support.processes import until
+
+
+def turns(cluster):
+    return [msgpack.unpackb(seen.body) for seen in cluster.seen if seen.target.endswith("/turn")]
 
 
 def test_a_failing_job_backs_off_and_becomes_a_dead_letter_with_its_error(kv, cluster, monkeypatch):
@@ -148,12 +153,13 @@ def test_a_loop_outlasts_a_lost_hold_but_an_explicit_ack_raises(kv, caplog):
 def test_work_outlasts_an_outage_and_stop_ends_its_waits_but_not_its_jobs(kv, cluster):
     queue, all_run, may_end = kv.queue("q"), threading.Barrier(3), threading.Event()
     failures = iter([problem(504, "outcome-unknown", reason="session-unknown")] * 3)
-    cluster.before = lambda seen: next(failures, None) if "/take?ttl" in seen.target else None
+    cluster.before = lambda seen: next(failures, None) if "/turn" in seen.target else None
     with ThreadPoolExecutor(1) as thread:
         working = thread.submit(queue.work, lambda job: (all_run.wait(60), may_end.wait(60)), concurrency=3)
-        until(lambda: sum("&wait=" in seen.target for seen in cluster.seen) >= 3)
+        until(lambda: any(turn["wait"] for turn in turns(cluster)))
         queue.put("1"), queue.put("2")
         all_run.wait(60)
+        until(lambda: cluster.waiting_takes() == 1)
         cluster.seen.clear()
         queue.stop()
         until(lambda: any("withdraw" in seen.target for seen in cluster.seen))
@@ -168,14 +174,14 @@ def test_work_outlasts_an_outage_and_stop_ends_its_waits_but_not_its_jobs(kv, cl
 @pytest.mark.slow
 def test_work_raises_an_error_that_will_not_pass_and_ends_at_close(kv, cluster):
     queue = kv.queue("q")
-    cluster.before = lambda seen: problem(403, Denied.code) if "/take" in seen.target else None
+    cluster.before = lambda seen: problem(403, Denied.code) if "/turn" in seen.target else None
     with pytest.raises(Denied):
         queue.work(print)
     cluster.before = lambda seen: None
     cluster.seen.clear()
     with ThreadPoolExecutor(1) as thread:
         working = thread.submit(queue.work, print)
-        until(lambda: sum("&wait=" in seen.target for seen in cluster.seen) >= 8)
+        until(cluster.waiting_takes)
         kv.close()
     assert working.result() is None
 
@@ -234,12 +240,12 @@ def test_jobs_that_may_have_died_together_are_kept_apart(kv, cluster):
     queue, takes_before, all_run = kv.queue("q", ttl=600), [], threading.Barrier(3)
     for value in "abcde":
         queue.put(value)
-    for job in [queue.take(), queue.take()]:
-        job.release()
+    cluster.ask("POST", "/v1/queues/q/turn", {"take": 2, "ttl": 1})
+    cluster.advance(2)
     cluster.seen.clear()
 
     def ttls():
-        return [seen.target.split("ttl=")[1].split("&")[0] for seen in cluster.seen if "ttl=" in seen.target]
+        return [ttl for turn in turns(cluster) for ttl in turn["ttl"]]
 
     def handle(job):
         if job.deliveries > 1:
@@ -253,11 +259,12 @@ def test_jobs_that_may_have_died_together_are_kept_apart(kv, cluster):
 
 
 @pytest.mark.slow
-def test_a_long_redelivery_does_not_keep_a_new_worker_from_other_jobs(kv):
+def test_a_long_redelivery_does_not_keep_a_new_worker_from_other_jobs(kv, cluster):
     queue = kv.queue("q", ttl=1)
     both_run = threading.Barrier(2, queue.stop)
     queue.put("1"), queue.put("2")
-    kv.queue("q").take().release()
+    cluster.ask("POST", "/v1/queues/q/take?ttl=1")
+    cluster.advance(2)
     queue.work(lambda job: both_run.wait(60), concurrency=2)
     assert not both_run.broken
 

@@ -209,6 +209,10 @@ def test_only_the_leader_reports_a_queue_and_only_the_largest(
     script.run(2.0)
     assert series("kv_queue_items", "mail") == [3, 2, 1]
     assert series("kv_queue_oldest_seconds", "mail") == [pytest.approx(2, abs=0.5)]
+    assert series("kv_queue_held_items", "mail") == [1, 1, 0]
+    assert series("kv_queue_oldest_running_seconds", "mail") == [pytest.approx(2, abs=0.5)]
+    monkeypatch.setattr(queues, "HOLDS_COUNTED_MAX", 1)
+    assert series("kv_queue_held_items", "mail")[2] == 1
     assert not any(series("kv_queue_metrics_truncated", None))
     for name in "abcdef":
         post(f"{name}/items")

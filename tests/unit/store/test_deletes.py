@@ -23,7 +23,7 @@ BoundHistory EndStandby
 Adopt Ask BeginRecovery BeginTimeline ClaimEpoch Commit CompactHistory Decide EndRecovery EndRestore
 EtcdCompact EtcdOpen EtcdRenew EtcdRenewGeneration Extend Finish GiveBack Leave Own Pause PinChanges
 PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartStandIns Take
-Fail TakeInTurn SetBarrier LiftBarrier DecideSwitchover
+Fail TakeInTurn TakeMany Undeliver SetBarrier LiftBarrier DecideSwitchover
 """
 
 

@@ -21,7 +21,7 @@ import { overview } from "./overview.js";
 import { SET_ASIDE, address, brief, button, empty, heading, muted, problem, reopen } from "./parts.js";
 import { offers } from "./places.js";
 import { policies } from "./policies.js";
-import { queues } from "./queues.js";
+import { queue, queues } from "./queues.js";
 import { redis, redisKey } from "./redis.js";
 import { signIn, userOf } from "./sign_in.js";
 import { tokens } from "./tokens.js";
@@ -29,7 +29,7 @@ import { tokens } from "./tokens.js";
 const PAGES = new Map(
   Object.entries({
     ...{ overview, keys, key, redis, redisKey, leases, lease, locks },
-    ...{ policies, caches, experiments, tokens, activity, queues, audit },
+    ...{ policies, caches, experiments, tokens, activity, queues, queue, audit },
   }),
 );
 const MENU = {
@@ -45,7 +45,7 @@ const MENU = {
   queues: "Queues",
   audit: "Audit",
 };
-const LISTED_IN = { key: "keys", redis: "keys", redisKey: "keys", lease: "leases" };
+const LISTED_IN = { key: "keys", redis: "keys", redisKey: "keys", lease: "leases", queue: "queues" };
 const THEME = "kvstore.theme";
 const THEMES = ["system", "light", "dark"];
 const INFO_MS = 3000;

@@ -1,13 +1,15 @@
-// The page "Queues": the work queues that have items.
+// The page "Queues": the work queues that have items. And the page of one queue's running or delayed items.
 
-import { get } from "./api.js";
-import { fromText } from "./bytes.js";
+import { get, request, segment } from "./api.js";
+import { field, fromText } from "./bytes.js";
 import { h, patch } from "./dom.js";
 import { count, duration } from "./format.js";
 import { poll } from "./live.js";
-import { badge, heading, pager, prefixForm, table, unfolding } from "./parts.js";
+import * as parts from "./parts.js";
 
+const { address, badge, heading, pager, prefixForm, table } = parts;
 const EVERY_MS = 5000;
+const VALUE_BYTES_MAX = 1000;
 
 export function queues(page) {
   const { prefix = "", start } = page.query;
@@ -24,5 +26,34 @@ export function queues(page) {
 
 function rowOf({ name, waiting, oldest_ms: oldest, held, dead }) {
   const deaths = dead ? badge("bad", count(dead)) : count(dead);
-  return [unfolding(fromText(name)), count(waiting), duration(waiting ? oldest : null), count(held), deaths];
+  const link = h("a", { href: address("queue", { name: fromText(name) }) }, parts.name(fromText(name)));
+  return [link, count(waiting), duration(waiting ? oldest : null), count(held), deaths];
+}
+
+export function queue(page) {
+  const { name = "", delayed, start } = page.query;
+  const [path, state] = [`v1/queues/${segment(name)}`, delayed ? "delayed" : "running"];
+  const cancel = (id) =>
+    parts.confirm("Cancel job", `Delete item ${id}? A worker that runs it is not interrupted.`, "Delete", async () => {
+      const { cancelled } = await request("POST", `${path}/cancel`, { query: { id } });
+      if (!cancelled) throw new Error(`Item ${id} is no longer running or delayed.`);
+      parts.go(page.name, page.query);
+    });
+  const listing = h("section.card");
+  poll(page, EVERY_MS, async (signal) => {
+    const found = await get(`${path}/${state}`, { cursor: start }, signal);
+    const rows = found.items.map((item) => [
+      `${item.id}`,
+      parts.unfolding(field(item, "value").slice(0, VALUE_BYTES_MAX)),
+      count(item.deliveries),
+      duration(delayed ? item.due_in_ms : item.age_ms),
+      parts.button("Cancel job", () => cancel(item.id)),
+    ]);
+    const columns = ["Id", "Value", "#Deliveries", delayed ? "#Due in" : "#Running for", "Action"];
+    const nothing = `No item${found.next || start ? " on this page" : ""} is ${state}.`;
+    patch(listing, table(columns, rows, nothing), pager(page, found.next));
+  });
+  const other = { href: address("queue", { name, delayed: delayed ? "" : "1" }) };
+  const title = [delayed ? "Delayed in " : "Running in ", parts.unfolding(name)];
+  return [heading(title, h("a.button", other, delayed ? "Running items" : "Delayed items")), listing];
 }

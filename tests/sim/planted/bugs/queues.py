@@ -8,9 +8,11 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from kvstore.node.replication import shard_clocks
 from kvstore.service.coordination.queue_takes import Lines, Taking
 from kvstore.service.coordination.queues import Queue
 from kvstore.store.queues.layout import Hold, decoded
+from kvstore.store.queues.ops import Cancel
 from kvstore.store.queues.stored import StoredQueue
 from kvstore.store.txn import apply as txn
 from kvstore.store.txn.intents import Intents
@@ -19,6 +21,7 @@ from tests.sim.planted.plant import planted
 TESTS = "tests/sim/stories/apps/test_queues.py::test_"
 CROWD = TESTS + "the_checker_accepts_a_crowd_that_loses_its_leader"
 JOBS = "tests/sim/stories/apps/test_queue_transactions.py::test_"
+TURNS = "tests/sim/stories/apps/test_queue_turns.py::test_"
 TOTAL = JOBS + "the_total_is_exact_after_kills_and_a_split"
 
 
@@ -131,4 +134,35 @@ def pinned_item_is_redelivered() -> Iterator[None]:
 )
 def failing_jobs_never_take_turns() -> Iterator[None]:
     with patch.object(Hold, "takes_turns", False):
+        yield
+
+
+@planted(
+    0,
+    "a cancel ignores a prepared acknowledgement",
+    shown_by=TURNS + "a_cancel_waits_for_a_prepared_acknowledgement",
+)
+def pinned_item_is_cancelled() -> Iterator[None]:
+    with patch.object(Cancel, "is_blocked", lambda *_: False):
+        yield
+
+
+@planted(
+    0,
+    "a turn loses its identity",
+    shown_by=TURNS + "a_retried_turn_gets_the_same_items_and_a_withdrawn_one_costs_no_delivery",
+)
+def retried_turn_runs_again() -> Iterator[None]:
+    write_all = Queue.write_all
+
+    def anonymous(queue: Queue, ops: Any, identity: Any, deadline: float) -> Any:
+        return write_all(queue, ops, None if len(ops) > 1 else identity, deadline)
+
+    with patch.object(Queue, "write_all", anonymous):
+        yield
+
+
+@planted(0, "the clock of a quiet queue is not saved", shown_by=TURNS + "a_delay_goes_on_after_a_restart")
+def restart_begins_a_delay_again() -> Iterator[None]:
+    with patch.object(shard_clocks, "has_queues", lambda _: False):
         yield

@@ -37,6 +37,7 @@ NOT_BY_CLIENTS = {
     "etcd.EtcdShrink": "from feature level 3 on, EtcdLargeShrink takes its place",
     "queues.Enqueue": "from feature level 4 on, Append takes its place",
     "queues.Take": "from feature level 4 on, TakeInTurn takes its place",
+    "queues.TakeInTurn": "from feature level 5 on, TakeMany takes its place",
 }
 """By the name of an op, or of a package with a dot."""
 LONG_S, BRIEF_S = 3000, 2
@@ -217,7 +218,7 @@ def lock(user: User) -> None:
         user.http("DELETE", f"/v1/{path}/{token}")
 
 
-@causes("queues", "Append TakeInTurn Extend Acknowledge GiveBack Purge")
+@causes("queues", "Append TakeMany Extend Acknowledge GiveBack Purge")
 def work(user: User) -> None:
     queue = f"/v1/queues/{user.name('queue', 2)}"
     for _ in range(user.rng.randint(1, 2)):
@@ -225,6 +226,15 @@ def work(user: User) -> None:
     held = f"{queue}/" + user.http("POST", f"{queue}/take?ttl={user.ttl_s()}")["token"]
     ends = [("POST", f"{held}/{end}") for end in ("ack", "release", f"release?delay={LONG_S}")]
     user.http(*user.rng.choice((*ends, ("PUT", f"{held}/keepalive"), ("DELETE", queue))))
+
+
+@causes("queues", "Undeliver Cancel")
+def call_off_jobs(user: User) -> None:
+    queue = "/v1/queues/called-off"
+    user.http("POST", f"{queue}/batch", {"items": [{"value": "a"}, {"value": "b"}]})
+    jobs = user.http("POST", f"{queue}/turn", {"take": 2, "ttl": LONG_S})["jobs"]
+    for job, end in zip(jobs, ("{token}/release?unstarted=1", "cancel?id={id}"), strict=False):
+        user.http("POST", f"{queue}/{end.format_map(job)}")
 
 
 @causes("queues", "Fail ClearDead")

@@ -39,3 +39,13 @@ def test_a_delayed_item_is_held_and_an_export_says_that_it_is_left_out(run: Run)
     for prefix, count in (("", 1), ("q", 1), ("_kvstore/", 1), ("other", 0)):
         done = run("export", prefix)
         assert (done.exit_code, done.stdout, done.stderr.count("queues are not exported")) == (0, "", count)
+
+
+def test_running_and_delayed_items_are_listed_and_cancelled(run: Run) -> None:
+    ids = [answer(run, "put", "q", "a\x1b", "--delay", delay)["id"] for delay in ("0", "1h")]
+    answer(run, "take", "q", "--ordered", "--ttl", "1h")
+    for state, item_id, time in zip(("running", "delayed"), ids, ("age_s", "due_in_s"), strict=True):
+        [item] = answer(run, state, "q")["items"]
+        assert (item["id"], item.keys()) == (item_id, {"id", "deliveries", time, "value"})
+        assert "a\\x1b" in run("queue", state, "q", "-o", "table").stdout
+        assert [run("queue", "cancel", "q", str(item_id)).exit_code for _ in "12"] == [0, 3]

@@ -1,0 +1,197 @@
+"""Base classes of an item that a worker holds (`Job`)."""
+
+from __future__ import annotations
+
+import logging
+import traceback
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+
+from kvstore.client import arguments
+from kvstore.client.base.coordination import Flag
+from kvstore.client.base.supervisor import is_outage
+from kvstore.client.coordination import HeldClaim, Release
+from kvstore.client.queues import (
+    Taken,
+)
+from kvstore.client.transport.plan import ApiCall
+from kvstore.errors import ItemLost, KvError
+
+if TYPE_CHECKING:
+    from kvstore.client.arguments import Duration
+    from kvstore.client.base.queue import BaseQueue
+
+log = logging.getLogger("kvstore.client")
+
+Lost = TypeVar("Lost", covariant=True)
+
+
+class _Renewer(Protocol[Lost]):
+    _is_inherited: bool
+    _release: Release
+
+    @property
+    def claim(self) -> HeldClaim: ...
+
+    @property
+    def lost(self) -> Lost: ...
+
+    def _report_loss(self) -> None: ...
+
+    def start(self) -> None: ...
+
+    def stop(self) -> None:
+        """Stop renewing, and give the item back in the background unless the claim is gone."""
+
+
+class BaseJob(Generic[Flag]):
+    _renewer_type: Callable[[Any, HeldClaim, Release, str, str], _Renewer[Flag]]
+
+    def __init__(self, queue: BaseQueue[Any], taken: Taken, claim: HeldClaim) -> None:
+        self.id = taken.id
+        """The item's id, which `put` returned. It is the same in each delivery, and no other item of the
+        queue has it."""
+        self.value = taken.value
+        """The item's bytes."""
+        self.deliveries = taken.deliveries
+        """How often the item has been taken, including this time."""
+        self._queue, self._token = queue, taken.token
+        self._is_settled = False
+        """Whether the worker has tried to acknowledge the item or to give it back."""
+        self._outcome = ""
+        self._is_in_loop = self._is_late = False
+        self._delay_s = queue._retries.delay_s(taken.deliveries)
+        release = queue._calls.release(taken.token, self._delay_s)
+        self._renewer = type(self)._renewer_type(
+            queue._driver, claim, release, queue.name, f"job {self.id} of queue"
+        )
+        self._renewer.start()
+
+    def __repr__(self) -> str:
+        return f"<job {self.id} of queue {self._queue.name!r}, delivery {self.deliveries}>"
+
+    def __del__(self) -> None:
+        if not self._renewer.claim.is_over:
+            log.warning("%s was dropped without ack() or release(), and goes back", repr(self))
+            self._abandon()
+
+    @property
+    def text(self) -> str:
+        """The value as UTF-8. Raises UnicodeDecodeError for other bytes."""
+        return self.value.decode()
+
+    @property
+    def lost(self) -> Flag:
+        """An event that is set when the item may have gone back to the queue, because no renewal succeeded in
+        time, the item was cancelled, or the job has passed its time limit."""
+        return self._renewer.lost
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this worker certainly holds the item now."""
+        return self._renewer.claim.remaining_s > 0
+
+    def check(self) -> None:
+        """Raise ItemLost unless this worker certainly holds the item now."""
+        if not self.is_held:
+            raise ItemLost(f"{self!r} is no longer held")
+
+    @property
+    def _is_open(self) -> bool:
+        """Whether the item must still be acknowledged or given back. A forked child leaves that to its
+        parent."""
+        self._renewer.claim  # noqa: B018 - notices a fork
+        return not self._is_settled and not self._renewer._is_inherited
+
+    @property
+    def _patience_s(self) -> float:
+        """The timeout of the ack at the end of a `with` block. The ack is worth retrying for as long as the
+        hold lasts."""
+        return max(self._queue._driver.timeout_s, self._renewer.claim.remaining_s)
+
+    def _enter(self) -> None:
+        if self._is_settled:
+            raise RuntimeError(f"{self!r} has ended: take the next one")
+
+    def _on_failure(self, error: BaseException) -> None:
+        """Prepare the release at the end of a failed `with` block. The error is sent only with
+        `max_deliveries`, because only dead letters show it, and an older cluster would refuse it."""
+        self._is_settled = True
+        if self._queue._retries.deliveries_max is not None:
+            text = "".join(traceback.format_exception_only(error)).strip()
+            self._renewer._release = self._queue._calls.release(self._token, self._delay_s, text)
+
+    def _hand_over(self) -> bool:
+        """Leave the acknowledgement to the worker, instead of the end of the `with` block. Returns whether
+        one is due. The renewals go on until it is sent."""
+        was_open, self._is_settled = self._is_open, True
+        return was_open
+
+    def _time_out(self, limit_s: float) -> None:
+        """Give the item back in the background, while its handler may still be running."""
+        detail = f"the job took longer than its time limit of {limit_s:g} s"
+        if self._is_open:
+            self._is_late = True
+            self._on_failure(TimeoutError(detail))
+        self._renewer.claim.end(ItemLost(detail))
+        self._renewer._report_loss()
+        self._renewer.stop()
+
+    def _check_in_time(self) -> None:
+        if self._is_late:
+            raise ItemLost(f"{self!r} has passed its time limit, and was given back")
+
+    def _on_ack_failure(self, error: KvError) -> None:
+        """Raise the error of the ack at the end of a `with` block. In a worker's loop, an outage or a lost
+        hold is only logged, so that the loop goes on."""
+        if not self._is_in_loop or not (isinstance(error, ItemLost) or is_outage(error)):
+            raise error
+        self._log_failed_ack(error)
+
+    def _log_failed_ack(self, error: KvError) -> None:
+        log.warning("%s is done, but its acknowledgement failed, so it may run again: %s", repr(self), error)
+
+    def _on_committed(self) -> None:
+        """Note that a transaction has acknowledged the item, and stop renewing its hold."""
+        self._outcome = "acknowledged"
+        self._end_renewals()
+
+    def _end_renewals(self) -> None:
+        self._is_settled = True
+        self._renewer.claim.gone()
+        self._renewer.stop()
+
+    def _abandon(self) -> None:
+        self._is_settled = True
+        self._renewer.claim.end()
+        self._renewer.stop()
+
+    def _settle(self, outcome: str, call: ApiCall[None], timeout: Duration | None) -> None:
+        """Acknowledge the item or give it back, once. Renewals stop first, so that the hold expires if the
+        call fails."""
+        driver = self._queue._driver
+        limit_s = driver.limit(timeout)
+        self._check_in_time()
+        if self._outcome == outcome:
+            return driver.ready(None)
+        if self._outcome:
+            raise RuntimeError(f"{self!r} has been {self._outcome} already")
+        self._end_renewals()
+        return driver.call_then(call, limit_s, lambda _: setattr(self, "_outcome", outcome))
+
+
+class JobCommands(BaseJob[Flag]):
+    def ack(self, *, timeout: Duration | None = None) -> None:
+        """Acknowledge the item, which deletes it. A second call does nothing.
+
+        Raises:
+            ItemLost: the item has come back or was deleted, and another worker may have it.
+        """
+        return self._settle("acknowledged", self._queue._calls.ack(self._token), timeout)
+
+    def release(self, *, delay: Duration = 0, error: str = "", timeout: Duration | None = None) -> None:
+        """Give the item back. A take can get it again after `delay`. If the item becomes a dead letter,
+        `error` is stored with it. Raises ItemLost, like `ack`."""
+        delay_s = arguments.seconds(delay, "delay", may_be_zero=True)
+        call = self._queue._calls.release(self._token, delay_s, arguments.text(error, "error"))
+        return self._settle("given back", call, timeout)
