@@ -10,14 +10,15 @@ its `SimpleWorker` does not.
 
 The workers are started, and warmed by some jobs. Then each producer, a thread of this process, puts jobs one
 by one while the workers run. `puts/s` is their rate, and `jobs/s` counts until the last job has run. A job
-appends one byte to a file, by which it is counted. `lone job` is the median time from a put until an idle
-worker has run it.
+appends its start time to a file, by which it is counted. `lone job` is the median time from a put until an
+idle worker begins it.
 """
 
 import argparse
 import os
 import shutil
 import statistics
+import struct
 import subprocess
 import sys
 import tempfile
@@ -39,11 +40,12 @@ from tests.support.releases import check_out
 VALUE = "v" * 64
 RUN_S_MAX = 120
 WORK = """
-import os
+import os, struct, time
 
 def work(value):
+    began = time.monotonic()
     with open(os.environ["DONE"], "ab") as done:
-        done.write(b".")
+        done.write(struct.pack("d", began))
 """
 OUR_WORKER = """
 import sys
@@ -144,7 +146,7 @@ SYSTEMS = {
 
 def run(put: Put, count: int, producers: int, done: Path) -> tuple[float, float]:
     """Returns the rates of the puts and of the jobs."""
-    wanted, began = done.stat().st_size + count, time.monotonic()
+    wanted, began = done.stat().st_size + 8 * count, time.monotonic()
     with ThreadPoolExecutor(producers) as threads:
         list(threads.map(lambda first: [put() for _ in range(first, count, producers)], range(producers)))
     put_s = time.monotonic() - began
@@ -160,8 +162,8 @@ def lone_ms(put: Put, done: Path) -> float:
     size, began = done.stat().st_size, time.monotonic()
     put()
     while done.stat().st_size == size and time.monotonic() - began < RUN_S_MAX:
-        time.sleep(0.0002)
-    return 1000 * (time.monotonic() - began)
+        time.sleep(0.005)
+    return 1000 * (struct.unpack("d", done.read_bytes()[size:])[0] - began)
 
 
 def measure(name: str, options: argparse.Namespace) -> Sample:
@@ -173,7 +175,7 @@ def measure(name: str, options: argparse.Namespace) -> Sample:
         with SYSTEMS[name](Path(place), options.workers) as put:
             run(put, max(1, count // 4), options.producers, done)
             rates = run(put, count, options.producers, done)
-            return *rates, statistics.median(lone_ms(put, done) for _ in range(min(count, 40)))
+            return *rates, statistics.median(lone_ms(put, done) for _ in range(min(count, 100)))
 
 
 def measure_revision(revision: str) -> Sample:
