@@ -21,6 +21,10 @@ from typing import Any, NamedTuple
 from kvstore.client.queue_takes import POLL_S, Received
 from kvstore.client.queues import ITEMS_MAX, TTL_S_MAX
 
+HEAD_START_S = 0.003
+"""When a request has got the queue's last items, the next poll waits this long. The jobs begin sooner without
+it, and short ones make it needless, because their turn takes items too."""
+
 
 @dataclass(eq=False, slots=True)
 class Slot:
@@ -50,12 +54,13 @@ class Slots:
     def __init__(self, count: int, ttl_s: float, now: float) -> None:
         step_s = max(0.0, min(ttl_s, TTL_S_MAX - ttl_s)) / count
         self.all = [Slot(ttl_s + index * step_s) for index in range(count)]
-        self.cautious_until = now + ttl_s
+        self._cautious_until = now + ttl_s
         self.idle: dict[Slot, None] = {}
         """The slots that have no job, and are not part of a request."""
         self._finished: dict[Slot, None] = {}
         """The slots whose acknowledgements have not been sent."""
         self._suspect: Slot | None = None
+        self._poll_at = now
         self._turn_count = self._poll_count = 0
 
     def on_free(self, slot: Slot) -> None:
@@ -66,33 +71,38 @@ class Slots:
     def request_of(self, slot: Slot, conditions: Conditions) -> Request | None:
         """Return the request that the slot must send now. Call `on_end` after it."""
         now, is_over, may_batch = conditions
-        is_cautious = now < self.cautious_until
+        is_cautious = now < self._cautious_until
         if slot in self._finished and self._may_turn(conditions):
             self._turn_count += 1
             ackers = _pop(self._finished, [slot], ITEMS_MAX if may_batch else 1)
             takes = may_batch and not (is_over or is_cautious)
             return Request(ackers, _pop(self.idle, ackers, ITEMS_MAX) if takes else [], 0.0, may_batch)
-        if slot in self.idle and self._may_poll(conditions):
+        if slot in self.idle and self._may_poll(conditions) and now >= self._poll_at:
             self._poll_count += 1
             takers = _pop(self.idle, [slot], ITEMS_MAX if may_batch and not is_cautious else 1)
             return Request([], takers, 0.0 if is_cautious else POLL_S, may_batch)
         return None
 
     def senders(self, conditions: Conditions) -> list[Slot]:
-        """Return the slots to wake, because they can send a request now."""
+        """Return the slots to wake, because they can send the next request."""
         turning = islice(self._finished, self._may_turn(conditions))
         return [*turning, *islice(self.idle, self._may_poll(conditions))]
 
-    def on_end(self, request: Request, received: list[Received] | None) -> None:
+    def sleep_s(self, now: float) -> float | None:
+        """Return how long a slot may wait for being woken. None means for ever."""
+        return min((at - now for at in (self._poll_at, self._cautious_until) if at > now), default=None)
+
+    def on_end(self, request: Request, received: list[Received] | None, now: float) -> None:
         """Hand out the items of a request. `received` is None if it has failed."""
         self._turn_count -= bool(request.ackers)
         self._poll_count -= not request.ackers
+        self._poll_at = now + HEAD_START_S if received and len(received) < len(request.takers) else now
         for slot, item in zip(request.takers, received or (), strict=False):
             slot.received = item
             if item.taken.is_suspect:
                 self._suspect = slot
         if request.takers and received is not None and all(each.taken.deliveries == 1 for each in received):
-            self.cautious_until = -math.inf
+            self._cautious_until = -math.inf
         for slot in chain(request.ackers, request.takers):
             if slot.received is None:
                 self.on_free(slot)
@@ -101,7 +111,7 @@ class Slots:
         return not (self._turn_count and conditions.may_batch)
 
     def _may_poll(self, conditions: Conditions) -> bool:
-        if conditions.now < self.cautious_until:
+        if conditions.now < self._cautious_until:
             return not (conditions.is_over or self._poll_count or self._suspect)
         return not (conditions.is_over or (self._poll_count and conditions.may_batch))
 

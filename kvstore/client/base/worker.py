@@ -49,7 +49,7 @@ class BaseWorker(Generic[Job]):
         count = arguments.integer(concurrency, "concurrency", 1, CONCURRENCY_MAX)
         self._limit_s = None if time_limit is None else arguments.seconds(time_limit, "time_limit")
         self._queue, self._driver, self._handler = queue, queue._driver, handler
-        self._slots = Slots(count, queue._ttl_s, claim_s())
+        self._slots = Slots(count, queue._ttl_s, forks.now_s())
         self._bells = {slot: self._bell_type() for slot in self._slots.all}
         self._stop = Stop()
         self._process = forks.process()
@@ -97,17 +97,18 @@ class BaseWorker(Generic[Job]):
             self._process == forks.process()
         ):  # A child that a job has forked leaves the work to its parent.
             with self._lock:
-                conditions = Conditions(claim_s(), self._is_over(), may_batch(self._driver.core))
+                conditions = Conditions(forks.now_s(), self._is_over(), may_batch(self._driver.core))
                 request = slots.request_of(slot, conditions)
                 for other in slots.senders(conditions):
-                    self._bells[other].ring()
+                    if other is not slot:
+                        self._bells[other].ring()
+                sleep_s = slots.sleep_s(conditions.now)
                 if slot.received or (conditions.is_over and slot in slots.idle):
                     return slot.received
             if request is not None:
                 yield from self._send(request)
             else:
-                left_s = slots.cautious_until - conditions.now
-                yield self._bells[slot].wait(left_s if left_s > 0 else None)
+                yield self._bells[slot].wait(sleep_s)
         return None
 
     def _send(self, request: Request) -> Steps[None]:
@@ -119,7 +120,7 @@ class BaseWorker(Generic[Job]):
             raise
         finally:
             with self._lock:
-                self._slots.on_end(request, received)
+                self._slots.on_end(request, received, forks.now_s())
                 for slot in (request.takers or request.ackers)[1:]:
                     if slot.received or self._is_over():
                         self._bells[slot].ring()
