@@ -71,6 +71,7 @@ def fetch(
         try:
             if error is not None:
                 raise error
+            collector.is_cut |= bool(call.code)  # The proxy ends a failed call before it cuts the stream.
             answer.resolve(_body_of(collector))
         except Exception as problem:  # noqa: BLE001 - passed on in the promise
             answer.fail(problem)

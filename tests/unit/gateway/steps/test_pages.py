@@ -144,3 +144,14 @@ async def test_page_has_one_method(target):
         received = await running.exchange(get(target, LAST).replace(b"GET", b"PUT"))
         assert status_of(received) == 405
         assert b"Allow: GET, HEAD\r\n" in received
+
+
+async def test_section_whose_answer_is_cut_fails_even_if_its_beginning_is_json():
+    async def cut(reader, writer):
+        writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n2\r\n12\r\n")
+        writer.close()
+
+    async with backend(cut) as me:
+        config = page({"me": me.url}, "a: {backend: me, path: /a}")
+        async with gateway(config.replace("100ms", "60s")) as running:
+            assert content_of(await running.exchange(get("/home", LAST)))["a"]["status"] == "failed"
