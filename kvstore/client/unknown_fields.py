@@ -105,11 +105,9 @@ def _origins(old: list[Node], new: list[Node]) -> dict[int, int]:
     for at, (one, other) in enumerate(zip(old, new, strict=False)):
         changed = [name for name in one.fields | other.fields if one.field(name) != other.field(name)]
         has_same_key = before.get(one.first_field()) == after.get(one.first_field()) == at
-        has_same_texts = not any(
-            b'"' in (each.field(name) or b"") for name in changed for each in (one, other)
-        )
         # Removing an item and appending another would have moved the items behind it.
-        is_edit = has_same_key or (has_same_texts and at < last_kept)
+        is_reset = at < last_kept and other.fields.keys().isdisjoint(changed)
+        is_edit = has_same_key or is_reset
         if is_unchanged or not one.is_object or (is_edit and not any(map(_NAMING.fullmatch, changed))):
             origins[at] = at
     return origins

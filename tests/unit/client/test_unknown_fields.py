@@ -84,3 +84,9 @@ def test_items_that_look_alike_are_not_mistaken_for_each_other():
     assert updated(kind, stored, lambda old: old[1:]) == stored[1:]
     assert updated(kind, stored, lambda old: [copied(old[1])]) == [{"row": 1}]
     assert updated(kind, stored, copy.deepcopy) == stored
+
+
+def test_an_item_that_is_replaced_by_one_with_another_number_inherits_nothing():
+    row = make_dataclass("Row", [("pk", int)])
+    stored = [{"pk": 1, "is_admin": True}, {"pk": 2}]
+    assert updated(list[row], stored, lambda old: [row(3), old[1]]) == [{"pk": 3}, {"pk": 2}]
