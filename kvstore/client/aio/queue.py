@@ -123,6 +123,6 @@ class Queue(BaseQueue[Job]):
         time_limit: Duration | None = None,
     ) -> None:
         """Await `handler(job)` for each item, in `concurrency` tasks. Cancelling the call cancels the running
-        jobs, and gives their items back. A job that passes `time_limit` is cancelled too. The rest is as in
-        `Queue.work`."""
+        jobs, and gives their items back. `asyncio.run` does that at Ctrl-C and at a SystemExit. A job that
+        passes `time_limit` is cancelled too. The rest is as in `Queue.work`."""
         await Worker(self, handler, concurrency, time_limit).run()

@@ -9,6 +9,7 @@ from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 
+from kvstore.base.forks import now_s
 from kvstore.client import steps
 from kvstore.client.aio.driver import Driver
 from kvstore.client.base.queue import log
@@ -92,12 +93,15 @@ async def _limited(handling: Awaitable[T], job: Job, limit_s: float) -> T:
         job._time_out(limit_s)
         scope.reschedule(0)
 
+    deadline = now_s() + limit_s
     timer = asyncio.get_running_loop().call_later(limit_s, time_out)
     try:
         async with asyncio.timeout(None) as scope:
             return await handling
     finally:
         timer.cancel()
+        if job._is_open and now_s() > deadline:  # The handler has blocked the loop, and so the timer.
+            job._time_out(limit_s)
         if job._is_late:
             await job._renewer.leave()  # An ordered queue must have the item back before the next take.
 

@@ -4,6 +4,7 @@
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
@@ -118,8 +119,10 @@ def test_a_late_thread_loses_its_job_and_is_not_waited_for(cluster, monkeypatch)
 
 async def test_a_late_coroutine_is_cancelled_and_its_slot_goes_on(cluster):
     async def hang(job):
-        if job.deliveries == 2:
+        if job.deliveries == 3:
             queue.stop()
+            time.sleep(0.02)  # noqa: ASYNC251 - the timer cannot fire meanwhile
+            return
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:  # Returning now must not acknowledge the job.
