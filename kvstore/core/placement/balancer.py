@@ -52,6 +52,8 @@ class Observation(msgspec.Struct, frozen=True):
     groups: Mapping[ShardId, ObservedShard]
     full: frozenset[NodeId] = frozenset()
     """Nodes whose disk is nearly full. They get no leaderships, and replicas only for repairs."""
+    slow: frozenset[NodeId] = frozenset()
+    """Nodes whose disk is much slower than the others'."""
 
 
 class BalancerSteps(msgspec.Struct, frozen=True):
@@ -135,7 +137,7 @@ def next_steps(
             else:
                 under_way += 1
         elif surplus:
-            changed = _without_one(desired, planned, group, staying)
+            changed = _without_one(desired, planned, group, staying, observed.slow)
         elif coming:
             able = [node for node in coming if node not in observed.silent]
             if not able and not staying.issuperset(desired):
@@ -152,6 +154,7 @@ def next_steps(
                 waiting.append(f"{name} cannot move to {', '.join(able)}, whose disk is nearly full")
             else:
                 with_room = [node for node in able if node not in observed.full]
+                with_room.sort(key=observed.slow.__contains__)
                 if not sources and not is_short:
                     sources = [node for node in leaving if node not in staying] or leaving
                 changed = _exchange(desired, sources, with_room, hosts)
@@ -262,12 +265,23 @@ def _doubled_count(nodes: Sequence[NodeId]) -> int:
 
 
 def _without_one(
-    desired: tuple[NodeId, ...], planned: Sequence[NodeId], group: ObservedShard, staying: Set[NodeId]
+    desired: tuple[NodeId, ...],
+    planned: Sequence[NodeId],
+    group: ObservedShard,
+    staying: Set[NodeId],
+    slow: Set[NodeId],
 ) -> tuple[NodeId, ...]:
     """Drop one node. A voter that is not live goes first, even if the plan keeps it: otherwise the remaining
-    voters could lack a live majority."""
+    voters could lack a live majority. A slow one is next, or every write might have to wait for it."""
     dropped = min(
-        desired, key=lambda node: (node in group.live, node in planned, node in staying, node == group.leader)
+        desired,
+        key=lambda node: (
+            node in group.live,
+            node not in slow,
+            node in planned,
+            node in staying,
+            node == group.leader,
+        ),
     )
     return tuple(node for node in desired if node != dropped)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from kvstore.core.placement import Member
+from kvstore.core.placement import Member, scores
 from kvstore.core.placement.balancer import Observation, ObservedShard
 from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.node.meta.cluster_map import DEAD, DRAINING, MEMBER, ClusterMap
@@ -52,12 +52,14 @@ def observe(
             frozenset(unfit).union(vitals.unlinked if vitals else ()),
         )
 
+    vitals = {node: each.vitals for node, each in statuses.items() if each.vitals}
     return Observation(
         members,
         frozenset(silent),
         {shard: router.desired_nodes.get(shard, ()) for shard in shards},
         {shard: group(led[shard]) for shard in shards if shard in led},
         frozenset(node for node, status in statuses.items() if "disk_space" in dict(status.troubles)),
+        frozenset(nodes[0] for kind, nodes in scores.symptoms(vitals, {*vitals}) if kind == scores.SLOW_DISK),
     )
 
 

@@ -179,6 +179,14 @@ def test_a_voter_stays_if_the_replication_is_raised_again_before_it_has_left() -
     assert lowered(group(*FOUNDED), (N1, N2), FOUNDED).desired == {S0: FOUNDED}
 
 
+def test_a_slow_disk_leaves_first_and_comes_last_so_that_no_majority_needs_it() -> None:
+    slow = frozenset({N2})
+    seen = observation({S0: group(*FOUNDED)}, desired={S0: FOUNDED}, slow=slow)
+    assert next_steps(seen, {S0: (N2,)}, replication=1, moves_max=4).desired == {S0: (N1, N3)}
+    seen = observation({S0: group(N1)}, desired={S0: (N1,)}, slow=slow)
+    assert steps(seen, {S0: FOUNDED}).desired == {S0: (N1, N3)}
+
+
 def test_a_voter_stays_if_another_dies_before_it_has_left() -> None:
     assert lowered(group(*FOUNDED, lost=(N2,)), (N1, N2), (N1,)).desired == {S0: (N1, N3)}
 
