@@ -6,12 +6,13 @@ and compares the replicas before it changes the voters.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Final
 
 from kvstore import levels
 from kvstore.core.wire.scrub_messages import TabletNotice
 from kvstore.node.replication.host import Host
-from kvstore.types import NodeId, node_of
+from kvstore.types import NodeId, ShardId, node_of
 
 EVERY_TICKS: Final = 5
 KEPT_TICKS: Final = 100
@@ -19,8 +20,9 @@ KEPT_TICKS: Final = 100
 
 
 class TabletNotices:
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, cancel_fetch: Callable[[ShardId, NodeId], None]) -> None:
         self._host = host
+        self._cancel_fetch = cancel_fetch
         host.register({TabletNotice: self._on_notice})
 
     def sweep(self) -> None:
@@ -37,5 +39,8 @@ class TabletNotices:
 
     def _on_notice(self, node: NodeId, notice: TabletNotice) -> None:
         replica = self._host.replicas.get(notice.shard)
+        if replica is not None and replica.core.is_voter:
+            # A snapshot that has arrived is still being verified, and its sender can no longer withdraw it.
+            self._cancel_fetch(notice.shard, node)
         if replica is not None and notice.replica in replica.core.configuration.members():
             replica.doubt_peer(notice.replica, self._host.ticks.count, is_damaged=notice.is_damaged)

@@ -201,6 +201,10 @@ class SnapshotReceiver:
         if fetch is not None:
             self._discard(fetch)
 
+    def cancel_from(self, shard: ShardId, source: NodeId) -> None:
+        if (fetch := self._fetches.get(shard)) is not None and fetch.source == source:
+            self.cancel(shard)
+
     def under_way(self) -> tuple[peer.SnapshotFetch, ...]:
         return tuple(self._fetches[shard].progress(self._runtime.now()) for shard in sorted(self._fetches))
 

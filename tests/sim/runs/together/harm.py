@@ -136,7 +136,8 @@ class NoHarm:
         which, voters = f"{replica.me} of shard {shard}", self.voters.get(shard, ())
         if replica not in self._is_rebuild:
             self._is_rebuild[replica] = replica.me not in voters and node in map(node_of, voters)
-            if self.is_known_wrong(now):
+            # A slow learner may install what it had fetched before.
+            if self.is_known_wrong(now) and not self.remote[node]:
                 self.fail(f"{which} is copied from a replica that is known to be wrong")
         if replica.me not in voters:
             return
