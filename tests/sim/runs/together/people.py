@@ -93,12 +93,13 @@ ADVICE = {
 class Advice(Part):
     def run(self) -> None:
         self.follow()
-        while self.site.goes_on(self.rng.uniform(1, 6)):
+        while self.site.goes_on(self.rng.uniform(1, 4)):
             self.follow()
 
     def follow(self) -> str:
         """Runs the commands in the advice, and returns its text."""
         findings = self.site.json("GET", "/v1/overview").get("findings", ())
+        self.is_busy = True
         for finding in findings:
             if finding["next"].endswith("kvctl cluster verify"):
                 self.cluster.count("advice_followed")
@@ -108,7 +109,8 @@ class Advice(Part):
                     self.world.note(f"doctor advises {advised[0]}: {finding['found']}")
                     self.cluster.count("advice_followed")
                     self.site.ask(method, advised.expand(target), advised.expand(body).encode())
+        self.is_busy = False
         return "\n".join(each["next"] for each in findings)
 
     def is_active(self) -> bool:
-        return self._has_changed(self.cluster.counts.get("advice_followed", 0))
+        return self._has_changed(self.cluster.counts.get("advice_followed", 0)) or self.is_busy

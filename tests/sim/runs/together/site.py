@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -32,6 +33,8 @@ class Site:
         self.cleanup = ExitStack()
         self.cleanup.callback(self.program.kill)
         self.healing = Event()
+        self.asked = Counter[str]()
+        """The requests so far, by target."""
 
     def goes_on(self, seconds: float) -> bool:
         """Waits, but returns False as soon as the healing begins."""
@@ -45,6 +48,7 @@ class Site:
 
     def ask(self, method: str, target: str, content: object = b"", via: str = "") -> Response | None:
         """One request, by default to any running node. None unless it succeeds."""
+        self.asked[target] += 1
         answer = Future()
         headers = {"Content-Type": "application/json", "KV-Timeout": f"{ANSWER_S:.0f}s"}
         body = content if isinstance(content, bytes) else msgspec.json.encode(content)

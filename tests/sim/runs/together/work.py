@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from kvstore.cli import exit_codes
-from kvstore.node.features import SUPPORTED
 from kvstore.store.kv.ops import EXPIRE
 from kvstore.types import node_of
 from tests.sim.runs.copies.scenario import found, stop
@@ -15,6 +14,7 @@ from tests.sim.world.threads import sleep
 
 LARGE_BYTES = 400
 MANY_KEYS = 48
+UPGRADE = "/v1/cluster/upgrade"
 VERIFY_S = 15.0
 
 
@@ -153,17 +153,16 @@ class Level(Part):
     share = 0.35
 
     def run(self) -> None:
-        self.upgrade()
-        while self.site.levels() != {SUPPORTED} and self.site.goes_on(1.0):
-            self.upgrade()
-
-    def upgrade(self) -> None:
-        self.cluster.count("upgrades")
-        if self.site.ask("POST", "/v1/cluster/upgrade"):
-            self.world.note("the level is raised")
+        # It takes only a moment, so it may wait for a change of voters to meet.
+        until = self.world.now + self.rng.choice((0.0, 8.0))
+        self.site.wait_for(
+            lambda: self.world.now >= until or self.site.newcomers() or self.site.is_resizing()
+        )
+        while not self.site.ask("POST", UPGRADE) and self.site.goes_on(1.0):
+            pass
 
     def is_active(self) -> bool:
-        return self._has_changed(self.cluster.counts.get("upgrades", 0)) or len(self.site.levels()) > 1
+        return self._has_changed(self.site.asked[UPGRADE]) or len(self.site.levels()) > 1
 
 
 class Copying(Part):
