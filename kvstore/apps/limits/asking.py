@@ -33,6 +33,7 @@ def ask(
     call = limit_requests.check(checks, note_outcome, attempt_s_max=SILENCE_S)
     plan = execute(core, call, min(limit_s, contact.timeout_s(start.now)), start)
     now = heard_at = start.now
+    was_silent = False
     try:
         effect = next(plan)
         while True:
@@ -43,7 +44,15 @@ def ask(
             if event.reply is not None:
                 heard_at = now
             elif isinstance(effect, Send) and now - heard_at >= SILENCE_S:
-                raise Unavailable(f"no node has answered for {SILENCE_S:g} s")
+                # One silent node is no outage if others are known to answer, so the next one is tried.
+                others_answer = heard_at > start.now or (
+                    contact.is_healthy and core.routes.has_failed(effect.address)
+                )
+                if was_silent or not others_answer or len(core.routes.addresses) == 1:
+                    core.routes.note_failure(effect.address, now)
+                    raise Unavailable(f"no node has answered for {SILENCE_S:g} s")
+            if isinstance(effect, Send):
+                was_silent = event.reply is None
             effect = plan.send(event)
     except StopIteration:
         pass

@@ -205,6 +205,10 @@ class Routes:
             ranked.sort(key=lambda address: self._suspect_until(address, now))
         return ranked
 
+    def has_failed(self, address: str) -> bool:
+        """Whether the last request to the node failed, however long ago."""
+        return address in self._suspects
+
     def is_suspect(self, address: str, now: float) -> bool:
         return bool(self._suspects) and self._suspect_until(address, now) > 0
 

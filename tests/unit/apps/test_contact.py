@@ -52,12 +52,12 @@ class Cluster:
         self.now, self.sent = 100.0, []
         self.answer = answer
         self.contact = Contact()
+        self.core = ClientCore(Routes(("127.0.0.1:1", "127.0.0.1:2")), Sessions(lambda: "s" * 32))
 
     def ask(self, *checks, limit_s=5.0):
         outcomes = {}
-        core = ClientCore(Routes(("127.0.0.1:1", "127.0.0.1:2")), Sessions(lambda: "s" * 32))
         plan = ask(
-            core,
+            self.core,
             self.contact,
             [pack(each) for each in checks],
             outcomes.setdefault,
@@ -97,6 +97,30 @@ def test_frozen_nodes_cost_half_a_second():
         cluster.ask({"user": "ann"})
     assert cluster.now == 100.0 + SILENCE_S
     assert cluster.contact.timeout_s(cluster.now) < ELECTION_S
+
+
+def test_one_frozen_node_fails_one_request_and_delays_few():
+    cluster = Cluster(lambda cluster: (9.0 if cluster.sent[-1].address.endswith(":1") else 0.1, ALLOWED))
+    with pytest.raises(Unavailable):
+        cluster.ask({"user": "ann"})
+    for _ in range(300):
+        assert cluster.ask({"user": "ann"}) == {0: {"allowed": True}}
+    assert 303 < len(cluster.sent) < 310
+
+
+def test_the_frozen_leader_does_not_end_the_wait_for_an_election():
+    answers = iter([(0.1, NO_LEADER), (9.0, None), (0.1, ALLOWED)])
+    cluster = Cluster(lambda _: next(answers))
+    assert cluster.ask({"user": "ann"}) == {0: {"allowed": True}}
+    assert len({effect.request.headers["KV-Sequence"] for effect in cluster.sent}) == 1
+
+
+def test_a_second_silent_node_ends_the_wait():
+    cluster = Cluster(lambda cluster: (0.1 if len(cluster.sent) == 1 else 9.0, NO_LEADER))
+    for sent_count in (3, 4, 5):
+        with pytest.raises(Unavailable, match="no node has answered"):
+            cluster.ask({"user": "ann"})
+        assert len(cluster.sent) == sent_count
 
 
 def test_nodes_that_refuse_connections_cost_no_more():
