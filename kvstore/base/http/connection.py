@@ -330,6 +330,8 @@ class Connection(tcp.Connection):
             self._upgrade.stop()
 
     def end_idle(self) -> None:
+        if self._open_transport() is None:
+            return  # It closes once its output is sent. Lingering would cut that short.
         if self.is_idle or (self.is_in_head and not (self._reader.head_bytes or self._open or self._held)):
             self._close_after_answer()
 

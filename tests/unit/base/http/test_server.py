@@ -331,6 +331,17 @@ def test_a_slow_reader_gets_the_whole_of_a_large_answer_though_the_server_stops(
     run(read_late())
 
 
+async def test_a_stop_waits_for_a_closed_connection_that_still_sends_its_answer() -> None:
+    wire = Wire(last_call_s=0, close_wait_s=0)
+    wire.send(get(more=b"Connection: close\r\n"))
+    assert wire.is_closed
+    stopping = asyncio.create_task(wire.server.stop(grace_s=60))
+    await asyncio.wait([stopping], timeout=0.05)
+    assert not stopping.done()
+    wire.connection.connection_lost(None)
+    await stopping
+
+
 async def test_request_that_crosses_the_end_of_an_idle_connection_meets_no_reset() -> None:
     async with serving(last_call_s=0.01, close_wait_s=5) as running:
         reader, writer = await running.connect()
