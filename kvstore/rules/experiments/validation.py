@@ -7,7 +7,8 @@ its users keep their variants. It can always be switched off, so it is checked o
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from calendar import monthrange
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from kvstore.rules.documents import field_error, refuse, shown
@@ -20,11 +21,14 @@ _PERCENT: Final = BUCKETS // 100
 _LIKE_A_NUMBER: Final = re.compile(r"[-+]?[$€£]? ?\d[\d,.' ]*([eE][-+]?\d+| ?[%kKM€])?")
 _LIKE_A_DATE: Final = re.compile(
     r"(?!\d{4}-\d\d-\d\d)"
-    r"(\d\d?[-./ ](\d\d?|[A-Za-z]{3,9})[-./ ]\d{4}|[A-Za-z]{3,9} \d\d?,? \d{4}|\d\d?/\d\d?/\d\d"
+    r"(\d\d?[-./ ](\d\d?|[A-Za-z]{3,9})[-./ ]\d{4}|[A-Za-z]{3,9} \d\d?(st|nd|rd|th)?,? \d{4}"
+    r"|\d\d?/\d\d?/\d\d|\d\d?-(?i:jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)-\d\d"
+    r"|(19|20)\d\d[-\u2010-\u2015\u2212]\d\d?[-\u2010-\u2015\u2212]\d\d?"
     r"|(19|20)\d\d[-./ ](\d\d?|[A-Za-z]{3,9})[-./ ]\d\d?)"
     r"(,?[T ]\d\d?:\d\d.*)?"
 )
 """A date, perhaps with a time, in another spelling than 2027-01-31."""
+_ISO_DATE: Final = re.compile(r"((?:19|20)\d\d)-(\d\d)-(\d\d)(?:[T ]\d\d:\d\d.*)?")
 _LIKE_A_VERSION: Final = re.compile(r"\d{4}\.\d+\.\d+")
 _CURLY_QUOTES: Final = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
 _EQUALITIES: Final = ("eq", "ne", "in", "not_in")
@@ -51,14 +55,21 @@ def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
                 " is 0%, which excludes no user who meets another rule: add a condition to the other rules"
             )
             yield str(field_error(f"{at}{_place_of(definition, number)}.traffic", problem))
+    for variant, users in definition.force:
+        if quoted := _first_in_curly_quotes(users):
+            yield _quotes_warning(f"{at}force.{variant}", quoted)
     for number, rule in enumerate(definition.rules):
         for attribute, operator, wanted in rule:
             where = f"{at}{_place_of(definition, number)}.{attribute}.{operator}"
             values = wanted if isinstance(wanted, list) else [wanted]
             texts = [each for each in values if isinstance(each, str)]
-            if quoted := next(filter(_is_in_curly_quotes, texts), None):
-                problem = f": the curly quotes of {shown(quoted)} are part of the text"
-                yield str(field_error(where, f"{problem}: write straight quotes, or none"))
+            if quoted := _first_in_curly_quotes([attribute]) or _first_in_curly_quotes(texts):
+                yield _quotes_warning(where, quoted)
+            elif operator in (*_EQUALITIES, *ORDERS) and (
+                day := next(filter(_is_impossible_date, texts), None)
+            ):
+                problem = f": the date {shown(day)} does not exist"
+                yield str(field_error(where, f"{problem}: write year, month and day, like 2027-01-31"))
             elif operator in _EQUALITIES and (day := next(filter(_is_misspelt_date, texts), None)):
                 problem = f": {shown(day)} is text, which no date equals"
                 yield str(field_error(where, f"{problem}: write it like 2027-01-31"))
@@ -75,8 +86,27 @@ def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
                 yield str(field_error(where, f"{problem}: write a number like 1200 or 1200.5"))
 
 
-def _is_in_curly_quotes(text: str) -> bool:
-    return len(text) > 1 and text.startswith(_CURLY_QUOTES) and text.endswith((*_CURLY_QUOTES, '"', "'"))
+def _first_in_curly_quotes(texts: Sequence[str]) -> str | None:
+    """The quotes may close in a later item, because YAML splits a list at a comma inside them."""
+    opened = None
+    for number, text in enumerate(texts):
+        if len(text) > 1 and text.startswith(_CURLY_QUOTES):
+            opened = number
+        if opened is not None and text.endswith((*_CURLY_QUOTES, '"', "'")):
+            return ", ".join(texts[opened : number + 1])
+    return None
+
+
+def _quotes_warning(where: str, quoted: str) -> str:
+    problem = f": the curly quotes of {shown(quoted)} are part of the text"
+    return str(field_error(where, f"{problem}: write straight quotes, or none"))
+
+
+def _is_impossible_date(text: str) -> bool:
+    if (found := _ISO_DATE.fullmatch(text)) is None:
+        return False
+    year, month, day = map(int, found.groups())
+    return not (1 <= month <= 12 and 1 <= day <= monthrange(year, month)[1])
 
 
 def _is_misspelt_date(text: str) -> bool:

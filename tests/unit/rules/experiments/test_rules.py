@@ -73,6 +73,10 @@ def test_a_rule_that_cannot_work_is_refused_by_name(target, field):
         *(({"ge": text}, 0) for text in (1200, "01067", "2027-01-31", "12:30", "m")),
         ({"ne": "1,200", "ends_with": ""}, 2),
         ({"eq": "1.2.3"}, 0),
+        *(({"ge": text, "ne": text}, 2) for text in ("2027-31-01", "2027-02-29 10:00", "31-Jan-27")),
+        *(({"ge": text}, 1) for text in ("2027\u201301\u201331", "January 31st, 2027")),
+        ({"in": ["2028-02-29", "4711-56-78", "12-ABC-34", "\u2019s-Gravenhage", "Delft"]}, 0),
+        ({"in": ["\u201ca", "b\u201d"]}, 1),
         *(({"lt": text}, 1) for text in ("2027/01/31", "2027-1-5", "2027-01-5 10:00", "1/31/27")),
         *(({"eq": text}, 0) for text in ("2027.1.5", "2027-01-31 10:00", "\u2019s-Gravenhage")),
         ({"ne": "2027/01/31", "not_in": [7, "31.01.2027", "1.2.2027"]}, 2),
@@ -82,3 +86,14 @@ def test_a_rule_that_cannot_work_is_refused_by_name(target, field):
 def test_text_that_looks_like_a_number_or_a_date_is_a_likely_mistake(conditions, count):
     definition = parse_definition({"enabled": True, "target": {"a": conditions}})
     assert len(list(likely_mistakes(definition))) == count
+
+
+def test_curly_quotes_around_a_forced_user_or_an_attribute_are_a_likely_mistake():
+    given = {
+        "enabled": True,
+        "force": {"on": ["bo", "\u201cann\u201d"]},
+        "target": {"\u201cplan\u201d": {"eq": "pro"}},
+    }
+    forced, attribute = likely_mistakes(parse_definition(given))
+    assert "force.on: the curly quotes of '\u201cann\u201d'" in forced
+    assert "the curly quotes of '\u201cplan\u201d'" in attribute
