@@ -22,7 +22,6 @@ from kvstore.node.judgement import UNDER_WAY, Verdicts
 from kvstore.node.moves.driver import Moves
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.state_hashes import StateHashes
 from kvstore.node.replication.status import Status
 from kvstore.node.scrub.comparison import compare
 from kvstore.node.scrub.exchange import POLL_S, SILENCE, UNASKED_S, ScrubExchange
@@ -56,13 +55,11 @@ class Inspections:
         host: Host,
         scrubs: ScrubExchange,
         moves: Moves,
-        state_hashes: StateHashes,
         status: Status,
     ) -> None:
         self._host = host
         self._scrubs = scrubs
         self._moves = moves
-        self._state_hashes = state_hashes
         self._status = status
         self._statuses: judgement.Statuses = {}
         self._statuses_at = -math.inf
@@ -94,8 +91,8 @@ class Inspections:
         )
 
     def against_change(self, replica: Replica, change: Change, desired: Sequence[NodeId]) -> str:
-        """On a leader: compare the replicas before a rebuild ends, and before the number of voters changes. A
-        move is compared only if there is a reason for doubt, because that slows all the shard's nodes."""
+        """On a leader: compare the replicas before the voters change. A copy of a wrong leader would
+        otherwise outvote the replicas that can now condemn it."""
         voters = replica.core.configuration.voters
         if not change.voters and {*change.removed}.isdisjoint(voters):
             return ""
@@ -133,19 +130,12 @@ class Inspections:
 
     def _against_promotion(self, replica: Replica, change: Change) -> str:
         (learner,) = change.voters
-        configuration, live = replica.core.configuration, self.live_voters(replica)
-        is_rebuild = node_of(learner) in map(node_of, configuration.voters)
-        # Further copies of a wrong leader would outvote the majority that could now condemn it.
-        is_raise = not change.removed and len(configuration.voters) >= 3
-        if not (is_rebuild or is_raise or replica.needs_comparison or self._state_hashes.differing(replica)):
-            return ""
-
-        def judge(found: Verdicts) -> str:
-            if len(configuration.learners) == 1 and not judgement.against_trusting(found, found, len(found)):
-                replica.note_agreement()
-            return judgement.against_promoting(found, learner, live)
-
-        return self._ask(replica, _CHANGE, configuration.voters, judge, learner)
+        voters, live = replica.core.configuration.voters, self.live_voters(replica)
+        if len(voters) == 1:
+            return ""  # No other copy could contradict it.
+        return self._ask(
+            replica, _CHANGE, voters, lambda found: judgement.against_promoting(found, learner, live), learner
+        )
 
     def live_voters(self, replica: Replica) -> list[ReplicaId]:
         """The voters whose node answers, and has not quarantined them."""

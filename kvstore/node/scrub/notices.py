@@ -1,7 +1,7 @@
 """Tells a shard's other members that the replica here is damaged, wrong or disputed, although it still votes.
 
-Whichever of them leads then holds back its background work, keeps the leadership away from a damaged replica,
-and compares the replicas before it changes the voters.
+Whichever of them leads then holds back its background work, and keeps the leadership away from a damaged
+replica. A voter drops a snapshot that it has fetched from here.
 """
 
 from __future__ import annotations
@@ -42,5 +42,9 @@ class TabletNotices:
         if replica is not None and replica.core.is_voter:
             # A snapshot that has arrived is still being verified, and its sender can no longer withdraw it.
             self._cancel_fetch(notice.shard, node)
-        if replica is not None and notice.replica in replica.core.configuration.members():
-            replica.doubt_peer(notice.replica, self._host.ticks.count, is_damaged=notice.is_damaged)
+        if (
+            replica is not None
+            and notice.is_damaged
+            and notice.replica in replica.core.configuration.members()
+        ):
+            replica.note_damaged_peer(notice.replica, self._host.ticks.count)

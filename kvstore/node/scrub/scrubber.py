@@ -82,8 +82,6 @@ class Scrubber:
 
     def _record(self, replica: Replica, *, differs: bool, is_wrong: bool) -> bool:
         """Return whether the verdict is new."""
-        if replica.core.configuration.learners:
-            replica.doubt_learners()
         if replica.is_wrong or (differs == replica.is_disputed and not is_wrong):
             return False
         replica.note_dispute(is_disputed=differs)

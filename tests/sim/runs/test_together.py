@@ -17,8 +17,8 @@ from tests.sim.runs.together.scenario import PARTS, Together
 BUGS = {
     "wrong_replica_answers": ("wrong_value scrub", "known to be wrong"),
     "wrong_replica_gives_snapshots": ("wrong_value scrub down http", "is copied from"),
-    "repair_without_comparison": ("wrong_value damage backup", "no right majority|rebuilt from a wrong"),
-    "promotion_without_comparison": ("wrong_value damage scrub move", "and votes|rebuilt from a wrong"),
+    "repair_without_comparison": ("wrong_value damage backup", "no right majority|built from a wrong"),
+    "promotion_without_comparison": ("wrong_value move", "built from a wrong"),
     "lowering_without_comparison": ("wrong_value replication", "drops the right copy"),
     "vote_given_up_without_room": ("full damage scrub", "no room for its rebuild"),
     "conversion_without_scrub": ("damage conversion", "a scrub would have found"),

@@ -63,7 +63,7 @@ class NoHarm:
         self._blow_at = self._old_level_at = -math.inf
         self._named_at = self._doubted_at = math.inf
         """When `verify` first said that the wrong replica differs: from a majority, and at all."""
-        self._is_rebuild: dict[Replica, bool] = {}
+        self._was_learner: dict[Replica, bool] = {}
         self._wrong_nodes: set[NodeId] = set()
         self._seen_at: dict[Replica, float] = {}
         self._found_at: dict[Replica, float] = {}
@@ -134,8 +134,8 @@ class NoHarm:
         """A learner may hold the wrong value for a while, but it must not get a vote."""
         shard, node, now = replica.shard, node_of(replica.me), self._world.now
         which, voters = f"{replica.me} of shard {shard}", self.voters.get(shard, ())
-        if replica not in self._is_rebuild:
-            self._is_rebuild[replica] = replica.me not in voters and node in map(node_of, voters)
+        if replica not in self._was_learner:
+            self._was_learner[replica] = replica.me not in voters
             # A slow learner may install what it had fetched before.
             if self.is_known_wrong(now) and not self.remote[node]:
                 self.fail(f"{which} is copied from a replica that is known to be wrong")
@@ -145,8 +145,8 @@ class NoHarm:
         has_witness = any(each.me in voters and not self.remote[node_of(each.me)] for each in right)
         if not self.has_spread and now > self._doubted_at + NEWS_S:
             self.fail(f"{which} is copied from a replica that is known to differ, and votes")
-        elif self._is_rebuild[replica] and has_witness and all(map(self._could_compare, self._wrong_nodes)):
-            self.fail(f"{which} is rebuilt from a wrong replica")
+        elif self._was_learner[replica] and has_witness and all(map(self._could_compare, self._wrong_nodes)):
+            self.fail(f"{which} is built from a wrong replica, and votes")
         self._world.note(f"{which} votes with the wrong value")
         self._wrong_nodes.add(node)
         self.has_spread = True

@@ -196,6 +196,15 @@ def test_a_voter_drops_a_fetched_snapshot_when_its_sender_turns_out_to_differ() 
 
 
 @slow
+def test_a_move_finds_a_wrong_leader_before_its_copy_votes() -> None:
+    with rotting() as script:
+        falsify(script, N1)
+        move_n3_to_a_new_node(script)
+        script.run(30.0)
+        assert (holders(script), script.verify()) == ([], dict.fromkeys((N1, N2, N4), "intact"))
+
+
+@slow
 def test_the_sealed_parent_of_a_disputed_replica_gives_no_snapshot() -> None:
     with rotting() as script:
         script.world.after_event = lambda: None  # The simulator would find that the children differ.
