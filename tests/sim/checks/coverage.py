@@ -44,6 +44,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.base.tcp.acceptor",
         "kvstore.base.tcp.connection",
         "kvstore.base.tcp.listener",
+        "kvstore.base.tcp.stages",
     ),
     "tests.support.etcd_calls (the socket, gRPC and HTTP of the etcd port)": (
         "kvstore.ports.etcd.transport.frame_meter",

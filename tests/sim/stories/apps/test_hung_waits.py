@@ -139,7 +139,7 @@ def test_long_polls_go_to_another_node(waits: Waits, fault: Callable[[Waits], No
     waits.put(N2, "key", "new")
     waits.ask(N2, "POST", "/v1/queues/jobs/items", b"job")
     waits.run_until(lambda: len(waits.results) == 2, 3.0, "both are answered")
-    assert (waits.results["poll"].value, waits.results["take"].value) == (b"new", b"job")
+    assert (waits.results["poll"].value, waits.results["take"].taken[0].value) == (b"new", b"job")
 
 
 def test_long_work_goes_to_another_node(waits: Waits) -> None:
