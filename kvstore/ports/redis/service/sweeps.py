@@ -80,6 +80,10 @@ class RedisSweeps:
             now = self._host.runtime.now
             until = now() + SLICE_S
             try:
+                # Deleted collections can wait for the repair, while clients wait for the end of a FLUSHDB.
+                if replica.knows_of_damage and machine.head(keys.HEAD + sweep.prefix + FLUSHING) is None:
+                    del self._sweeps[sweep.prefix]
+                    return
                 writes = sweep.next_slice(lambda: now() >= until)
             except Fatal as error:
                 replica.read_failed(error)
@@ -129,10 +133,6 @@ class _Sweep:
         """Returns the next batch of deletions. It may be empty although more remain; see `has_ended`."""
         machine = self.replica.machine
         is_flushing = machine.head(keys.HEAD + self.prefix + FLUSHING) is not None
-        if self.replica.knows_of_damage and not is_flushing:
-            # Deleted collections can wait for the repair, while clients wait for the end of a FLUSHDB.
-            self.has_ended, self.is_first_slice = True, False
-            return {}
         writes: dict[bytes, Record | None] = {}
         byte_count = 0
         for change in self._flushed(machine) if is_flushing else self._dropped(machine):
