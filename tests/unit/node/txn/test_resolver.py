@@ -35,6 +35,7 @@ class Post:
             shard=shard,
             led_term=Term(1),
             has_applied_all=True,
+            is_wrong=False,
             machine=SimpleNamespace(is_closed=False, intents=SimpleNamespace(pending=self.pending)),
             stamp_ms=lambda now: int((now - begun) * 1000),
         )
@@ -153,7 +154,7 @@ def test_committed_record_stays_while_a_shard_was_not_reached() -> None:
     assert post.shards.ops(FINISH) == []
 
 
-@pytest.mark.parametrize("change", [{"led_term": None}, {"has_applied_all": False}])
+@pytest.mark.parametrize("change", [{"led_term": None}, {"has_applied_all": False}, {"is_wrong": True}])
 def test_only_a_leader_that_knows_the_present_looks(change: dict[str, Any]) -> None:
     post = Post(PREPARED)
     vars(post.replica).update(change)
