@@ -33,6 +33,7 @@ def test_a_damaged_snapshot_is_refused_and_its_sender_is_rebuilt() -> None:
         move_to_a_new_node(script, N3)
         assert N4 not in script.rotten(), "the damage was copied"
         assert script.rotten() == [], "the sender stays damaged"
+        assert "n4/2" in script.voters(), "the damage was copied, and the new replica had to be rebuilt"
         assert script.verify() == dict.fromkeys((N1, N2, N4), "intact")
         assert script.values(N4, COLD) == COLD
 
