@@ -14,6 +14,7 @@ from kvstore.node.meta import membership, removals
 from kvstore.node.meta.cluster_map import REMOVED
 from kvstore.node.moves import driver, orphans, steps
 from kvstore.node.moves.hosting import Hosting
+from kvstore.node.scrub.inspections import Inspections
 from kvstore.types import NodeId, replica_id
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
@@ -103,7 +104,11 @@ def learners_ended() -> Iterator[None]:
 
 @planted(19, "a new replica votes before it has the log", aim=Aim(faults=("move",), clients=(), nodes=4))
 def votes_without_log() -> Iterator[None]:
-    with patch.object(driver.LeaderView, "keeps_pace", lambda self, learner: True):
+    # The comparison before a promotion waits for the log too.
+    with (
+        patch.object(driver.LeaderView, "keeps_pace", lambda self, learner: True),
+        patch.object(Inspections, "_against_promotion", lambda *_: ""),
+    ):
         yield
 
 

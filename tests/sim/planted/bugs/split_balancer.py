@@ -56,8 +56,8 @@ def removals_keep_their_shards() -> Iterator[None]:
 def live_voter_dropped() -> Iterator[None]:
     without_one = balancer._without_one
 
-    def blind(desired: Any, planned: Any, group: Any, staying: Any) -> Any:
-        return without_one(desired, planned, replace(group, live=frozenset(group.voters)), staying)
+    def blind(desired: Any, planned: Any, group: Any, *rest: Any) -> Any:
+        return without_one(desired, planned, replace(group, live=frozenset(group.voters)), *rest)
 
     with patch.object(balancer, "_without_one", blind):
         yield

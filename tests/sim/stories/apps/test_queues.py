@@ -88,7 +88,7 @@ def test_a_put_wakes_one_waiting_take_at_each_node() -> None:
     script = started()
     waiting = [script.send(at, "POST", f"{PATH}/take?wait=5s") for at in (N1, N2, N3) * 10]
     script.run(0.5)
-    with patch.object(Queue, "write", autospec=True, side_effect=Queue.write) as write:
+    with patch.object(Queue, "write_all", autospec=True, side_effect=Queue.write_all) as write:
         put(script, "a")
         script.run(0.5)
     assert [each.status for each in waiting if each.is_done] == [200]
