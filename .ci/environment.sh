@@ -73,6 +73,13 @@ gate() {
   "$@"
 }
 
+# test_lowest PATH...: runs tests with the lowest allowed version of each dependency.
+test_lowest() {
+  python .ci/lowest.py >"$venv/lowest.txt" &&
+    install "$venv-lowest" --requirement "$venv/lowest.txt" -e . &&
+    gate "$venv-lowest/bin/python" -m pytest -n 2 "$@"
+}
+
 install_for_tests() {
   install_programs
   install_go

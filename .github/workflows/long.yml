@@ -10,7 +10,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [seeds, planted, chaos, programs, soak]
+        part: [lowest, seeds, planted, chaos, programs, soak]
     runs-on: ubuntu-latest
     timeout-minutes: 300
     # The tests use Debian's packages, and make network namespaces and loop devices.
