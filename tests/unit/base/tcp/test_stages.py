@@ -88,11 +88,14 @@ def test_a_large_piece_does_not_overtake_a_held_one(rig):
 
 @pytest.mark.parametrize("ending", ["close", "abort", "write_eof"])
 def test_output_is_sent_before_the_end(rig, ending):
-    echo = rig.connect()
-    echo.transport.write(b"last")
-    getattr(echo.transport, ending)()
+    echo, plain = rig.connect(), rig.connect()
+    for transport in (echo.transport, plain.transport._socket):
+        transport.write(b"last")
+        getattr(transport, ending)()
     rig.turn()
-    assert (echo.peer.recv(9), echo.peer.recv(9)) == (b"last", b"")
+    # uvloop 0.19 holds output until the loop's next turn, and an abort drops that even without stages.
+    sent = plain.peer.recv(9) if ending == "abort" else b"last"
+    assert (echo.peer.recv(9), echo.peer.recv(9)) == (sent, b"")
 
 
 @pytest.mark.parametrize("ending", ["close", "abort"])
@@ -114,7 +117,9 @@ def test_input_comes_before_its_end_and_before_a_reset(rig):
         each.transport.data_received(b"a")
     assert not ended.transport.eof_received()
     lost.transport.connection_lost(reset)
-    assert (ended.events, ended.peer.recv(9), lost.events) == ([b"a", "end"], b"a", [b"a", reset])
+    assert (ended.events, ended.transport._output, lost.events) == ([b"a", "end"], b"", [b"a", reset])
+    rig.turn()
+    assert ended.peer.recv(9) == b"a"
 
 
 def test_held_input_waits_while_reading_is_paused(rig):
@@ -151,9 +156,9 @@ def test_a_bypass_keeps_the_order_and_can_be_undone(rig):
     for piece, is_bypassed in ((b"a", False), (b"b", True), (b"c", False)):
         bypass_stages(echo.transport, is_bypassed)
         echo.transport.write(piece)
-    assert echo.peer.recv(9) == b"ab"
+    assert echo.transport._output == b"c"
     echo.transport.data_received(b"d")
     bypass_stages(echo.transport, True)
     echo.peer.send(b"e")
     rig.turn()
-    assert echo.peer.recv(9) == b"cde"
+    assert echo.peer.recv(9) == b"abcde"
