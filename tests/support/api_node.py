@@ -18,6 +18,7 @@ import msgpack
 import msgspec
 from multidict import CIMultiDict, CIMultiDictProxy
 
+from kvstore.base.budget import Budget
 from kvstore.base.config import Config, NodeConfig
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
 from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ReplicaRow, ShardRow
@@ -86,6 +87,8 @@ class InstantRouter:
         self.on_split: list[Callable[[], None]] = []
         self.admission = SimpleNamespace(has_waiting=lambda _: False, spare_bytes=lambda _: 1 << 40)
         """No write ever waits here."""
+        self.runtime = StubRuntime()
+        self.budget = Budget(self.runtime, 384 << 20)
         self.splits_unanswered = 0
         """If set, the next repeatable write is applied and its answer is lost. The shards then split until
         there are this many, and the write is resent."""
@@ -725,7 +728,7 @@ class ApiNode:
         self.router = InstantRouter(shard_count, store)
         self.view = StubCluster(self.router.shard_map)
         self.router.on_split.append(lambda: self.view.on_split(self.router.shard_map))
-        self.runtime = StubRuntime()
+        self.runtime = self.router.runtime
         config = config_of(**sections)
         self.watches = Watches(
             self.router,
