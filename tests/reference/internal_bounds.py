@@ -141,6 +141,7 @@ ports.redis.engine.consumer_groups: PURGED_MAX _PURGING_BYTES_MAX _OPEN_CONSUMER
 ports.redis.service.leader.sequencer: _CHECKED_KEYS_MAX
 ports.redis.engine.commands.strings: _REDIS_STRING_BYTES_MAX
 ports.redis.engine.cursors: _SEGMENTS_MAX _SMALL_SIZE_MAX
+ports.redis.resp.pubsub: LOCAL_NAMES_MAX
 ports.redis.engine.database: PAGE_ROWS_MAX SLICE_WORK_MAX
 ports.redis.engine.long_doubles: _EXPONENT_MIN _WRITTEN_EXPONENT_MAX
 ports.redis.engine.replies: _PARTS_IN_A_PIECE_MAX

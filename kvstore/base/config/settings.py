@@ -275,6 +275,9 @@ class RedisSettings(SettingsGroup, frozen=True):
         "milliseconds that a Lua script may compute; if set, even to 1000, its commands count too",
     ] = 1000
     script_bytes_max: Annotated[int, Meta(ge=MIB, le=4 * GIB), "bytes of memory for a Lua script"] = 64 * MIB
+    sentinel: Annotated[
+        bool, "whether the node answers as a Sentinel, and closes connections to move clients"
+    ] = True
     master_names: Annotated[tuple[Name, ...], "names of Sentinel's master besides the cluster's name"] = ()
     outside_addresses: Annotated[
         tuple[Address, ...], "`NODE=HOST:PORT` for clients behind a NAT, whose master is `CLUSTER-outside`"

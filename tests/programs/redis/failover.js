@@ -3,6 +3,7 @@
 const { setTimeout: sleep } = require("node:timers/promises");
 const { Queue, Worker } = require("bullmq");
 const Redis = require("ioredis");
+const { createSentinel } = require("redis");
 
 const [name, password, ...addresses] = process.argv.slice(2);
 const connection = {
@@ -26,6 +27,12 @@ async function repeat(client, step) {
 
 const redis = new Redis(connection).on("error", report);
 repeat("ioredis", (number) => redis.rpush("ioredis", number));
+
+const options = { password, pingInterval: 1000, socket: { socketTimeout: 3000 } };
+createSentinel({ name, sentinelRootNodes: connection.sentinels.slice(), sentinelClientOptions: options, nodeClientOptions: { password } })
+  .on("error", report)
+  .connect()
+  .then((client) => repeat("node-redis", (number) => client.rPush("node-redis", String(number))));
 
 const queue = new Queue("jobs", { connection }).on("error", report);
 repeat("bullmq-queue", (number) => queue.add("job", { number }));

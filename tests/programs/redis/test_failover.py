@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.programs, pytest.mark.timeout(1200)]
 
 HERE = Path(__file__).parent
 MASTER = "target"
-APPENDING = ("redis-py", "ioredis", "bullmq-queue", "bullmq-worker", "go-redis", "jedis")
+APPENDING = ("redis-py", "ioredis", "node-redis", "bullmq-queue", "bullmq-worker", "go-redis", "jedis")
 CLIENTS = (*APPENDING, "django-redis")
 
 
@@ -110,7 +110,10 @@ def test_clients_go_on_and_lose_nothing_while_each_node_is_killed_and_frozen(tmp
         "go": [installed.go_failover()],
         "java": ["java", "-XX:TieredStopAtLevel=1", "-cp", jedis, HERE / "Failover.java"],
     }
-    variables = os.environ | {"NODE_PATH": str(installed.npm(*installed.BULLMQ)), "C_FORCE_ROOT": "1"}
+    variables = os.environ | {
+        "NODE_PATH": str(installed.npm(*installed.BULLMQ, "redis@6.4.0")),
+        "C_FORCE_ROOT": "1",
+    }
     with redis_cluster(tmp_path / "nodes") as cluster, ExitStack() as stack:
 
         def start(name, command, token):

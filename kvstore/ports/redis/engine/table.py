@@ -123,7 +123,7 @@ def lookup(words: Arguments, may_be_internal: bool = False) -> Command:
             raise wrong_arity(name.decode())
     elif found is None or found.name_words > 1:
         if not (may_be_internal and name in INTERNAL):
-            raise _unknown(words)
+            raise unknown_command(words)
         found = INTERNAL[name]
     if len(words) != found.arity and not 0 < -found.arity <= len(words):
         raise wrong_arity(found.name)
@@ -150,7 +150,7 @@ def _reason_for(name: bytes, template: bytes) -> bytes:
     )
 
 
-def _unknown(words: Arguments) -> CommandError:
+def unknown_command(words: Arguments) -> CommandError:
     if reason := _reason_for(words[0].lower(), b"this port does not have %b"):
         return CommandError(b"ERR unknown command '%b', %b" % (quoted(words[0]), reason))
     shown = b""

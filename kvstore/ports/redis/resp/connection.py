@@ -23,7 +23,7 @@ from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
 from kvstore.ports.redis.engine.database import too_early
 from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encode, encode_in_pieces
 from kvstore.ports.redis.engine.requests import Parser, ProtocolError, short_command
-from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup
+from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup, unknown_command
 from kvstore.ports.redis.resp.audit import audited, begin_act
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
 from kvstore.ports.redis.resp.held_output import HeldOutput
@@ -566,6 +566,8 @@ class Connection:
         return True
 
     def _accept(self, words: list[bytes], caller: Caller | CommandError) -> Command:
+        if not self.port.is_sentinel and words[0].lower() == b"sentinel":
+            raise unknown_command(words)
         command, checks = lookup(words), self.port.checks
         if not self._has_level and command.name != "quit":
             checks.check_level()

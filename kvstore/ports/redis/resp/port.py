@@ -35,9 +35,10 @@ class RedisPort:
         self.checks = Checks(backend)
         self.census = service.census
         self.subscriptions = Subscriptions(backend, self.census)
+        self.is_sentinel = backend.config.redis.sentinel
         self.master = service.master
         self.master.on_switch = partial(sentinel.announce, self)
-        self.master.on_stranded = self._send_clients_away
+        self.master.on_stranded = partial(sentinel.send_clients_away, self)
         self.copies = Copies(backend)
         self.key_counts = KeyCounts(backend)
         self.shareable = shareable_commands(self)
@@ -88,15 +89,6 @@ class RedisPort:
         for connection in list(self.connections.values()):
             if connection.is_serving or connection.subscriber.count:
                 connection.end()
-
-    def _send_clients_away(self, since_s: float) -> None:
-        """Close the connections that were opened at or after `since_s`, except those that only use this node
-        as a Sentinel. Clients look for another node after a close, but not after an error."""
-        for connection in [each for each in self.connections.values() if each.opened_s >= since_s]:
-            subscriber = connection.subscriber
-            asks_sentinel = subscriber.count or connection.last_command.startswith("sentinel|")
-            if connection.pipeline.used_databases or not (asks_sentinel and subscriber.has_only_sentinels):
-                connection.dismiss()
 
     @property
     def blocked_count(self) -> int:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -25,6 +25,8 @@ if TYPE_CHECKING:
 
 UNSENT_BYTES_MAX: Final = 8 << 20
 """A subscriber with more unsent bytes than this is disconnected."""
+LOCAL_NAMES_MAX: Final = 64
+"""How many subscriptions to Sentinel's events a connection may have without a grant or a majority."""
 PUBLISHING: Final = frozenset({"publish", "spublish"})
 LOCAL_REPORTS: Final = frozenset({"pubsub|channels", "pubsub|numsub", "pubsub|numpat"})
 """Until all nodes are upgraded to share their subscriber counts, the connection answers these PUBSUB
@@ -39,6 +41,7 @@ _UNSUBSCRIBE: Final = {
     Kind.PATTERN: b"punsubscribe",
     Kind.SHARD: b"sunsubscribe",
 }
+_KINDS: Final = {command.decode(): kind for kind in Kind for command in (kind.value, _UNSUBSCRIBE[kind])}
 
 
 class Subscriber:
@@ -50,8 +53,8 @@ class Subscriber:
         self._is_flush_due = False
         self.names: dict[Kind, dict[bytes, None]] = {kind: {} for kind in Kind}
         self.count = 0
-        self._local: dict[bytes, float] = {}
-        """The subscribed Sentinel channels that are still *local*, each with the time of its SUBSCRIBE. A
+        self._local: dict[tuple[Kind, bytes], float] = {}
+        """The subscriptions to Sentinel's events that are still *local*, each with its time. A
         local subscription gets this node's own announcements, but no published messages yet."""
         self._is_joining = False
         self._starts: Starts | None = None
@@ -75,15 +78,21 @@ class Subscriber:
     @property
     def has_only_sentinels(self) -> bool:
         """Whether all its subscriptions, if it has any, are to Sentinel's channels."""
-        channels = self.names[Kind.CHANNEL]
-        return self.count == len(channels) and _are_sentinels(Kind.CHANNEL, channels)
+        return all(self.are_sentinels(kind, names) for kind, names in self.names.items())
+
+    def are_sentinels(self, kind: Kind, names: Collection[bytes]) -> bool:
+        return (
+            self._connection.port.is_sentinel
+            and len(names) <= LOCAL_NAMES_MAX
+            and all(sentinel.is_for_events(kind, name) for name in names)
+        )
 
     def needs_no_grant(self, command: str, words: Arguments) -> bool:
-        """Whether this is a SUBSCRIBE or UNSUBSCRIBE of Sentinel's channels alone."""
-        if command not in ("subscribe", "unsubscribe"):
+        """Whether this subscribes to Sentinel's events alone, or unsubscribes from them."""
+        if (kind := _KINDS.get(command)) is None:
             return False
-        names = words[1:] or self.names[Kind.CHANNEL]
-        return bool(names) and _are_sentinels(Kind.CHANNEL, names)
+        names = words[1:] or self.names[kind]
+        return bool(names) and self.are_sentinels(kind, names)
 
     def _began_s(self, kind: Kind, names: Arguments) -> float:
         """Returns the time from which a subscription gets messages. That is the arrival of its command, but
@@ -108,7 +117,9 @@ class Subscriber:
             if kind is Kind.CHANNEL and name == SWITCH:
                 self._connection.port.master.want()
             if after is None:
-                self._local[name] = self._began_s(kind, [name])
+                if len(self._local) >= LOCAL_NAMES_MAX:
+                    raise CommandError(f"ERR more than {LOCAL_NAMES_MAX} subscriptions to Sentinel's events")
+                self._local[kind, name] = self._began_s(kind, [name])
             else:
                 self._subscriptions.add(self, kind, name, after)
             self.names[kind][name] = None
@@ -116,7 +127,7 @@ class Subscriber:
 
     def remove(self, kind: Kind, name: bytes) -> None:
         if name in self.names[kind]:
-            if kind is not Kind.CHANNEL or self._local.pop(name, None) is None:
+            if self._local.pop((kind, name), None) is None:
                 self._subscriptions.remove(self, kind, name)
                 self._note_left(kind, name)
             del self.names[kind][name]
@@ -147,7 +158,7 @@ class Subscriber:
     ) -> None:
         """Calls `change` to (un)subscribe each name, and sends its reply once the other nodes know of it."""
         connection = self._connection
-        is_local = _are_sentinels(kind, names) and (adds or self.has_only_local)
+        is_local = self.are_sentinels(kind, names) and (adds or self.has_only_local)
         for start in range(0, len(names), _NAMES_AT_ONCE):
             if start:
                 await connection.held.until_sent()
@@ -182,11 +193,11 @@ class Subscriber:
             context = connection.new_context()
             try:
                 starts = await self._subscriptions.start_of(context, min(waiting.values()))
-                for name, began_s in waiting.items():
-                    if self._local.get(name) == began_s and self._may_join():
-                        self._subscriptions.check(Kind.CHANNEL, [name])
-                        self._subscriptions.add(self, Kind.CHANNEL, name, starts.at(began_s))
-                        del self._local[name]
+                for (kind, name), began_s in waiting.items():
+                    if self._local.get((kind, name)) == began_s and self._may_join():
+                        self._subscriptions.check(kind, [name])
+                        self._subscriptions.add(self, kind, name, starts.at(began_s))
+                        del self._local[kind, name]
                 await port.census.spread(context.deadline)
             except CommandError:
                 self._local = dict.fromkeys(self._local, port.now())
@@ -243,7 +254,7 @@ async def subscribe(kind: Kind, connection: Connection, names: Arguments) -> Ans
     subscriptions, subscriber = connection.port.subscriptions, connection.subscriber
     subscriptions.check(kind, names)
     connection.flush()
-    after = None if _are_sentinels(kind, names) else await subscriber.start_of(kind, names)
+    after = None if subscriber.are_sentinels(kind, names) else await subscriber.start_of(kind, names)
 
     def add(name: bytes) -> Push:
         # Check again after each await: grants may have changed, or the limit on subscriptions be reached.
@@ -279,10 +290,6 @@ async def report_locally(name: str, connection: Connection, arguments: Arguments
             reply: Reply = stop.value
             return reply
         await connection.pause()
-
-
-def _are_sentinels(kind: Kind, names: Iterable[bytes]) -> bool:
-    return kind is Kind.CHANNEL and all(name in sentinel.CHANNELS for name in names)
 
 
 for _kind in Kind:

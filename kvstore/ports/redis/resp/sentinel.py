@@ -3,10 +3,12 @@
 
 from __future__ import annotations
 
+import logging
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Final
 
 from kvstore.base.config import split_address
+from kvstore.ports.redis.engine import globs
 from kvstore.ports.redis.engine.audience import Kind
 from kvstore.ports.redis.engine.replies import NULL_ARRAY, CommandError, Map, Push, Reply, encode
 from kvstore.ports.redis.engine.table import Arguments
@@ -18,12 +20,15 @@ if TYPE_CHECKING:
     from kvstore.ports.redis.resp.connection import Connection
     from kvstore.ports.redis.resp.port import RedisPort
 
+log = logging.getLogger("kvstore.ports.redis.sentinel")
+
 CHANNELS: Final = frozenset(
     b"+switch-master +sdown -sdown +odown -odown +sentinel +slave +reboot +slave-reconf-done "
     b"+replica-reconf-done".split()
 )
-"""The channels to which Sentinel's clients subscribe. Subscribing to them needs no grant, and works even if
-the cluster has no majority."""
+_PATTERNS: Final = CHANNELS | {b"[-+]odown", b"switch-master"}
+"""node-redis subscribes to such patterns, in one command with `[-+]sdown`."""
+_DOWN: Final = b"+sdown"
 
 
 @handles("sentinel|get-master-addr-by-name")
@@ -47,8 +52,7 @@ async def master(connection: Connection, arguments: Arguments) -> Reply:
 @handles("sentinel|replicas")
 @handles("sentinel|slaves")
 async def replicas(connection: Connection, arguments: Arguments) -> Reply:
-    """Lists no replicas, so clients read at the master. Every node reports the role `master`, and clients
-    would refuse it as a replica."""
+    """Lists none: every node reports the role `master`, and clients would refuse it as a replica."""
     _known(connection.port, arguments[0])
     return []
 
@@ -67,20 +71,69 @@ async def own_id(connection: Connection, arguments: Arguments) -> Reply:
     return _id(connection.port, machine_of(connection.port.backend.view.me))
 
 
+def is_for_events(kind: Kind, name: bytes) -> bool:
+    """Whether Sentinel's clients subscribe to this. That needs no grant, and works without a majority."""
+    if kind is Kind.PATTERN:
+        return name in _PATTERNS or _asks_for_down(name)
+    return kind is Kind.CHANNEL and name in CHANNELS
+
+
 def announce(port: RedisPort, old: NodeId, new: NodeId) -> None:
-    texts = [
-        b" ".join((name, *_address(port, name, old), *_address(port, name, new)))
-        for name in master_names(port.backend.config)
-    ]
+    events: list[tuple[bytes, bytes]] = []
+    for name in master_names(port.backend.config):
+        events.append((_DOWN, b" ".join((b"master", name, *_address(port, name, old)))))
+        events.append((SWITCH, b" ".join((name, *_address(port, name, old), *_address(port, name, new)))))
     for connection in list(port.connections.values()):
         subscriber = connection.subscriber
-        for text in texts if subscriber.count else ():
-            if SWITCH in subscriber.names[Kind.CHANNEL]:
-                subscriber.on_message(encode(Push([b"message", SWITCH, text]), connection.protocol))
-            # The Java client Lettuce listens for Sentinel's announcements with the pattern `*`. Other clients
-            # with that pattern expect only published messages, so they get no announcement.
-            if b"*" in subscriber.names[Kind.PATTERN] and b"Lettuce" in connection.labels["lib-name"]:
-                subscriber.on_message(encode(Push([b"pmessage", b"*", SWITCH, text]), connection.protocol))
+        for channel, text in events if subscriber.count else ():
+            if channel in subscriber.names[Kind.CHANNEL]:
+                subscriber.on_message(encode(Push([b"message", channel, text]), connection.protocol))
+            for pattern in _patterns_for(channel, connection):
+                subscriber.on_message(
+                    encode(Push([b"pmessage", pattern, channel, text]), connection.protocol)
+                )
+
+
+def _patterns_for(channel: bytes, connection: Connection) -> list[bytes]:
+    """The Java client Lettuce listens for Sentinel's events with the pattern `*`. Other clients with that
+    pattern expect only published messages, so they get no event."""
+    patterns = connection.subscriber.names[Kind.PATTERN]
+    if channel == _DOWN:
+        return list(filter(_asks_for_down, patterns))
+    return [b"*"] if b"*" in patterns and b"Lettuce" in connection.labels["lib-name"] else []
+
+
+def _asks_for_down(pattern: bytes) -> bool:
+    is_candidate = pattern.endswith(b"sdown") and len(pattern) <= globs.PATTERN_BYTES_MAX
+    return is_candidate and bool(globs.matcher(pattern)(_DOWN))
+
+
+def send_clients_away(port: RedisPort, since_s: float, was_frozen: bool) -> None:
+    """Closes connections that were opened at or after `since_s`. Clients look for another node after a close,
+    but not after an error."""
+    leaving = [
+        each
+        for each in port.connections.values()
+        if each.opened_s >= since_s and not _may_stay(each, was_frozen)
+    ]
+    if count := sum(not each.is_ending for each in leaving):
+        log.warning(
+            "closing %d Redis connection(s), because this node %s and their clients may use another. If no "
+            "program uses Sentinel, `redis.sentinel: false` keeps them open",
+            count,
+            "was frozen" if was_frozen else "is cut off",
+        )
+    for connection in leaving:
+        connection.dismiss()
+
+
+def _may_stay(connection: Connection, was_frozen: bool) -> bool:
+    subscriber = connection.subscriber
+    if connection.pipeline.used_databases:
+        return False
+    if subscriber.count:
+        return was_frozen or subscriber.has_only_sentinels
+    return connection.last_command.startswith("sentinel|")
 
 
 async def _master(port: RedisPort, name: bytes) -> Map:

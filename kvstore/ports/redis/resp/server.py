@@ -140,18 +140,23 @@ async def change_setting(connection: Connection, arguments: Arguments) -> Reply:
 @handles("command")
 @handles("command|info")
 async def describe_commands(connection: Connection, names: Arguments) -> Reply:
-    return [_description(name) if _is_known(name) else None for name in names_of(names) or _top_level_names()]
+    return [
+        _description(name) if _is_known(connection, name) else None
+        for name in names_of(names) or _top_level_names(connection)
+    ]
 
 
 @handles("command|count")
 async def count_commands(connection: Connection, arguments: Arguments) -> Reply:
-    return len(_top_level_names())
+    return len(_top_level_names(connection))
 
 
 @handles("command|docs")
 async def document_commands(connection: Connection, names: Arguments) -> Reply:
     """COMMAND DOCS. Reports only names and groups, which redis-cli needs to complete commands."""
-    return _documents([name for name in names_of(names) or _top_level_names() if _is_known(name)])
+    return _documents(
+        [name for name in names_of(names) or _top_level_names(connection) if _is_known(connection, name)]
+    )
 
 
 async def list_subcommands(container: str, connection: Connection, arguments: Arguments) -> Reply:
@@ -185,8 +190,8 @@ def _description(name: bytes) -> Reply:
     return [name, arity, Set([Status(flag.encode()) for flag in flags]), *positions, *[nothing] * 3, inner]
 
 
-def _top_level_names() -> list[bytes]:
-    return sorted({name.partition(b"|")[0] for name in COMMANDS})
+def _top_level_names(connection: Connection) -> list[bytes]:
+    return sorted({name.partition(b"|")[0] for name in COMMANDS if _is_known(connection, name)})
 
 
 @cache
@@ -202,7 +207,9 @@ def _subcommands(name: bytes) -> list[bytes]:
     return _subcommands_by_parent().get(name, [])
 
 
-def _is_known(name: bytes) -> bool:
+def _is_known(connection: Connection, name: bytes) -> bool:
+    if name.startswith(b"sentinel") and not connection.port.is_sentinel:
+        return False
     return name in COMMANDS or name in _subcommands_by_parent()
 
 

@@ -81,9 +81,9 @@ class Master:
         """The machine that this node reports as the master: the agreed one, or a guess at its successor while
         this node is cut off."""
         self.on_switch: Callable[[NodeId, NodeId], None] = lambda old, new: None
-        self.on_stranded: Callable[[float], None] = lambda since_s: None
-        """A callback that takes a time. It is called when the clients that have connected since that time
-        should move to another node, or may already have moved."""
+        self.on_stranded: Callable[[float, bool], None] = lambda since_s, was_frozen: None
+        """Called when the clients that have connected since a time should move to another node or, after a
+        freeze, may already have moved."""
 
     def want(self) -> None:
         """Notes that a client uses Sentinel, and chooses a master if there is none yet."""
@@ -104,7 +104,7 @@ class Master:
         overwrite its later writes, or pop jobs that no worker gets."""
         if now_s > self._replaced_at:
             self._replaced_at = math.inf
-            self.on_stranded(self._sent_here_from_s)
+            self.on_stranded(self._sent_here_from_s, True)
 
     def is_down(self, machine: NodeId) -> bool:
         return self.fitness.get(machine, Fitness.SILENT) <= Fitness.SILENT
@@ -126,12 +126,16 @@ class Master:
         if not node.is_ready:
             return
         self.addresses[machine_of(self._me)] = self._backend.config.node(self._me).resp or ""
-        self.notice_freeze(now_s := node.runtime.now())
-        may_move = self._chosen and len(self.fitness) > 1
-        self._replaced_at = now_s + CHECK_S + self._silence_s if may_move else math.inf
         self._check_count += 1
         if self._check_count % REPEAT_CHECKS == 0:
             self._told.clear()
+        if not self._backend.config.redis.sentinel:
+            # Keep reporting CUT_OFF, so that peers with Sentinel neither choose this node nor wait for it.
+            self._decide()
+            return
+        self.notice_freeze(now_s := node.runtime.now())
+        may_move = self._chosen and len(self.fitness) > 1
+        self._replaced_at = now_s + CHECK_S + self._silence_s if may_move else math.inf
         self._own = self._measure(node)
         self._decide()
         if not self._was_master and self._own is not Fitness.CUT_OFF:
@@ -145,9 +149,9 @@ class Master:
             # that the majority is down, and a client with one address does best to wait here; then only those
             # that may use Sentinel are sent away.
             if self._backend.view.loses_data:
-                self.on_stranded(-math.inf)
+                self.on_stranded(-math.inf, False)
             elif self._chosen:
-                self.on_stranded(self._sent_here_from_s)
+                self.on_stranded(self._sent_here_from_s, False)
 
     def _measure(self, node: Node) -> Fitness:
         is_ready = all(check.is_ok for check in node.health.readiness())
@@ -173,7 +177,7 @@ class Master:
                 machine = machine_of(each)
                 found[machine] = max(Fitness(report.fitness), found.get(machine, Fitness.CUT_OFF))
         self.fitness = dict.fromkeys(map(machine_of, peers), Fitness.SILENT) | found
-        if self._chosen or self._is_wanted:
+        if (self._chosen or self._is_wanted) and self._backend.config.redis.sentinel:
             self._name(self._choose(list(heard.values())))
         mine = MasterChoice(self._own.value, self.epoch, self._chosen, self._chosen in found)
         for each in heard:
@@ -225,4 +229,4 @@ def master_names(config: Config) -> dict[bytes, dict[str, str]]:
 
 def is_forged_switch(config: Config, channel: bytes, payload: bytes) -> bool:
     """Whether a published message would send Sentinel's clients, with their tokens, to another address."""
-    return channel == SWITCH and payload.partition(b" ")[0] in master_names(config)
+    return channel == SWITCH and config.redis.sentinel and payload.partition(b" ")[0] in master_names(config)

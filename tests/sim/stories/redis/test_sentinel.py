@@ -46,10 +46,13 @@ def test_the_others_announce_one_successor_and_nothing_switches_back(fail, mark_
     lettuce("CLIENT SETINFO lib-name Lettuce")
     lettuce("PSUBSCRIBE *")
     listeners = [subscriber(script, N2, "SUBSCRIBE +switch-master"), lettuce]
+    of_down = [subscriber(script, N2, each) for each in ("SUBSCRIBE +sdown", "PSUBSCRIBE [-+]sdown")]
+    others = [plain, subscriber(script, N2, "PSUBSCRIBE -sdown")]
     fail(script, N1)
     script.run(mark_s)
+    assert [each.messages(0) for each in of_down] == [["+sdown master sim n1 6379"]] * 2
     assert [each.messages(0) for each in listeners] == [["+switch-master sim n1 6379 n2 6379"]] * 2
-    assert plain.messages(0) == []
+    assert [each.messages(0) for each in others] == [[], []]
     script.mend()
     if fail is stop:
         script.kill(N1)
@@ -59,15 +62,18 @@ def test_the_others_announce_one_successor_and_nothing_switches_back(fail, mark_
     assert named_by(script, *ALL) == {N2}
 
 
-def test_a_node_that_is_cut_off_names_another_and_sends_its_clients_away():
+def test_a_node_that_is_cut_off_names_another_and_sends_its_clients_away(caplog):
     script = with_master_n1()
     reader, worker = subscriber(script, N1, "SUBSCRIBE news"), Client(script, N1)
     worker.link.send(("BLPOP", "jobs", 0))
     script.part(N1)
     listener = subscriber(script, N1, "SUBSCRIBE +switch-master")
+    by_pattern = subscriber(script, N1, "PSUBSCRIBE *sdown")
     assert listener.messages(2.5) == ["+switch-master sim n1 6379 n2 6379"], "wrong: it names itself"
     assert fields(Client(script, N1)("SENTINEL master sim"))["flags"] == "s_down,master"
     script.run_until(lambda: not (reader.link.is_open or worker.link.is_open), 10.0, "its clients leave")
+    assert (by_pattern.messages(0), by_pattern.link.is_open) == (["+sdown master sim n1 6379"], True)
+    assert "`redis.sentinel: false` keeps them open" in caplog.text
     script.mend()
     listener.messages(4.0)
     assert (Client(script, N2)("PUBLISH +switch-master x"), listener.messages()) == (1, ["+switch-master x"])
@@ -90,6 +96,28 @@ def test_a_node_keeps_the_clients_that_sentinel_cannot_have_sent(fail):
     script.run_until(lambda: not recent.link.is_open, 10.0, "the recent client leaves")
     script.mend()
     assert plain("GET k") == "2"
+
+
+def test_a_subscriber_outlasts_a_freeze_and_misses_nothing():
+    script = with_master_n1()
+    reader = subscriber(script, N1, "SUBSCRIBE news")
+    script.freeze(N1, 5.0)
+    Client(script, N2)("PUBLISH news x")
+    assert (reader.messages(6.0), reader.link.is_open) == (["news x"], True)
+
+
+def test_with_sentinel_off_no_connection_is_closed():
+    script = RedisScript(has_ports=True, redis={"sentinel": False})
+    worker, listener = Client(script, N1), subscriber(script, N1, "SUBSCRIBE +switch-master")
+    for command in ("SENTINEL", "sentinel masters", "SENTINEL help"):
+        assert worker(command).startswith("ERR unknown command")
+    assert worker("COMMAND INFO sentinel") == [None]
+    worker.link.send(("BLPOP", "jobs", 0))
+    script.freeze(N1, 3.0)
+    script.part(N1)
+    script.run(10.0)
+    script.mend()
+    assert (listener.messages(3.0), worker.link.is_open, listener.link.is_open) == ([], True, True)
 
 
 def test_what_a_client_sent_to_a_frozen_node_does_not_overwrite_its_later_writes():

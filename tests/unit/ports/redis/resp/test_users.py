@@ -164,3 +164,13 @@ def test_sentinels_channels_need_a_user_but_no_grant(node, client):
     assert bob("SUBSCRIBE", "+switch-master") == [b"subscribe", b"+switch-master", 1]
     bob.connection.authorize_again()
     assert bob("UNSUBSCRIBE") == [b"unsubscribe", b"+switch-master", 0]
+
+
+def test_sentinels_patterns_need_no_grant_and_get_no_published_message(node):
+    bob = client_of(node, "bob")
+    for pattern in ("*", "shops-down", "secretsdown"):
+        assert bob("PSUBSCRIBE", "[-+]sdown", pattern).startswith("-NOPERM")
+    for count in range(1, 65):
+        assert bob("PSUBSCRIBE", "*" * count + "sdown")[2] == count
+    assert bob("PSUBSCRIBE", "?sdown").startswith("-ERR more than 64 subscriptions")
+    assert client_of(node, "root")("PUBLISH", "secretsdown", "x") == 0
