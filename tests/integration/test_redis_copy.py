@@ -322,6 +322,15 @@ def test_functions_events_and_deadlines_of_fields_are_named(cluster, server, old
         assert text in stderr
 
 
+def test_commands_that_we_lack_are_named(cluster, server, old, new):
+    old("CONFIG", "RESETSTAT")
+    old("GEOADD", "shops", 10, 50, "corner")
+    old("CLIENT", "TRACKING", "off")
+    old("GEOSEARCH")
+    for _ in range(2):
+        assert "them: CLIENT TRACKING, CONFIG RESETSTAT, GEOADD\n" in import_(cluster, server.url).stderr
+
+
 def test_a_collection_may_be_larger_than_a_command_and_a_reply(cluster, server, old, new, monkeypatch):
     monkeypatch.setattr(connection, "REPLIES_BYTES_MAX", 1 << 20)
     old("RPUSH", "heavy", *(b"%100000d" % number for number in range(100)))

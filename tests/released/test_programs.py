@@ -8,6 +8,7 @@ from xml.etree import ElementTree
 
 import pytest
 
+from kvstore.ports.etcd.api.methods import VERSION as ETCD_VERSION
 from tests.released.differences import assert_listed
 from tests.released.selection import select
 from tests.support.releases import PROJECT, RELEASES, check_out
@@ -28,6 +29,8 @@ def test_the_tests_and_examples_of_a_release_pass(release, tmp_path_factory):
     for helper in (root / "tests/support").glob("*.py"):
         # Fake nodes place keys with an internal package.
         helper.write_text(helper.read_text().replace("kvstore.placement", "kvstore.core.placement"))
+    for page in root.glob("docs/guides/etcd.md"):
+        page.write_text(page.read_text().replace("3.5.21", ETCD_VERSION))
     if (root / "tests/support/live_cluster.py").exists():
         for folder in ("tests/support", "tests/sim"):
             shutil.copytree(PROJECT / folder, root / folder, dirs_exist_ok=True)

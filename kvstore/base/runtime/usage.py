@@ -12,6 +12,12 @@ class Usage(NamedTuple):
     peak_bytes: int
     user_s: float
     system_s: float
+    children_user_s: float
+    children_system_s: float
+    """Child processes count once they have ended."""
+    thread_user_s: float
+    thread_system_s: float
+    """These are the times of the calling thread."""
 
 
 def read_usage() -> Usage | None:
@@ -20,5 +26,8 @@ def read_usage() -> Usage | None:
         resident_bytes = int(Path("/proc/self/statm").read_bytes().split()[1]) * resource.getpagesize()
     except OSError:
         return None
-    own = resource.getrusage(resource.RUSAGE_SELF)
-    return Usage(resident_bytes, max(resident_bytes, own.ru_maxrss * 1024), own.ru_utime, own.ru_stime)
+    own, children, thread = map(
+        resource.getrusage, (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN, resource.RUSAGE_THREAD)
+    )
+    peak_bytes = max(resident_bytes, own.ru_maxrss * 1024)
+    return Usage(resident_bytes, peak_bytes, *own[:2], *children[:2], *thread[:2])

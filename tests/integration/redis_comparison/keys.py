@@ -89,7 +89,7 @@ generates("object|encoding", "object|refcount", normal=shape, weight=0.3)(key_al
 
 @generates("object|idletime", "object|freq", weight=0.1, may_spoil=False)
 def untracked(draw, name):
-    """These are refused for a key that exists."""
+    """The answers differ for a key that exists."""
     return ["never:written"]
 
 

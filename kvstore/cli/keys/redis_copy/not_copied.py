@@ -1,7 +1,8 @@
-"""Finds the things in a Redis that are not keys, and so are not copied."""
+"""Finds the things in a Redis that are not keys, and so are not copied, and the commands that we lack."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from kvstore.cli import output
@@ -9,6 +10,9 @@ from kvstore.cli.keys.redis_copy.connection import Error, fields_of
 from kvstore.cli.keys.redis_copy.source import Readable
 
 _GET_EVENTS = [b"CONFIG", b"GET", b"notify-keyspace-events"]
+_USED = re.compile(rb"^cmdstat_([^:\s]+):calls=[1-9]", re.MULTILINE)
+_NOT_FROM_PROGRAMS = {b"psync", b"replconf", b"sync", b"hpttl"}
+"""Redis' replicas send these, or an earlier import has."""
 
 
 def warnings(source: Readable, target: Readable) -> Iterator[str]:
@@ -26,3 +30,15 @@ def warnings(source: Readable, target: Readable) -> Iterator[str]:
             "the setting of key events is not copied; if programs need them, run at the target: "
             f"CONFIG SET notify-keyspace-events {output.printable(events[1], 50)}"
         )
+
+
+def missing_commands(source: Readable, target: Readable) -> list[bytes]:
+    """Returns the commands that the source has run and the target lacks, as far as both tell."""
+    [statistics] = source.exchange([[b"INFO", b"commandstats"]])
+    if not isinstance(statistics, bytes):
+        return []
+    used = sorted(set(_USED.findall(statistics)) - _NOT_FROM_PROGRAMS)
+    replies = target.exchange([[b"COMMAND", b"INFO", name] for name in used])
+    return [
+        name.replace(b"|", b" ").upper() for name, reply in zip(used, replies, strict=True) if reply == [None]
+    ]

@@ -17,8 +17,9 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from kvstore.ports.etcd.api.messages import pb
 
-VERSION: Final = "3.5.21"
-"""The version of etcd that the port reports. Clients choose by it which features to use."""
+VERSION: Final = "3.5.24"
+"""The version of etcd that the port reports. Clients choose by it which features to use, and kubeadm 1.34
+refuses an earlier one."""
 
 F = TypeVar("F", bound=Callable[..., Any])
 

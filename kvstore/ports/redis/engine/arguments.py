@@ -36,6 +36,10 @@ def integer(word: bytes, error: str = NOT_AN_INTEGER) -> int:
     raise CommandError(error)
 
 
+def is_integer(word: bytes) -> bool:
+    return bool(_INTEGER.fullmatch(word)) and INTEGER_MIN <= int(word) <= INTEGER_MAX
+
+
 def integer_between(word: bytes, least: int, most: int = INTEGER_MAX, error: str | None = None) -> int:
     number = integer(word, error or NOT_AN_INTEGER)
     if not least <= number <= most:

@@ -106,9 +106,14 @@ def page_size(size: int, options: ScanOptions) -> int:
     return options.count if size > _SMALL_SIZE_MAX else _SMALL_SIZE_MAX
 
 
-def is_page_full(database: Database) -> bool:
+def is_small(cursor: int, size: int) -> bool:
+    """Whether Redis would answer this scan with the whole collection, in order. Libraries rely on that."""
+    return not cursor and size <= _SMALL_SIZE_MAX
+
+
+def is_page_full(database: Database, more_bytes: int = 0) -> bool:
     """COUNT is only a hint, so a SCAN page ends well before it reaches the limit on a reply's size."""
-    return database.reply_bytes > database.limits.reply_bytes_max // 8
+    return database.reply_bytes + more_bytes > database.limits.reply_bytes_max // 8
 
 
 def matches(database: Database, pattern: bytes, name: bytes) -> bool:

@@ -110,8 +110,17 @@ def _stats(port: RedisPort) -> Fields:
 
 
 def _cpu(port: RedisPort) -> Fields:
-    usage = port.backend.view.usage()
-    return {"used_cpu_sys": f"{usage.system_s:.6f}", "used_cpu_user": f"{usage.user_s:.6f}"} if usage else {}
+    if not (usage := port.backend.view.usage()):
+        return {}
+    times_s = {
+        "sys": usage.system_s,
+        "user": usage.user_s,
+        "sys_children": usage.children_system_s,
+        "user_children": usage.children_user_s,
+        "sys_main_thread": usage.thread_system_s,
+        "user_main_thread": usage.thread_user_s,
+    }
+    return {f"used_cpu_{name}": f"{time_s:.6f}" for name, time_s in times_s.items()}
 
 
 def _command_stats(port: RedisPort) -> Fields:

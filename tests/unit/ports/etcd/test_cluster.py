@@ -36,7 +36,7 @@ def test_status_describes_the_shard_of_the_keys():
     node = EtcdNode()
     node.call("Put", key=b"a")
     found = node.call("Status")
-    assert (found.version, found.header.revision, found.dbSize, found.raftIndex) == ("3.5.21", 2, 4096, 9)
+    assert (found.version, found.header.revision, found.dbSize, found.raftIndex) == ("3.5.24", 2, 4096, 9)
     assert (found.leader, list(found.errors)) == (found.header.member_id, [])
     node.view.leaders[node.etcd.service.space.shard] = None
     found = node.call("Status")

@@ -202,7 +202,7 @@ def test_streams_of_a_node_are_bounded(monkeypatch):
 
 def test_version_and_health():
     node = EtcdNode()
-    assert ask(node, "/version", method="GET").content == {"etcdserver": "3.5.21", "etcdcluster": "3.5.0"}
+    assert ask(node, "/version", method="GET").content == {"etcdserver": "3.5.24", "etcdcluster": "3.5.0"}
     assert (ask(node, "/health", method="GET").content, node.call("Check").status) == ({"health": "true"}, 1)
     node.view.checks.append(Check("disk", False))
     sick = ask(node, "/health", method="GET")

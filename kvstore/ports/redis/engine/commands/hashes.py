@@ -145,16 +145,22 @@ def hscan(database: Database, arguments: Arguments) -> Work[Reply]:
         return [b"0", []]
     options = cursors.parse_options(arguments[2:])
     walk = Walk.of_members(database, header)
+    is_ordered = cursors.is_small(cursor, header.size)
     found: list[bytes] = []
+    numbered: list[tuple[bytes, Arguments]] = []
 
     def take(row: Row) -> None:
         member = walk.name_of(row[0])
         if cursors.matches(database, options.pattern, member):
             parts = _field_and_value(member, row[1])
             database.count_reply(sum(map(len, parts)), len(parts))
-            found.extend(parts)
+            if is_ordered:
+                numbered.append((row[1][:_NUMBER_BYTES], parts))
+            else:
+                found.extend(parts)
 
     cursor = yield from walk.page(cursor, cursors.page_size(header.size, options), take)
+    found += (part for _, parts in sorted(numbered) for part in parts)
     return [b"%d" % cursor, found]
 
 

@@ -125,13 +125,14 @@ def reference_count(database: Database, arguments: Arguments) -> Reply:
     return None if database.find(arguments[0], is_brief=True) is None else 1
 
 
-def _register_untracked(name: str, what: str) -> None:
-    @command(f"object|{name}", 3, "readonly", _KEY)
-    def untracked(database: Database, arguments: Arguments) -> Reply:
-        if database.find(arguments[0], is_brief=True) is None:
-            return None
-        raise CommandError(f"ERR OBJECT {name.upper()} is not supported: this port does not track {what}")
+@command("object|idletime", 3, "readonly", _KEY)
+def idle_time(database: Database, arguments: Arguments) -> Reply:
+    """Reads are not tracked, since each would become a write. With 0, no tool takes a key for abandoned."""
+    return None if database.find(arguments[0], is_brief=True) is None else 0
 
 
-_register_untracked("idletime", "when a key was last used")
-_register_untracked("freq", "how often a key is used")
+@command("object|freq", 3, "readonly", _KEY)
+def frequency(database: Database, arguments: Arguments) -> Reply:
+    if database.find(arguments[0], is_brief=True) is None:
+        return None
+    raise CommandError("ERR OBJECT FREQ is not supported: this port does not track how often a key is used")

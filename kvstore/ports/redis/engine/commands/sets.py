@@ -9,7 +9,13 @@ from functools import partial
 from typing import Final
 
 from kvstore.ports.redis.engine import cursors, picks, pops
-from kvstore.ports.redis.engine.arguments import SYNTAX_ERROR, check_option_count, count, integer_between
+from kvstore.ports.redis.engine.arguments import (
+    SYNTAX_ERROR,
+    check_option_count,
+    count,
+    integer_between,
+    is_integer,
+)
 from kvstore.ports.redis.engine.database import Collection, Database
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Work
@@ -190,16 +196,20 @@ def sscan(database: Database, arguments: Arguments) -> Work[Reply]:
     if not members.size:
         return [b"0", []]
     options = cursors.parse_options(arguments[2:])
+    is_ordered = has_only_integers = cursors.is_small(cursor, members.size)
     cursor = min(cursor or members.size, members.size)
     found: list[bytes] = []
     end = max(cursor - cursors.page_size(members.size, options), 0)
     while cursor > end and not cursors.is_page_full(database):
         cursor -= 1
         member = members.at(cursor)
+        has_only_integers = has_only_integers and is_integer(member)
         if cursors.matches(database, options.pattern, member):
             database.count_reply(len(member))
             found.append(member)
         yield from database.pace()
+    if is_ordered:
+        found = sorted(found, key=int) if has_only_integers else found[::-1]
     return [b"%d" % cursor, found]
 
 

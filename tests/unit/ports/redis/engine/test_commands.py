@@ -326,3 +326,34 @@ def test_an_intersection_scans_a_source_of_like_size_and_looks_into_a_larger_one
     monkeypatch.setattr(combining, "_BATCH_BYTES", 1)
     monkeypatch.setattr(combining, "_SCANNED_PER_LOOKUP", 0)
     assert [redis(*words) for words in commands] == whole
+
+
+def test_small_collections_are_scanned_whole_and_in_order(redis):
+    numbers = [b"%d" % each for each in random.Random(1).sample(range(-500, 500), 128)]
+    for rank, number in enumerate(numbers):
+        redis("HSET", "hash", number, 1)
+        redis("ZADD", "ranked", -rank, number)
+        redis("SADD", "integers", number)
+        redis("SADD", "words", b"w" + number)
+
+    def scan(*words):
+        cursor, found = redis(*words, 0, "COUNT", 1)
+        assert cursor == b"0"
+        return found
+
+    assert scan("HSCAN", "hash")[::2] == numbers
+    assert scan("SSCAN", "integers") == sorted(numbers, key=int)
+    assert scan("SSCAN", "words") == [b"w" + each for each in numbers]
+    redis("ZADD", "ranked", *(word for each in range(3000) for word in (1, f"removed {each}")))
+    redis("ZREMRANGEBYSCORE", "ranked", 1, 1)
+    assert scan("ZSCAN", "ranked")[::2] == numbers[::-1]
+
+
+def test_a_sorted_set_of_few_long_members_is_scanned_in_pages(redis):
+    for number in range(4):
+        redis("ZADD", "k", number, b"%600000d" % number)
+    cursor, first = redis("ZSCAN", "k", 0)
+    assert (len(first), sorted((first + redis("ZSCAN", "k", cursor)[1])[1::2])) == (
+        4,
+        [b"0", b"1", b"2", b"3"],
+    )

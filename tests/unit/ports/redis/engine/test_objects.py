@@ -40,11 +40,11 @@ def test_memory_usage_is_not_misled_by_short_first_items(encoding):
     assert redis("MEMORY", "USAGE", "k") == pytest.approx(stored_bytes(redis), 0.25)
 
 
-def test_what_is_not_tracked_is_refused_by_name():
+def test_the_use_of_a_key_is_not_tracked():
     redis = MemoryRedis()
     redis("SET", "k", 1)
-    for name in (b"IDLETIME", b"FREQ"):
-        assert redis("OBJECT", name, "k").text.startswith(b"ERR OBJECT %b is not supported" % name)
+    assert redis("OBJECT", "IDLETIME", "k") == 0
+    assert redis("OBJECT", "FREQ", "k").text.startswith(b"ERR OBJECT FREQ is not supported")
 
 
 def test_memory_usage_counts_consumer_groups():

@@ -46,6 +46,8 @@ def test_info_counts_commands_their_time_and_errors(node, client):
     assert (fields["errorstat_ERR"], fields["total_error_replies"]) == ("count=1", "1")
     assert 1 << 20 < int(fields["used_memory"]) <= int(fields["used_memory_peak"])
     assert float(fields["used_cpu_user"]) > 0
+    for whose in ("children", "main_thread"):
+        assert float(fields[f"used_cpu_sys_{whose}"]) + float(fields[f"used_cpu_user_{whose}"]) >= 0
     assert b"cmdstat" not in client("INFO")
 
 

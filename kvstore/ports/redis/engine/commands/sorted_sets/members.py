@@ -159,15 +159,34 @@ def zscan(database: Database, arguments: Arguments) -> Work[Reply]:
     options, walk = cursors.parse_options(arguments[2:]), cursors.Walk.of_members(database, zset.header)
     found: list[bytes] = []
 
+    def add(member: bytes, score: bytes) -> None:
+        found.extend((member, format_double(unpack_score(score))))
+        database.count_reply(len(member) + len(found[-1]), 2)
+
     def take(row: Row) -> None:
         key, value, _ = row
         member = value[SCORE_BYTES:] or walk.name_of(key)
         if cursors.matches(database, options.pattern, member) and zset.is_live(member, value):
-            found.extend((member, format_double(unpack_score(value))))
-            database.count_reply(len(member) + len(found[-1]), 2)
+            add(member, value)
 
-    cursor = yield from walk.page(cursor, cursors.page_size(zset.tree.size, options), take)
+    if cursors.is_small(cursor, zset.tree.size) and (items := (yield from _items_if_one_page(zset))):
+        for item in items:
+            if cursors.matches(database, options.pattern, member := item[SCORE_BYTES:]):
+                add(member, item)
+            yield from database.pace()
+    else:
+        cursor = yield from walk.page(cursor, cursors.page_size(zset.tree.size, options), take)
     return [b"%d" % cursor, found]
+
+
+def _items_if_one_page(zset: SortedSet) -> Work[list[bytes]]:
+    items: list[bytes] = []
+    for _, run in zset.tree.runs(0, zset.tree.size):
+        items += run
+        if cursors.is_page_full(zset.database, sum(map(len, items))):
+            return []
+        yield from zset.database.pace()
+    return items
 
 
 # Popping
