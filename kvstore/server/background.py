@@ -12,8 +12,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
-import kvstore
-
 
 def start(
     command: Sequence[str], log: Path, environment: Mapping[str, str] | None = None
@@ -25,7 +23,7 @@ def start(
             stdin=subprocess.DEVNULL,
             stdout=sink,
             stderr=subprocess.STDOUT,
-            env={**importable(), **(environment or {})},
+            env={**os.environ, **(environment or {})},
             # Keep the terminal's Ctrl-C from reaching the process: the parent decides when to stop it.
             start_new_session=True,
             preexec_fn=die_with_parent if sys.platform == "linux" else None,
@@ -64,12 +62,6 @@ def are_free(ports: Sequence[int]) -> bool:
     except OSError:
         return False
     return True
-
-
-def importable() -> dict[str, str]:
-    """Returns the environment, with PYTHONPATH set so that children import this same copy of kvstore."""
-    here = str(Path(kvstore.__file__).parent.parent)
-    return {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, [here, os.environ.get("PYTHONPATH")]))}
 
 
 def die_with_parent() -> None:

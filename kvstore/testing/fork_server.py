@@ -17,6 +17,7 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 from typing import Any
 
+from kvstore.base.children import command_for
 from kvstore.server import background
 
 
@@ -27,13 +28,10 @@ class ForkServer:
         self.directory = directory
         self._log = directory / "fork_server.log"
         # Drop the KVSTORE_ variables: they configure the user's own cluster, not these test nodes.
-        variables = {
-            name: value for name, value in background.importable().items() if not name.startswith("KVSTORE_")
-        }
+        variables = {name: value for name, value in os.environ.items() if not name.startswith("KVSTORE_")}
         with self._log.open("wb") as log:
             self._process = subprocess.Popen(
-                # -P keeps the user's modules in the working directory from hiding those of the node.
-                [sys.executable, "-P", "-m", __name__],
+                command_for(__name__),
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,

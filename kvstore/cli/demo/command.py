@@ -21,6 +21,7 @@ from urllib.parse import quote
 import click
 
 import kvstore
+from kvstore.base.children import command_for
 from kvstore.base.config.addresses import split_address
 from kvstore.base.config.extras import has_etcd_extra
 from kvstore.base.http.single_request import request_once
@@ -43,7 +44,7 @@ POLL_S = 0.05
 STOP_S = 10.0
 """A process that has not exited this long after SIGTERM is killed."""
 LOG_TAIL_LINES = 15
-NODE_COMMAND = (sys.executable, "-m", "kvstore.node")
+NODE_COMMAND = command_for("kvstore.node")
 
 
 @click.command(cls=Command)
@@ -161,13 +162,16 @@ def _run(command: str, cluster: _Cluster) -> int:
     if Path(sys.argv[0]).name == "kvctl":
         scripts.insert(0, str(Path(sys.argv[0]).resolve().parent))
     variables = {
-        **(background.importable() if _is_run_from_source() else os.environ),
+        **os.environ,
         "PATH": os.pathsep.join([*scripts, os.environ.get("PATH", os.defpath)]),
         "KVCTL_ENDPOINTS": cluster.endpoints,
         "KVCTL_CONTEXT": "",
         "REDIS_URL": cluster.redis_urls[0],
         **cluster.etcd_variables(),
     }
+    if _is_run_from_source():
+        paths = os.path.abspath(sys.path[0]), os.environ.get("PYTHONPATH")
+        variables["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     if cluster.security is not None:
         variables |= cluster.security.variables()
     if cluster.gateway is not None:

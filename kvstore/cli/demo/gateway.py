@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import subprocess
-import sys
 import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from kvstore.base.children import command_for
 from kvstore.cli.apps.gateway import new_token
 from kvstore.cli.demo.secure import DemoSecurity
 from kvstore.client import Client
@@ -42,7 +42,7 @@ class DemoGateway:
         self._ca = None if security is None else str(security.ca)
         self._store_token = None if security is None else security.token
         self.process: subprocess.Popen[bytes] = background.start(
-            (sys.executable, "-m", "kvstore.gateway"),
+            command_for("kvstore.gateway"),
             self.log,
             {
                 "KVGATEWAY_LISTEN": f"127.0.0.1:{port}",

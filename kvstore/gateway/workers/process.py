@@ -7,10 +7,10 @@ import contextlib
 import logging
 import signal
 import socket
-import sys
 from collections.abc import Callable
 from typing import Final
 
+from kvstore.base.children import command_for
 from kvstore.base.runtime.aio import wait_at_most
 from kvstore.gateway.workers.messages import Report, Start, receive, send
 from kvstore.gateway.workers.totals import Samples
@@ -43,8 +43,7 @@ class WorkerProcess:
         with contextlib.closing(writer):
             with theirs:
                 arguments = [str(theirs.fileno()), str(logging.getLogger().level), *filter(None, [file])]
-                # -P keeps files in the working directory from being imported.
-                command = [sys.executable, "-P", "-m", "kvstore.gateway.workers.worker", *arguments]
+                command = [*command_for("kvstore.gateway.workers.worker"), *arguments]
                 process = await asyncio.create_subprocess_exec(*command, pass_fds=[theirs.fileno()])
             self._process = process
             send(writer, start)
