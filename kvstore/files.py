@@ -9,13 +9,15 @@ after `sync_dir` of its directory. Failures raise `OSError`; `is_full` recognise
 """
 
 import errno
-import fcntl
 import os
 import shutil
 import sys
 from contextlib import closing
 from functools import partial
 from typing import Final, NoReturn, Protocol
+
+if sys.platform != "win32":
+    import fcntl
 
 TEMPORARY = ".tmp"
 """Suffix of a file that `write_atomic` has not finished. A crash may leave one behind; it is never read."""

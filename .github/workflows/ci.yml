@@ -28,3 +28,19 @@ jobs:
         with:
           name: manual
           path: build/site
+  first-steps:
+    strategy:
+      fail-fast: false
+      matrix:
+        system: [macos-latest, windows-latest]
+    runs-on: ${{ matrix.system }}
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: pip install . pytest pytest-asyncio pytest-timeout
+      - run: pytest --noconftest tests/unit/cli/test_windows.py
+      - if: runner.os == 'macOS'
+        run: kvctl demo --exec 'kvctl put motd hello && kvctl lock deploy -- kvctl get motd'

@@ -11,6 +11,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from kvstore.base import windows
 from kvstore.cli import exit_codes, failures, output
 from kvstore.cli.arguments import misplaced_command_warning, options_first, repeated
 from kvstore.cli.global_settings import DURATION, Settings
@@ -32,6 +33,13 @@ Table = dict[str, tuple[str, str]]
 _SYNONYMS = (("del", "rm", "delete", "remove"), ("ls", "list"), ("put", "set"))
 """The words of a row are interchangeable: any of them runs the group's command that has one of these
 names."""
+_NEED_UNIX = ("demo", "backup", "wal", "quarantine", "aside")
+"""These start nodes, or lock and sync files."""
+
+
+def require_unix(what: str) -> None:
+    if refusal := windows.refusal(what):
+        raise failures.Failure(refusal)
 
 
 def global_options(*, is_hidden: bool = False) -> list[click.Parameter]:
@@ -270,6 +278,13 @@ class Root(LazyGroup):
         for heading, section in self.sections.items():
             with formatter.section(heading):
                 formatter.write_dl([(name.ljust(width), line) for name, (_, line) in section.items()])
+
+    def resolve_command(
+        self, context: click.Context, arguments: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        if arguments[0] in _NEED_UNIX and not context.resilient_parsing:
+            require_unix(f"kvctl {arguments[0]}")
+        return super().resolve_command(context, arguments)
 
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         _check_repeats(context, args)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 
-_BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", None)
-"""The id of a clock that counts suspended time; None except on Linux. Without it, a machine that resumes from
-sleep may briefly believe that it still holds a lock."""
+_BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+"""The id of a clock that counts suspended time. On macOS CLOCK_MONOTONIC does, unlike `time.monotonic`.
+Windows has no such ids, and its `time.monotonic` counts that time."""
 
 
 def claim_s() -> float:

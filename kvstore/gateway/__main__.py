@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from kvstore import __version__
+from kvstore.base import windows
 from kvstore.base.config.errors import ConfigError, printable
 from kvstore.base.runtime.log_lines import LogLines
 from kvstore.gateway.certificates import GatewayCertificates
@@ -22,6 +23,8 @@ WORKERS_MAX = 256
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
+    if refusal := windows.refusal("kvgateway"):
+        sys.exit(refusal)
     # SIGHUP means "reload". Ignore the signal until the server handles it, or it would kill a starting
     # process.
     signal.signal(signal.SIGHUP, lambda number, frame: None)

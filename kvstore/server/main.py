@@ -11,6 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore import __version__
+from kvstore.base import windows
 from kvstore.base.config import AUTO, Config, ConfigError, parse_config
 from kvstore.base.config.conversion import convert_scalar
 from kvstore.base.config.extras import has_etcd_extra, has_redis_extra
@@ -27,6 +28,8 @@ STDERR = 2
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
+    if refusal := windows.refusal("kvstored"):
+        sys.exit(refusal)
     # SIGHUP reloads the certificates. It must not kill a process that is still starting.
     signal.signal(signal.SIGHUP, lambda number, frame: None)
     sys.exit(run(sys.argv[1:] if arguments is None else arguments))

@@ -79,8 +79,11 @@ def kv_flags() -> Iterator[Callable[[Mapping[str, Any]], None]]:
 
 @pytest.fixture(scope="session")
 def _kv_fork_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkServer]:
+    from kvstore.base import windows
     from kvstore.testing.fork_server import ForkServer
 
+    if refusal := windows.refusal("a kvstore node"):
+        pytest.fail(refusal, pytrace=False)
     server = ForkServer(tmp_path_factory.mktemp("kvstore"))
     yield server
     server.close()

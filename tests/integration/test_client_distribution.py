@@ -70,7 +70,7 @@ def test_it_has_all_that_its_modules_import():
 def test_it_requires_the_versions_that_the_server_requires():
     server = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert set(PROJECT["project"]["dependencies"]) <= set(server["dependencies"])
-    assert PROJECT["project"]["requires-python"] == server["requires-python"]
+    assert PROJECT["project"]["requires-python"] == server["requires-python"].partition(",<")[0]
 
 
 def test_importing_all_of_the_apps_needs_no_aiohttp(monkeypatch):

@@ -24,6 +24,12 @@ needs_promtool = pytest.mark.skipif(
 )
 
 
+def test_the_chart_has_a_copy_of_the_alerts() -> None:
+    """Helm reads only the chart's own files, and Git for Windows makes no symbolic links."""
+    assert (DEPLOY / "chart/files/alerts.yaml").read_text() == (DEPLOY / "alerts.yaml").read_text()
+    assert not any(path.is_symlink() for path in DEPLOY.rglob("*"))
+
+
 def test_alerts_name_only_metrics_and_labels_that_a_node_has() -> None:
     known = {family.name: family for family in NodeMetrics().families}
     document = yaml.safe_load((DEPLOY / "alerts.yaml").read_text())

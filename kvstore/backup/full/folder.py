@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
@@ -18,6 +18,9 @@ from kvstore.backup.full.sources import no_progress
 from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, Manifest
 from kvstore.errors import Corrupt, Unsupported
 from kvstore.files import OsFiles
+
+if sys.platform != "win32":
+    import fcntl
 
 LOCK = ".lock"
 _TIME_FORMAT = "%Y-%m-%dT%H%M%SZ"

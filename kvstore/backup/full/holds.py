@@ -6,13 +6,16 @@ process dies.
 
 from __future__ import annotations
 
-import fcntl
 import os
+import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from kvstore.core.backup.manifest import MANIFEST
+
+if sys.platform != "win32":
+    import fcntl
 
 
 @contextmanager

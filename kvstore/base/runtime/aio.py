@@ -25,11 +25,10 @@ T = TypeVar("T")
 Work = Callable[[], Any]
 Done = Callable[[Any, BaseException | None], None]
 
-_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_CLOCK = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
 
-
-boottime: Callable[[], float] = partial(time.clock_gettime, _CLOCK)
-"""Seconds since boot, including suspends on platforms that have CLOCK_BOOTTIME."""
+boottime: Callable[[], float] = time.monotonic if _CLOCK is None else partial(time.clock_gettime, _CLOCK)
+"""Seconds since boot, including suspends."""
 
 
 async def wait_at_most(event: asyncio.Event, seconds: float) -> None:

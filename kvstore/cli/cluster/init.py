@@ -69,7 +69,7 @@ def init(
         click.echo(text, nl=False)
         return
     try:
-        with Path(file).open("w" if force else "x") as target:
+        with Path(file).open("w" if force else "x", encoding="utf-8") as target:
             target.write(text)
     except FileExistsError:
         raise Failure(

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, warn_unused
+from kvstore.cli.command import Command, require_unix, warn_unused
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
 from kvstore.cli.keys.kv import key_of, value_of
-from kvstore.cli.processes.child import graceful_termination, run_while_held
+from kvstore.cli.processes.child import TERMINATING, graceful_termination, run_while_held
 from kvstore.cli.waiting import INTERVAL_S, show_status
 from kvstore.client.coordination import ClaimQueue
 from kvstore.client.transport import codec
@@ -105,6 +105,8 @@ def lock(
         warn_unused("with --show", "permits", "value", "ttl", "wait", "grace")
         _show_holders(settings, name)
         return
+    if command:
+        require_unix("kvctl lock with a command")
     holder = None if value is None else key_of(value)
     with graceful_termination(), settings.client(is_long=True) as client, ExitStack() as holding:
         with _showing_queue(settings, client, ClaimQueue.lock(_as_utf8(name)), name):
@@ -159,6 +161,8 @@ def elect(
         warn_unused("without VALUE", "ttl", "wait", "grace")
         _show_leader(settings, _as_utf8(name), observe)
         return
+    if command:
+        require_unix("kvctl elect with a command")
     candidate = value_of(value)
     with graceful_termination(), settings.client(is_long=True) as client, ExitStack() as holding:
         with _showing_queue(settings, client, ClaimQueue.election(_as_utf8(name)), name):
@@ -247,10 +251,11 @@ def _wait(lost: threading.Event, announce: Callable[[], None]) -> None:
         lost_or_ended.set()
 
     threading.Thread(target=pass_on, daemon=True).start()
-    before = {number: signal.signal(number, end) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
+    before = {number: signal.signal(number, end) for number in (signal.SIGINT, *TERMINATING)}
     try:
         announce()
-        lost_or_ended.wait()
+        while not lost_or_ended.wait(INTERVAL_S):
+            pass  # On Windows, signal handlers run only between waits.
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import Command, warn_unused
+from kvstore.cli.command import Command, require_unix, warn_unused
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.keys.kv import item_fields, key_of
@@ -56,6 +56,8 @@ def watch(
       kvctl watch --prefix cfg/ --snapshot --limit 1 -o jsonl --idle 1s
       kvctl watch config --idle 1s --exec 'cat > config.new && mv config.new config.now'
     """
+    if command is not None:
+        require_unix("kvctl watch --exec")
     if (key is None) == (prefix is None):
         raise click.UsageError('give either a KEY or --prefix (--prefix "" is every key)')
     if from_ is not None and snapshot:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 import subprocess
+import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -15,7 +16,7 @@ from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.processes.process_group import ProcessGroup
 
 GRACE_S = 5.0
-_FORWARDED = (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGTSTP)
+TERMINATING = (signal.SIGTERM,) if sys.platform == "win32" else (signal.SIGTERM, signal.SIGHUP)
 _GUARD = 'read -r group; read -r _ || { kill -s TERM -- "-$group"; sleep "$1"; kill -s KILL -- "-$group"; }'
 
 
@@ -48,7 +49,7 @@ def run(
         if group is not None:
             _forward(group, number, grace_s)
 
-    with _handled(on_signal, _FORWARDED), _guard(grace_s) as protect:
+    with _handled(on_signal, (*TERMINATING, signal.SIGINT, signal.SIGTSTP)), _guard(grace_s) as protect:
         group = ProcessGroup(command, variables, content)
         for number in signals:
             _forward(group, number, grace_s)
@@ -144,7 +145,7 @@ def graceful_termination() -> Iterator[None]:
         # main task, which lets the task clean up.
         interrupt(signal.SIGINT, frame)
 
-    with _handled(end, (signal.SIGTERM, signal.SIGHUP)):
+    with _handled(end, TERMINATING):
         try:
             yield
         except KeyboardInterrupt:

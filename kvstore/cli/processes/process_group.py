@@ -24,7 +24,7 @@ from kvstore.cli.failures import Failure
 KILLED_S_MAX = 10.0
 """How long to wait for processes after SIGKILL. Only a hanging disk delays their exit."""
 POLL_S = 0.02
-_WANTS_TERMINAL = (signal.SIGTTIN, signal.SIGTTOU)
+_WANTS_TERMINAL = () if sys.platform == "win32" else (signal.SIGTTIN, signal.SIGTTOU)
 
 
 class ProcessGroup:

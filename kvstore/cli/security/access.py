@@ -9,7 +9,7 @@ from urllib.parse import quote
 import click
 
 from kvstore.cli import exit_codes, output
-from kvstore.cli.command import LazyGroup, warn_unused
+from kvstore.cli.command import LazyGroup, require_unix, warn_unused
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.errors import KvError, NotFound
@@ -172,6 +172,7 @@ def reset(settings: Settings, directory: str, name: str) -> None:
     Example:
       kvctl auth reset --data /var/lib/kvstore/n1
     """
+    require_unix("kvctl auth reset")
     from kvstore.cli.stopped_node import open_data_directory
     from kvstore.node.meta.admin_reset import NewAdmin, leave
 

@@ -64,7 +64,7 @@ def _history() -> History:
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         # Lines hold values, so only the user may read them.
-        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600))
+        os.close(os.open(path, os.O_RDWR | os.O_CREAT, 0o600))
     except OSError as error:
         output.warn(f"the history is not saved: {path}: {error.strerror}")
         return InMemoryHistory()
