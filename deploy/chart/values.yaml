@@ -44,7 +44,7 @@ checks:                      # refuse an upgrade that would cost a shard its maj
   podLabels: {}
   podAnnotations: {}
 
-serviceMonitor:              # has the Prometheus Operator scrape the nodes
+serviceMonitor:              # has the Prometheus Operator scrape nodes and gateways
   enabled: false
   interval: 15s
   labels: {}                 # those by which your Prometheus selects it

@@ -464,7 +464,24 @@ def test_prometheus_scrapes_each_pod_once_and_alerts_for_this_release(tmp_path: 
     rules = made["PrometheusRule", "kvstore"]["spec"]
     for rule in rules["groups"][0]["rules"]:
         assert not re.search(
-            r"\b(up|kv\w*_\w+|process_\w+)\b(?!{job=.kvstore.,namespace=.prod)", rule["expr"]
+            r"\b(up|kv\w*_\w+|process_\w+)\b(?!{job=.kvstore(-gateway)?.,namespace=.prod)", rule["expr"]
         )
     (tmp_path / "rules").write_text(json.dumps(rules))
     subprocess.run(["promtool", "check", "rules", tmp_path / "rules"], check=True)
+
+
+@pytest.mark.slow
+def test_the_alerts_on_gateways_ask_for_the_job_that_scrapes_them() -> None:
+    made = rendered(
+        serviceMonitor__enabled=True,
+        prometheusRule__enabled=True,
+        gateway__enabled=True,
+        gateway__config={"routes": [{"path": "/", "backend": "http://shop"}]},
+    )
+    monitor = made["ServiceMonitor", "kvstore-gateway"]["spec"]
+    wanted, [endpoint] = monitor["selector"]["matchLabels"].items(), monitor["endpoints"]
+    [service] = [each["spec"] for each in made.values() if wanted <= each["metadata"]["labels"].items()]
+    assert service["selector"] == made["Service", "kvstore-gateway"]["spec"]["selector"]
+    assert [port["name"] for port in service["ports"]] == [endpoint["port"]]
+    jobs = re.findall(r'kvgateway_\w+{job="([^"]+)"', str(made["PrometheusRule", "kvstore"]))
+    assert set(jobs) == {endpoint["relabelings"][0]["replacement"]}

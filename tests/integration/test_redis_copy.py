@@ -326,7 +326,6 @@ def test_commands_that_we_lack_are_named(cluster, server, old, new):
     old("CONFIG", "RESETSTAT")
     old("GEOADD", "shops", 10, 50, "corner")
     old("CLIENT", "TRACKING", "off")
-    old("GEOSEARCH")
     for _ in range(2):
         assert "them: CLIENT TRACKING, CONFIG RESETSTAT, GEOADD\n" in import_(cluster, server.url).stderr
 

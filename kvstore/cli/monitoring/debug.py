@@ -52,7 +52,8 @@ STACKS_S = 10.0
 def debug(settings: Settings, file: str | None) -> None:
     """Collect the cluster's status, doctor's findings, and each node's settings, health checks, metrics and
     stacks into FILE, a .tar.gz; - is stdout. The archive holds no keys, values, tokens or certificates. It
-    does hold addresses, paths, and the names of policies, caches and experiments.
+    does hold addresses, paths, kvctl's operating system, and names: of clusters, hosts, zones, queues,
+    quotas, policies, caches, experiments, archives and mirrors. Findings may quote a pattern or a token's id.
 
     Nodes that do not answer are named on stderr and in the archive's problems.txt. Needs the grant `admin`.
 

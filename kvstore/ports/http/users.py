@@ -14,6 +14,7 @@ from kvstore.base.encoding import api
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import ANY_USER, Parameter, Routes
 from kvstore.rules.access.directory import MODES
+from kvstore.rules.access.tokens import without_tokens
 from kvstore.service.cluster.users import Auth, OwnGrants, Role, User
 
 Tokens = Annotated[dict[str, str], Meta(description="The SHA-256 of each token in hexadecimal, by token id.")]
@@ -178,7 +179,7 @@ async def role_put(exchange: Exchange, name: str) -> None:
     """Create a role, or replace its grants."""
     name = api.path_text(name, "the role")
     body = exchange.body(SetRole, 'an object with "grants", a list like ["read app/", "write app/"]')
-    exchange.act.note(grants=body.grants)
+    exchange.act.note(grants=[without_tokens(each) for each in body.grants])
     exchange.reply(await exchange.service.accounts.put_role(exchange, name, body.grants))
 
 

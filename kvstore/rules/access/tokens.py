@@ -35,6 +35,11 @@ def id_of(token: str) -> str | None:
     return None if match is None else match[1]
 
 
+def without_tokens(text: str) -> str:
+    """The text for a log, without the secret of any token that was pasted into it."""
+    return _TOKEN.sub(rf"{PREFIX}\1_...", text)
+
+
 def owner_of(token_id: str) -> str:
     """The user that a token id belongs to."""
     return token_id.rpartition(".")[0]

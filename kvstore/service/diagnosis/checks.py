@@ -19,6 +19,7 @@ from kvstore.base.encoding.cluster_status import (
     Trouble,
     single_nodes,
 )
+from kvstore.base.interpreter import CHECKSUMS_REMEDY, SLOW_CHECKSUMS
 from kvstore.base.tls.dates import EXPIRED, NOT_YET_VALID
 from kvstore.core.wire.scrub_messages import DISPUTED, WRONG
 from kvstore.service.diagnosis import links
@@ -47,6 +48,7 @@ METRICS: Final = (
     "kv_event_loop_lag_seconds",
     "kv_follower_lag_seconds",
     "kv_interpreter_info",
+    "kv_interpreter_slow_checksums",
     "kv_raft_leaders_avoid",
     "kv_quota_limit",
     "kv_quota_used",
@@ -541,6 +543,8 @@ def _versions(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 
 def _interpreters(_before: ClusterSample, now: ClusterSample) -> Finding:
+    if slow := [node for node, metrics in now.metrics() if metrics.total("kv_interpreter_slow_checksums")]:
+        return Finding("interpreter", WARNING, f"{SLOW_CHECKSUMS}: {_first_few(slow)}", CHECKSUMS_REMEDY)
     groups: dict[tuple[str, str], list[str]] = {}
     for node, metrics in now.metrics():
         labels = next((labels for labels, _ in metrics.of("kv_interpreter_info")), {})

@@ -375,3 +375,8 @@ def test_a_node_that_is_down_is_not_also_called_slow() -> None:
         survey(lag(5000)), survey(lag(6000), nodes={"n2": {"up": False}}, n2=NodeScrape(None, "refused"))
     )
     assert [name for name, each in found.items() if each.state == FAILED] == ["nodes"]
+
+
+def test_checksums_in_pure_python_give_a_warning():
+    found = findings(survey(), survey("kv_interpreter_slow_checksums 1\n"))["interpreter"]
+    assert (found.state, "google-crc32c" in found.next) == (WARNING, True)

@@ -214,6 +214,16 @@ def test_changes_are_logged_with_user_and_address_and_without_secrets(
     assert hash_of(token_of("ann")) not in caplog.text
 
 
+@pytest.mark.parametrize("grant", ["{}", "read {}"])
+def test_a_token_pasted_as_a_grant_is_not_logged(caplog: pytest.LogCaptureFixture, grant: str) -> None:
+    node = secured()
+    caplog.set_level(logging.INFO)
+    body = json.dumps({"grants": [grant.format(token_of("root"))]}).encode()
+    settled(node, node.ask("PUT", "/v1/roles/r", body, **as_user("root")))
+    assert "kv_root." in caplog.text
+    assert token_of("root") not in caplog.text
+
+
 # ---- what users see ------------------------------------------------------------------------------
 
 
