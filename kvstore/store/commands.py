@@ -116,7 +116,7 @@ def decode(command: bytes) -> tuple[RequestIdentity | None, list[Packed]]:
 
 
 def grows(command: bytes) -> bool:
-    """Whether the command may need disk space, so that a node with a nearly full disk must refuse it."""
+    """Whether the command has an op of a kind that may need disk space, whatever its content."""
     _identity, ops = decode(command)
     return any(Runs.ON_FULL_DISK not in OPS[op[0]].shape.SPEC.runs for op in ops)
 

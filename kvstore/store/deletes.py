@@ -21,7 +21,7 @@ from kvstore.store.etcd.ops import EtcdRevoke, EtcdTxn
 from kvstore.store.format import keys, records
 from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.kv.mvcc import RANGE_BYTES_MAX, RANGE_KEYS_MAX
-from kvstore.store.kv.ops import DELETE, Delete, DeleteRange, Expire
+from kvstore.store.kv.ops import DELETE, Delete, DeleteRange, Expire, Touch
 from kvstore.store.leases.ops import Ended
 from kvstore.store.machine import Machine
 from kvstore.store.ops import OPS, BaseOp, Packed
@@ -35,7 +35,7 @@ from kvstore.store.standby.ops import CutFacts, Drain, DrainGrouped, KeyRow, Row
 from kvstore.store.txn.ops import Prepare, Txn, branch_op
 
 DELETING: Final = (
-    *(Delete, DeleteRange, Txn, Prepare, Expire, Ended),
+    *(Delete, Touch, DeleteRange, Txn, Prepare, Expire, Ended),
     *(EtcdTxn, EtcdRevoke, Write, Acknowledge, Cancel, Purge, ClearDead, Drain),
 )
 _CODES: Final = frozenset(code for code, op in OPS.items() if issubclass(op.shape, DELETING))
@@ -57,7 +57,7 @@ def copied_bytes(machine: Machine, op: BaseOp[Ok], clock_ms: int) -> Iterator[in
 
     The caller may pause between two items, for as long as the tablet is open. Raises: Fatal."""
     match op:
-        case Delete():
+        case Delete() | Touch():  # A touch copies the old version into the history too.
             yield _of_key(machine, op.key)
         case DeleteRange():
             end = keys.HEAD_END if op.end is None else keys.HEAD + op.end

@@ -106,6 +106,10 @@ class BaseOp(Shape, Generic[R], frozen=True):
         enlarge. Quotas are checked against these sizes."""
         return ()
 
+    def adds_data(self) -> bool:
+        """Whether a full disk must refuse the op. Only leaders ask, so releases may differ in the answer."""
+        return Runs.ON_FULL_DISK not in self.SPEC.runs
+
     def is_blocked(self, intents: Intents) -> bool:
         """Whether a prepared transaction holds a key that the op needs. Its command then fails as LOCKED."""
         return intents.is_blocked(*self.lock_sets())

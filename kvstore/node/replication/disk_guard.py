@@ -116,7 +116,7 @@ class DiskGuard:
         if not is_full and not (call.may_delete and self._credits_of(replica)):
             return True
         ops = [unpack(op) for op in commands.decode(call.payload)[1]]
-        if is_full and commands.grows(call.payload) and not all(self._frees(replica, op) for op in ops):
+        if is_full and any(op.adds_data() and not self._frees(replica, op) for op in ops):
             if replica.machine.is_standby and any(Runs.ON_STANDBY not in op.SPEC.runs for op in ops):
                 call.fail(ReadOnly(STANDBY_REFUSAL))
                 return False

@@ -161,7 +161,7 @@ class Touch(KeyOp[RevisionResult], frozen=True, tag=TOUCH):
     command may have only one such op, because the op may copy the value, and the copy stays in memory until
     the whole log entry is applied."""
 
-    SPEC = Spec(level=3, copies=True)
+    SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
     ttl_ms: Count | None
     """None removes the deadline."""
 

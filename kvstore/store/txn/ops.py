@@ -105,6 +105,9 @@ class Txn(BaseOp[TxnResult], frozen=True, tag=TXN):
     def puts(self) -> Iterable[tuple[bytes, int]]:
         return puts_of(self.then, self.otherwise)
 
+    def adds_data(self) -> bool:
+        return any(self.puts())
+
     def is_blocked(self, intents: Intents) -> bool:
         return meets_locks(self, intents, *self.lock_sets())
 
@@ -160,6 +163,9 @@ class Prepare(BaseOp[TxnStatus], frozen=True, tag=PREPARE):
 
     def puts(self) -> Iterable[tuple[bytes, int]]:
         return puts_of(self.then, self.otherwise)
+
+    def adds_data(self) -> bool:
+        return any(self.puts())
 
     def is_blocked(self, intents: Intents) -> bool:
         """Never blocked here: applying a prepare deals with locked keys itself, as `waits` specifies."""
