@@ -299,6 +299,20 @@ class Corrupt(Fatal):
     """Bytes on disk are damaged in a way that a torn write cannot explain."""
 
 
+def is_store_at_fault(error: BaseException | None) -> bool:
+    """Whether the same request can succeed once the store has recovered, so that a program should follow its
+    rule for outages. Otherwise the error is the final answer to this request. A quota counts as final,
+    because the request may never fit."""
+    may_pass = isinstance(error, KvError) and (error.retryable or isinstance(error, OutcomeUnknown))
+    return may_pass or is_unwritable(error)
+
+
+def is_unwritable(error: BaseException | None) -> bool:
+    """Whether the store answers, but refuses writes because it is full, a standby, or closed by a switchover.
+    That lasts too long for a single call to wait it out, so these errors are not `retryable`."""
+    return isinstance(error, DiskFull | ReadOnly)
+
+
 def _leaves(base: type[KvError]) -> dict[str, type[KvError]]:
     found = {base.code: base} if "code" in base.__dict__ else {}
     for child in base.__subclasses__():

@@ -67,6 +67,8 @@ WHOLE_COUNTS: Final = 4
 
 TABLET_NOTICES: Final = 5
 """A damaged or disputed replica that still votes tells the other members of its shard."""
+EXCUSED_DELIVERIES: Final = 5
+"""A delivery that a full or closed store has made fail does not count towards `max_deliveries`."""
 QUEUE_TURNS: Final = 5
 """One request can put, acknowledge or take several items of a queue, and held items can be listed and
 cancelled."""

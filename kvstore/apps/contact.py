@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvstore.errors import NotApplied, Unsupported
+from kvstore.errors import NotApplied, Unsupported, is_store_at_fault
 
 SILENCE_S: Final = 0.5
 """A request fails if no node has responded for this long."""
@@ -49,14 +49,13 @@ class Contact:
             return ELECTION_S
         return max(SILENCE_S, self._failing_since + ELECTION_S - now)
 
-    def is_not_ready(self, outcome: object) -> bool:
-        """Whether the cluster's feature level has no policies yet, as while a new cluster boots. That is an
-        outage only for a caller that has a fallback. Others get the error."""
-        return self._has_fallback and isinstance(outcome, Unsupported)
-
     def is_refusal(self, error: Exception) -> bool:
-        """Whether the error is the cluster's final answer to a check, and not a sign of an outage."""
-        return isinstance(error, NotApplied) and not error.retryable and not self.is_not_ready(error)
+        """Whether the error is the cluster's final answer to a request, and not a sign of an outage."""
+        if isinstance(error, Unsupported):
+            # The feature level has no policies yet, as while a new cluster boots. That is an outage only for
+            # a caller that has a fallback.
+            return not self._has_fallback
+        return isinstance(error, NotApplied) and not is_store_at_fault(error)
 
     def answered(self) -> None:
         self._failure_count = 0

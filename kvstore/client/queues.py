@@ -236,6 +236,10 @@ class QueueCalls:
             Kind.WRITE, "POST", self._of(token, "release?unstarted=1"), lambda _: None, key=self._key
         )
 
+    def release_excused(self, token: str, delay_s: float) -> ApiCall[None]:
+        target = codec.query(self._of(token, "release"), delay=_duration(delay_s), excused=1)
+        return ApiCall(Kind.WRITE, "POST", target, lambda _: None, key=self._key)
+
     def cancel(self, item_id: int) -> ApiCall[bool]:
         def decode(reply: Reply) -> bool:
             return codec.document(reply).get("cancelled") is True

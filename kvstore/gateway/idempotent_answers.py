@@ -16,7 +16,7 @@ import msgspec
 from kvstore import reserved
 from kvstore.client import op, when
 from kvstore.client.aio.client import AsyncClient
-from kvstore.errors import Conflict, OutOfRange
+from kvstore.errors import Conflict, DiskFull, KvError, OutOfRange, is_unwritable
 from kvstore.gateway.problems import LimitReached
 
 PREFIX: Final = f"{reserved.GATEWAY.decode()}answers/"
@@ -89,6 +89,11 @@ class SavedAnswers:
                 "the caller's quota of saved responses is used up: omit Idempotency-Key, or retry tomorrow",
                 {"Retry-After": str(RETENTION_S - int(self._wall_s() % RETENTION_S))},
             ) from None
+        except KvError as error:
+            # A store that takes no new claims can still replay a saved response.
+            if is_unwritable(error) and (found := await self._kv.get(keys.key)) is not None:
+                return _decode(found.value)
+            raise
         raise Conflict("the key changes too fast")
 
     async def save(self, keys: RecordKeys, own: IdempotencyRecord, answer: IdempotencyRecord) -> None:
@@ -108,10 +113,11 @@ class SavedAnswers:
 
     async def release(self, keys: RecordKeys, own: IdempotencyRecord) -> None:
         """Delete the claim of a request that was not executed, so that the caller can retry."""
-        await self._kv.commit(
-            [when(keys.key).value.eq(_encode(own))],
-            then=[op.delete(keys.key), op.incr(keys.quota, -RECORD_BYTES)],
-        )
+        is_own = [when(keys.key).value.eq(_encode(own))]
+        try:
+            await self._kv.commit(is_own, then=[op.delete(keys.key), op.incr(keys.quota, -RECORD_BYTES)])
+        except DiskFull:  # It refuses the refund, but not the delete.
+            await self._kv.commit(is_own, then=[op.delete(keys.key)])
 
 
 def _hash(text: str) -> str:

@@ -89,6 +89,15 @@ SWITCHOVER_OPS: dict[str, commands.Op] = {
     "switchover-cancel": switchover.DecideSwitchover(7, False),
     "switchover-commit": switchover.DecideSwitchover(8, True),
 }
+EXCUSE_OPS: dict[str, commands.Op] = {
+    "excuse-put": queues.Enqueue(b"q", b"v"),
+    "excuse-take": queues.TakeMany(b"q", SECRET, [1_000], 1, False),
+    "excuse": queues.Excuse(b"q", 1, SECRET, 5),
+    "excuse-take-again": queues.TakeMany(b"q", SECRET, [1_000], 1, False),
+    "excuse-holds-while-open": queues.ExcuseHolds(),
+    "excuse-barrier": switchover.SetBarrier(7, "5f", "lyon", []),
+    "excuse-holds": queues.ExcuseHolds(),
+}
 COUNT = tree.Range(b"a", b"z", limit=1)
 INDEX_OPS: dict[str, commands.Op] = {
     "index-absent": EtcdCountingTxn(tree.Txn([], [*(tree.Put(b"k%d" % n) for n in range(40)), COUNT], [])),
@@ -109,6 +118,7 @@ def current() -> dict[str, str]:
         TIMELINE_OPS,
         GROUPED_OPS,
         QUEUE_OPS,
+        EXCUSE_OPS,
         SWITCHOVER_OPS,
         ADVANCE_OPS,
         INDEX_OPS,

@@ -59,5 +59,6 @@ def test_the_sample_holds_every_kind_of_record_that_is_copied() -> None:
         keys.CHANGE_READER_PINS,
         keys.TIMELINES,
         keys.BARRIER,
+        keys.CLOSED_UNTIL,
         keys.SWITCHOVER,
     }

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 from kvstore.apps.caches.functions import check_keys
 from kvstore.apps.caches.loads import ABSENT, Absent
 from kvstore.apps.caches.local import Cache
+from kvstore.apps.caches.outage import unless_unwritable
 from kvstore.apps.caches.store_loads import loads_of
 from kvstore.client import Client, Delete, Expire, Put, arguments
 from kvstore.client.aio.awaited import awaited
@@ -158,7 +159,7 @@ class _BaseNearCache(Generic[C]):
 
     @stepwise
     def _fill(self, name: bytes, value: bytes) -> Steps[Any]:
-        with suppress(Conflict):
+        with suppress(Conflict), unless_unwritable(self._kv, self._copies.prefix.decode(errors="replace")):
             yield self._kv.put(name, value, if_absent=True)
         self._copies.values.delete(name)
 
@@ -220,7 +221,8 @@ class NearCache(_BaseNearCache[Client]):
 
     def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
         """Return the key's value. If the key does not exist, return `load(key)` and write it to the store,
-        unless another process has written first. Concurrent callers in this process share one load."""
+        unless another process has written first, or the store is full or closed. Concurrent callers in this
+        process share one load."""
 
         def loaded() -> bytes:
             value = arguments.synchronous(load(key), "load", "use an AsyncNearCache")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from kvstore.apps.contact import Contact
 from kvstore.base.forks import now_s
 from kvstore.client.transport.plan import is_session_unknown
-from kvstore.errors import InvalidArgument, KvError, NotApplied, TooLarge
+from kvstore.errors import InvalidArgument, KvError, TooLarge, is_unwritable
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client
@@ -47,8 +47,7 @@ class CacheOutage:
         try:
             yield min(self._kv._driver.timeout_s, contact.timeout_s(asked_at))
         except KvError as error:
-            is_refusal = isinstance(error, NotApplied) and not error.retryable
-            if is_refusal or is_session_unknown(error) or self._kv.is_closed:
+            if contact.is_refusal(error) or is_session_unknown(error) or self._kv.is_closed:
                 self._answered()
                 raise
             if contact.is_healthy:
@@ -61,7 +60,7 @@ class CacheOutage:
     def filling(self) -> Iterator[float | None]:
         """Like `asking`, for the put of a loaded value. It suppresses all errors of the store."""
         try:
-            with self.asking() as timeout:
+            with self.asking() as timeout, unless_unwritable(self._kv, self._name):
                 yield timeout
         except TooLarge as error:
             warned: set[str] = self._kv._driver.attached.setdefault(TooLarge, set())
@@ -75,3 +74,20 @@ class CacheOutage:
         if not self._contact.is_healthy:
             log.info("the cache %s is in use again", self._name)
         self._contact.answered()
+
+
+@contextmanager
+def unless_unwritable(kv: Client | AsyncClient, name: str) -> Iterator[None]:
+    """Wrap the put of a loaded value. The refusal of a full or closed store is suppressed, and logged once.
+    It must not open the circuit breaker, because reads still work."""
+    refused: set[str] = kv._root._driver.attached.setdefault(unless_unwritable, set())
+    try:
+        yield
+    except KvError as error:
+        if not is_unwritable(error):
+            raise
+        if name not in refused:
+            refused.add(name)
+            log.warning("the cache %s keeps no loaded value until the store takes writes: %s", name, error)
+    else:
+        refused.discard(name)

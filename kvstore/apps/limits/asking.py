@@ -10,7 +10,7 @@ from kvstore.apps.limits.limit_requests import Outcome
 from kvstore.client.batch import OnOutcome
 from kvstore.client.transport.exchange import Event, Send
 from kvstore.client.transport.plan import ClientCore, Plan, execute
-from kvstore.errors import KvError, Unavailable
+from kvstore.errors import KvError, NotApplied, Unavailable
 
 
 def ask(
@@ -27,7 +27,7 @@ def ask(
 
     def note_outcome(number: int, outcome: Outcome) -> None:
         nonlocal is_answered
-        is_answered = is_answered or not contact.is_not_ready(outcome)
+        is_answered = is_answered or not isinstance(outcome, NotApplied) or contact.is_refusal(outcome)
         on_outcome(number, outcome)
 
     call = limit_requests.check(checks, note_outcome, attempt_s_max=SILENCE_S)

@@ -25,7 +25,7 @@ from kvstore.client import arguments
 from kvstore.client.changes import Change, Resynced
 from kvstore.client.transport import codec
 from kvstore.client.transport.plan import ApiCall
-from kvstore.errors import InvalidArgument, Unavailable
+from kvstore.errors import InvalidArgument, Unavailable, is_unwritable
 from kvstore.reserved import LIMITS
 from kvstore.rules.limits import algorithms
 from kvstore.rules.limits.allowance import Allowance, life_ms, outstanding_limit
@@ -324,7 +324,6 @@ class SharedLimits:
 
     def settle(self, kind: RequestKind, cost: int, answer: Mapping[str, Any]) -> Verdict:
         """Convert the cluster's response to a verdict."""
-        self._has_warned = False
         verdicts = tuple(self._policy_verdicts(kind, cost, answer))
         is_allowed = bool(answer["allowed"])
         verdict = Verdict(
@@ -339,6 +338,8 @@ class SharedLimits:
         )
         if not is_allowed:
             return verdict
+        if verdicts:  # Only a charge ends an outage: a closed store still gives the other verdicts.
+            self._has_warned = False
         if kind.prefetches:
             kind.last = Verdict(True, judged=verdicts)
         return self._charge_after_outage(kind, cost) or verdict
@@ -347,7 +348,7 @@ class SharedLimits:
         """Decide as in an outage. Raises `error` instead if it is the cluster's final answer."""
         if self.contact.is_refusal(error):
             raise error
-        return self.decide_in_outage(kind, cost)
+        return self.decide_in_outage(kind, cost, error)
 
     def _policy_verdicts(
         self, kind: RequestKind, cost: int, answer: Mapping[str, Any]
@@ -379,12 +380,12 @@ class SharedLimits:
         age_ms = self.clock_ms() - self._outage_ms
         return [each for each in kind.matches if age_ms < each.limit.period_ms]
 
-    def decide_in_outage(self, kind: RequestKind, cost: int) -> Verdict:
+    def decide_in_outage(self, kind: RequestKind, cost: int, error: Exception | None = None) -> Verdict:
         """Return the verdict that the policies' `on_outage` settings give. Raises Unavailable if the policies
         have never been read, and the caller has not said what to do without them."""
         if not self._policies.was_read and self._without_policies is None:
             raise Unavailable("no node has answered yet, and the policies are not known")
-        self._warn_of_outage()
+        self._warn_of_outage(error)
         if not self._policies.was_read and self._without_policies == "closed":
             return _CLOSED
         for name, _, limit, *_ in kind.matches:
@@ -401,8 +402,8 @@ class SharedLimits:
         names = tuple(each.policy for each in kind.shadows if self._would_refuse(each, cost))
         return msgspec.structs.replace(verdict, would_refuse=names)
 
-    def _warn_of_outage(self) -> None:
-        """Warn once, until the cluster has given a verdict again."""
+    def _warn_of_outage(self, error: Exception | None) -> None:
+        """Warn once, until the cluster has charged a request again."""
         if self._has_warned:
             return
         self._has_warned = True
@@ -410,7 +411,8 @@ class SharedLimits:
             result = "each policy follows its on_outage"
         else:
             result = f"all requests are {'admitted' if self._without_policies == 'open' else 'rejected'}"
-        log.warning("rate limits cannot be checked, so %s until the store answers", result)
+        until = f"takes writes: {error}" if is_unwritable(error) else "answers"
+        log.warning("rate limits cannot be checked, so %s until the store %s", result, until)
 
     def _would_refuse(self, shadow: Match, cost: int) -> bool:
         """Charge a shadow policy in an outage, and return whether it would have rejected the request."""

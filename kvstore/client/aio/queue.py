@@ -19,7 +19,6 @@ from kvstore.client.aio.worker import Worker, until_stopped
 from kvstore.client.base.job import BaseJob, JobCommands
 from kvstore.client.base.queue import SPANS, BaseQueue, QueueCommands
 from kvstore.client.telemetry import with_spans
-from kvstore.errors import KvError
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -51,14 +50,7 @@ class Job(BaseJob[asyncio.Event]):
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if self._is_open and error is not None:
-            self._on_failure(error)
-            await self._renewer.leave()
-        elif self._is_open:
-            try:
-                await self.ack(timeout=self._patience_s)
-            except KvError as failure:
-                self._on_ack_failure(failure)
+        await steps.run_async(self._exit(error, self.ack))
 
 
 @with_spans(object, **SPANS)

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any, TypeVar, cast
 from kvstore.base.forks import now_s
 from kvstore.client import steps
 from kvstore.client.aio.driver import Driver
-from kvstore.client.base.queue import log
 from kvstore.client.base.supervisor import Stop
 from kvstore.client.base.worker import BaseWorker
 from kvstore.client.slots import Slot
@@ -85,7 +84,7 @@ class Worker(BaseWorker["Job"]):
             # handler awaited, and counts as an ordinary failure of the job.
             if error is misuse or cast("asyncio.Task[None]", asyncio.current_task()).cancelling():
                 raise
-            log.exception("%s failed", repr(job))
+            await steps.run_async(self._on_failure(job, error))
 
 
 async def _limited(handling: Awaitable[T], job: Job, limit_s: float) -> T:

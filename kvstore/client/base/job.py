@@ -5,17 +5,21 @@ from __future__ import annotations
 import logging
 import traceback
 from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
+from kvstore.base.forks import now_s
 from kvstore.client import arguments
 from kvstore.client.base.coordination import Flag
-from kvstore.client.base.supervisor import is_outage
+from kvstore.client.base.supervisor import is_excused, is_outage, when_writable
 from kvstore.client.coordination import HeldClaim, Release
 from kvstore.client.queues import (
     Taken,
 )
+from kvstore.client.steps import Steps
 from kvstore.client.transport.plan import ApiCall
-from kvstore.errors import ItemLost, KvError
+from kvstore.errors import InvalidArgument, ItemLost, KvError, Unsupported
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -39,6 +43,8 @@ class _Renewer(Protocol[Lost]):
     def _report_loss(self) -> None: ...
 
     def start(self) -> None: ...
+
+    def leave(self) -> object: ...
 
     def stop(self) -> None:
         """Stop renewing, and give the item back in the background unless the claim is gone."""
@@ -113,6 +119,43 @@ class BaseJob(Generic[Flag]):
         if self._is_settled:
             raise RuntimeError(f"{self!r} has ended: take the next one")
 
+    def _exit(self, error: BaseException | None, ack: Callable[..., object]) -> Steps[None]:
+        """Acknowledge the item or give it back, at the end of a `with` block."""
+        if not self._is_open:
+            return
+        if error is None:
+            yield from self._ack_at_exit(partial(ack, timeout=self._patience_s))
+            return
+        self._on_failure(error)
+        if self._queue._retries.deliveries_max is not None and is_excused(error):
+            yield from self._excuse()
+        else:
+            yield self._renewer.leave()
+
+    def _ack_at_exit(self, ack: Callable[[], object]) -> Steps[None]:
+        """In a worker's loop, an outage or a lost hold is only logged, so that the loop goes on."""
+        if not self._is_in_loop:
+            yield ack()
+            return
+        queue = self._queue
+        try:
+            yield from when_writable(ack, now_s() + self._patience_s, queue._is_over, queue._driver.pause)
+        except KvError as error:
+            if not (isinstance(error, ItemLost) or is_outage(error)):
+                raise
+            self._log_failed_ack(error)
+
+    def _excuse(self) -> Steps[None]:
+        """Give the item back without using up a delivery. A closed store refuses that too, and then itself
+        excuses the hold that runs out."""
+        driver, call = self._queue._driver, self._queue._calls.release_excused(self._token, self._delay_s)
+        self._end_renewals()
+        with suppress(KvError):
+            try:
+                yield driver.call_within(call, driver.timeout_s)
+            except (InvalidArgument, Unsupported):  # below feature level 5
+                yield driver.call_within(self._renewer._release, driver.timeout_s)
+
     def _on_failure(self, error: BaseException) -> None:
         """Prepare the release at the end of a failed `with` block. The error is sent only with
         `max_deliveries`, because only dead letters show it, and an older cluster would refuse it."""
@@ -140,13 +183,6 @@ class BaseJob(Generic[Flag]):
     def _check_in_time(self) -> None:
         if self._is_late:
             raise ItemLost(f"{self!r} has passed its time limit, and was given back")
-
-    def _on_ack_failure(self, error: KvError) -> None:
-        """Raise the error of the ack at the end of a `with` block. In a worker's loop, an outage or a lost
-        hold is only logged, so that the loop goes on."""
-        if not self._is_in_loop or not (isinstance(error, ItemLost) or is_outage(error)):
-            raise error
-        self._log_failed_ack(error)
 
     def _log_failed_ack(self, error: KvError) -> None:
         log.warning("%s is done, but its acknowledgement failed, so it may run again: %s", repr(self), error)

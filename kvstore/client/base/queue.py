@@ -33,7 +33,7 @@ from kvstore.client.queues import (
 from kvstore.client.steps import Runner, Steps, stepwise
 from kvstore.client.transport import codec
 from kvstore.client.transport.plan import ApiCall, Plan
-from kvstore.errors import KvError
+from kvstore.errors import KvError, is_unwritable
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -104,14 +104,15 @@ class BaseQueue(Generic[Job]):
     def _next_job(self, claim: Callable[..., Any], pause: Callable[[float], object]) -> Steps[Job | None]:
         """Wait for a loop's next job, or return None when the loop should end. Outages are waited out, unless
         the cluster has never answered, because then the address may be wrong."""
-
-        def is_over() -> bool:
-            return self._stop.is_set or self._driver.is_closing
-
+        is_over = self._is_over
         supervisor, job = Supervisor(f"the wait for queue {self.name!r}", log, is_over, pause), None
         try:
             if not (self._has_contact or is_over()):
-                job = self._job_of((yield claim(*self._plans(0.0))))
+                try:
+                    job = self._job_of((yield claim(*self._plans(0.0))))
+                except KvError as error:
+                    if not is_unwritable(error):
+                        raise
             if job is None and not is_over():
                 job = self._job_of((yield from supervisor.win(lambda: claim(*self._plans(math.inf)))))
         except KvError:
@@ -120,6 +121,9 @@ class BaseQueue(Generic[Job]):
         if job is not None:
             job._is_in_loop = True
         return job
+
+    def _is_over(self) -> bool:
+        return self._stop.is_set or self._driver.is_closing
 
     def _may_share(self) -> bool:
         """Whether a put may wait for others, to share their request."""

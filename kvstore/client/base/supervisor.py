@@ -13,9 +13,10 @@ from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final
 
+from kvstore.base.forks import now_s
 from kvstore.client.steps import Steps
 from kvstore.client.transport.exchange import CLOSED
-from kvstore.errors import DiskFull, KvError, Locked, LockLost, OutcomeUnknown, TxnConflict
+from kvstore.errors import KvError, Locked, LockLost, TxnConflict, is_store_at_fault, is_unwritable
 
 PAUSE_S: Final = 0.5
 """The pause after a failure."""
@@ -38,7 +39,7 @@ class Supervisor:
             try:
                 return (yield attempt())
             except KvError as error:
-                may_pass = error.retryable or isinstance(error, OutcomeUnknown | DiskFull | Locked | LockLost)
+                may_pass = is_store_at_fault(error) or isinstance(error, Locked | LockLost)
                 if self._is_over() or not may_pass:
                     raise
                 if not has_failed:
@@ -60,7 +61,30 @@ def is_outage(error: BaseException | None) -> bool:
         return False
     if error.fields.get("reason") == "failed-after-commit":  # `transact` has wrapped the real error
         return is_outage(error.__cause__)
-    return error.retryable or isinstance(error, OutcomeUnknown)
+    return is_store_at_fault(error)
+
+
+def is_excused(error: BaseException | None, depth: int = 8) -> bool:
+    """Whether a job has failed only because the store refused to write. The job may have wrapped that error
+    up to `depth` times, with `raise ... from` or in a task group."""
+    if error is None or not depth:
+        return False
+    if isinstance(error, BaseExceptionGroup):
+        return all(is_excused(each, depth - 1) for each in error.exceptions)
+    return is_unwritable(error) or is_excused(error.__cause__, depth - 1)
+
+
+def when_writable(
+    attempt: Callable[[], Any], until: float, is_over: Callable[[], bool], pause: Callable[[float], object]
+) -> Steps[Any]:
+    """Repeat `attempt` while the store refuses to write, at most `until` that time of `now_s`."""
+    while True:
+        try:
+            return (yield attempt())
+        except KvError as error:
+            if not is_unwritable(error) or is_over() or now_s() + PAUSE_S >= until:
+                raise
+        yield pause(PAUSE_S)
 
 
 def _is_from_elsewhere(error: BaseException | None, addresses: Iterable[str]) -> bool:

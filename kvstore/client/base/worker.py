@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from functools import partial
@@ -10,7 +11,14 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol
 from kvstore.base import forks
 from kvstore.client import arguments
 from kvstore.client.base.queue import BaseQueue, Job, log
-from kvstore.client.base.supervisor import Stop, Supervisor, set_at_sigterm
+from kvstore.client.base.supervisor import (
+    PAUSE_S,
+    Stop,
+    Supervisor,
+    is_excused,
+    set_at_sigterm,
+    when_writable,
+)
 from kvstore.client.clock import claim_s
 from kvstore.client.coordination import RELEASE_S_MAX
 from kvstore.client.queue_takes import Received, Taking, give_back_unstarted
@@ -24,6 +32,8 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 CONCURRENCY_MAX = 1000
+QUIET_S = 60.0
+"""Jobs whose writes the store refuses are logged once, and again only after this long without such a job."""
 
 
 class Bell(Protocol):
@@ -53,6 +63,7 @@ class BaseWorker(Generic[Job]):
         self._bells = {slot: self._bell_type() for slot in self._slots.all}
         self._stop = Stop()
         self._process = forks.process()
+        self._excused_at = -math.inf
 
     @property
     def _lock(self) -> AbstractContextManager[object]:
@@ -75,6 +86,19 @@ class BaseWorker(Generic[Job]):
 
     def _is_over(self) -> bool:
         return self._stop.is_set or self._driver.is_closing
+
+    def _on_failure(self, job: Job, error: BaseException) -> Steps[None]:
+        """Call this in the `except` block that has caught a job's error."""
+        if not is_excused(error):
+            log.exception("%s failed", repr(job))
+            return
+        with self._lock:
+            last, self._excused_at = self._excused_at, forks.now_s()
+        if self._excused_at - last > QUIET_S:
+            log.warning("jobs of queue %r go back until the store takes writes: %s", self._queue.name, error)
+        # Each take and release is written to disk, so do not hurry through a backlog that cannot be done.
+        with suppress(KvError):
+            yield self._until_stopped(self._driver.pause, PAUSE_S)
 
     def _next_job(self, slot: Slot) -> Steps[Job | None]:
         """Have the slot's finished job acknowledged, and wait for its next one. None ends the slot."""
@@ -146,11 +170,15 @@ class BaseWorker(Generic[Job]):
         failure: KvError = ItemLost("the item has come back, or was deleted")
         for job in jobs:
             job._end_renewals()
+        driver, run = self._driver, self._queue._runner.run
+        insist = partial(
+            when_writable, until=forks.now_s() + limit_s, is_over=self._is_over, pause=driver.pause
+        )
         try:
             if not request.is_batch:
-                yield self._driver.call_within(self._queue._calls.ack(jobs[0]._token), limit_s)
+                yield from insist(lambda: driver.call_within(self._queue._calls.ack(jobs[0]._token), limit_s))
                 acked = [True]
-            elif answer := (yield from self._ask(request, self._driver.claim, limit_s)):
+            elif answer := (yield from insist(lambda: run(self._ask(request, driver.claim, limit_s)))):
                 acked, received = answer
             else:
                 return None  # The slots keep their jobs, and acknowledge them one by one.

@@ -15,7 +15,6 @@ from kvstore.client.blocking.coordination import Renewer
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.blocking.worker import Worker
 from kvstore.client.telemetry import with_spans
-from kvstore.errors import KvError
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -51,14 +50,7 @@ class Job(JobCommands[threading.Event]):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if self._is_open and error is not None:
-            self._on_failure(error)
-            self._renewer.leave()
-        elif self._is_open:
-            try:
-                self.ack(timeout=self._patience_s)
-            except KvError as failure:
-                self._on_ack_failure(failure)
+        steps.run(self._exit(error, self.ack))
 
 
 @with_spans(object, **SPANS)

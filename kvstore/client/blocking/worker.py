@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 
 from kvstore.base.forks import now_s
 from kvstore.client import steps
-from kvstore.client.base.queue import log
 from kvstore.client.base.worker import BaseWorker
 from kvstore.client.blocking.driver import Driver
 from kvstore.client.slots import Slot
@@ -128,7 +127,7 @@ class Worker(BaseWorker["Job"]):
         except Exception as error:
             if error is misuse:
                 raise
-            log.exception("%s failed", repr(job))
+            steps.run(self._on_failure(job, error))
 
     def _call(self, slot: Slot, job: Job) -> object:
         if self._limit_s is None:

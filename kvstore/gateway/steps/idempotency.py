@@ -9,7 +9,7 @@ from typing import Final
 
 from kvstore.base.http.messages import BodyStream, RelayedResponse, Request, Response, Sink
 from kvstore.base.runtime.promises import Promise
-from kvstore.errors import IdempotencyMismatch, InvalidArgument, KvError, TooLarge
+from kvstore.errors import IdempotencyMismatch, InvalidArgument, KvError, TooLarge, is_unwritable
 from kvstore.gateway.call import GatewayCall
 from kvstore.gateway.idempotent_answers import IdempotencyRecord, RecordKeys, SavedAnswers
 from kvstore.gateway.problems import InProgress, LimitReached, NotReplayable, StoreUnavailable
@@ -73,7 +73,8 @@ class Idempotency:
     ) -> None:
         try:
             if isinstance(claimed.error, KvError) and not isinstance(claimed.error, LimitReached):
-                self._store.run(self._answers.release(keys, own))
+                if not is_unwritable(claimed.error):
+                    self._store.run(self._answers.release(keys, own))
                 raise StoreUnavailable("the Idempotency-Key cannot be looked up at the moment", retry_after=1)
             record = claimed.result()
             if record is None:

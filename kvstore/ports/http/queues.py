@@ -183,6 +183,9 @@ async def queue_ack(exchange: Exchange, name: str, token: str) -> None:
         Parameter("delay", "duration", "No take gets the item for this long."),
         Parameter("error", "string", "Why the job failed. A dead letter shows its last error."),
         Parameter("unstarted", "boolean", "The job has not begun, so this delivery does not count."),
+        Parameter(
+            "excused", "boolean", "The job is not at fault, so `max_deliveries` ignores this delivery."
+        ),
     ),
     answers={200: ("Given back.", JobEnded)},
     **_HOLD,
@@ -193,7 +196,12 @@ async def queue_release(exchange: Exchange, name: str, token: str) -> None:
     _refuse_body(exchange)
     error = (exchange.query.get("error") or b"").decode(errors="replace")
     delay_ms = _duration_ms(exchange, "delay", "0", 0, DELAY_MS_MAX)
-    if not api.flag_of(exchange.query, "unstarted"):
+    is_unstarted = api.flag_of(exchange.query, "unstarted")
+    if api.flag_of(exchange.query, "excused"):
+        if error or is_unstarted:
+            raise InvalidArgument("an excused job goes back without `error` or `unstarted`")
+        await queue.excuse(held, delay_ms)
+    elif not is_unstarted:
         await queue.give_back(held, delay_ms, error)
     elif delay_ms or error:
         raise InvalidArgument("an unstarted job goes back without a delay or an error")

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from kvstore import levels
 from kvstore.base.encoding.admin_bodies import MirrorClaim, MirrorFeed
 from kvstore.errors import InvalidArgument, StandbyRefused
 from kvstore.node.features import ACCESS_KEY, QUOTAS_KEY
@@ -24,9 +25,11 @@ from kvstore.service.backend import Backend
 from kvstore.service.cluster.quotas import quotas_in
 from kvstore.service.context import Context
 from kvstore.service.coordination.queues import check_copied
+from kvstore.store import commands
 from kvstore.store.leases.ops import HOME_PREFIX
 from kvstore.store.ops import BaseOp, R
 from kvstore.store.queries import A, Query
+from kvstore.store.queues.ops import ExcuseHolds
 from kvstore.store.restore.ops import StartStandIns
 from kvstore.store.standby import ops
 from kvstore.store.standby.apply import HEADROOM, may_commit
@@ -344,7 +347,16 @@ class _AllShards:
         return {shard: answer.value for shard, answer in found.items()}
 
     async def _write(self, shard: ShardId, op: BaseOp[R], key: bytes | None = None) -> R:
+        if issubclass(type(op), ops.EndStandby):
+            return await open_shard(self._backend, shard, op, self._deadline)
         return await self._router.run(shard, op, self._deadline, key)
+
+
+async def open_shard(backend: Backend, shard: ShardId, op: BaseOp[R], deadline: float) -> R:
+    """Run an op that opens a shard to writes, and excuse the holds that workers could not renew."""
+    excuses = [ExcuseHolds()] if backend.router.level >= levels.EXCUSED_DELIVERIES else []
+    answer = await backend.router.write(shard, commands.encode(None, [*excuses, op]), True, deadline)
+    return op.result_of(answer.result.results[-1])
 
 
 def _check_target(states: dict[ShardId, StandbyAnswer]) -> None:

@@ -14,7 +14,7 @@ from kvstore.node.meta.cluster_map import DEAD, IN_BACKUPS, REMOVED
 from kvstore.node.replication.routing.parts import ask_shards, read_shards
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
-from kvstore.service.backup.standby import are_whole
+from kvstore.service.backup.standby import are_whole, open_shard
 from kvstore.service.context import Context
 from kvstore.store.locks.queries import LastHold
 from kvstore.store.ops import BaseOp, R
@@ -75,7 +75,11 @@ class Switchovers:
             ends = await self._close(step, context.deadline)
             return SourceState(own_id, name, step.number, step.target_id, step.target, ends)
         op = LiftBarrier(step.number, step.target_id)
-        await self._write_all(op, context.deadline)
+        await ask_shards(
+            self._router,
+            self._router.shards(),
+            lambda shard, _: open_shard(self._backend, shard, op, context.deadline),
+        )
         await self._router.run(META_SHARD, op, context.deadline)
         return await self.source(context)
 

@@ -195,6 +195,12 @@ class Queue:
         self.backend.guard.check_level(levels.QUEUE_TURNS, "a release of an unstarted job")
         result_of(await self.write_once(ops.Undeliver(self.name, *token)), ops.Undeliver)
 
+    async def excuse(self, token: Token, delay_ms: int) -> None:
+        """Return an item without counting its delivery towards `max_deliveries`. Raises: ItemLost."""
+        self.backend.guard.check_level(levels.EXCUSED_DELIVERIES, "a release of an excused job")
+        check_duration(delay_ms, "the delay", 0, ops.DELAY_MS_MAX)
+        result_of(await self.write_once(ops.Excuse(self.name, *token, delay_ms)), ops.Excuse)
+
     async def cancel(self, item_id: int) -> bool:
         """Delete an item that is running or delayed, or has come back. Return False if there is none."""
         self.backend.guard.check_level(levels.QUEUE_TURNS, "cancelling an item")

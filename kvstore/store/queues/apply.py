@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from kvstore.store.format import keys
 from kvstore.store.kv import mvcc
 from kvstore.store.ops import INT64_MAX, applies
 from kvstore.store.queues.layout import Hold
@@ -24,6 +25,8 @@ from kvstore.store.queues.ops import (
     ClearDead,
     Complete,
     Enqueue,
+    Excuse,
+    ExcuseHolds,
     Extend,
     Fail,
     GiveBack,
@@ -132,8 +135,9 @@ def _deliver(queue: StoredQueue, due: Due | None, hold: Hold) -> TakenRow | None
         if (value := queue.read(queue.keys.item(item_id))) is not None:
             if due is not None:
                 hold.deliveries, hold.error = due.hold.deliveries + 1, due.hold.error
+                hold.excused_count = due.hold.excused_count
             queue.write_hold(item_id, hold, old_due_ms)
-            return TakenRow(OK, item_id, hold.deliveries, bool(due and due.hold.secret), [value])
+            return TakenRow(OK, item_id, hold.taken_count, bool(due and due.hold.secret), [value])
         # The item has no value, which happens only if the queue's keys were copied incompletely. Drop it.
         queue.delete(item_id, old_due_ms)
     queue.batch.has_refused = True
@@ -169,13 +173,12 @@ def _give_back(batch: WriteBatch, op: GiveBack) -> Result:
         hold = queue.hold_of(op)
         if hold is None or (op.is_undelivered and hold.is_confirmed):
             return [ITEM_LOST]
-        error = op.error if isinstance(op, Fail) else hold.error
+        if isinstance(op, Fail):
+            hold.error = op.error
         if hold.is_last and not op.is_undelivered:
-            queue.bury(op.item_id, hold, error)
+            queue.bury(op.item_id, hold, hold.error)
         else:
-            ended = Hold(
-                b"", hold.deliveries - op.is_undelivered, 0, batch.clock_ms + op.delay_ms, error=error
-            )
+            ended = hold.given_back(batch.clock_ms + op.delay_ms, is_undelivered=op.is_undelivered)
             queue.write_hold(op.item_id, ended, hold.due_ms)
     return [OK]
 
@@ -185,8 +188,23 @@ def _undeliver(batch: WriteBatch, op: Undeliver) -> Result:
     with StoredQueue(batch, op.name) as queue:
         if (hold := queue.hold_of(op)) is None:
             return [ITEM_LOST]
-        ended = Hold(b"", max(0, hold.deliveries - 1), 0, batch.clock_ms, error=hold.error)
-        queue.write_hold(op.item_id, ended, hold.due_ms)
+        queue.write_hold(op.item_id, hold.given_back(batch.clock_ms, is_undelivered=True), hold.due_ms)
+    return [OK]
+
+
+@applies(Excuse)
+def _excuse(batch: WriteBatch, op: Excuse) -> Result:
+    with StoredQueue(batch, op.name) as queue:
+        if (hold := queue.hold_of(op)) is None:
+            return [ITEM_LOST]
+        queue.write_hold(op.item_id, hold.excused().given_back(batch.clock_ms + op.delay_ms), hold.due_ms)
+    return [OK]
+
+
+@applies(ExcuseHolds)
+def _excuse_holds(batch: WriteBatch, op: ExcuseHolds) -> Result:
+    if batch.restoring.is_standby or batch.restoring.has_barrier:
+        batch.writes[keys.CLOSED_UNTIL] = keys.number(batch.clock_ms)
     return [OK]
 
 

@@ -75,6 +75,7 @@ class Hold(msgspec.Struct, array_like=True):
     secret: bytes
     """The unguessable part of the worker's token. Empty once the item has been given back."""
     deliveries: Count
+    """The deliveries that count towards `deliveries_max`."""
     ttl_ms: Count
     due_ms: Count
     """From this time of the shard clock on, the token is void and the item can be taken again."""
@@ -88,6 +89,29 @@ class Hold(msgspec.Struct, array_like=True):
     """The error that a worker reported when it last gave the item back."""
     span_ms: Count = 0
     """The time from the take to `due_ms`, or 0 if that is unknown, as it is below feature level 5."""
+    excused_count: Count = 0
+    """The deliveries that do not count, because a full or closed store has made them fail."""
+
+    @property
+    def taken_count(self) -> int:
+        """All deliveries. Workers are told this number, because an excused job may have had effects too."""
+        return self.deliveries + self.excused_count
+
+    def excused(self) -> Hold:
+        return msgspec.structs.replace(
+            self, deliveries=max(0, self.deliveries - 1), excused_count=self.excused_count + 1
+        )
+
+    def run_out(self, closed_until: bytes | None) -> Hold:
+        """Returns the hold as it counts once it is due. It is excused if the shard has been closed since its
+        last renewal. `closed_until` is the record `keys.CLOSED_UNTIL`."""
+        if closed_until is None or not self.deliveries_max:
+            return self
+        return self.excused() if self.due_ms - self.ttl_ms <= int.from_bytes(closed_until, "big") else self
+
+    def given_back(self, due_ms: int, *, is_undelivered: bool = False) -> Hold:
+        deliveries = max(0, self.deliveries - is_undelivered)
+        return Hold(b"", deliveries, 0, due_ms, error=self.error, excused_count=self.excused_count)
 
     def age_ms(self, clock_ms: int) -> int | None:
         """How long ago the item was taken, if that is known."""
@@ -95,7 +119,7 @@ class Hold(msgspec.Struct, array_like=True):
 
     @property
     def takes_turns(self) -> bool:
-        return self.is_scheduled or self.deliveries > 1
+        return self.is_scheduled or self.taken_count > 1
 
     @property
     def is_last(self) -> bool:
@@ -105,12 +129,13 @@ class Hold(msgspec.Struct, array_like=True):
     def moved(self, old_clock_ms: int, new_clock_ms: int) -> Hold:
         """Returns the hold with its deadline converted to another shard clock, which must not be behind the
         old one. A worker gets its whole TTL again, because it must reconnect and its last renewals may be
-        lost. A delayed item keeps the delay that was left. The span is dropped, because replicas of release
-        0.5 drop it, and all replicas must write the same bytes."""
+        lost. A delayed item keeps the delay that was left. The fields of level 5 are dropped, because
+        replicas of release 0.5 drop them, and all replicas must write the same bytes."""
         left_ms = self.due_ms - old_clock_ms
         if self.secret and left_ms > 0:
             left_ms = max(left_ms, self.ttl_ms)
-        return msgspec.structs.replace(self, due_ms=min(max(0, new_clock_ms + left_ms), INT64_MAX), span_ms=0)
+        due_ms = min(max(0, new_clock_ms + left_ms), INT64_MAX)
+        return msgspec.structs.replace(self, due_ms=due_ms, span_ms=0, excused_count=0)
 
 
 class Death(msgspec.Struct, array_like=True):
@@ -197,7 +222,7 @@ def needs_level_4(key: bytes, value: bytes) -> bool:
         return False
     record = decoded(value, Summary) if key.startswith(SUMMARIES) else hold_in(key, value)
     if isinstance(record, Hold):
-        record.span_ms = 0  # Earlier releases ignore it.
+        record.span_ms = record.excused_count = 0  # Earlier releases ignore them.
     return key.startswith(DEATHS) if record is None else len(_used_fields(record)) > record.FIELDS_OF_LEVEL_3
 
 

@@ -29,6 +29,8 @@ CLEAR_DEAD: Final = 69
 TAKE_MANY: Final = 65
 UNDELIVER: Final = 66
 CANCEL: Final = 67
+EXCUSE: Final = 68
+EXCUSE_HOLDS: Final = 126
 
 NAME_BYTES_MAX: Final = 200
 SECRET_BYTES: Final = 12
@@ -212,6 +214,20 @@ class Undeliver(HolderOp[Ok], frozen=True, tag=UNDELIVER):
     """Gives an item back without counting its delivery. The worker vouches that it has not begun the job."""
 
     SPEC = Spec(level=5, runs=Runs.ON_FULL_DISK)
+
+
+class Excuse(HolderOp[Ok], frozen=True, tag=EXCUSE):
+    """Gives back an item whose job has run, but is not at fault for its failure (`Hold.excused`)."""
+
+    SPEC = Spec(level=5, runs=Runs.ON_FULL_DISK)
+    delay_ms: Annotated[int, Meta(ge=0, le=DELAY_MS_MAX)]
+
+
+class ExcuseHolds(BaseOp[Ok], frozen=True, tag=EXCUSE_HOLDS):
+    """Records in `keys.CLOSED_UNTIL` that the shard has refused all workers until now, if it is a standby or
+    has a write barrier. It precedes the op that opens the shard, in the same command."""
+
+    SPEC = Spec(level=5, runs=Runs.ALWAYS | Runs.ON_STANDBY)
 
 
 class CancelResult(Ok):

@@ -67,14 +67,16 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
             if head := engine.get(keys.HEAD + layout.item(summary.first_id)):
                 found.put_at_ms = put_at_ms(records.attributes_of(head))
         if chosen := next_due(summary, due):
-            found.item_id, found.deliveries = chosen.item_id, chosen.hold.deliveries
+            found.item_id, found.deliveries = chosen.item_id, chosen.hold.taken_count
         if self.with_value and found.item_id is not None:
             found.value = _read(engine, layout.item(found.item_id))
         return found.as_list()
 
     def _due(self, engine: Engine, layout: Layout, summary: Summary) -> Iterator[Due]:
         if summary.may_have_due(self.clock_ms):
-            yield from holds(engine, layout, (summary.floor_ms, 0), self.clock_ms, LOOKED_AT_MAX)
+            closed_until = engine.get(keys.CLOSED_UNTIL)
+            for item_id, hold in holds(engine, layout, (summary.floor_ms, 0), self.clock_ms, LOOKED_AT_MAX):
+                yield Due(item_id, hold.run_out(closed_until))
 
 
 @since_level(4)
@@ -164,7 +166,7 @@ class HeldItems(Query[HeldPage], frozen=True, tag="queue_held"):
             if bool(hold.secret) == self.is_running:
                 value, left_ms = _read(engine, layout.item(item_id)) or b"", hold.due_ms - clock_ms
                 rows.append(
-                    HeldRow(item_id, hold.deliveries, left_ms, hold.age_ms(clock_ms), value).as_list()
+                    HeldRow(item_id, hold.taken_count, left_ms, hold.age_ms(clock_ms), value).as_list()
                 )
                 byte_count += len(value)
         return HeldPage(rows, None).as_list()

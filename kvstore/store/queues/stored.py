@@ -141,6 +141,7 @@ class StoredQueue:
         for due_ms, item_id in self.first_holds(count + len(pinned)):
             if due_ms <= clock_ms and self.keys.item_pin(item_id) not in pinned:
                 hold = self.hold(item_id) or Hold(b"", 0, 0, due_ms)
+                hold = hold.run_out(self.batch.get(keys.CLOSED_UNTIL)) if hold.secret else hold
                 yield Due(item_id, msgspec.structs.replace(hold, due_ms=due_ms))
 
     def append(self, op: Append) -> int:
@@ -174,7 +175,7 @@ class StoredQueue:
     def bury(self, item_id: int, hold: Hold, error: str) -> None:
         """Turns an item into a dead letter."""
         self._delete_hold(item_id, hold.due_ms)
-        self.write(self.keys.death(item_id), msgspec.json.encode(Death(hold.deliveries, error)))
+        self.write(self.keys.death(item_id), msgspec.json.encode(Death(hold.taken_count, error)))
         self.summary.dead_count += 1
 
     def dead_ids(self, first_id: int, last_id: int, count: int) -> list[int]:

@@ -71,6 +71,7 @@ RULES: Final[dict[bytes, Rule]] = {
     keys.SWITCHOVER: lambda _: HOME_KEY,
     keys.STANDBY: BOTH,
     keys.BARRIER: BOTH,
+    keys.CLOSED_UNTIL: BOTH,
     # Either child may get the retry of a request, or a late put with an ended lease.
     **dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY, keys.LEASE_TOMBSTONE), BOTH),
     **dict.fromkeys((keys.LEASE_GENERATION, keys.LIMITS, keys.RESTORE), BOTH),

@@ -166,3 +166,14 @@ def retried_turn_runs_again() -> Iterator[None]:
 def restart_begins_a_delay_again() -> Iterator[None]:
     with patch.object(shard_clocks, "has_queues", lambda _: False):
         yield
+
+
+@planted(
+    0,
+    "a hold that ran out while the store was closed uses up a delivery",
+    shown_by="tests/sim/stories/backup/test_held_jobs.py::test_after_a_cancelled_switchover",
+    sign="a good job is given up",
+)
+def closed_store_buries_jobs() -> Iterator[None]:
+    with patch("kvstore.store.queues.layout.Hold.run_out", lambda hold, _: hold):
+        yield

@@ -90,7 +90,7 @@ def _record_of_queue(ports: Ports, key: str, value: str) -> tuple[str, Fields]:
         return key, asdict(decode(value, type=Summary)) | {"floor_ms": None}
     hold = asdict(Hold(*ports.http("GET", f"/v1/kv/{quote(key)}")))
     hold["left_ms"] = max(0, hold.pop("due_ms") - ports.clock_ms)
-    del hold["span_ms"]  # A copy does not know how long a job has run (`Hold.moved`).
+    del hold["span_ms"], hold["excused_count"]  # A copy drops them (`Hold.moved`).
     if not (hold["secret"] and hold["left_ms"]):
         hold["former_ttl_ms"] = hold.pop("ttl_ms")
     return key, hold

@@ -35,6 +35,7 @@ NOT_BY_CLIENTS = {
     "kv.SeparateValues": "leaders propose it after the first large value",
     "redis.ShrinkAndTouch": "it takes the place of WriteAndTouch only on a full disk",
     "etcd.EtcdShrink": "from feature level 3 on, EtcdLargeShrink takes its place",
+    "queues.ExcuseHolds": "promotions and cancelled switchovers propose it",
     "queues.Enqueue": "from feature level 4 on, Append takes its place",
     "queues.Take": "from feature level 4 on, TakeInTurn takes its place",
     "queues.TakeInTurn": "from feature level 5 on, TakeMany takes its place",
@@ -228,13 +229,15 @@ def work(user: User) -> None:
     user.http(*user.rng.choice((*ends, ("PUT", f"{held}/keepalive"), ("DELETE", queue))))
 
 
-@causes("queues", "Undeliver Cancel")
+@causes("queues", "Undeliver Cancel Excuse")
 def call_off_jobs(user: User) -> None:
     queue = "/v1/queues/called-off"
     user.http("POST", f"{queue}/batch", {"items": [{"value": "a"}, {"value": "b"}]})
     jobs = user.http("POST", f"{queue}/turn", {"take": 2, "ttl": LONG_S})["jobs"]
     for job, end in zip(jobs, ("{token}/release?unstarted=1", "cancel?id={id}"), strict=False):
         user.http("POST", f"{queue}/{end.format_map(job)}")
+    for job in user.http("POST", f"{queue}/turn", {"take": 1, "ttl": LONG_S})["jobs"]:
+        user.http("POST", f"{queue}/{job['token']}/release?excused=1&delay={LONG_S}")
 
 
 @causes("queues", "Fail ClearDead")

@@ -8,6 +8,7 @@ import pytest
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.txn.coordinator import Transactions
 from kvstore.store.queues import queries
+from tests.sim.runs.bad_day.full_disks import leave_free
 from tests.sim.stages.script import N1, N2, Script
 
 ONCE = {"KV-Session": "a" * 32, "KV-Sequence": "1"}
@@ -68,6 +69,35 @@ def test_a_turn_is_bounded_and_refuses_mistakes_by_name():
     ):
         assert word in mail.post("turn", **body)["detail"]
     assert len(mail.listed("running")) == 2
+
+
+def test_on_a_full_disk_a_turn_acknowledges_and_takes():
+    mail = Mail()
+    mail.fill("abc")
+    leave_free(mail.cluster, N1, mail.cluster.config.storage.free_bytes_min - 1)
+    mail.run(1.5)
+    assert mail.post("batch", items=[{"value": "d"}])["code"] == "disk-full"
+    tokens = [job["token"] for job in mail.post("turn", take=2)["jobs"]]
+    turn = mail.post("turn", ONCE, ack=tokens, take=2)
+    assert (turn["acked"], [job["value"] for job in turn["jobs"]]) == ([True, True], ["c"])
+
+
+def test_an_excused_delivery_is_reported_but_does_not_lead_to_a_dead_letter():
+    mail = Mail()
+    mail.fill("a")
+    for number, end in enumerate(("excused=1", "error=bad", "excused=1", "excused=1", "error=bad"), 1):
+        job = mail.post("take?max_deliveries=2")
+        assert job["deliveries"] == number
+        assert mail.post(f"{job['token']}/release?excused=1&error=x")["code"] == "invalid-argument"
+        mail.post(f"{job['token']}/release?{end}")
+    [dead] = json.loads(mail.ask(N1, "GET", "/v1/queues/mail/dead").body)["items"]
+    assert dead["deliveries"] == 5
+
+
+def test_below_level_5_no_delivery_is_excused():
+    mail = Mail(level=4)
+    mail.post("items")
+    assert mail.post(f"{mail.post('take')['token']}/release?excused=1")["code"] == "unsupported"
 
 
 def test_a_quota_refuses_only_the_items_that_do_not_fit():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 
 import pytest
 
@@ -17,6 +17,7 @@ from tests.support.gateway import OK, backend, gateway
 from tests.support.http_socket import problem_of, status_of
 from tests.support.live_cluster import LiveCluster, problem
 from tests.support.shares import few
+from tests.support.store_states import closed, full
 
 SECRETS = ("kvg_0123456789abcdef", "kvg_fedcba9876543210")
 CREATED = b"HTTP/1.1 201 Created\r\nContent-Length: 5\r\nX-Place: 7\r\n\r\nfirst"
@@ -33,13 +34,14 @@ def cluster():
 
 
 @asynccontextmanager
-async def keeping(cluster, *answers, wall=None, route=""):
+async def keeping(cluster, *answers, wall=None, route="", wait="300ms"):
     """A gateway that stores answers, in front of a backend that gives `answers` in order."""
     store = Store(cluster.endpoints)
     try:
         async with backend(*answers) as behind:
             config = (
-                f"store: {cluster.endpoints}\nbackends: {{b: {{urls: ['{behind.url}'], timeout: 300ms}}}}\n"
+                f"store: {cluster.endpoints}\n"
+                f"backends: {{b: {{urls: ['{behind.url}'], timeout: {wait}}}}}\n"
                 f"routes: [{{match: /*, backend: b, idempotency: optional, {route}}}]\n"
             )
             wall = wall or [1e9]
@@ -272,3 +274,27 @@ async def test_a_route_that_tells_hosts_apart_keeps_their_keys_apart(cluster, ro
             assert status_of(received) == 201
             await settled(running)
         assert len(running.behind.requests) == count
+
+
+@pytest.mark.parametrize("refusing", [full, closed])
+async def test_a_store_that_takes_no_writes_still_replays_answers(cluster, refusing):
+    async with keeping(cluster, CREATED, OK) as running:
+        await running.exchange(request())
+        await settled(running)
+        with refusing(cluster):
+            assert body_of(await running.exchange(request())) == b"first"
+            assert status_of(await running.exchange(request(key="k2"))) == 503
+        assert status_of(await running.exchange(request(key="k2"))) == 200
+
+
+async def test_a_disk_that_fills_meanwhile_frees_the_key_of_a_request_that_was_not_executed(cluster):
+    async def busy(reader, writer):
+        await reader.readexactly(1)
+        state.enter_context(full(cluster))
+        writer.write(b"HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n")
+
+    async with keeping(cluster, busy, OK, wait="60s") as running:
+        with ExitStack() as state:
+            assert status_of(await running.exchange(request())) == 503
+            await settled(running)
+        assert status_of(await running.exchange(request())) == 200

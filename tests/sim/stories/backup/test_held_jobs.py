@@ -1,0 +1,49 @@
+"""A hold that runs out because a switchover has closed the store does not use up a delivery."""
+
+import pytest
+
+from kvstore.backup.errors import CheckFailed
+from tests.sim.stages.script import N1
+from tests.sim.stages.two_sites import TwoSites
+
+
+def take(site, name, ttl_s):
+    return site.ask(N1, "POST", f"/v1/queues/{name}/take?ttl={ttl_s}&max_deliveries=1")
+
+
+def check_holds(end):
+    sites, ttls_s = TwoSites(), {"during": 3, "after": 12}
+    for name, ttl_s in ttls_s.items():
+        sites.source.json("POST", f"/v1/queues/{name}/items")
+        assert take(sites.source, name, ttl_s).status == 200
+    sites.on_request = lambda site, node, step: step == "close" and sites.mirror.kill()
+    with pytest.raises(CheckFailed):
+        sites.switchover().run(4.0)
+    sites.on_request = lambda site, node, step: None
+    site = end(sites)
+    site.run(13.0)
+    for name in ttls_s:
+        assert site.ask(N1, "GET", f"/v1/queues/{name}/peek").status == 200, "a good job is given up"
+        assert b'"deliveries":2' in take(site, name, 1).body
+    sites.replay_steps()
+    site.run(2.0)
+    for name in ttls_s:
+        assert take(site, name, 1).status == 204, "a later hold is excused too"
+        assert site.json("GET", f"/v1/queues/{name}")["dead"] == 1
+
+
+def test_after_a_cancelled_switchover():
+    def cancel(sites):
+        sites.switchover().cancel()
+        return sites.source
+
+    check_holds(cancel)
+
+
+def test_after_a_completed_switchover():
+    def complete(sites):
+        sites.mirror.restart()
+        sites.switchover().run(30.0)
+        return sites.standby
+
+    check_holds(complete)
