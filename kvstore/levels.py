@@ -72,3 +72,5 @@ EXCUSED_DELIVERIES: Final = 5
 QUEUE_TURNS: Final = 5
 """One request can put, acknowledge or take several items of a queue, and held items can be listed and
 cancelled."""
+SUCCESSOR: Final = 5
+"""A cluster records that a switchover has replaced it, and then stops serving (`node/meta/old_site.py`)."""

@@ -12,8 +12,11 @@ import msgspec
 from kvstore.backup.errors import CheckFailed
 from kvstore.base.encoding.cluster_status import Trouble
 from kvstore.core.backup.switchover import SourceState, SourceStep, TargetState, TargetStep
+from kvstore.errors import InvalidArgument, KvError, Unsupported
 
 LOOK_S: Final = 0.1
+TELL_S: Final = 5.0
+"""How long the nodes of the source get to confirm that they refuse reads."""
 SOURCE: Final = "/v1/switchover/source"
 TARGET: Final = "/v1/switchover/target"
 _CHECK_MIRROR: Final = "check that `kvctl mirror` runs"
@@ -78,6 +81,7 @@ class Switchover:
             )
         self._say(f"promoting {target.name}")
         promote(self._target)
+        self._retire(source, target)
         return source, target
 
     def cancel(self) -> bool:
@@ -131,7 +135,8 @@ class Switchover:
         troubles = msgspec.convert(self._target("GET", "/v1/cluster", None)["troubles"], list[Trouble])
         disks = [each for each in troubles if each.name == "disk_space"]
         for disk in disks:
-            if "other nodes take the writes" not in disk.detail:
+            # Nodes of release 0.5 say it only in words.
+            if disk.stops_writes or (disk.stops_writes is None and "other nodes take" not in disk.detail):
                 raise CheckFailed(
                     f"the standby, {target.name}, has no room for writes: {disk.node}: {disk.detail}",
                     "enlarge its disks or remove other files, and repeat the command",
@@ -194,6 +199,24 @@ class Switchover:
             if target.cancelled >= step.number:
                 self._reopen(source)
                 raise CheckFailed("this switchover was cancelled meanwhile")
+
+    def _retire(self, source: SourceState, target: TargetState) -> None:
+        """Has the source send its clients away. The switchover has succeeded even if this fails."""
+        step = SourceStep(source.id, target.id, source.number, "retire", target.name)
+        risk = f"{source.name} may still report that it is ready, and answer reads with old data"
+        until = self._clock.monotonic() + TELL_S
+        try:
+            while (untold := self._ask_source(step).untold) and self._clock.monotonic() < until:
+                self._clock.sleep(LOOK_S)
+        except (InvalidArgument, Unsupported):
+            self._warn(f"{risk}, because it is below feature level 5: stop it")
+        except KvError as error:
+            self._warn(f"{risk}: {error}. Stop it, or repeat this command")
+        else:
+            if untold:
+                self._warn(
+                    f"{risk}: no confirmation from {', '.join(untold)}. Stop it, or repeat this command"
+                )
 
     def _reopen(self, source: SourceState) -> SourceState:
         step = SourceStep(source.id, source.target_id, source.number, "reopen", source.target)

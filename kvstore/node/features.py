@@ -42,6 +42,8 @@ CHANGE_READERS_KEY: Final = b"followers"
 """The meta shard key that names the change readers (`backup/change_readers.py`)."""
 QUOTAS_KEY: Final = b"quotas"
 """The meta shard key of all quotas (`quotas/record.py`)."""
+SUCCESSOR_KEY: Final = b"successor"
+"""The meta shard key that names the cluster which has replaced this one (`meta/old_site.py`)."""
 
 
 class Level(NamedTuple):
@@ -216,6 +218,7 @@ LEVELS: Final = (
         messages=(scrub_messages.TabletNotice,),
         ops=commands.parts_of_level(5),
         queries=queries.names_of_level(5),
+        meta_keys=(SUCCESSOR_KEY,),
     ),
 )
 SUPPORTED: Final = len(LEVELS) - 1

@@ -16,6 +16,7 @@ from kvstore.node.boot.agreement import Boot
 from kvstore.node.cores.extra_nodes import ExtraNodes
 from kvstore.node.cores.siblings import Siblings
 from kvstore.node.disk.maintenance import Maintenance
+from kvstore.node.meta import old_site
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.balancer import Balancer
 from kvstore.node.meta.cluster_map import ClusterMap
@@ -132,7 +133,7 @@ class Health:
         return [] if self._opening.is_done else self._boot.waiting_for() or ["opening tablets"]
 
     def is_ready_itself(self) -> bool:
-        return all(each.is_ok for each in self._own_readiness())
+        return all(each.is_ok or each.name == old_site.SWITCHED_AWAY for each in self._own_readiness())
 
     def own_problem(self) -> str:
         """Say why this node itself is not ready, or return "". A node without replicas reports
@@ -175,7 +176,7 @@ class Health:
             *([_warning(PUT_ASIDE, aside)] if (aside := self._aside.describe()) else []),
             *([_warning("cores", self._extra_nodes.problem)] if self._extra_nodes.problem else []),
             *([_warning("links", f"no working link with {', '.join(broken)}")] if broken else []),
-            *([_warning("switchover", read_only_error(to).detail)] if (to := self.switches_to()) else []),
+            *self._switchover(),
             running,
             log,
         ]
@@ -304,6 +305,11 @@ class Health:
             return Check("restored", False, "shards are being recovered: `kvctl cluster recover` ends it")
         return Check("restored", not closed, "a backup is being restored" if closed else "")
 
+    def _switchover(self) -> list[Check]:
+        if successor := self._cluster_map.successor.name:
+            return [Check(old_site.SWITCHED_AWAY, False, old_site.refusal(successor).detail)]
+        return [_warning("switchover", read_only_error(to).detail)] if (to := self.switches_to()) else []
+
     def switches_to(self) -> str:
         """If a switchover has closed a replica of this node to writes, return the cluster that takes over,
         and otherwise "". The node stays ready, because the mirror must still reach it through a load
@@ -331,10 +337,15 @@ class Health:
         if not self._router.is_read_only:
             return Check("disk_space", True)
         wanted = self._config.storage.free_bytes_min
-        refuses = any(map(self._router.refuses_growth, self._host.replicas.values()))
-        outcome = "only deletes are accepted" if refuses else "other nodes take the writes"
+        outcome = "only deletes are accepted" if self.disk_stops_writes() else "other nodes take the writes"
         detail = f"nearly full: {outcome} ({free >> 20} MiB free, expected {wanted >> 20})"
         return _warning("disk_space", detail)
+
+    def disk_stops_writes(self) -> bool:
+        """Whether a replica here is stuck for lack of space, or its shard takes only deletes."""
+        return any(
+            each.is_stuck or self._router.refuses_growth(each) for each in self._host.replicas.values()
+        )
 
     def _log_disk(self) -> Check:
         """Fails while a log write hangs, because reads at this node would wait for it. Exception: if the disk

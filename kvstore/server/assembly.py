@@ -24,6 +24,8 @@ def install(node: Node, config: Config) -> tuple[Api, list[ClientProtocol]]:
     view = NodeView(node)
     backend = Backend(config, node.runtime, node.router, view, node.access, node.watches)
     node.siblings.own_metrics = backend.own_exposition
+    backend.old_site.learn(node.cluster_map.successor.name)
+    node.cluster_map.on_change.append(lambda: backend.old_site.learn(node.cluster_map.successor.name))
     api, protocols = build_api(backend, ClusterControl(node, view))
     for protocol in protocols:
         protocol.attach(node)

@@ -15,6 +15,7 @@ from kvstore.base.runtime.turns import Turns
 from kvstore.errors import KvError, Unavailable, WrongRoute
 from kvstore.node.leases.keepalive import ATTACHMENTS_MAX, Leases
 from kvstore.node.meta.access import Access
+from kvstore.node.meta.old_site import OldSite
 from kvstore.node.replication.calls import Answer, in_doubt
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.telemetry.audit import Act
@@ -59,6 +60,8 @@ class Backend:
         self.activity = view.activity
         self.access = access
         self.watches = watches
+        self.old_site = OldSite()
+        self.old_site.on_replaced.append(self._end_waits)
         self.metrics = NodeMetrics(__version__, view.me)
         self.guard = Guard(config.limits, access, view.feature_level)
         self.before_restore: list[Callable[[bytes, bytes], None]] = []
@@ -71,6 +74,11 @@ class Backend:
         """The prefix of the request ids that this process makes up for requests that have none."""
         self._secret = runtime.rng.getrandbits(256).to_bytes(32, "big")
         self._fresh_count = 0
+
+    def _end_waits(self) -> None:
+        self.router.fail_clients_waits(self.old_site.refusal)
+        for watcher in list(self.watches.watchers):
+            watcher.fail(self.old_site.refusal())
 
     async def exposition(self) -> bytes:
         """Return the metrics of all nodes that share this node's ports."""

@@ -193,6 +193,7 @@ GROWN: list[peer.PeerMessage] = [
         wrong_tablets=(SHARD,),
         disputed_tablets=(SHARD,),
         room_bytes=-5,
+        disk_stops_writes=True,
         vitals=Vitals(900, 200, 350, (N1,), (N2,)),
         penalties=(Penalty("bad_link", (N1, N2), 60.0, 1.5),),
         standby=("paris", 1_800_000_000_000),

@@ -57,12 +57,14 @@ class ShardRow(msgspec.Struct, frozen=True):
     """The replicas that are being added, each with the replica that it replaces."""
 
 
-class Trouble(msgspec.Struct, frozen=True):
+class Trouble(msgspec.Struct, frozen=True, omit_defaults=True):
     """A check of `/readyz` that fails or warns on a node."""
 
     node: NodeId
     name: str
     detail: str
+    stops_writes: bool | None = None
+    """Only for `disk_space`, from release 0.6 on: False if other nodes take the writes."""
 
 
 class NodeRow(msgspec.Struct, frozen=True):

@@ -40,7 +40,8 @@ def switchover(
     **standby: str | None,
 ) -> None:
     """Switch to the standby without losing a write: close this cluster to writes for good, wait until the
-    running `kvctl mirror` has delivered all of them, and promote the standby. Then move the clients.
+    running `kvctl mirror` has delivered all of them, and promote the standby. This cluster then fails its
+    readiness and refuses reads that are not stale, so that load balancers and clients move on.
 
     The two clusters are never both writable. If the command fails or is interrupted, this cluster may stay
     closed: repeat the command, or add --cancel, which works until the promotion.

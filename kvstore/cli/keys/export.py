@@ -140,6 +140,7 @@ def _export_lines(settings: Settings, prefix: str) -> None:
         settings.client(is_long=True) as client,
         Progress("exported", is_quiet=settings.is_quiet) as progress,
     ):
+        client._driver.core.reads_old_site = True
 
         @lru_cache(LEASES_KNOWN_MAX)
         def lease_ttl_ms(lease: str) -> int:

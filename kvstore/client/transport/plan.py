@@ -192,6 +192,8 @@ class ClientCore:
         two."""
         self.is_patient = is_patient
         """False: give up as soon as every endpoint has refused the connection twice."""
+        self.reads_old_site = False
+        """Whether to read from a cluster even if a switchover has replaced it."""
         self.reads_alone_until = float("-inf")
         """Reads are not coalesced until this time, because some node omits TTLs in batches (`batch`)."""
         self.single_until: dict[str, float] = {}
@@ -403,6 +405,8 @@ class _Execution(Generic[T]):
             headers["KV-Timeout"] = codec.milliseconds(self.wait_left_s() + WAIT_ANSWER_S)
             if self.call.waiting is not None:
                 target, body = self.call.waiting(self.wait_left_s())
+        if self.core.reads_old_site:
+            headers["KV-Stale"] = "1"
         if is_direct and self.routes.epoch is not None and self.wrong_route_count < WRONG_ROUTES_MAX:
             headers["KV-Epoch"] = self.routes.epoch
         if self.ticket is not None:

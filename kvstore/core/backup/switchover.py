@@ -27,8 +27,9 @@ class _Step(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SourceStep(_Step, frozen=True):
-    step: Literal["close", "reopen"]
-    """Send `reopen` only after the standby has cancelled the switchover with this `number`."""
+    step: Literal["close", "reopen", "retire"]
+    """Send `reopen` only after the standby has cancelled the switchover with this `number`, and `retire`
+    only after it is promoted."""
     target: Annotated[str, Meta(pattern=r"\A[ -~]{1,255}\Z")]
     """The standby's name, for messages."""
 
@@ -56,6 +57,8 @@ class SourceState(msgspec.Struct, frozen=True):
     """The time until all held locks, semaphores and elections have expired. It is set only with `locks=1`."""
     ports: list[str] = []
     """Those of `etcd` and `resp` that some node has. The answer to `close` leaves it empty."""
+    untold: list[str] = []
+    """In the answer to `retire`: the nodes that have not confirmed yet that they refuse reads."""
 
 
 class TargetState(msgspec.Struct, frozen=True):

@@ -274,6 +274,8 @@ class StatusReply(msgspec.Struct, frozen=True, array_like=True, tag=20):
     """The shards whose undamaged replica differs from another, while no majority agrees."""
     room_bytes: int | None = None
     """With `damaged_tablets`: the disk space that a further rebuild may take. It may be negative."""
+    disk_stops_writes: bool | None = None
+    """Whether a replica of the sender is stuck for lack of space, or its shard takes only deletes."""
 
 
 class TransferRequest(msgspec.Struct, frozen=True, array_like=True, tag=21):

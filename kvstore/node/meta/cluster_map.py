@@ -10,6 +10,7 @@
 | `access` | users, roles and tokens: an `access.Directory` as JSON |
 | `followers` | the names of the change readers, separated by spaces |
 | `quotas` | a `Quota` for each name, as JSON |
+| `successor` | a `Successor` as JSON |
 
 A node without a record may still be a member: founders write theirs after the first boot. The record of a
 removed node is kept forever. A desired placement is only a goal; the shard's committed Raft configuration
@@ -43,6 +44,7 @@ from kvstore.node.features import (
     QUOTAS_KEY,
     SETTINGS_KEY,
     SPLITS_KEY,
+    SUCCESSOR_KEY,
 )
 from kvstore.types import NodeId, ShardId, machine_of
 
@@ -113,11 +115,20 @@ class ClusterSettings(msgspec.Struct, frozen=True):
     virtual_nodes: int
 
 
-_Record = NodeRecord | DesiredPlacement | ClusterSettings | Splits
+class Successor(msgspec.Struct, frozen=True):
+    """How the newest finished switchover has ended."""
+
+    number: int = 0
+    name: str = ""
+    """The cluster that it has promoted. Empty if this cluster was reopened."""
+
+
+_Record = NodeRecord | DesiredPlacement | ClusterSettings | Splits | Successor
 decode_node = msgspec.json.Decoder(NodeRecord).decode
 decode_placement = msgspec.json.Decoder(DesiredPlacement).decode
 decode_settings = msgspec.json.Decoder(ClusterSettings).decode
 decode_splits = msgspec.json.Decoder(Splits).decode
+decode_successor = msgspec.json.Decoder(Successor).decode
 
 
 def encode(record: _Record) -> bytes:
@@ -185,6 +196,7 @@ class ClusterMap:
         """The undecoded `followers` record."""
         self.quotas = b""
         """The undecoded `quotas` record."""
+        self.successor = Successor()
         self.revision = 0
         """The revision of the meta shard up to which this copy is complete."""
         self.on_change: list[Callable[[], None]] = []
@@ -287,6 +299,7 @@ class ClusterMap:
             self.access,
             self.change_readers,
             self.quotas,
+            self.successor,
         )
 
     def _take(self, key: bytes, value: bytes | None) -> None:
@@ -312,6 +325,8 @@ class ClusterMap:
             self.change_readers = value
         elif key == QUOTAS_KEY:
             self.quotas = value
+        elif key == SUCCESSOR_KEY:
+            self.successor = decode_successor(value)
 
     def rows(self) -> list[tuple[bytes, bytes]]:
         """Return the records from which `take` can rebuild this copy."""
@@ -321,6 +336,7 @@ class ClusterMap:
             *access,
             *([(QUOTAS_KEY, self.quotas)] if self.quotas else []),
             *splits,
+            *([(SUCCESSOR_KEY, encode(self.successor))] if self.successor.number else []),
             *([(CHANGE_READERS_KEY, self.change_readers)] if self.change_readers else []),
             *((node_key(node), encode(record)) for node, record in sorted(self.nodes.items())),
             *(

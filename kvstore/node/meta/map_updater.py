@@ -18,8 +18,8 @@ from kvstore.core.placement.splits import Splits
 from kvstore.errors import Compacted, KvError
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
-from kvstore.node.features import QUOTAS_KEY, SPLITS_KEY
-from kvstore.node.meta.cluster_map import ClusterMap, encode, placement_key
+from kvstore.node.features import QUOTAS_KEY, SPLITS_KEY, SUCCESSOR_KEY
+from kvstore.node.meta.cluster_map import ClusterMap, Successor, encode, placement_key
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.scans import scan_all
@@ -116,9 +116,9 @@ class MapUpdater:
         self._is_complete = True
         # A desired placement that the scan did not find was deleted while this node was out of contact.
         found: dict[bytes, bytes | None] = dict.fromkeys(map(placement_key, self._map.desired_placements))
-        # Reset the quotas and the splits unless the scan finds them, because a recovery may have lost these
-        # records.
+        # Reset these records unless the scan finds them, because a recovery may have lost them.
         found[QUOTAS_KEY] = b""
+        found[SUCCESSOR_KEY] = encode(Successor())
         found[SPLITS_KEY] = encode(Splits(is_auto=self._map.splits.is_auto))
         found.update((row.key, row.value) for row in starmap(Row, rows))
         self._take(list(found.items()), revision)

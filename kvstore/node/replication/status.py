@@ -75,6 +75,7 @@ class Status:
         room_bytes: Callable[[], int | None],
         on_leader: Callable[[ShardId, NodeId], None],
         on_min_level: Callable[[int, Callable[[], None]], None],
+        disk_stops_writes: Callable[[], bool] = bool,
     ) -> None:
         self._host = host
         self._is_hosting = is_hosting
@@ -88,6 +89,7 @@ class Status:
         self._vitals = vitals
         self._penalties = penalties
         self._room_bytes = room_bytes
+        self._disk_stops_writes = disk_stops_writes
         self._on_leader = on_leader
         self._on_min_level = on_min_level
         self._questions = Questions[StatusReply]()
@@ -130,6 +132,7 @@ class Status:
                 shard for shard, each in self._host.replicas.items() if each.is_disputed and not each.damage
             ),
             room_bytes=self._room_bytes() if damaged else None,
+            disk_stops_writes=self._disk_stops_writes(),
         )
 
     def ask_all(

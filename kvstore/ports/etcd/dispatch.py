@@ -38,6 +38,10 @@ OPEN_ENDED_MAX: Final = 32_768
 """A node allows this many open streams and waiting calls, such as Lock."""
 EVENT_BYTES_PER_TURN: Final = 16 << 20
 """After sending this many bytes of events, watches pause until the next turn of the event loop."""
+_NEED_CURRENT_DATA: Final = frozenset(
+    {"Watch", "Observe", "Lock", "Campaign", "Leader", "LeaseKeepAlive", "LeaseTimeToLive", "LeaseLeases"}
+)
+"""A cluster that a switchover has replaced refuses these, and ranges that are not serializable."""
 
 
 class EtcdPort:
@@ -56,6 +60,7 @@ class EtcdPort:
         """Large requests wait here before they are decoded, which copies them. `held` bounds their memory."""
         self._event_bytes = 0
         self._is_stopping = False
+        backend.old_site.on_replaced.append(self._send_clients_away)
         self._durations = backend.metrics.histogram(
             "kv_etcd_call_duration_seconds",
             "Seconds from the start of a call of the etcd port to its end, by gRPC status code.",
@@ -98,6 +103,8 @@ class EtcdPort:
         if problem := health.level_problem(self._backend):
             # Clients retry this status, and a new cluster raises its level a moment after it begins to serve.
             raise Status(UNAVAILABLE, f"kvstore: {problem}")
+        if self._backend.old_site.successor and call.method.name in _NEED_CURRENT_DATA:
+            raise self._backend.old_site.refusal()
         if call.method.is_open_ended:
             if self._is_stopping:
                 raise _stopped()
@@ -150,6 +157,11 @@ class EtcdPort:
         self._is_stopping = True
         for call in tuple(self._open_ended):
             call.fail(_stopped())
+
+    def _send_clients_away(self) -> None:
+        for call in tuple(self._open_ended):
+            if call.method.name in _NEED_CURRENT_DATA:
+                call.fail(self._backend.old_site.refusal())
 
     async def _authenticate(self, call: EtcdCall, handler: Handler, request: Message | None) -> None:
         call.caller = await self._backend.access.authenticate(call.credentials)

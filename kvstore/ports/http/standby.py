@@ -81,8 +81,8 @@ async def switchover_source(exchange: Exchange) -> None:
     audit="cluster switchover",
 )
 async def step_source(exchange: Exchange) -> None:
-    """Close this cluster to writes for a switchover, or reopen it after the standby has cancelled the
-    switchover."""
+    """Close this cluster to writes for a switchover, reopen it after a cancellation, or retire it after the
+    promotion."""
     step = exchange.body(SourceStep, "a SourceStep")
     exchange.act.note(step=step.step, target=step.target)
     exchange.reply(await exchange.service.switchovers.step_source(exchange, step))

@@ -6,11 +6,23 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.core.backup.changes import are_all_shards
 from kvstore.core.backup.mirror import position_of
 from kvstore.core.backup.switchover import Ends, SourceState, SourceStep, TargetState, TargetStep, is_last_cut
 from kvstore.errors import InvalidArgument, StandbyRefused
-from kvstore.node.meta.cluster_map import DEAD, IN_BACKUPS, REMOVED
+from kvstore.node.features import SUCCESSOR_KEY
+from kvstore.node.meta.cluster_map import (
+    DEAD,
+    IN_BACKUPS,
+    REMOVED,
+    Successor,
+    decode_successor,
+    encode,
+    is_expected,
+)
+from kvstore.node.meta.old_site import SWITCHED_AWAY
+from kvstore.node.meta.records import MetaRecords
 from kvstore.node.replication.routing.parts import ask_shards, read_shards
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
@@ -69,11 +81,21 @@ class Switchovers:
         return max((await ask_shards(self._router, self._router.shards(), left_in)).values())
 
     async def step_source(self, context: Context, step: SourceStep) -> SourceState:
-        """Close the source to writes, or reopen it. Raises: StandbyRefused."""
+        """Close the source to writes, reopen it, or retire it. Raises: StandbyRefused."""
         own_id, name = self._checked(context, step.source_id)
         if step.step == "close":
             ends = await self._close(step, context.deadline)
             return SourceState(own_id, name, step.number, step.target_id, step.target, ends)
+        state = await self.source(context)
+        is_current = (state.number, state.target_id) == (step.number, step.target_id)
+        if step.step == "retire":
+            self._backend.guard.check_level(levels.SUCCESSOR, "retiring a site")
+            if not is_current:
+                raise _superseded()
+            await self._record(Successor(step.number, state.target), context.deadline)
+            return replace(state, untold=await self._untold())
+        if is_current and self._router.level >= levels.SUCCESSOR:
+            await self._record(Successor(step.number), context.deadline)
         op = LiftBarrier(step.number, step.target_id)
         await ask_shards(
             self._router,
@@ -82,6 +104,24 @@ class Switchovers:
         )
         await self._router.run(META_SHARD, op, context.deadline)
         return await self.source(context)
+
+    async def _record(self, wanted: Successor, deadline: float) -> None:
+        """A reopening overrules the retirement with its number, in whichever order they arrive."""
+
+        def newer(stored: bytes | None) -> bytes | None:
+            own = decode_successor(stored or b"{}")
+            return encode(wanted) if (own.number, not own.name) < (wanted.number, not wanted.name) else None
+
+        await MetaRecords(self._router, self._backend.runtime).replace(SUCCESSOR_KEY, newer, deadline)
+
+    async def _untold(self) -> list[str]:
+        view = self._backend.view
+        told = {each.node for each in (await view.cluster()).troubles if each.name == SWITCHED_AWAY}
+        return [
+            node
+            for node, record in sorted(view.node_records().items())
+            if node not in told and record.state not in (DEAD, REMOVED) and not is_expected(record)
+        ]
 
     async def _close(self, step: SourceStep, deadline: float) -> Ends:
         # This read also makes the step fail early if a shard is down, before any shard has been closed.
@@ -175,4 +215,8 @@ class Switchovers:
 
 def _require_set(*results: BarrierResult) -> None:
     if not all(each.is_set for each in results):
-        raise StandbyRefused("this switchover was cancelled, or another has begun", reason="superseded")
+        raise _superseded()
+
+
+def _superseded() -> StandbyRefused:
+    return StandbyRefused("this switchover was cancelled, or another has begun", reason="superseded")

@@ -112,6 +112,8 @@ class Lines:
         router, now = self._backend.router, self._backend.runtime.now
         known_revision, wait_s = INT64_MAX, 0.0
         while line:
+            if self._backend.old_site.successor:
+                raise self._backend.old_site.refusal()
             read: Promise[ReadAnswer[Item | None]] = Promise()
             query, until = Wait(key, known_revision), now() + wait_s
             router.wait_then(router.shard_of(key), query, until, until + ANSWER_S, read.settle, key)

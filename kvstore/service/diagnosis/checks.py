@@ -229,6 +229,8 @@ def _serving(_before: ClusterSample, now: ClusterSample) -> Finding:
             step = "repeat `kvctl cluster recover` with --yes"
         found = f"the store is closed to requests: {closed[0].detail}"
         return Finding("serving", FAILED, found, f"unless that command is still running, {step}")
+    if replaced := [each for each in now.cluster.troubles if each.name == "switched_away"]:
+        return Finding("serving", FAILED, replaced[0].detail, "use that cluster, and remove this one")
     if barriers := [each for each in now.cluster.troubles if each.name == "switchover"]:
         step = "use that cluster; if `kvctl cluster switchover` was interrupted, repeat it or add --cancel"
         return Finding("serving", FAILED, barriers[0].detail, step)
@@ -580,6 +582,7 @@ def _others(_before: ClusterSample, now: ClusterSample) -> Finding:
         "leaders_known",
         "restored",
         "switchover",
+        "switched_away",
         "state_hash",
         "damaged_tablets",
         "no_room",

@@ -301,6 +301,9 @@ class _Run:
 
     def read(self, part: Part, count: int) -> None:
         """Read the first `count` keys of the part."""
+        if self.backend.old_site.successor:
+            self.fail(part, self.backend.old_site.refusal())
+            return
         keys = [self.members[position] for position in part.positions[:count]]
         done = partial(self.on_read, part, keys)
         self.backend.router.read_then(part.shard, queries.Gets(keys), "linearizable", self.deadline, done)

@@ -72,6 +72,8 @@ class Watching:
         self._backend.guard.authenticate_again(context)
         hidden = self._authorize(context.caller, plan.interest)
         self._watches.check_room()
+        if self._backend.old_site.successor:
+            raise self._backend.old_site.refusal()
         watcher = self._watches.open(plan.interest, encoding, starts, newest, open_stream(), hidden)
         watcher.credentials = context.credentials
         return watcher

@@ -325,7 +325,7 @@ class NodeView:
     def switches_to(self) -> str:
         """If a switchover has closed this node's replicas to writes, return the name of the standby that
         takes over. Otherwise return an empty string."""
-        return self._node.health.switches_to()
+        return self._map.successor.name or self._node.health.switches_to()
 
     def _standby(self, found: tuple[str, int] | None) -> StandbyRow | None:
         if found is None:
@@ -404,8 +404,12 @@ def replica_count(node: NodeId, led: Collection[LedShard]) -> int:
 
 
 def _troubles_of(node: NodeId, statuses: dict[NodeId, StatusReply]) -> list[Trouble]:
-    status = statuses.get(node)
-    return [] if status is None else [Trouble(node, name, detail) for name, detail in status.troubles]
+    if (status := statuses.get(node)) is None:
+        return []
+    return [
+        Trouble(node, name, detail, status.disk_stops_writes if name == "disk_space" else None)
+        for name, detail in status.troubles
+    ]
 
 
 def _is_quarantined(

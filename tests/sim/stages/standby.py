@@ -87,8 +87,8 @@ class Standby(RedisScript):
         body = b"" if content is None else msgspec.json.encode(content)
         return content_of(self.ask(N1, method, target, body, {"Content-Type": "application/json"}))
 
-    def listed(self) -> dict[str, str]:
-        page = self.json("GET", "/v1/kv?limit=1000")
+    def listed(self, consistency: str = "linearizable") -> dict[str, str]:
+        page = self.json("GET", f"/v1/kv?limit=1000&consistency={consistency}")
         assert page["next"] is None, "the test has too many keys"
         return {item["key"]: item["value"] for item in page["items"]}
 

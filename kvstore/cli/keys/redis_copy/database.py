@@ -88,6 +88,8 @@ class Database:
                     f"{self.server} is not the Redis port of a kvstore node", exit_codes.USAGE, next_step
                 )
             self.write_bytes_max = int(self.ask(b"CONFIG", b"GET", b"proto-max-bulk-len")[1])
+            # With this name, an export can read a cluster that a switchover has replaced.
+            self.ask(b"CLIENT", b"SETNAME", b"stale-reads")
         else:
             if fields_of(self.ask(b"HELLO", b"2")).get(b"mode") in (b"cluster", b"sentinel"):
                 raise Failure(

@@ -267,6 +267,9 @@ class Keys:
         consistency = "linearizable"
         if is_serializable:
             consistency, done = "stale", partial(self._on_stale, root, deadline, done)
+        elif self._backend.old_site.successor:
+            done(None, self._backend.old_site.refusal())
+            return
         self._space.read_then(EtcdRead(tree.packed(root)), deadline, consistency, partial(_on_read, done))
 
     def _on_stale(

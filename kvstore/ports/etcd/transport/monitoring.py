@@ -65,6 +65,8 @@ async def _readiness(service: Etcd, name: str, deadline: float) -> str:
         return "alarm activated: CORRUPT" if is_corrupt else ""
     if problem := level_problem(backend):
         return problem
+    if name == "linearizable_read" and backend.old_site.successor:
+        return "a switchover has replaced this cluster"
     consistency = "stale" if name == "serializable_read" else "linearizable"
     try:
         await service.space.read(EtcdState(), deadline, consistency)

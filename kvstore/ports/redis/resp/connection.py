@@ -24,6 +24,7 @@ from kvstore.ports.redis.engine.database import too_early
 from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encode, encode_in_pieces
 from kvstore.ports.redis.engine.requests import Parser, ProtocolError, short_command
 from kvstore.ports.redis.engine.table import COMMANDS, Command, lookup, unknown_command
+from kvstore.ports.redis.resp import old_site
 from kvstore.ports.redis.resp.audit import audited, begin_act
 from kvstore.ports.redis.resp.handlers import HANDLERS, Answered
 from kvstore.ports.redis.resp.held_output import HeldOutput
@@ -576,6 +577,8 @@ class Connection:
             if isinstance(caller, CommandError):
                 raise caller
             self._check_grant(caller, command, words)
+        if self.port.backend.old_site.successor:
+            old_site.check(self, command)
         if self.subscriber.count and self.protocol == 2 and command.name not in _ALLOWED_WHILE_SUBSCRIBED:
             raise CommandError(
                 f"ERR Can't execute '{command.name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / "

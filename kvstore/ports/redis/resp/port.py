@@ -13,6 +13,7 @@ from kvstore.ports.redis.engine.table import COMMANDS
 from kvstore.ports.redis.resp import client_commands, info, pubsub, sentinel, server, transactions, waits  # noqa: F401 - handlers
 from kvstore.ports.redis.resp.connection import Connection, Socket
 from kvstore.ports.redis.resp.intake import Intake
+from kvstore.ports.redis.resp.old_site import dismiss_clients
 from kvstore.ports.redis.resp.shared_pipelines import shareable_commands
 from kvstore.ports.redis.resp.slow_log import SlowLog
 from kvstore.ports.redis.service.checks import Checks
@@ -74,6 +75,7 @@ class RedisPort:
         self._blocked = metrics.gauge("kv_redis_blocked_clients", "Redis connections in a blocking command.")
         metrics.on_scrape(self._fill_metrics)
         backend.access.on_change.append(self._authorize_again)
+        backend.old_site.on_replaced.append(partial(dismiss_clients, self))
 
     def connect(self, socket: Socket, peer: tuple[str, int], certificate_name: str = "") -> Connection:
         """Registers a new client, whose address is `peer`. Call its `on_lost` when the socket closes."""

@@ -1,0 +1,39 @@
+"""What a node does once a switchover has promoted its cluster's standby.
+
+The write barrier already refuses writes. But the data now changes elsewhere, so no read here is linearizable,
+and no wait would ever end. The ports refuse those. Reads by the node itself and by administrators go on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from kvstore.errors import NotReady
+
+SWITCHED_AWAY: Final = "switched_away"
+"""The name of the failing check of readiness."""
+
+
+class SwitchedAway(NotReady):
+    """Callers see `not-ready`, after which clients of every release try their other addresses."""
+
+
+def refusal(successor: str) -> SwitchedAway:
+    detail = f"a switchover has replaced this cluster by {successor}, so its data is old"
+    return SwitchedAway(detail, reason="switched-away")
+
+
+class OldSite:
+    def __init__(self) -> None:
+        self.successor = ""
+        """The name of the cluster that has replaced this one, if any."""
+        self.on_replaced: list[Callable[[], None]] = []
+
+    def learn(self, successor: str) -> None:
+        is_news, self.successor = successor and not self.successor, successor
+        for callback in self.on_replaced if is_news else ():
+            callback()
+
+    def refusal(self) -> SwitchedAway:
+        return refusal(self.successor)

@@ -1,0 +1,39 @@
+"""Sends Redis' clients away from a cluster that a switchover has replaced. They look for another server after
+a closed connection, but not after an error."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from kvstore.ports.redis.engine.database import READ_ONLY
+from kvstore.ports.redis.engine.replies import CommandError
+from kvstore.ports.redis.engine.table import Command
+
+if TYPE_CHECKING:
+    from kvstore.ports.redis.resp.connection import Connection
+    from kvstore.ports.redis.resp.port import RedisPort
+
+STALE_READS: Final = b"stale-reads"
+"""A connection with this name may still read."""
+
+
+def dismiss_clients(port: RedisPort) -> None:
+    for each in list(port.connections.values()):
+        if each.labels["name"] != STALE_READS or each.subscriber.count or each.pipeline.is_blocked:
+            each.dismiss()
+
+
+def check(connection: Connection, command: Command) -> None:
+    """Raises CommandError and ends the connection, unless the command only concerns it or the node."""
+    detail, flags = connection.port.backend.old_site.refusal().detail, command.flags
+    reads = command.handler is not None or command.name == "watch"
+    if "write" in flags:
+        error = READ_ONLY
+    elif command.name.startswith("sentinel|"):
+        error = f"LOADING {detail}"  # After other errors, redis-py does not ask the next Sentinel.
+    elif "pubsub" in flags or "blocking" in flags or (reads and connection.labels["name"] != STALE_READS):
+        error = f"MASTERDOWN {detail}"
+    else:
+        return
+    connection.is_ending = True
+    raise CommandError(error)
