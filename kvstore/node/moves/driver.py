@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from kvstore.core.raft import NotLeader, ProposalDropped
 from kvstore.core.raft.membership import Change
+from kvstore.core.raft.quorum import majority
 from kvstore.core.wire import peer
 from kvstore.errors import KvError, NoLeader, Overloaded
 from kvstore.node.moves.steps import incarnations, next_change
@@ -26,7 +27,7 @@ log = logging.getLogger(__name__)
 CHECK_S: Final = 0.5
 """How often a leader checks for the next step and repeats `CreateReplica` messages, which may be lost."""
 HEARD_S: Final = 0.5
-"""The longest silence of a learner that still counts as keeping pace. A healthy learner answers several times
+"""The longest silence of a member that still counts as answering. A healthy member answers several times
 in this period."""
 NOTICED_S: Final = 5.0
 """How long a replica counts as damaged after its node has reported it so. The report repeats every second."""
@@ -106,7 +107,7 @@ class Moves:
         if replica.me in change.removed:
             self._hand_over(replica, change, desired or ())
             return False
-        if self.against_change(replica, change, desired or ()):
+        if self.against_change(replica, change, desired or ()) or not self._keeps_majority(replica, change):
             return False
         try:
             self.propose(replica, change)
@@ -114,6 +115,15 @@ class Moves:
             log.info("shard=%d cannot change its members yet: %s", replica.shard, error)
             return False
         return bool(change.learners)
+
+    def _keeps_majority(self, replica: Replica, change: Change) -> bool:
+        """Whether a majority of the next voters answers. A link that has just broken still counts as
+        connected, and voters that cannot elect a leader cannot undo the change either."""
+        voters = {*replica.core.configuration.voters, *change.voters} - {*change.removed}
+        return sum(self._is_heard(replica, each) for each in voters) >= majority(len(voters))
+
+    def _is_heard(self, replica: Replica, member: ReplicaId) -> bool:
+        return replica.core.progress[member].silent_ticks * self._host.settings.tick_s < HEARD_S
 
     def _track(self, replica: Replica, learner: ReplicaId) -> None:
         core, now = replica.core, self._host.runtime.now()
@@ -123,7 +133,7 @@ class Moves:
             self._host.send_control(node_of(learner), peer.CreateReplica(replica.shard, learner))
         before = self._learners.get((replica.shard, learner))
         is_known = before is not None and before.term == core.term
-        is_heard = progress.silent_ticks * self._host.settings.tick_s < HEARD_S
+        is_heard = self._is_heard(replica, learner)
         answered_at = now
         if before is not None and is_known and not is_heard and self.is_connected(node_of(learner)):
             answered_at = before.answered_at

@@ -361,6 +361,11 @@ def check_lost(replica: ReplicaId, led: LedShard, status: StatusReply | None) ->
     if status.hosted is None:
         raise Unavailable(f"node {node} is not ready yet", retry_after=1)
     if (led.shard, replica) in status.hosted and led.shard not in status.damaged_tablets:
+        if led.shard in status.disputed_tablets:
+            raise InvalidArgument(
+                f"the replicas of shard {led.shard} differ, and {replica} may be the last right one: "
+                "`kvctl doctor` says how to decide"
+            )
         raise InvalidArgument(f"{node} holds a healthy replica of shard {led.shard}: {replica}")
 
 

@@ -266,6 +266,7 @@ def test_nothing_is_dropped_while_no_majority_agrees() -> None:
         assert DISPUTED in finding(script, "scrubs").found
         assert finding(script, "state hashes").next.startswith("replace no replica")
         assert rebuild(script, N2) == 503
+        assert b"last right one" in script.ask(N2, "POST", "/v1/shards/0/rebuild", b'{"node":"n3"}').body
         assert script.put(N1, "zebra", "1").status == 201
 
 
@@ -431,6 +432,17 @@ def test_a_move_waits_while_it_would_leave_no_linked_majority_with_room() -> Non
         assert (script.voters(), script.put(N3, "zebra", "1").status) == (FOUNDERS, 201)
         script.mend()
         script.run_until(lambda: "n4/2" in script.voters(), 20.0, "the move")
+
+
+@slow
+def test_a_lower_replication_does_not_keep_two_voters_whose_link_has_just_broken() -> None:
+    """Found by seed 800008 of `--together`."""
+    with rotting() as script:
+        set_free(script, N2, script.process(N1).node.config.storage.free_bytes_min // 2)
+        script.part(N1, N3)
+        with patch.object(script.process(N1).node.moves, "_desired_nodes_of", {0: [N1]}.get):
+            script.run(12.0)
+        assert script.put(N1, "zebra", "1").status == 201
 
 
 # ---- background work
