@@ -6,8 +6,13 @@ level, and `node/features.py` lists the messages and records of each. A released
 
 from typing import Final
 
+ADVICE: Final = "once all nodes are upgraded, run `kvctl cluster upgrade`"
+
 GATEWAY_TOKENS: Final = 1
 """The key prefix of gateway tokens is reserved."""
+MOVES: Final = 1
+"""The meta shard has records of nodes and placements, so replicas can move."""
+USERS: Final = 1
 
 ETCD: Final = 2
 """etcd's key space exists, and a node's record has the address of its etcd port."""
@@ -34,7 +39,7 @@ PUBSUB: Final = 3
 """The Redis port has cluster-wide subscriber counts, SPUBLISH and keyspace notifications."""
 QUOTAS: Final = 3
 RECLAIM: Final = 3
-"""`kvctl cluster reclaim` can free disk space."""
+"""History can be compacted without writes, and nodes tell their peers of a full disk."""
 REVISIONS_IN_PARTS: Final = 3
 """A node can send another the changes of a large revision in parts, for its watches."""
 SHORT_PROMISES: Final = 3
@@ -61,7 +66,7 @@ TIMELINES: Final = 4
 UNDO: Final = 4
 """Keys of etcd and Redis can be restored into a live cluster."""
 VERIFY: Final = 4
-"""`kvctl cluster verify` can compare the replicas of a shard."""
+"""A node can have others scrub their tablets, and so compare the replicas of a shard."""
 WHOLE_COUNTS: Final = 4
 """A shard can count a range of any size in one query."""
 

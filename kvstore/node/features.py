@@ -231,8 +231,7 @@ def release_for(level: int) -> str:
 
 
 class Features:
-    """The cluster's level as far as this node knows. The attributes `messages`, `ops`, `queries`, `records`
-    and `meta_keys` hold what is NOT allowed yet. `supported` is lower only in tests that imitate an old
+    """The cluster's level as far as this node knows. `supported` is lower only in tests that imitate an old
     release."""
 
     def __init__(self, supported: int = SUPPORTED) -> None:
@@ -253,37 +252,28 @@ class Features:
 
     def _bar(self) -> None:
         above = LEVELS[self.level + 1 :]
-        self.messages = frozenset(each for level in above for each in level.messages)
-        self.ops = frozenset(each for level in above for each in level.ops)
-        self.queries = frozenset(each for level in above for each in level.queries)
-        self.records = frozenset(each for level in above for each in level.records)
-        self.meta_keys = tuple(each for level in above for each in level.meta_keys)
+        self.barred_messages = frozenset(each for level in above for each in level.messages)
+        self.barred_ops = frozenset(each for level in above for each in level.ops)
+        self.barred_queries = frozenset(each for level in above for each in level.queries)
+        self.barred_records = frozenset(each for level in above for each in level.records)
+        self.barred_meta_keys = tuple(each for level in above for each in level.meta_keys)
         self.bars_some = bool(above)
         self.has_short_promises = self.level >= levels.SHORT_PROMISES
 
-    @property
-    def may_move(self) -> bool:
-        """Whether the level allows moving replicas between nodes."""
-        return PLACEMENT_PREFIX not in self.meta_keys
+    def has(self, level: int) -> bool:
+        """Whether a feature of `kvstore.levels` may be used."""
+        return self.level >= level
 
-    @property
-    def may_split(self) -> bool:
-        """Whether the level allows changing the number of shards and of replicas."""
-        return SPLITS_KEY not in self.meta_keys
+    def require(self, level: int, what: str) -> None:
+        if not self.has(level):
+            raise self.too_early(what)
 
-    @property
-    def may_reclaim(self) -> bool:
-        """Whether the level allows compacting history without writes, and telling peers of a full disk."""
-        return peer.ReclaimRequest not in self.messages
-
-    @property
-    def may_ask_scrubs(self) -> bool:
-        """Whether the level allows having other nodes scrub their tablets."""
-        return scrub_messages.ScrubRequest not in self.messages
+    def may_send(self, message: type) -> bool:
+        return message not in self.barred_messages
 
     def check_command(self, command: bytes, *, is_meta: bool = False) -> None:
         """Raises Unsupported if the command uses a feature above the current level."""
-        if self.ops and not self.ops.isdisjoint(commands.parts_used(command)):
+        if self.barred_ops and not self.barred_ops.isdisjoint(commands.parts_used(command)):
             raise self.too_early("this write")
         if is_meta and self._holds_barred_key(command):
             raise self.too_early("this record")
@@ -291,15 +281,14 @@ class Features:
     def _holds_barred_key(self, command: bytes) -> bool:
         _identity, ops = commands.decode(command)
         subjects = (subject for _code, subject, *_ in ops)
-        return any(isinstance(each, bytes) and each.startswith(self.meta_keys) for each in subjects)
+        return any(isinstance(each, bytes) and each.startswith(self.barred_meta_keys) for each in subjects)
 
     def check_query(self, name: str) -> None:
         """Raises Unsupported if the query is above the current level, so that other nodes may not know it."""
-        if name in self.queries:
+        if name in self.barred_queries:
             raise self.too_early("this read")
 
     def too_early(self, what: str) -> Unsupported:
         return Unsupported(
-            f"{what} needs a later feature level than the cluster's, {self.level}: once all nodes are "
-            "upgraded, run `kvctl cluster upgrade`"
+            f"{what} needs a later feature level than the cluster's, {self.level}: {levels.ADVICE}"
         )

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Iterable
 from typing import Final
 
+from kvstore import levels
 from kvstore.base.config import Limits
 from kvstore.base.encoding.api import INT64_MAX, check_content_type, check_key, too_large
 from kvstore.errors import InvalidArgument, NotReady, TooLarge, Unsupported
@@ -149,16 +150,14 @@ class Guard:
         """Refuse to use a feature before the cluster's feature level has reserved its prefix."""
         if (level := self._feature_level()) < RESERVED[prefix].level:
             raise Unsupported(
-                f"{feature} need a later feature level than the cluster's, {level}: once all nodes are "
-                "upgraded, run `kvctl cluster upgrade`"
+                f"{feature} need a later feature level than the cluster's, {level}: {levels.ADVICE}"
             )
 
     def check_level(self, needed: int, what: str) -> None:
         """Raise Unsupported if the cluster's feature level is below `needed`. `what` names the feature."""
         if (level := self._feature_level()) < needed:
             raise Unsupported(
-                f"{what} needs feature level {needed}, and the cluster is at {level}: once all nodes are "
-                "upgraded, run `kvctl cluster upgrade`"
+                f"{what} needs feature level {needed}, and the cluster is at {level}: {levels.ADVICE}"
             )
 
     def check_restorable(self, key: bytes) -> None:

@@ -98,8 +98,7 @@ class ExtraNodes:
             await sleep(self._host.runtime, CHECK_S)
 
     async def _check(self) -> None:
-        if self._host.features.level < levels.CORES:
-            raise self._host.features.too_early("more than one core")
+        self._host.features.require(levels.CORES, "more than one core")
         found, damaged, empty = await self._on_disk(self._read_directories)
         missing = {*self._map.extras_of(self._host.me)} - {each.node for each in found.values()}
         surplus = {each.node for core, each in found.items() if core > self._core_count}

@@ -47,7 +47,7 @@ class Siblings:
         )
 
     def _all(self) -> list[NodeId]:
-        if SiblingReadiness in self._host.features.messages:
+        if not self._host.features.may_send(SiblingReadiness):
             return []
         return [node for node in self._host.peers if machine_of(node) == machine_of(self._host.me)]
 

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Iterable
 from typing import Final
 
+from kvstore import levels
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import DiskNearlyFull
 from kvstore.node.replication.host import Host
@@ -37,7 +38,7 @@ class FullNodes:
         """Called after each measurement of this node's disk: at least about once a second."""
         host, was_full = self._host, self._router.is_read_only
         self._router.set_read_only(is_full)
-        if not host.features.may_reclaim:
+        if not host.features.has(levels.RECLAIM):
             return
         self._update()
         for replica in host.replicas.values():

@@ -14,17 +14,14 @@ import logging
 from enum import Enum
 from typing import Final, Protocol
 
-from kvstore.base.runtime.promises import Promise, sleep
-from kvstore.base.runtime.turns import detach
-from kvstore.errors import Fatal, KvError
+from kvstore.node.disk.chores import Chore
 from kvstore.node.judgement import UNDER_WAY
-from kvstore.node.replication.calls import Answer, pinned_call
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
 from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import BoundHistory, SeparateValues
-from kvstore.types import META_SHARD, ReplicaId, ShardId
+from kvstore.types import ReplicaId, ShardId
 
 log = logging.getLogger(__name__)
 
@@ -32,10 +29,6 @@ INDEXED_KEYS_MIN: Final = 512
 """A shard gets a key index only if it has at least this many keys. Fewer keys are counted quickly enough by
 reading them."""
 INDEX_STEP_KEYS: Final = 8192
-REST_S: Final = 0.02
-"""The pause after each op of a conversion, which leaves time for other writes."""
-RETRY_S: Final = 1.0
-WRITE_S: Final = 5.0
 
 
 class Conversion(Enum):
@@ -61,7 +54,7 @@ class Layouts:
         self._host = host
         self._history_bytes = history_bytes
         self._free_bytes_min = free_bytes_min
-        self._is_busy = False
+        self._chore = Chore(host, self._next_op)
         self.conversions: dict[ShardId, Conversion] = {}
         """The unfinished conversions of the shards that this node leads."""
         self._scrubbed: dict[ShardId, set[ReplicaId]] = {}
@@ -71,42 +64,25 @@ class Layouts:
         """Called on each tick."""
         if self._host.features.level < SeparateValues.SPEC.level:
             return
-        replicas = self._host.replicas
-        self.conversions = {shard: state for shard, state in self.conversions.items() if shard in replicas}
+        self.conversions = {shard: state for shard, state in self.conversions.items() if self._leads(shard)}
         self._scrubbed = {
             shard: each
             for shard, each in self._scrubbed.items()
             if self.conversions.get(shard) is Conversion.RUNNING
         }
-        if not self._is_busy and any(map(self._next_op, replicas.values())):
-            self._is_busy = True
-            detach(self._propose_in_turns())
+        self._chore.start()
 
-    async def _propose_in_turns(self) -> None:
-        host, has_more = self._host, True
-        while has_more:
-            has_more = False
-            for replica in list(host.replicas.values()):
-                if host.replicas.get(replica.shard) is replica and (op := self._next_op(replica)):
-                    has_more = True
-                    await sleep(host.runtime, REST_S if await self._propose(replica, op) else RETRY_S)
-        self._is_busy = False
+    def _leads(self, shard: ShardId) -> bool:
+        replica = self._host.replicas.get(shard)
+        return replica is not None and replica.led_term is not None and not replica.machine.seal
 
     def _next_op(self, replica: Replica) -> commands.Op | None:
-        host, machine = self._host, replica.machine
-        if replica.led_term is None or replica.shard == META_SHARD or host.is_stopped or machine.seal:
-            self.conversions.pop(replica.shard, None)
-            return None
+        machine = replica.machine
         if machine.applied_term != replica.led_term:
             return None  # Entries of earlier terms may have done the work.
         if machine.history_bytes_max != self._history_bytes and not replica.knows_of_damage:
             return BoundHistory(self._history_bytes)
-        try:
-            op, state = self._next_step(replica)
-        except Fatal as error:
-            replica.read_failed(error)
-            host.mark_dirty(replica)
-            return None
+        op, state = self._next_step(replica)
         obstacle = "" if op is None else self._obstacle(replica)
         if obstacle not in ("", UNDER_WAY):
             state = Conversion.PAUSED
@@ -149,13 +125,3 @@ class Layouts:
             log.warning("shard=%d layout conversion is paused: %s", shard, why)
         else:
             log.info("shard=%d layout conversion is running: separating large values, indexing keys", shard)
-
-    async def _propose(self, replica: Replica, op: commands.Op) -> bool:
-        promise: Promise[Answer] = Promise()
-        command, deadline = commands.encode(None, [op]), self._host.runtime.now() + WRITE_S
-        self._host.propose(replica, pinned_call(replica.shard, command, deadline, promise.settle))
-        try:
-            await promise
-        except KvError:
-            return False
-        return True

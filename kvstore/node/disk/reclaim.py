@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from kvstore import levels
 from kvstore.base.runtime.promises import Promise, in_thread, sleep, spawn
 from kvstore.core.wal import Wal
 from kvstore.core.wire.peer import ReclaimReply, ReclaimRequest
@@ -91,10 +92,8 @@ class Reclaim:
         history is deleted even if a change reader still needs it.
 
         Raises: Unsupported below feature level 3."""
-        if not self._host.features.may_reclaim:
-            raise Unsupported(
-                "reclaiming needs feature level 3: once all nodes are upgraded, run `kvctl cluster upgrade`"
-            )
+        if not self._host.features.has(levels.RECLAIM):
+            raise Unsupported(f"reclaiming needs feature level {levels.RECLAIM}: {levels.ADVICE}")
         deadline -= ANSWER_S
         before = await self._ask_all(None, min(deadline, self._runtime.now() + WAIT_S))
         kept: dict[ShardId, str] = {}

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from kvstore import levels
 from kvstore.base.runtime.promises import in_thread
 from kvstore.base.runtime.turns import detach
 from kvstore.errors import DiskFailed, DiskFull, Fatal
@@ -70,7 +71,7 @@ class Rewrites:
             self._bytes_max, self.holds_deletes = None, False
         elif self._bytes_max is None:
             self._bytes_max = self._byte_count() + int(GROWTH_SHARE * (self._maintenance.free_bytes or 0))
-        elif self._byte_count() > self._bytes_max and self._host.features.may_reclaim:
+        elif self._byte_count() > self._bytes_max and self._host.features.has(levels.RECLAIM):
             self.holds_deletes = True
         wait_s = self._rest_s if router.is_read_only else self._look_s
         now = self._host.runtime.now()

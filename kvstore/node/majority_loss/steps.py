@@ -27,7 +27,6 @@ from kvstore import levels
 from kvstore.base.runtime.promises import gather, sleep, spawn
 from kvstore.core.wire.peer import CopiesReply, ReplicaCopy, TakeCopy
 from kvstore.errors import InvalidArgument, NodeRefused, NotReady, ShardSealed, Unsupported
-from kvstore.node.features import PLACEMENT_PREFIX
 from kvstore.node.majority_loss.closed_shards import ClosedShards, TornKeys
 from kvstore.node.majority_loss.copies import Copies
 from kvstore.node.majority_loss.plan import Loss, LossSurvey, bytes_needed, desired_nodes_without
@@ -109,7 +108,7 @@ class Recovery:
         Raises: InvalidArgument for an unknown node; NodeRefused if a node in `dead` answers or another does
         not, or if a disk lacks room; NotReady while a lost shard still hears a leader, a survivor is
         splitting a shard, or this node has just started; Unsupported below feature level 1."""
-        if PLACEMENT_PREFIX in self._host.features.meta_keys:
+        if not self._host.features.has(levels.MOVES):
             raise Unsupported("recovery needs feature level 1, and this cluster was never upgraded to it")
         if self._host.me in dead:
             raise NodeRefused(f"{self._host.me} answers this request: it is not dead")
@@ -243,7 +242,7 @@ class Recovery:
             # The node may have no record, if the meta shard was recovered from a copy made before the node
             # joined.
             record = self._map.nodes.get(node, _UNKNOWN_NODE) if held is None else decode_node(held)
-            is_final = self._host.features.level >= levels.FINAL_REMOVALS
+            is_final = self._host.features.has(levels.FINAL_REMOVALS)
             removed = replace(record, state=REMOVED, is_leaving=False, is_final=is_final)
             return None if held is not None and record == removed else encode(removed)
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from hmac import compare_digest
 from typing import Final
 
+from kvstore import levels
 from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import AccessRefused, Denied, KvError, NotReady, Unauthenticated, Unsupported
@@ -111,7 +112,7 @@ class Access:
         """Below the feature level that introduces users, authentication is always off. From that level on, a
         node without a copy must assume that authentication is on."""
         is_off = self._as_of >= 0 and self.directory.mode == OFF
-        self.is_open = is_off or ACCESS_KEY in self._features.meta_keys
+        self.is_open = is_off or not self._features.has(levels.USERS)
 
     # ---- authentication --------------------------------------------------------------------------
 
@@ -281,8 +282,7 @@ class Access:
                 if prefix not in reserved_at(level) and any(grant.startswith(kinds) for grant in grants):
                     raise Unsupported(
                         f"role {role}: {' and '.join(kinds)} {'need' if kinds[1:] else 'needs'} a later "
-                        f"feature level than the cluster's, {level}: "
-                        "once all nodes are upgraded, run `kvctl cluster upgrade`"
+                        f"feature level than the cluster's, {level}: {levels.ADVICE}"
                     )
 
     async def until_in_force(self) -> None:
@@ -305,8 +305,8 @@ class Access:
 
     def check_level(self) -> None:
         """Raises: Unsupported, if the cluster's feature level has no users and roles yet."""
-        if ACCESS_KEY in self._features.meta_keys:
+        if not self._features.has(levels.USERS):
             raise Unsupported(
                 f"users and roles need a later feature level than the cluster's, {self._features.level}: "
-                "once all nodes are upgraded, run `kvctl cluster upgrade`"
+                f"{levels.ADVICE}"
             )

@@ -17,6 +17,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Final
 
+from kvstore import levels
 from kvstore.base.config.settings import PlacementSettings
 from kvstore.base.runtime.promises import Promise, in_thread, spawn
 from kvstore.base.runtime.protocols import Timer
@@ -147,7 +148,7 @@ class Balancer:
             self._reset()
             self._term = term
         has_work = self._steers or self._map.splits.is_auto or self._is_splitting()
-        if term is None or not self._host.features.may_move or not has_work:
+        if term is None or not self._host.features.has(levels.MOVES) or not has_work:
             self._check_in(CHECK_S)
         else:
             spawn(self._balance(term)).on_done(self._checked)
@@ -178,7 +179,7 @@ class Balancer:
         is_busy = self._steers and self._steer(observed, statuses)
         if self._settings.moves_max:
             is_busy |= await self._move(term, shard_map, observed, auto_shards)
-        if self._leads(term) and self._host.features.may_split:
+        if self._leads(term) and self._host.features.has(levels.SPLITS):
             await self._split(shard_map, observed, led, auto_shards)
         return is_busy
 

@@ -12,7 +12,7 @@ from kvstore.core.wire import peer
 from kvstore.files import Files
 from kvstore.node.boot.agreement import Boot
 from kvstore.node.boot.identity import DataDirectory, DirectoryIdentity, Removed
-from kvstore.node.features import NODE_PREFIX, SETTINGS_KEY, SPLITS_KEY, Features
+from kvstore.node.features import SETTINGS_KEY, SPLITS_KEY, Features
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings, NodeRecord, encode, founders
 from kvstore.node.meta.map_updater import read_saved
 from kvstore.node.meta.records import MetaRecords
@@ -55,10 +55,10 @@ class OwnRecord:
 
     def announce(self) -> None:
         """Write this node's record to the meta shard, if the feature level allows node records."""
-        if NODE_PREFIX in self._host.features.meta_keys:
+        if not self._host.features.has(levels.MOVES):
             return
         founding = {SETTINGS_KEY: encode(self._cluster_map.settings)}
-        if self._config.has_auto_shards and self._host.features.may_split:
+        if self._config.has_auto_shards and self._host.features.has(levels.SPLITS):
             founding[SPLITS_KEY] = encode(Splits(is_auto=True))
         self._meta_records.announce(self._host.me, self.current(), founding, self._host.features.level)
 
@@ -92,8 +92,8 @@ def record_of(written: Config, identity: DirectoryIdentity, features: Features) 
         features.release,
         features.supported,
         guards_peers=guards_peers(written, identity.node),
-        etcd=(mine.etcd or "") if features.level >= levels.ETCD else "",
-        resp=(mine.resp or "") if features.level >= levels.REDIS else "",
+        etcd=(mine.etcd or "") if features.has(levels.ETCD) else "",
+        resp=(mine.resp or "") if features.has(levels.REDIS) else "",
     )
 
 

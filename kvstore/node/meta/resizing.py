@@ -11,6 +11,7 @@ from typing import Final, Literal, NamedTuple
 
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.base.config.settings import REPLICATION_MAX, PlacementSettings
 from kvstore.base.runtime.promises import sleep
 from kvstore.core.placement import splits
@@ -85,8 +86,7 @@ class Resizing:
             few members, or the replication is lowered while a voter is not live; NoLeader, OutcomeUnknown."""
         if shards is None and replication is None:
             raise InvalidArgument("nothing to change: expected shards, replication or both")
-        if not self._features.may_split:
-            raise self._features.too_early(f"changing {'replication' if shards is None else 'shards'}")
+        self._features.require(levels.SPLITS, f"changing {'replication' if shards is None else 'shards'}")
         revision = 0
         if shards is not None and shards != "auto":
             await self._check_shards(shards, deadline)

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.core.raft import NotLeader, ProposalDropped
 from kvstore.core.raft.membership import Change
 from kvstore.core.raft.quorum import majority
@@ -100,7 +101,7 @@ class Moves:
             return False
         for learner in core.configuration.learners:
             self._track(replica, learner)
-        desired = self._desired_nodes_of(replica.shard) if self._host.features.may_move else None
+        desired = self._desired_nodes_of(replica.shard) if self._host.features.has(levels.MOVES) else None
         change = next_change(core.configuration, desired, LeaderView(self, replica))
         if change is None or (change.learners and not core.configuration.learners and not may_begin):
             return False
@@ -177,7 +178,7 @@ class Moves:
         if replica.may_be_sealed:
             # A voter that the seal names must stay a member, or it might never get the seal.
             raise Overloaded(f"shard {replica.shard} is being split: its members are fixed", retry_after=1)
-        if not self._host.features.may_move:
+        if not self._host.features.has(levels.MOVES):
             change = replace(change, newest=Incarnation(0))
         try:
             replica.core.propose_configuration(change)

@@ -52,7 +52,7 @@ class Frames:
 
     def add(self, node: NodeId, lane: Lane, message: peer.PeerMessage) -> bool:
         """Queue a message until `flush`. False if it is dropped because the feature level is too low."""
-        if type(message) in self._features.messages:
+        if type(message) in self._features.barred_messages:
             self.warn_barred(message)
             return False
         self.outbox.setdefault((node, lane), []).append(message)

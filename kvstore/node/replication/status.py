@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from kvstore import levels
 from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.placement.vitals import Penalty, Vitals
@@ -99,7 +100,7 @@ class Status:
 
     def mine(self, number: int = 0, *, with_measures: bool = False) -> StatusReply:
         led = [each for each in self._host.replicas.values() if each.led_term is not None]
-        sized = led if self._host.features.may_split else []
+        sized = led if self._host.features.has(levels.SPLITS) else []
         hosted = tuple((shard, each.me) for shard, each in self._host.replicas.items())
         damaged = [each for each in self._host.replicas.values() if each.damage]
         return StatusReply(

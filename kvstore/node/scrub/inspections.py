@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from kvstore import levels
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.turns import detach
 from kvstore.core.raft.membership import Change
@@ -101,7 +102,7 @@ class Inspections:
         else:
             following = [each for each in voters if node_of(each) in desired]
         why = self._against_losing_room(replica, following)
-        if not why and self._host.features.may_ask_scrubs:
+        if not why and self._host.features.has(levels.VERIFY):
             if change.voters:
                 why = self._against_promotion(replica, change)
             else:

@@ -33,7 +33,7 @@ class TabletNotices:
         for shard, replica in host.replicas.items():
             if replica.damaged_peers:
                 replica.forget_damaged_peers(host.ticks.count - KEPT_TICKS)
-            if (replica.damage or replica.is_disputed) and host.features.level >= levels.TABLET_NOTICES:
+            if (replica.damage or replica.is_disputed) and host.features.has(levels.TABLET_NOTICES):
                 for node in sorted({*map(node_of, replica.core.configuration.members())} - {host.me}):
                     host.send_control(node, TabletNotice(shard, replica.me, replica.damage is not None))
 

@@ -18,6 +18,7 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from kvstore import levels
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.turns import detach
 from kvstore.core.raft.quorum import majority
@@ -144,7 +145,7 @@ class Repair:
         )
 
     def _against_voters(self, replica: Replica, led: LedShard, relied: Sequence[ReplicaId]) -> str:
-        if not self._host.features.may_ask_scrubs:
+        if not self._host.features.has(levels.VERIFY):
             return "the other voters cannot be scrubbed before `kvctl cluster upgrade`"
         if led.joint:
             return "the voters are being changed"

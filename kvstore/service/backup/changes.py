@@ -161,8 +161,7 @@ class Changes:
         view = self._backend.view
         if view.feature_level() < PinChanges.SPEC.level:
             raise Unsupported(
-                f"the change stream needs feature level {PinChanges.SPEC.level}: once all nodes are "
-                "upgraded, run `kvctl cluster upgrade`"
+                f"the change stream needs feature level {PinChanges.SPEC.level}: {levels.ADVICE}"
             )
         if request is not None and request.cluster_id != view.cluster_id().hex():
             own = view.cluster_id().hex()

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
+from kvstore import levels
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
 from kvstore.base.runtime.promises import sleep
 from kvstore.core.raft.quorum import majority
@@ -273,8 +274,7 @@ class ClusterControl:
         """Begin or continue to compare the shard's replicas, and wait a moment for the result."""
         self._require_member()
         node, runtime = self._node, self._runtime
-        if not node.features.may_ask_scrubs:
-            raise node.features.too_early("verifying replicas")
+        node.features.require(levels.VERIFY, "verifying replicas")
         until = runtime.now() + min(VERIFY_WAIT_S, (deadline - runtime.now()) / 2)
         statuses = await node.status.ask_all()
         if (led := newest_leaders(statuses).get(shard)) is not None:

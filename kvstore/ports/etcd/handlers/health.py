@@ -30,7 +30,4 @@ def level_problem(backend: Backend) -> str | None:
     level = backend.view.feature_level()
     if level >= levels.ETCD:
         return None
-    return (
-        f"the etcd port needs feature level {levels.ETCD}, and the cluster has {level}: once all nodes are "
-        "upgraded, run `kvctl cluster upgrade`"
-    )
+    return f"the etcd port needs feature level {levels.ETCD}, and the cluster has {level}: {levels.ADVICE}"

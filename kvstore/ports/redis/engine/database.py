@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from kvstore import levels
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import PAUSE
@@ -49,8 +50,7 @@ class Limits(Struct, frozen=True):
 
 def too_early(what: str, needed: int, level: int) -> CommandError:
     return CommandError(
-        f"ERR {what} needs feature level {needed}, and the cluster has {level}: "
-        "once all nodes are upgraded, run `kvctl cluster upgrade`"
+        f"ERR {what} needs feature level {needed}, and the cluster has {level}: {levels.ADVICE}"
     )
 
 

@@ -38,7 +38,7 @@ class Checks:
         if (level := self._backend.view.feature_level()) < levels.REDIS:
             raise CommandError(
                 f"LOADING the Redis port needs feature level {levels.REDIS}, and the cluster has {level}: "
-                "once all nodes are upgraded, run `kvctl cluster upgrade`"
+                f"{levels.ADVICE}"
             )
 
     async def authenticate(self, credentials: Credentials) -> Caller:

@@ -56,7 +56,7 @@ class RedisSweeps:
         """Starts background deletion in each database that this node leads and that has changed since it was
         last found clean. The node calls this periodically."""
         now = self._host.runtime.now()
-        if now < self._look_at or self._host.features.level < levels.REDIS:
+        if now < self._look_at or not self._host.features.has(levels.REDIS):
             return
         self._look_at = now + LOOK_EVERY_S
         for prefix in PREFIXES:

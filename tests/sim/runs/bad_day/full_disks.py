@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.files import join
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.features import SUPPORTED
@@ -121,7 +122,9 @@ class FullDisks:
         day = self._day
         day.note(self._kind)
         day.is_calm = True
-        if not day.wait(lambda: all(each.node.features.may_reclaim for each in self._processes()), 10.0):
+        if not day.wait(
+            lambda: all(each.node.features.has(levels.RECLAIM) for each in self._processes()), 10.0
+        ):
             day.errors.append("the feature level did not rise")
         elif self._kind == "one full disk":
             self._fill_one()

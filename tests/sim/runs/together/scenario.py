@@ -140,7 +140,7 @@ class Together(Scenario):
             virtual_kvctl(self.world),
             large_above(work.LARGE_BYTES),
             small_splits(self.rng),
-            patch("kvstore.node.disk.layouts.REST_S", 0.2),
+            patch("kvstore.node.disk.chores.REST_S", 0.2),
             patch("kvstore.store.kv.large_values.MANY_KEYS", work.MANY_KEYS),
             self.site.cleanup,
         ):

@@ -52,7 +52,7 @@ class TestFeatureLevel:
     def test_a_message_whose_level_is_not_in_force_is_not_sent(self, group: HostGroup) -> None:
         notices, heartbeats = group.watch(peer.QuarantineNotice), raft_messages(group, Heartbeat, N1)
         host = group[N1].host
-        host.features.messages = frozenset({peer.QuarantineNotice, Heartbeat})
+        host.features.barred_messages = frozenset({peer.QuarantineNotice, Heartbeat})
         host.post(N2, Lane.CONTROL, peer.QuarantineNotice(SHARD, ReplicaId("n1/1")))
         host._post_raft(
             group[N1].replica(),
@@ -63,7 +63,7 @@ class TestFeatureLevel:
         assert len(heartbeats) == 0
 
     def test_an_operation_whose_level_is_not_in_force_does_not_reach_the_log(self, group: HostGroup) -> None:
-        group[N1].host.features.ops = frozenset({commands.INCR})
+        group[N1].host.features.barred_ops = frozenset({commands.INCR})
         last = group[N1].replica().core.last_index
         with pytest.raises(Unsupported):
             group.write(N1, commands.incr(b"n")).wait()
@@ -71,7 +71,7 @@ class TestFeatureLevel:
 
     def test_a_log_record_whose_level_is_not_in_force_is_a_mistake_of_ours(self, group: HostGroup) -> None:
         host = group[N1].host
-        host.features.records = frozenset({HardStateRecord})
+        host.features.barred_records = frozenset({HardStateRecord})
         with pytest.raises(AssertionError):
             host.log.add([HardStateRecord(SHARD, Incarnation(1), Term(1), None, LogIndex(0))], None)
 

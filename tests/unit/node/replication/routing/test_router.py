@@ -312,7 +312,7 @@ class TestOtherReleases:
 
     def test_what_the_leader_may_not_know_yet_is_not_passed_on(self, group: HostGroup) -> None:
         passed = sent(group, peer.ForwardWrite)
-        group[N2].host.features.ops = frozenset({commands.INCR})
+        group[N2].host.features.barred_ops = frozenset({commands.INCR})
         with pytest.raises(Unsupported, match="kvctl cluster upgrade"):
             group.write(N2, INCR).wait()
         assert passed == []
