@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 CHECK_S: Final = 0.5
 """How often a leader checks for the next step and repeats `CreateReplica` messages, which may be lost."""
 HEARD_S: Final = 0.5
-"""The longest silence of a member that still counts as answering. A healthy member answers several times
+"""The longest silence of a learner that still counts as keeping pace. A healthy learner answers several times
 in this period."""
 NOTICED_S: Final = 5.0
 """How long a replica counts as damaged after its node has reported it so. The report repeats every second."""
@@ -56,9 +56,13 @@ class LearnerState(NamedTuple):
 
 
 class Moves:
-    """Drives membership changes. `desired_nodes_of` may return stale data without harming safety."""
+    """Drives membership changes. `desired_nodes_of` may return stale data without harming safety.
+    `answering` returns the peers that have acknowledged one of the last few heartbeats."""
 
-    def __init__(self, host: Host, desired_nodes_of: DesiredNodesOf) -> None:
+    def __init__(
+        self, host: Host, desired_nodes_of: DesiredNodesOf, answering: Callable[[], Sequence[NodeId]]
+    ) -> None:
+        self._answering = answering
         self._host = host
         self._desired_nodes_of = desired_nodes_of
         self._learners: dict[tuple[ShardId, ReplicaId], LearnerState] = {}
@@ -121,10 +125,8 @@ class Moves:
         """Whether a majority of the next voters answers. A link that has just broken still counts as
         connected, and voters that cannot elect a leader cannot undo the change either."""
         voters = {*replica.core.configuration.voters, *change.voters} - {*change.removed}
-        return sum(self._is_heard(replica, each) for each in voters) >= majority(len(voters))
-
-    def _is_heard(self, replica: Replica, member: ReplicaId) -> bool:
-        return replica.core.progress[member].silent_ticks * self._host.settings.tick_s < HEARD_S
+        answering = {self._host.me, *self._answering()}
+        return sum(node_of(each) in answering for each in voters) >= majority(len(voters))
 
     def _track(self, replica: Replica, learner: ReplicaId) -> None:
         core, now = replica.core, self._host.runtime.now()
@@ -134,7 +136,7 @@ class Moves:
             self._host.send_control(node_of(learner), peer.CreateReplica(replica.shard, learner))
         before = self._learners.get((replica.shard, learner))
         is_known = before is not None and before.term == core.term
-        is_heard = self._is_heard(replica, learner)
+        is_heard = progress.silent_ticks * self._host.settings.tick_s < HEARD_S
         answered_at = now
         if before is not None and is_known and not is_heard and self.is_connected(node_of(learner)):
             answered_at = before.answered_at
