@@ -36,12 +36,12 @@ def empty_nodes(redis_nodes):
 
 
 def pytest_generate_tests(metafunc):
-    """The run with a kill is `slow`, unless the whole test is marked `programs`, like the other two."""
+    """The calm run is `slow`, unless the whole test is marked `programs`, like the other two."""
     if "server" in metafunc.fixturenames:
-        others = [pytest.param(name, marks=pytest.mark.programs) for name in ("calm", "real-redis")]
+        others = [pytest.param(name, marks=pytest.mark.programs) for name in ("leader-killed", "real-redis")]
         marks = () if metafunc.definition.get_closest_marker("programs") else pytest.mark.slow
-        killed = pytest.param("leader-killed", marks=marks)
-        metafunc.parametrize("server", [killed, *others], indirect=True)
+        calm = pytest.param("calm", marks=marks)
+        metafunc.parametrize("server", [calm, *others], indirect=True)
 
 
 @pytest.fixture

@@ -60,7 +60,7 @@ def test_rq_runs_a_job_a_dependency_a_retry_and_a_delay(server, tmp_path):
         assert [worker.queue_names() for worker in Worker.all(connection)] == [["default"]]
 
 
-@pytest.mark.slow
+@pytest.mark.programs
 def test_celery_loses_no_task_through_five_kills(empty_nodes, tmp_path):
     address = empty_nodes.follower()
     with tasks.celery_worker(address, tmp_path) as app:
