@@ -218,7 +218,8 @@ LEVELS: Final = (
         messages=(scrub_messages.TabletNotice,),
         ops=commands.parts_of_level(5),
         queries=queries.names_of_level(5),
-        meta_keys=(SUCCESSOR_KEY, "redis.sentinel"),
+        meta_keys=(SUCCESSOR_KEY,),
+        settings=("redis.sentinel",),
     ),
 )
 SUPPORTED: Final = len(LEVELS) - 1

@@ -40,8 +40,10 @@ def test_whatever_is_sent_or_written_stands_once_in_the_table(part: str, known: 
 def test_everything_of_this_release_may_be_used_at_its_own_level() -> None:
     mine = Features()
     mine.rise(SUPPORTED)
-    assert [mine.messages, mine.ops, mine.queries, mine.records] == [frozenset()] * 4
-    assert mine.meta_keys == ()
+    assert [mine.barred_messages, mine.barred_ops, mine.barred_queries, mine.barred_records] == [
+        frozenset()
+    ] * 4
+    assert mine.barred_meta_keys == ()
 
 
 def test_the_level_rises_to_what_the_release_supports_and_never_falls() -> None:
