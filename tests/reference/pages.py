@@ -1,6 +1,6 @@
 """The function that returns the text of each page."""
 
-from tests.reference import commands, limits, metrics, python, redis_commands, routes, settings
+from tests.reference import commands, limits, metrics, python, redis_commands, routes, settings, states
 
 WRITERS = {
     "docs/reference/settings.md": settings.write,
@@ -9,5 +9,6 @@ WRITERS = {
     "docs/reference/commands.md": commands.write,
     "docs/reference/python.md": python.write,
     "docs/reference/limits.md": limits.write,
+    "docs/reference/states.md": states.write,
     redis_commands.PAGE: redis_commands.write,
 }

@@ -43,6 +43,24 @@ def test_every_op_has_its_own_spec_and_a_function_that_applies_it() -> None:
         assert 0 <= vars(shape)["SPEC"].level <= SUPPORTED
 
 
+OUTSIDE_OF_QUOTAS = {
+    "counters leases locks": "they have limits of their own",
+    "redis": "the leader measures what a command has written",
+    "restore standby EtcdRestore": "a copy must be whole",
+    "SeparateValues SetLimits Seal EtcdAdvance Refuse IndexKeys": "they store no new value",
+}
+"""By the name of an op or of its package."""
+
+
+def test_every_op_that_may_add_data_declares_what_it_puts() -> None:
+    """`test_deletes.py` names the ops that a full disk accepts."""
+    exempt = {name for names in OUTSIDE_OF_QUOTAS for name in names.split()}
+    growing = [op.shape for op in OPS.values() if Runs.ON_FULL_DISK not in op.shape.SPEC.runs]
+    silent = [{each.__name__, each.__module__.split(".")[2]} for each in growing if each.puts is BaseOp.puts]
+    assert [names for names in silent if not names & exempt] == []
+    assert exempt <= set().union(*silent)
+
+
 def test_every_query_is_registered_and_has_its_methods() -> None:
     assert set(tagged(Query)) == {*QUERIES.values(), GetNewest}
     for shape in QUERIES.values():
