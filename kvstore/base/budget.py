@@ -15,22 +15,28 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
-from kvstore.errors import Overloaded
+from kvstore.errors import KvError, Overloaded
 
 if TYPE_CHECKING:
     from kvstore.base.runtime.protocols import Runtime
 
+BYTES_MAX: Final = 384 << 20
+"""The default size of the budget."""
 LARGE_BYTES: Final = 16 << 10
 """A request up to this size needs no reservation."""
+LONG_BYTES: Final = 256 << 10
+"""The size of one read from a socket. A port can leave a request unread only if it is longer."""
 SWEEP_S: Final = 0.05
 ARRIVAL_S: Final = 2.0
 """While others wait, a request that does not run this long after its turn loses its reservation."""
 SILENCE_S: Final = 0.2
 """It loses it after this much silence, if most of what its group has been granted is still arriving."""
-STANDSTILL_S: Final = 1.0
+STANDSTILL_S: Final = 3.0
 """A group gets a turn this often even beyond its share, which requests that cannot wait may have filled."""
+WAITING_SHARE: Final = 0.75
+"""A request may wait for this share of its timeout. It needs the rest to run."""
 BYTES_PER_TURN: Final = 16 << 20
 """Requests of this total size resume in one turn of the event loop. Reading a thousand at once would make the
 turn so long that leases end."""
@@ -39,6 +45,8 @@ _LATE_S: Final = 1.0
 _RATIO: Final = 3
 """A group may take this multiple of the free memory. It is granted only this fraction of what is not granted
 yet, because a request that runs is copied. So a lone group takes at most 3/4, and is granted 1/4."""
+
+T = TypeVar("T")
 
 
 class State(Enum):
@@ -67,6 +75,8 @@ class Reservation:
     waited_s: float = 0.0
     deadline: float = math.inf
     share_bytes: float = math.inf
+    error: KvError | None = None
+    """The reason of a refusal, unless that is a lack of room."""
     on_turn: Callable[[], None] | None = None
     """Set for as long as the owner must not read on."""
 
@@ -92,9 +102,25 @@ class Reservation:
         """Set the size of a request that has arrived and runs. From now on it cannot lose its reservation."""
         self.budget._resize(self, byte_count)
 
+    def release_before(
+        self, done: Callable[[T, BaseException | None], None]
+    ) -> Callable[[T, BaseException | None], None]:
+        """Wrap the callback that gets the request's outcome."""
+
+        def on_done(answer: T, error: BaseException | None) -> None:
+            self.release()
+            done(answer, error)
+
+        return on_done
+
+    def release_after(self, delay_s: float) -> None:
+        """For a request that may be dropped without an answer once its caller is gone."""
+        self.budget._runtime.call_later(delay_s, self.release)
+
     def release(self) -> None:
         self.on_turn = None
-        self.budget._change(self, State.RELEASED)
+        if self.state not in (State.REFUSED, State.RELEASED):
+            self.budget._change(self, State.RELEASED)
 
 
 @dataclass(slots=True)
@@ -160,6 +186,15 @@ class Budget:
             self._sweep_later()
         else:
             self._refuse(new)
+        return new
+
+    def turn_away(self, size: int, error: KvError, on_turn: Callable[[], None]) -> Reservation:
+        """Like `reserve`, for a request that is refused anyway. Discarding a long one needs a turn too."""
+        new = Reservation(self, None, size, 0.0, State.REFUSED, error=error)
+        if size > LONG_BYTES:
+            new.on_turn = on_turn
+            self._due.append(new)
+            self._advance_soon()
         return new
 
     def take(self, group: Hashable, byte_count: int) -> Reservation | None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ipaddress import ip_address
 
+from kvstore.base.budget import BYTES_MAX
 from kvstore.base.config import Config, split_address
 from kvstore.core.raft import RaftSettings
 from kvstore.core.wal import WalSettings
@@ -101,6 +102,14 @@ def waiting_bytes_max(config: Config) -> int:
     """The most bytes of writes that may wait for admission to one shard. It equals what the shard's leader
     can hold in its queue and as uncommitted log entries."""
     return config.limits.shard_queue_bytes_max + raft_settings(config).uncommitted_bytes_max
+
+
+def requests_bytes_max(config: Config) -> int:
+    """The size of the node's budget. Unless it is set, it leaves room for a shard's full queue, and for all
+    that the etcd port may hold."""
+    limits = config.limits
+    needed = max(6 * waiting_bytes_max(config), limits.answers_bytes_max * 3 // 2)
+    return limits.requests_bytes_max or max(BYTES_MAX, needed)
 
 
 def store_limits(config: Config) -> StoreLimits:

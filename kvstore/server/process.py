@@ -120,7 +120,8 @@ class Server:
         self._files_problem = ""
         self._tablet_count = self._tablets_max()
         limits = _http_limits(config, self._share_files())
-        self._http = HttpServer(api.handle, limits, api.body_limit, api.refusal)
+        self._http = HttpServer(api.handle, limits, api.body_limit, api.refusal, budget=node.router.budget)
+        self._http.refuse_unread = api.refuse_unread
         self._ports = {
             each: each.listener(self._http) for each in protocols if getattr(self._mine, each.setting)
         }
@@ -414,6 +415,7 @@ def _http_limits(config: Config, files: Shares | None = None) -> HttpLimits:
         connections_per_address_max=limits.connections_per_address_max,
         header_s=timeouts.header_s,
         body_s=timeouts.body_s,
+        request_s=timeouts.request_s,
         idle_s=timeouts.idle_s,
     )
 

@@ -62,6 +62,7 @@ def scraper(
         metrics.raft_proposals_applied.of().value = host.tally.entries_applied
         _fill_shards(metrics, node)
         _fill_watches(metrics, node)
+        _fill_budget(metrics, node)
         for family in (metrics.change_reader_lag_seconds, metrics.follower_lag_seconds):
             family.cells.clear()
             for name, lag_s in node.change_readers.lags_s().items():
@@ -148,6 +149,15 @@ def _fill_watches(metrics: NodeMetrics, node: Node) -> None:
     metrics.watch_compacted.of().value = watches.compacted_count
     metrics.waiting_writes.of().value = node.router.admission.waiting_bytes
     metrics.waiting_reads.of().value = node.router.wait_count
+
+
+def _fill_budget(metrics: NodeMetrics, node: Node) -> None:
+    budget = node.router.budget
+    metrics.budget_bytes.of().value = budget.bytes_max
+    metrics.budget_used.of().value = budget.used_bytes
+    metrics.budget_waiting.of().value = budget.waiting_count
+    metrics.budget_refused.of().value = budget.refused_count
+    metrics.budget_stalled.of().value = budget.stalled_count
 
 
 def _fill_replica(metrics: NodeMetrics, replica: Replica) -> None:

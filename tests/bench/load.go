@@ -150,7 +150,7 @@ func must(err error) {
 func main() {
 	api := flag.String("api", "kvstore", "kvstore, etcd, redis, or aged for load_aged.go")
 	address := flag.String("address", "", "HOST:PORT")
-	kind := flag.String("kind", "put", "put, get, batch, paced, offer, keepalive, fill to write every key once, or one of load_redis.go")
+	kind := flag.String("kind", "put", "put, get, batch, paced, offer, burst, keepalive, fill to write every key once, or one of load_redis.go")
 	callers := flag.Int("callers", 64, "calls at the same time")
 	keyCount := flag.Int("keys", 100_000, "a multiple of 100")
 	seconds := flag.Float64("seconds", 3, "length of the run")
@@ -161,6 +161,10 @@ func main() {
 	}
 	if *kind == "offer" {
 		offer(*api, *address, *callers, *keyCount, *pacedRate, *pacedBytes, *seconds)
+		return
+	}
+	if *kind == "burst" {
+		burst(*api, *address, *callers, *pacedBytes, *seconds)
 		return
 	}
 	if *kind == "keepalive" {

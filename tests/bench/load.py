@@ -72,6 +72,11 @@ class Load:
         flags = f"-callers={callers}", f"-seconds={seconds}", f"-rate={per_s}", f"-bytes={value_bytes}"
         return Offered(**json.loads(self._run(api, address, "-kind=offer", *flags)))
 
+    def burst(self, api: str, address: str, value_bytes: int, callers: int, timeout_s: float) -> list[int]:
+        """Each caller puts once. Returns how many puts succeeded, failed in time, and timed out."""
+        flags = f"-callers={callers}", f"-seconds={timeout_s}", f"-bytes={value_bytes}"
+        return json.loads(self._run(api, address, "-kind=burst", *flags))
+
     def keep_alive(self, address: str, per_s: int, seconds: float) -> None:
         self._run("etcd", address, "-kind=keepalive", f"-rate={per_s}", f"-seconds={seconds}")
 

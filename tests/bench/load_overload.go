@@ -1,4 +1,4 @@
-// Loads at a fixed rate, for overload.py and keepalives.py.
+// Loads at a fixed rate, for overload.py and keepalives.py, and the burst of burst.py.
 package main
 
 import (
@@ -22,7 +22,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 )
 
-const putDeadline = time.Second
+var putDeadline = time.Second
 
 // atRate calls `start` perS times a second, however long the calls that it starts take.
 func atRate(perS int, seconds float64, start func(number int)) {
@@ -43,8 +43,8 @@ func plainPutter(api, address string, value []byte) func(key string) error {
 			request[0] = fmt.Appendf(nil, "*3\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$%d\r\n", len(key), key, len(value))
 			request = append(request, []byte("\r\n"))
 		} else {
-			head := "PUT /v1/kv/%s HTTP/1.1\r\nHost: %s\r\nKV-Timeout: %s\r\nContent-Length: %d\r\n\r\n"
-			request[0] = fmt.Appendf(nil, head, key, address, putDeadline, len(value))
+			head := "PUT /v1/kv/%s HTTP/1.1\r\nHost: %s\r\nKV-Timeout: %dms\r\nContent-Length: %d\r\n\r\n"
+			request[0] = fmt.Appendf(nil, head, key, address, putDeadline.Milliseconds(), len(value))
 		}
 		if _, err = request.WriteTo(connection); err != nil {
 			return false, err
@@ -80,22 +80,59 @@ func plainPutter(api, address string, value []byte) func(key string) error {
 	}
 }
 
+// grpcPutter puts on one connection, and may be shared. etcd's own client would log every call that fails.
+func grpcPutter(address string, value []byte) func(key string) error {
+	connection, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	must(err)
+	client := pb.NewKVClient(connection)
+	return func(key string) error {
+		ctx, cancel := context.WithTimeout(context.Background(), putDeadline)
+		defer cancel()
+		_, err := client.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: value})
+		return err
+	}
+}
+
+// burst has each caller put one random value at the same moment. Ten callers of etcd share a connection.
+func burst(api, address string, callers, valueBytes int, seconds float64) {
+	putDeadline = time.Duration(seconds * float64(time.Second))
+	value := make([]byte, valueBytes)
+	for i := range value {
+		value[i] = byte(rand.Uint32())
+	}
+	var done, refused, late atomic.Int64
+	var group sync.WaitGroup
+	var shared func(string) error
+	for number := range callers {
+		put := plainPutter(api, address, value)
+		if api == "etcd" {
+			if number%10 == 0 {
+				shared = grpcPutter(address, value)
+			}
+			put = shared
+		}
+		group.Go(func() {
+			sent := time.Now()
+			if put(fmt.Sprint("file", number)) == nil {
+				done.Add(1)
+			} else if time.Since(sent) < putDeadline {
+				refused.Add(1)
+			} else {
+				late.Add(1)
+			}
+		})
+	}
+	group.Wait()
+	must(json.NewEncoder(os.Stdout).Encode([]int64{done.Load(), refused.Load(), late.Load()}))
+}
+
 // offer starts perS puts a second, and holds back those that find all callers busy. If perS is 0, each caller
 // makes one put after another.
 func offer(api, address string, callers, keyCount, perS, valueBytes int, seconds float64) {
 	value := []byte(strings.Repeat("x", valueBytes))
 	newPutter := func() func(string) error { return plainPutter(api, address, value) }
 	if api == "etcd" {
-		// etcd's own client would log every call that fails.
-		connection, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
-		must(err)
-		client := pb.NewKVClient(connection)
-		put := func(key string) error {
-			ctx, cancel := context.WithTimeout(context.Background(), putDeadline)
-			defer cancel()
-			_, err := client.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: value})
-			return err
-		}
+		put := grpcPutter(address, value)
 		newPutter = func() func(string) error { return put }
 	}
 	idle := make(chan func(string) error, callers)

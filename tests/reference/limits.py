@@ -185,7 +185,13 @@ GROUPS = {
         ("watches of a node, with those of the etcd port", "limits.watchers_max", OVERLOADED),
         ("waiting reads of a node", "limits.waiting_reads_max", OVERLOADED),
         (
-            "writes above 16 KiB that a node runs at once, beyond one for each shard",
+            "requests above 16 KiB in a node's memory, by default",
+            "base.budget:BYTES_MAX",
+            f"they wait unread, and then get {OVERLOADED}",
+        ),
+        ("the same, if this is not 0", "limits.requests_bytes_max", "the same"),
+        (
+            "writes above 16 KiB that a node runs at once; about twice that with many shards",
             "node.replication.admission:RUNNING_BYTES_MAX",
             "the others wait",
         ),
@@ -226,7 +232,7 @@ GROUPS = {
         ("users, roles and tokens together", "rules.access.directory:BYTES_MAX", TOO_LARGE),
         ("grants of a role", "rules.access.directory:GRANTS_MAX", TOO_LARGE),
         (
-            "partial bodies of all HTTP connections",
+            "small partial bodies of all HTTP connections",
             "base.http.server:HttpLimits.buffered_bytes_max",
             "the slowest sender is dropped",
         ),

@@ -13,7 +13,7 @@ only its own work; [with several cores](../operations/cores.md), every series ha
 A histogram has the series `_bucket`, `_sum` and `_count`.
 [Monitor a cluster](../operations/monitor.md) says what to alert on."""
 GROUPS = {
-    "Requests": "kv_http_ kv_requests_ kv_lock_ kv_waiting_",
+    "Requests": "kv_http_ kv_requests_ kv_request_budget_ kv_lock_ kv_waiting_",
     "Watches": "kv_watch_",
     "Continuous backups and mirrors": "kv_change_reader_ kv_follower_ kv_standby kv_write_barrier",
     "Transactions": "kv_txn_",

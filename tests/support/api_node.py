@@ -85,7 +85,7 @@ class InstantRouter:
     def __init__(self, shard_count: int, limits: StoreLimits | None = None) -> None:
         self.shard_map = ShardMap(shard_count)
         self.on_split: list[Callable[[], None]] = []
-        self.admission = SimpleNamespace(has_waiting=lambda _: False, spare_bytes=lambda _: 1 << 40)
+        self.admission = SimpleNamespace(waiting_bytes_max=1 << 40)
         """No write ever waits here."""
         self.runtime = StubRuntime()
         self.budget = Budget(self.runtime, 384 << 20)

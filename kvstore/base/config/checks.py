@@ -44,6 +44,9 @@ def contradictions(config: Config, *, is_founded: bool = False) -> Iterator[tupl
     largest = limits.batch_bytes_max + limits.key_bytes_max
     if limits.shard_queue_bytes_max < largest:
         yield "limits.shard_queue_bytes_max", f"expected room for one batch: at least {largest}"
+    needed = 4 * max(limits.batch_bytes_max, config.redis.write_bytes_max, config.etcd.request_bytes_max)
+    if 0 < limits.requests_bytes_max < needed:
+        yield "limits.requests_bytes_max", f"expected 0, or four times the largest request: at least {needed}"
     if limits.header_bytes_max < 3 * limits.key_bytes_max + KIB:
         yield "limits.header_bytes_max", "expected at least 3 x key_bytes_max + 1024, for percent-encoding"
 

@@ -81,6 +81,11 @@ class Limits(SettingsGroup, frozen=True):
     answers_bytes_max: Annotated[
         Bytes, "bytes of a node's unsent responses; above it, large responses get 429"
     ] = 256 * MIB
+    requests_bytes_max: Annotated[
+        int,
+        Meta(ge=0, le=1 << 50),
+        "bytes of a node's large requests; 0 is 384 MiB, and grows with the bounds of queues and answers",
+    ] = 0
     header_bytes_max: Annotated[
         int, Meta(ge=KIB, le=MIB), "bytes of a request's head; percent-encoding can triple a key"
     ] = 32 * KIB

@@ -41,26 +41,31 @@ class Body(Protocol):
 class SizedBody:
     """A body whose length is given by Content-Length."""
 
-    __slots__ = ("_missing", "_pieces", "is_complete", "size", "taken_bytes")
+    __slots__ = ("_is_kept", "_missing", "_pieces", "is_complete", "size", "taken_bytes")
 
     def __init__(self, size: int) -> None:
-        self._pieces = [b""]
+        self._pieces, self._is_kept = [b""], True
         self.taken_bytes = 0
         self._missing = size
         self.size = size
         self.is_complete = size == 0
 
     def feed(self, data: bytes, at: int) -> int:
-        piece = data[at : at + self._missing]
-        # Short pieces are merged, or a body that arrives byte by byte would take many times its size.
-        if len(self._pieces[-1]) < 4096:
-            self._pieces[-1] += piece
-        else:
-            self._pieces.append(piece)
-        self.taken_bytes += len(piece)
-        self._missing -= len(piece)
+        count = min(self._missing, len(data) - at)
+        if self._is_kept:
+            # Short pieces are merged, or a body that arrives byte by byte would take many times its size.
+            if len(self._pieces[-1]) < 4096:
+                self._pieces[-1] += data[at : at + count]
+            else:
+                self._pieces.append(data[at : at + count])
+            self.taken_bytes += count
+        self._missing -= count
         self.is_complete = self._missing == 0
-        return at + len(piece)
+        return at + count
+
+    def discard(self) -> None:
+        """Drop the content so far, and all that follows."""
+        self._pieces, self.taken_bytes, self._is_kept = [b""], 0, False
 
     def content(self) -> bytes:
         pieces, self._pieces, self.taken_bytes = self._pieces, [b""], 0
@@ -73,10 +78,10 @@ class ChunkedBody:
     Chunk extensions and trailer fields are dropped, because a field that follows the body must not affect the
     handling of this request (RFC 9110 6.5.1) or of the next one."""
 
-    __slots__ = ("_awaited", "_line", "_missing", "_taken", "_wire_bytes", "is_complete", "size")
+    __slots__ = ("_awaited", "_is_kept", "_line", "_missing", "_taken", "_wire_bytes", "is_complete", "size")
 
     def __init__(self) -> None:
-        self._taken = bytearray()
+        self._taken, self._is_kept = bytearray(), True
         self._missing = 0
         """Bytes of the current chunk that have not arrived yet."""
         self._awaited = _SIZE
@@ -94,7 +99,8 @@ class ChunkedBody:
         while at < len(data) and not self.is_complete:
             if self._missing:
                 piece = data[at : at + self._missing]
-                self._taken += piece
+                if self._is_kept:
+                    self._taken += piece
                 self._missing -= len(piece)
                 at += len(piece)
                 continue
@@ -136,6 +142,9 @@ class ChunkedBody:
     def content(self) -> bytes:
         taken, self._taken = self._taken, bytearray()
         return bytes(taken)
+
+    def discard(self) -> None:
+        self._taken, self._is_kept = bytearray(), False
 
 
 def _malformed(what: str) -> InvalidArgument:

@@ -2,8 +2,8 @@
 
 Each parsed request is an `Exchange`, which passes through up to two queues. It waits in `_held` until it may
 run: only safe requests (GET, HEAD, OPTIONS) run concurrently (RFC 9112 9.3.2). It is then in `_open` until
-its response and all earlier responses are written. Reading stops when too many requests wait, or when the
-peer does not read the responses.
+its response and all earlier responses are written. Reading stops when too many requests wait, when a large
+body waits for memory, or when the peer does not read the responses.
 """
 
 from __future__ import annotations
@@ -13,7 +13,8 @@ import logging
 from collections import deque
 from typing import TYPE_CHECKING, Any
 
-from kvstore.base.http.exchanges import Exchange, UpgradeExchange, UploadExchange
+from kvstore.base.budget import Reservation
+from kvstore.base.http.exchanges import Exchange, LargeExchange, UpgradeExchange, UploadExchange
 from kvstore.base.http.messages import NO_HEADERS, Request, Response
 from kvstore.base.http.parser import Head, HttpVersion10, HttpVersion11
 from kvstore.base.http.reader import RequestReader
@@ -55,7 +56,7 @@ class Connection(tcp.Connection):
         """The receiver of all input after a WebSocket handshake."""
         self._kept_back = b""
         """Unparsed input beyond the pipelining limit. Reading is paused while there is any."""
-        self._is_pumping = self._is_stopping = False
+        self._is_pumping = self._is_stopping = self._is_body_paused = False
         self.is_in_head = True
 
     # --- events of the transport ------------------------------------------------------------------
@@ -74,9 +75,10 @@ class Connection(tcp.Connection):
             if exchange.stream is not None:
                 exchange.stream.wake()
             if exchange.on_gone is not None:
+                if exchange.reservation is not None:
+                    exchange.reservation.release()  # Its handler need not answer any more.
                 exchange.on_gone()
-        self._open.clear()
-        self._held.clear()
+        self._forget_requests()
 
     def eof_received(self) -> bool:
         """Handle a half-close by the peer. Return True, which keeps the socket open, if responses are still
@@ -97,7 +99,7 @@ class Connection(tcp.Connection):
         if self.is_lingering and is_answered:
             self._linger()
             return
-        if self._reader.body is not None or (self.is_in_head and is_answered):
+        if (self._reader.body is not None and not self._is_body_paused) or (self.is_in_head and is_answered):
             self.wait_for_peer()
         else:
             self.stop_waiting_for_peer()
@@ -131,7 +133,9 @@ class Connection(tcp.Connection):
 
     # --- requests and answers ---------------------------------------------------------------------
 
-    def accept(self, head: Head, body: bytes, upload: Upload | None = None) -> None:
+    def accept(
+        self, head: Head, body: bytes, upload: Upload | None = None, reservation: Reservation | None = None
+    ) -> None:
         """Dispatch a parsed request, or hold it until earlier requests are answered."""
         self.is_in_head = False
         if self.is_slow:
@@ -142,12 +146,20 @@ class Connection(tcp.Connection):
         if version is not HttpVersion11 and version != HttpVersion10:
             kind = UnknownVersion if version.major > 1 else InvalidArgument
             self.refuse(kind("this server speaks HTTP/1.1 and HTTP/1.0"), head)
+            if reservation is not None:
+                reservation.release()
             return
         if is_last:
             closing = b"Connection: close\r\n"
             self.is_refusing = upload is None
         elif version is not HttpVersion11:
             closing = b"Connection: keep-alive\r\n"
+        if reservation is not None:
+            large = LargeExchange(head, body, self, is_last, closing)
+            large.reservation = reservation
+            self._held.append(large)
+            self._pump()
+            return
         if upload is None:
             exchange = Exchange(head, body, self, is_last, closing)
         else:
@@ -186,13 +198,27 @@ class Connection(tcp.Connection):
             last = running[-1] if running else None
             if last and not (last.takes_chunks and last.method in _SAFE and exchange.method in _SAFE):
                 break
+            if exchange.reservation is not None and exchange.reservation.is_paused:
+                break
             held.popleft()
             running.append(exchange)
-            if exchange.ready is None:
+            if isinstance(exchange, LargeExchange):
+                self._dispatch_large(exchange)
+            elif exchange.ready is None:
                 self.listener.dispatch(exchange)
             else:
                 self._write_ready()
         self._is_pumping = False
+
+    def _dispatch_large(self, exchange: LargeExchange) -> None:
+        reservation = exchange.reservation
+        if reservation.is_refused:
+            error = reservation.error or reservation.budget.refusal()
+            exchange.respond(self.listener.refusal(error, exchange.headers))
+        else:
+            reservation.resize(len(exchange.body))
+            exchange.waited_s = reservation.waited_s
+            self.listener.dispatch(exchange)
 
     def answer(self, request: Request, response: Response) -> None:
         transport = self.transport
@@ -274,7 +300,8 @@ class Connection(tcp.Connection):
         """Answer an unreadable request with `error`, after the earlier requests, and then close. If its head
         could not be parsed, `begun` has the offending bytes, which show whether the method was HEAD."""
         self.is_refusing = True
-        self._reader.head = self._reader.body = None
+        self._reader.drop_body()
+        self.regulate_body()
         self.account(0)
         self.stop_waiting_for_peer()
         self.listener.refused += 1
@@ -305,8 +332,7 @@ class Connection(tcp.Connection):
         if transport is None:
             return
         self.is_refusing = True
-        self._held.clear()
-        self._open.clear()
+        self._forget_requests()
         if self._reader.upload is not None:
             self._reader.head = self._reader.body = self._reader.upload = None
             self.account(0)
@@ -322,6 +348,17 @@ class Connection(tcp.Connection):
             self._half_close(transport)
         else:
             transport.close()
+
+    def _forget_requests(self) -> None:
+        """A request that runs takes memory until its handler answers, with or without a connection."""
+        for exchange in self._open:
+            if exchange.reservation is not None:
+                exchange.reservation.release_after(self.listener.timeout_s_of(exchange.headers))
+        for exchange in self._held:
+            if exchange.reservation is not None:
+                exchange.reservation.release()
+        self._held.clear()
+        self._open.clear()
 
     def stop(self) -> None:
         """Prepare to close. The last response gets `Connection: close`, so that the peer closes its end."""
@@ -347,8 +384,8 @@ class Connection(tcp.Connection):
         return self._limits.header_s if self.is_in_head else self._limits.body_s
 
     @property
-    def has_partial_body(self) -> bool:
-        return self._reader.body is not None
+    def has_unreserved_body(self) -> bool:
+        return self._reader.body is not None and self._reader.reservation is None
 
     @property
     def has_requests(self) -> bool:
@@ -358,22 +395,27 @@ class Connection(tcp.Connection):
     def first_open(self) -> Exchange | None:
         return self._open[0] if self._open else None
 
-    def pace_body(self, missing_bytes: int) -> None:
-        """Stop reading a long body until its turn comes. A paused body keeps its first bytes in memory, so no
-        more are paused once that could bring the server to the limit at which it drops connections."""
-        server = self.listener
-        has_memory = server.buffered_bytes < self._limits.buffered_bytes_max // 2
-        if not server.pacer.try_start(missing_bytes) and has_memory:
-            self.hold_input(True)
-            self.stop_waiting_for_peer()
-            server.pacer.start_later(missing_bytes, self._resume_body)
-
-    def _resume_body(self) -> None:
-        # Input that TLS had buffered may have completed the body meanwhile, and filled the pipeline.
-        if self.transport is not None and not self._kept_back:
-            self.hold_input(False)
-            if self.has_partial_body:
+    def regulate_body(self) -> None:
+        """Read no more of a body while it waits for memory. The peer's time to send it begins afterwards."""
+        reservation = self._reader.reservation
+        is_paused = reservation is not None and reservation.is_paused
+        if is_paused != self._is_body_paused:
+            self._is_body_paused = is_paused
+            self.hold_input(is_paused)
+            if is_paused:
+                self.stop_waiting_for_peer()
+            elif reservation is not None:
                 self.wait_for_peer()
+
+    def on_turn(self) -> None:
+        """The budget has granted or refused one of this connection's requests."""
+        self._reader.discard_if_refused()
+        for exchange in self._held:
+            if exchange.reservation is not None and exchange.reservation.is_refused:
+                exchange.body = b""
+        if self._open_transport():
+            self.regulate_body()
+            self._pump()
 
     def _keep_back(self, data: bytes) -> None:
         """Save `data` unparsed, and stop reading until half of the pipelined requests are answered."""
@@ -393,5 +435,5 @@ class Connection(tcp.Connection):
             return
         data, self._kept_back = self._kept_back, b""
         self.data_received(data)
-        if not self._kept_back and self.transport is not None:
+        if not (self._kept_back or self._is_body_paused) and self.transport is not None:
             self.transport.resume_reading()

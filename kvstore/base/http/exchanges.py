@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from kvstore.base.budget import Reservation
 from kvstore.base.http.messages import BodyStream, Request, Response
 from kvstore.base.http.parser import Head, HttpVersion11
 from kvstore.base.http.stream import Stream
@@ -16,6 +17,8 @@ if TYPE_CHECKING:
 
 class Exchange(Request):
     __slots__ = ("closing", "is_last", "ready", "stream", "takes_chunks")
+
+    reservation: Reservation | None = None
 
     def __init__(
         self, head: Head, body: bytes, connection: Connection, is_last: bool, closing: bytes
@@ -38,6 +41,22 @@ class Exchange(Request):
         self.ready: bytes | None = None
         """The encoded response, while it waits for earlier responses to be written."""
         self.stream: Stream | None = None
+
+
+class LargeExchange(Exchange):
+    """A request whose body counts in the node's budget until it is answered."""
+
+    __slots__ = ("reservation", "waited_s")
+
+    reservation: Reservation
+
+    def respond(self, response: Response) -> None:
+        self.reservation.release()
+        super().respond(response)
+
+    def respond_stream(self, response: Response) -> BodyStream:
+        self.reservation.release()
+        return super().respond_stream(response)
 
 
 class UploadExchange(Exchange):

@@ -129,6 +129,8 @@ class Request:
         "target",
     )
 
+    waited_s = 0.0
+    """How much of its timeout the request has spent waiting for memory."""
     may_stream = True
     """Whether the handler may answer this request with `respond_stream`."""
     upgrade: Upgrade | None = None

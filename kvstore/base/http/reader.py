@@ -6,10 +6,10 @@ from typing import TYPE_CHECKING, Any
 
 from multidict import istr
 
-from kvstore.base.http.body import Body, ChunkedBody, SizedBody
+from kvstore.base.budget import LARGE_BYTES, WAITING_SHARE, Budget, Reservation
+from kvstore.base.http.body import ChunkedBody, SizedBody
 from kvstore.base.http.exchanges import UploadExchange
 from kvstore.base.http.known_heads import feed
-from kvstore.base.http.pacer import LONG_BYTES
 from kvstore.base.http.parser import Head, HttpVersion10, HttpVersion11, parse_error, request_parser
 from kvstore.base.http.refusals import (
     ExpectationFailed,
@@ -26,6 +26,10 @@ from kvstore.errors import KvError, MethodNotAllowed, RequestTimeout
 if TYPE_CHECKING:
     from kvstore.base.http.connection import Connection
 
+Body = SizedBody | ChunkedBody
+
+_SHORT_BYTES = 64 << 10
+"""Bodies up to this size, such as many keepalives together, do not queue behind longer ones."""
 _HEAD_END = b"\r\n\r\n"
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 _CONTENT_LENGTH = istr("Content-Length")
@@ -50,6 +54,8 @@ class RequestReader:
         """The head of the request whose body is being received."""
         self.body: Body | None = None
         self._body_limit = ("", 0)
+        self.reservation: Reservation | None = None
+        """The room for `body`, if that is large."""
         self.upload: UploadExchange | None = None
         """The request whose body is being received, if that request was already dispatched."""
         self._uploaded_bytes = 0
@@ -145,10 +151,10 @@ class RequestReader:
         self.head, self.body = head, body
         self._connection.is_in_head = False
         self._connection.wait_for_peer()
-        at = self.continue_body(data, at)
-        if self.body is body and (missing_bytes := body.size - body.taken_bytes) > LONG_BYTES:
-            self._connection.pace_body(missing_bytes)
-        return at
+        if body.size > LARGE_BYTES and (budget := self._server.budget) is not None:
+            self.reservation = self._reserve(budget, head, body.size, min(body.size, len(data) - at))
+            self.discard_if_refused()
+        return self.continue_body(data, at)
 
     def _begin_upload(self, head: Head, body: Body, data: bytes, at: int) -> int:
         """Dispatch the request before its body. `100 Continue` is sent when the handler starts reading."""
@@ -251,13 +257,45 @@ class RequestReader:
         except KvError as error:
             self._connection.refuse(error, head)
             return len(data)
+        if body.size > LARGE_BYTES and self._server.budget is not None:
+            self._count_body(self._server.budget, head, body)
+        reservation = self.reservation
         if body.is_complete:
-            self.head = self.body = None
+            self.head = self.body = self.reservation = None
             self._connection.account(0)
-            self._connection.accept(head, body.content())
+            self._connection.accept(head, body.content(), None, reservation)
         else:
-            self._connection.account(body.taken_bytes)
+            self._connection.account(body.taken_bytes if reservation is None else 0)
+        if reservation is not None:
+            self._connection.regulate_body()
         return at
+
+    def _count_body(self, budget: Budget, head: Head, body: Body) -> None:
+        if self.reservation is None:  # The body is chunked, so only its limit is known.
+            size = body.size if body.is_complete else self._body_limit[1]
+            self.reservation = self._reserve(budget, head, size, body.taken_bytes)
+        else:
+            self.reservation.receive(body.taken_bytes)
+        self.discard_if_refused()
+
+    def _reserve(self, budget: Budget, head: Head, size: int, received_bytes: int) -> Reservation:
+        timeout_s = self._server.timeout_s_of(head.headers)
+        if error := self._server.refuse_unread(head.method, head.path, timeout_s):
+            return budget.turn_away(size, error, self._connection.on_turn)
+        group = self._body_limit[0], size > _SHORT_BYTES
+        return budget.reserve(
+            group, size, received_bytes, self._connection.on_turn, WAITING_SHARE * timeout_s
+        )
+
+    def discard_if_refused(self) -> None:
+        """A refused body is read to its end, because most clients read no answer before."""
+        if self.body is not None and self.reservation is not None and self.reservation.is_refused:
+            self.body.discard()
+
+    def drop_body(self) -> None:
+        if self.reservation is not None:
+            self.reservation.release()
+        self.head = self.body = self.reservation = None
 
     def expire(self) -> None:
         """Refuse a request whose head or body took too long."""
@@ -277,4 +315,5 @@ class RequestReader:
     def close(self) -> None:
         """Break the reference cycle with the connection, so that both are freed at once."""
         self.upload = None
+        self.drop_body()
         del self._connection

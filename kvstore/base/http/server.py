@@ -13,12 +13,12 @@ from email.utils import formatdate
 
 import msgspec
 
-from kvstore.base.encoding.api import problem
+from kvstore.base.budget import Budget
+from kvstore.base.encoding.api import problem, timeout_s
 from kvstore.base.http import parser
 from kvstore.base.http.connection import Connection
 from kvstore.base.http.known_heads import KnownHeads
 from kvstore.base.http.messages import Headers, Request, Response, reason_of
-from kvstore.base.http.pacer import Pacer
 from kvstore.base.tcp.listener import Listener, ListenerLimits, TlsPort
 from kvstore.base.tcp.stages import Stages
 from kvstore.errors import KvError
@@ -44,6 +44,8 @@ class HttpLimits(ListenerLimits, frozen=True):
     header_s: float = 10.0
     """Time allowed for the request line and headers. For a connection's first request it counts from the
     connect, and for a later request from its first byte."""
+    request_s: float = 5.0
+    """The timeout of a request that states none."""
     body_bytes_min: int = 65_536
     """A streamed upload has no overall deadline. It must only deliver this many bytes in every `body_s`
     seconds."""
@@ -66,7 +68,7 @@ class HttpServer(Listener):
     the body is read. `refusal(error, headers)` builds the response to an unreadable request; the headers are
     empty if they could not be parsed. With `takes_uploads`, a request is dispatched with an `upload` before
     its body has arrived, and limiting that body is up to the handler. A WebSocket handshake then has an
-    `upgrade`."""
+    `upgrade`. With a `budget`, a large body is read only once it has room there."""
 
     limits: HttpLimits
 
@@ -78,14 +80,19 @@ class HttpServer(Listener):
         refusal: Callable[[KvError, Headers], Response] | None = None,
         takes_uploads: bool = False,
         stages: Stages | None = None,
+        budget: Budget | None = None,
     ) -> None:
         super().__init__(_consistent(limits or HttpLimits()), stages)
         self.known_heads = KnownHeads(self.limits.target_bytes_max)
-        self.pacer = Pacer()
+        self.budget = budget
+        if budget is not None:
+            budget.buffers.append(lambda: self.buffered_bytes)
         self.body_limit = body_limit or (
             lambda method, target: ("body_bytes_max", self.limits.body_bytes_max)
         )
         self.refusal = refusal or (lambda error, headers: Response(*problem(error)))
+        self.refuse_unread: Callable[[str, str, float], KvError | None] = lambda *_: None
+        """Gets a large request's method, target and timeout before the budget does, and may refuse it."""
         self.takes_uploads = takes_uploads
         self.status_lines: dict[int, bytes] = {}
         self.refused = 0
@@ -104,9 +111,15 @@ class HttpServer(Listener):
 
     def free_memory(self) -> None:
         """Drop the connection whose partial body has been arriving the longest."""
-        senders = (each for each in self.slow if isinstance(each, Connection) and each.has_partial_body)
+        senders = (each for each in self.slow if isinstance(each, Connection) and each.has_unreserved_body)
         if victim := next(senders, None):
             self.drop(victim)
+
+    def timeout_s_of(self, headers: Headers) -> float:
+        try:
+            return timeout_s(headers, self.limits.request_s)
+        except KvError:  # The handler reports it.
+            return self.limits.request_s
 
     def dispatch(self, exchange: Request) -> None:
         try:

@@ -22,23 +22,29 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
+from kvstore.base.budget import LONG_BYTES, Budget
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import Overloaded
 from kvstore.node.replication import txn_waiters
 from kvstore.node.replication.calls import Done
 from kvstore.types import ShardId
 
-LARGE_BYTES: Final = 16 << 10
-LONG_BYTES: Final = 256 << 10
-"""The size of one read from a socket. A port can leave a command unread only if more than this is to come."""
 RUNNING_BYTES_MAX: Final = 4 << 20
 """The most bytes of large requests that run at once. The shards' queues share it equally, and each may exceed
 its share by one request."""
+_RECENT_S: Final = 0.5
+_RECENT_COUNT: Final = 4
+"""With many shards, one request each would delay a keepalive by seconds. So the queues take turns while twice
+`RUNNING_BYTES_MAX` run, in at least this many requests. Only recent ones count, because a shard may hang."""
 PATIENT_EXCESS: Final = 4
 """A patient queue overflows only at this multiple of the bound. At the bound itself its port stops reading
 long commands, but each connection can still deliver a command that fits into one read."""
 SWEEP_S: Final = 0.05
 PROBE_AFTER_S: Final = 0.2
+HANGS_AFTER_S: Final = 2.0
+"""A shard hangs if all its running requests are this old."""
+_HANGING_SHARE: Final = 1 / 8
+"""While requests wait for the budget, the queues of all hanging shards keep at most this share of it."""
 _OVERFLOW_S: Final = 1.0
 """After an overflow, the newest request starts first for this long."""
 _RESERVED_SHARE: Final = 0.25
@@ -47,6 +53,8 @@ request, which an election may have slowed, and that must not cause refusals aft
 _HOPELESS_FACTOR: Final = 2
 """A request is refused early if its queue needs this many times as long as the request has left. The margin
 covers the error of the estimate."""
+_BACKLOG_SHARE: Final = 1 / 3
+"""Under lasting overload, a backlog of this share of a timeout keeps the shard busy."""
 _FORECAST_FACTOR: Final = 4
 """An estimated wait is at most this many times the age of the backlog. The first requests of a burst run
 slowly while the node receives the rest, so they say little about the following seconds."""
@@ -95,8 +103,6 @@ class _Queue:
     waiting_bytes: int = 0
     running_bytes: int = 0
     blocked_bytes: int = 0
-    unread_bytes: int = 0
-    """The size of the commands that a port leaves in their sockets until this queue has room."""
     abandoned_bytes: int = 0
     """The size of the patient writes whose clients have given up during the current overflow. Writes that
     take more than two reads do not count, because their port can slow them down without refusing anyone."""
@@ -104,10 +110,13 @@ class _Queue:
     """How long the latest request took from its start to its release."""
     steady_run_s: float = 0.0
     """The shorter time of two requests that ran one after the other. A single stall does not raise it."""
+    turn_s: float = 0.0
+    """How long the queue last waited for other queues."""
     waits_since_s: float = 0.0
     """When `waiting` was last empty."""
     succeeded_at: float = -math.inf
     overflowed_at: float = -math.inf
+    refused_at: float = -math.inf
     is_probing: bool = False
     is_advancing: bool = False
 
@@ -121,7 +130,8 @@ class _Queue:
 
     def next_to_start(self, now: float) -> Ticket:
         newest = next(reversed(self.waiting))
-        all_done_s = self.run_s * (1 + self.waiting_bytes / (self.running_bytes + newest.byte_count))
+        round_s = self.run_s + self.turn_s
+        all_done_s = round_s * (1 + self.waiting_bytes / (self.running_bytes + newest.byte_count))
         is_late = not self.is_patient and now + all_done_s > newest.deadline
         return newest if is_late or now < self.overflowed_at + _OVERFLOW_S else next(iter(self.waiting))
 
@@ -146,6 +156,9 @@ class _Queue:
         reserved_s = min(max(self.run_s, 2 * SWEEP_S), _RESERVED_SHARE * (ticket.deadline - ticket.since_s))
         return now + reserved_s > self.deadline_of(ticket)
 
+    def hangs(self, now: float) -> bool:
+        return bool(self.running) and now - next(reversed(self.running)).since_s >= HANGS_AFTER_S
+
     def needs_probe(self, now: float) -> bool:
         if self.is_patient or not self.waiting or self.is_probing:
             return False
@@ -153,16 +166,26 @@ class _Queue:
 
 
 class Admission:
-    """`waiting_bytes_max` bounds each queue. `probe` gets a queue's name, and sends its probe."""
+    """`waiting_bytes_max` bounds each queue. `probe` gets a queue's name, and sends its probe.
+    `budget` is where requests wait before they are read, if their shards are unknown until then."""
 
     def __init__(
-        self, runtime: Runtime, waiting_bytes_max: float, probe: Callable[[Any, Done], None]
+        self,
+        runtime: Runtime,
+        waiting_bytes_max: float,
+        probe: Callable[[Any, Done], None],
+        budget: Budget | None = None,
     ) -> None:
         self._runtime = runtime
-        self._waiting_bytes_max = waiting_bytes_max
+        self.waiting_bytes_max = waiting_bytes_max
         self._probe = probe
+        self._budget = budget
         self._queues: dict[Hashable, _Queue] = {}
-        self._is_sweeping = False
+        self._recent: OrderedDict[Ticket, None] = OrderedDict()
+        self._recent_bytes = 0
+        self._in_line: OrderedDict[Hashable, float] = OrderedDict()
+        """The queues that wait for their turn, and since when."""
+        self._is_sweeping = self._is_giving_turns = False
 
     @property
     def waiting_bytes(self) -> int:
@@ -199,7 +222,7 @@ class Admission:
         name = ticket.queue_name
         ticket.since_s = self._runtime.now()
         queue = self._queues.setdefault(name, _Queue(isinstance(name, Patient)))
-        if not queue.waiting and self._has_room(queue):
+        if not queue.waiting and self._may_start(name, queue):
             self._start(queue, ticket)
             return
         if not queue.waiting:
@@ -208,32 +231,32 @@ class Admission:
         queue.waiting_bytes += ticket.byte_count
         if ticket.since_s > queue.overflowed_at + _OVERFLOW_S:
             queue.abandoned_bytes = 0
-        if queue.abandoned_bytes >= self._waiting_bytes_max / 2:
+        if queue.abandoned_bytes >= self.waiting_bytes_max / 2:
             self._refuse_newcomers(queue)
-        while queue.waiting_bytes > self._waiting_bytes_max * (PATIENT_EXCESS if queue.is_patient else 1):
+        while queue.waiting_bytes > self.waiting_bytes_max * (PATIENT_EXCESS if queue.is_patient else 1):
             self._overflow(queue, next(iter(queue.waiting)))
         while hopeless := queue.hopeless(ticket.since_s):
             self._refuse(queue, hopeless)
         self._sweep_later()
-
-    def spare_bytes(self, name: Hashable) -> float:
-        """How far the queue is below its bound. The result is negative for a patient queue beyond it."""
-        queue = self._queues.get(name)
-        return self._waiting_bytes_max - (0 if queue is None else queue.waiting_bytes)
 
     def wait_s(self, name: Hashable, arriving_bytes: int) -> float:
         """Estimate how long a request would wait behind the queue and `arriving_bytes` more."""
         queue, now = self._queues.get(name), self._runtime.now()
         return 0.0 if queue is None else queue.wait_s(queue.waiting_bytes + arriving_bytes, now)
 
-    def has_waiting(self, name: Hashable) -> bool:
-        return name in self._queues and bool(self._queues[name].waiting)
+    def refuse_unread(self, name: Hashable, timeout_s: float) -> Overloaded | None:
+        """Return an error for a request that would only displace another. Refusing it before it is read
+        costs far less. A request may still displace those that have more time than itself."""
+        queue, now = self._queues.get(name), self._runtime.now()
+        if queue is None or now > queue.refused_at + _OVERFLOW_S:
+            return None
+        wait_s = queue.wait_s(queue.waiting_bytes, now)
+        if wait_s <= _BACKLOG_SHARE * timeout_s or next(iter(queue.waiting)).deadline > now + timeout_s:
+            return None
+        queue.refused_at = now
+        return Overloaded("more large writes arrive than the shard can finish in time", retry_after=1)
 
-    def note_unread(self, name: Hashable, byte_count: int) -> None:
-        if name in self._queues:
-            self._queues[name].unread_bytes = byte_count
-
-    def on_client_gone(self, ticket: Ticket) -> None:
+    def on_client_gone(self, ticket: Ticket, unread_bytes: int = 0) -> None:
         """Refuse a patient write if its queue is beyond the bound. Otherwise it still runs, as in Redis.
 
         Unread commands count too. Their clients' disconnects show only once they are read, so the shard would
@@ -241,7 +264,7 @@ class Admission:
         queue = self._queues.get(ticket.queue_name)
         if queue is None or ticket not in queue.waiting:
             return
-        if queue.waiting_bytes + queue.unread_bytes > self._waiting_bytes_max:
+        if queue.waiting_bytes + unread_bytes > self.waiting_bytes_max:
             if ticket.byte_count <= 2 * LONG_BYTES:
                 queue.abandoned_bytes += ticket.byte_count
             self._overflow(queue, ticket)
@@ -259,10 +282,37 @@ class Admission:
         elif ticket in queue.waiting:
             queue.remove(ticket)
         ticket.is_running = False
+        self._forget_recent(ticket)
+        self._give_turns()
         self._advance(ticket.queue_name)
 
-    def _has_room(self, queue: _Queue) -> bool:
-        return queue.running_bytes * len(self._queues) < RUNNING_BYTES_MAX
+    def _may_start(self, name: Hashable, queue: _Queue) -> bool:
+        """If only other queues' requests are in the way, this puts the queue in line."""
+        if queue.running_bytes * len(self._queues) >= RUNNING_BYTES_MAX:
+            return False
+        if self._is_crowded:
+            self._in_line.setdefault(name, self._runtime.now())
+        return not self._is_crowded
+
+    @property
+    def _is_crowded(self) -> bool:
+        return self._recent_bytes >= 2 * RUNNING_BYTES_MAX and len(self._recent) >= _RECENT_COUNT
+
+    def _forget_recent(self, ticket: Ticket) -> None:
+        if ticket in self._recent:
+            del self._recent[ticket]
+            self._recent_bytes -= ticket.byte_count
+
+    def _give_turns(self) -> None:
+        if self._is_giving_turns:
+            return
+        self._is_giving_turns = True
+        while self._in_line and not self._is_crowded:
+            name, since_s = self._in_line.popitem(last=False)
+            if name in self._queues:
+                self._queues[name].turn_s = self._runtime.now() - since_s
+                self._advance(name)
+        self._is_giving_turns = False
 
     def _advance(self, name: Hashable) -> None:
         # Avoid recursion: a request that fails at its start is released inside the loop below, which calls
@@ -270,7 +320,7 @@ class Admission:
         if (queue := self._queues.get(name)) is None or queue.is_advancing:
             return
         queue.is_advancing, now = True, self._runtime.now()
-        while queue.waiting and self._has_room(queue):
+        while queue.waiting and self._may_start(name, queue):
             ticket = queue.next_to_start(now)
             if queue.is_too_late_for(ticket, now):
                 self._refuse(queue, ticket)
@@ -282,7 +332,8 @@ class Admission:
             del self._queues[name]
 
     def _start(self, queue: _Queue, ticket: Ticket) -> None:
-        queue.running[ticket] = None
+        queue.running[ticket] = self._recent[ticket] = None
+        self._recent_bytes += ticket.byte_count
         queue.running_bytes += ticket.byte_count
         ticket.deadline, ticket.earlier_run_s = queue.deadline_of(ticket), queue.run_s
         ticket.is_running, ticket.since_s = True, self._runtime.now()
@@ -291,7 +342,7 @@ class Admission:
     def _refuse_newcomers(self, queue: _Queue) -> None:
         """If many clients time out, waiting spares them no error, and their reconnects would swamp the node.
         A connection that is older than the overload has not timed out, so its writes keep waiting."""
-        while queue.waiting_bytes > self._waiting_bytes_max:
+        while queue.waiting_bytes > self.waiting_bytes_max:
             oldest = next((each for each in queue.waiting if each.connected_at > queue.waits_since_s), None)
             if oldest is None:
                 return
@@ -299,12 +350,12 @@ class Admission:
 
     def _overflow(self, queue: _Queue, ticket: Ticket) -> None:
         queue.overflowed_at = self._runtime.now()
-        byte_count = queue.waiting_bytes + queue.unread_bytes
-        detail = f"{byte_count} bytes of large writes wait for the shard; see shard_queue_bytes_max"
+        detail = f"{queue.waiting_bytes} bytes of large writes wait for the shard; see shard_queue_bytes_max"
         self._refuse(queue, ticket, detail)
 
     def _refuse(self, queue: _Queue, ticket: Ticket, detail: str = "") -> None:
         queue.remove(ticket)
+        queue.refused_at = self._runtime.now()
         detail = detail or "other large requests have kept this one waiting until it could not finish in time"
         ticket.refuse(Overloaded(detail, retry_after=1))
 
@@ -315,13 +366,26 @@ class Admission:
 
     def _sweep(self) -> None:
         self._is_sweeping, now = False, self._runtime.now()
+        while self._recent and now - (oldest := next(iter(self._recent))).since_s >= _RECENT_S:
+            self._forget_recent(oldest)
+        self._give_turns()
         for name, queue in list(self._queues.items()):
             for ticket in [each for each in queue.waiting if queue.is_too_late_for(each, now)]:
                 if ticket in queue.waiting:
                     self._refuse(queue, ticket)
             if queue.needs_probe(now):
                 self._send_probe(name, queue)
+        if self._budget is not None and self._budget.waiting_count:
+            self._shorten_hanging(self._budget, now)
         self._sweep_later()
+
+    def _shorten_hanging(self, budget: Budget, now: float) -> None:
+        """Make room for the requests of other shards. A patient queue has its own group in the budget."""
+        hanging = [each for each in self._queues.values() if each.hangs(now) and not each.is_patient]
+        for queue in hanging:
+            while queue.waiting_bytes * len(hanging) > _HANGING_SHARE * budget.bytes_max:
+                detail = "the shard makes no progress, and others need the memory; see requests_bytes_max"
+                self._refuse(queue, next(iter(queue.waiting)), detail)
 
     def _send_probe(self, name: Hashable, queue: _Queue) -> None:
         def on_answer(_: object, error: BaseException | None) -> None:

@@ -54,10 +54,11 @@ class EtcdPort:
         self.request_bytes_max = backend.config.etcd.request_bytes_max
         config = backend.config
         self.held = HeldBytes(max(config.limits.answers_bytes_max, 2 * config.etcd.answer_bytes_max))
+        self.budget = backend.router.budget
         self._backend = backend
         self._open_ended: dict[EtcdCall, None] = {}
         self._large = Admission(backend.runtime, math.inf, lambda _, done: service.space.write_nothing(done))
-        """Large requests wait here before they are decoded, which copies them. `held` bounds their memory."""
+        """Large requests wait here before they are decoded, which copies them. `budget` counts them."""
         self._event_bytes = 0
         self._is_stopping = False
         backend.old_site.on_replaced.append(self._send_clients_away)

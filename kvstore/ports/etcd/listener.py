@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from kvstore.base.http.connection import Connection
 from kvstore.base.http.server import HttpServer
 from kvstore.base.tcp import connection as tcp
-from kvstore.ports.etcd.dispatch import EtcdPort
+from kvstore.ports.etcd.dispatch import LARGE_WAIT_S_MAX, EtcdPort
 from kvstore.ports.etcd.service.service import Etcd
 from kvstore.ports.etcd.transport import http2
 from kvstore.ports.etcd.transport.frames import PREFACE
@@ -27,7 +27,8 @@ class EtcdListener(HttpServer):
     def __init__(self, service: Etcd, beside: HttpServer) -> None:
         self.port = EtcdPort(service)
         api = JsonApi(self.port)
-        super().__init__(api.handle, replace(beside.limits, idle_s=math.inf), api.body_limit, api.refusal)
+        limits = replace(beside.limits, idle_s=math.inf, request_s=LARGE_WAIT_S_MAX)
+        super().__init__(api.handle, limits, api.body_limit, api.refusal, budget=self.port.budget)
         self.share_caps_with(beside)
         export_connections(self, service.backend.metrics, "etcd")
 

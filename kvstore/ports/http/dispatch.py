@@ -134,7 +134,7 @@ class Api:
 
     def handle(self, request: Request) -> None:
         """Answer the request, now or later. This never raises a `KvError`."""
-        exchange = Exchange(self, request, self._id_of(request.headers), self.now())
+        exchange = Exchange(self, request, self._id_of(request.headers), self.now() - request.waited_s)
         access = self._access
         caller = UNRESTRICTED if access.is_open else access.callers.get(exchange.credentials)
         if caller is None:
@@ -160,6 +160,14 @@ class Api:
         if route and route.body_limit:
             return route.body_limit, getattr(limits, route.body_limit)
         return "body_bytes_max", BODY_BYTES_MAX
+
+    def refuse_unread(self, method: str, target: str, timeout_s: float) -> KvError | None:
+        """Return an error for a large put to an overloaded shard. The server asks before it reads one."""
+        if method != "PUT" or not target.startswith(_KEY_PREFIX) or "redirect" in target.partition("?")[2]:
+            return None
+        key = target.removeprefix(_KEY_PREFIX).partition("?")[0].encode("utf-8", "surrogateescape")
+        router = self.service.backend.router
+        return router.admission.refuse_unread(router.shard_of(unquote_to_bytes(key)), timeout_s)
 
     def _id_of(self, headers: Headers) -> bytes:
         if _REQUEST_ID in headers and (given := api.request_id_of(headers)) is not None:

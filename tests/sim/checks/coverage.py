@@ -33,7 +33,6 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.base.http.connection",
         "kvstore.base.http.exchanges",
         "kvstore.base.http.known_heads",
-        "kvstore.base.http.pacer",
         "kvstore.base.http.parser",
         "kvstore.base.http.reader",
         "kvstore.base.http.refusals",

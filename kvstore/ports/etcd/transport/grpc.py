@@ -12,7 +12,7 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError
 
 from kvstore.base.runtime.turns import Slices, detach
-from kvstore.errors import ReadTimeout
+from kvstore.errors import Overloaded, ReadTimeout
 from kvstore.ports.etcd.api import not_built
 from kvstore.ports.etcd.api.large_messages import CONTAINERS, LARGE_BYTES, protobuf_pieces
 from kvstore.ports.etcd.api.messages import Message, pb
@@ -29,7 +29,7 @@ from kvstore.ports.etcd.api.status import (
     request_too_large,
 )
 from kvstore.ports.etcd.call import EtcdCall
-from kvstore.ports.etcd.dispatch import LARGE_REQUEST_BYTES, EtcdPort
+from kvstore.ports.etcd.dispatch import LARGE_REQUEST_BYTES, LARGE_WAIT_S_MAX, EtcdPort
 from kvstore.ports.etcd.transport.header_blocks import encode
 from kvstore.ports.etcd.transport.http2 import BACKLOG_BYTES, Http2, Limits, Socket, Stream
 from kvstore.ports.etcd.transport.json_api import JsonApi
@@ -72,7 +72,9 @@ class GrpcConnection:
     def _on_stream(self, stream: Stream, headers: dict[bytes, bytes], size: int) -> None:
         is_grpc = headers.get(b":path") in _BY_PATH or _media_type(headers).startswith(_CONTENT_TYPES)
         if not is_grpc:
-            receiver = stream.receiver = JsonStream(JsonApi(self.port), self.runtime, stream)
+            receiver = stream.receiver = JsonStream(
+                JsonApi(self.port), self.runtime, self.port.budget, stream
+            )
             if size > self._header_bytes_max:
                 receiver.refuse(431)
             else:
@@ -157,7 +159,7 @@ class _Channel:
         else:
             try:
                 self._read_only_request(call)
-            except Status as refusal:
+            except (Status, Overloaded) as refusal:
                 call.fail(refusal)
 
     def _read_only_request(self, call: EtcdCall) -> None:
@@ -165,6 +167,8 @@ class _Channel:
         size = self._next_size(call)
         if len(stream.inbox) > size or (stream.is_input_ended and len(stream.inbox) < size):
             raise Status(INTERNAL, f"grpc: {call.method.name} takes exactly one whole message")
+        if size > LARGE_REQUEST_BYTES and not self._may_read(call, size):
+            return
         if stream.is_input_ended:
             stream.waits_since_s, call.request_bytes = None, size
             if self._arriving_bytes:
@@ -174,8 +178,14 @@ class _Channel:
             self._start(call)
         else:
             stream.ask_for_more()
-            if size > LARGE_REQUEST_BYTES and not self._arriving_bytes:
-                self._begin_arrival(call, size)
+
+    def _may_read(self, call: EtcdCall, size: int) -> bool:
+        """Whether a large request may go on. One that may wait for ever, like Lock, reserves nothing."""
+        if not self._arriving_bytes:
+            self._begin_arrival(call, size)
+        if not call.is_open or call.method.is_open_ended:
+            return call.is_open
+        return self._stream.has_room(self._connection.port.budget, size, call.timeout_s or LARGE_WAIT_S_MAX)
 
     def _begin_arrival(self, call: EtcdCall, size: int) -> None:
         connection = self._connection

@@ -18,6 +18,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
+from kvstore.base.budget import WAITING_SHARE, Budget, Reservation
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.transport import frames
@@ -39,6 +40,8 @@ CROWDED_WRITE_S: Final = 5.0
 STREAM_WINDOW_BYTES: Final = 1 << 20
 CONNECTION_WINDOW_BYTES: Final = 1 << 23
 NARROW_WINDOW_BYTES: Final = 1 << 21
+NARROW_STREAM_BYTES: Final = 1 << 14
+"""Under overload a new stream may send only this much before it is asked for more."""
 BACKLOG_BYTES: Final = 1 << 16
 """A stream with more unsent bytes is backed up. Streams also take turns after sending this many."""
 FLUSH_BYTES_MAX: Final = 1 << 19
@@ -74,7 +77,7 @@ class Receiver(Protocol):
     """Receives the events of one stream. Its methods must not raise."""
 
     def on_input(self) -> None:
-        """`inbox` has grown, or `is_input_ended` has become true."""
+        """`inbox` has grown, `is_input_ended` has become true, or the wait for `has_room` is over."""
 
     def on_writable(self) -> None: ...
 
@@ -99,6 +102,7 @@ class Stream:
         "owed_bytes",
         "promised_bytes",
         "receiver",
+        "reservation",
         "sent_bytes",
         "tail",
         "unread_since_s",
@@ -111,6 +115,7 @@ class Stream:
         self.id = number
         self.receiver: Receiver | None = None
         """None once the stream has ended. What is sent then is dropped."""
+        self.reservation: Reservation | None = None
         self.inbox = bytearray()
         self.is_input_ended = False
         self.declared_bytes: int | None = None
@@ -141,6 +146,30 @@ class Stream:
     @property
     def held_bytes(self) -> int:
         return len(self.inbox) + self.kept_bytes + self.outbox.size + self.promised_bytes
+
+    def has_room(self, budget: Budget, size: int, timeout_s: float) -> bool:
+        """Count the stream's only message, of about `size` bytes, in the node's budget. Call this at each
+        input, and do nothing more while it returns False. Raises: Overloaded."""
+        if (room := self.reservation) is None:
+            wait_s = WAITING_SHARE * timeout_s
+            room = self.reservation = budget.reserve("etcd", size, len(self.inbox), self._on_turn, wait_s)
+        else:
+            room.receive(len(self.inbox))
+        if room.is_paused or room.is_refused:
+            # Without a wait for the message, it cannot time out, and its window stays closed.
+            self.waits_since_s = None
+            self._connection.narrow_window()
+        if room.is_refused:
+            room.release()
+            raise budget.refusal()
+        if self.is_input_ended and not room.is_paused:
+            room.resize(len(self.inbox))
+        return not room.is_paused
+
+    def _on_turn(self) -> None:
+        if self.receiver is not None and self.reservation is not None and self.tail is None:
+            self.waits_since_s = self.reservation.heard_at
+            self.receiver.on_input()
 
     def take(self, count: int) -> bytearray:
         taken = self.inbox[:count]
@@ -179,7 +208,7 @@ class Stream:
 
     def ask_for_more(self) -> None:
         """Reopen the flow-control window. Without this call, the peer stops after one window of input."""
-        if self.owed_bytes >= STREAM_WINDOW_BYTES // 2:
+        if self.owed_bytes >= self._connection.stream_window // 2:
             self._connection.schedule(self)
 
     def send(self, head: bytes | None, pieces: Sequence[bytes], tail: bytes | None = None) -> None:
@@ -207,6 +236,8 @@ class Http2:
         """`on_stream` gets a new stream, its headers and their size. It must set the stream's `receiver`."""
         self.streams: dict[int, Stream] = {}
         self.held_bytes = self.received_bytes = self._unsent_bytes = 0
+        self.stream_window = STREAM_WINDOW_BYTES
+        """The peer may send this much on a stream, less its `owed_bytes`."""
         self._meter = FrameMeter(runtime.now())
         self._reader = FrameReader(self._meter, HEADER_EXCESS * limits.header_bytes_max, runtime.now())
         self._decoder = BlockDecoder(HEADER_EXCESS * limits.header_bytes_max)
@@ -382,6 +413,22 @@ class Http2:
         """Allow less input in flight for a while. Under overload most of it belongs to refused calls, and
         reading it would take the time that the accepted ones need."""
         self._narrow_until_bytes = self.received_bytes + 4 * CONNECTION_WINDOW_BYTES
+        if self.stream_window != NARROW_STREAM_BYTES:
+            self._set_stream_window(NARROW_STREAM_BYTES)
+
+    def _widen_window(self) -> None:
+        if any(each.reservation and each.reservation.is_paused for each in self.streams.values()):
+            self.narrow_window()
+        else:
+            self._set_stream_window(STREAM_WINDOW_BYTES)
+
+    def _set_stream_window(self, byte_count: int) -> None:
+        """This changes the windows of the open streams too, so they may need an update."""
+        self.stream_window = byte_count
+        self._output += frames.settings_frame({frames.INITIAL_WINDOW_SIZE: byte_count})
+        for stream in self.streams.values():
+            if not stream.is_input_ended:
+                stream.ask_for_more()
 
     def count_lasting(self) -> None:
         self._lasting_count += 1
@@ -437,6 +484,8 @@ class Http2:
             stream.outbox.clear()
         self.hold(-len(stream.inbox) - stream.kept_bytes - own_bytes)
         stream.inbox.clear()
+        if stream.reservation is not None:
+            stream.reservation.release()
         stream.kept_bytes = stream.promised_bytes = 0
 
     # ---- output ----------------------------------------------------------------------------------
@@ -498,7 +547,9 @@ class Http2:
             room -= self._send_some(stream)
             if was_backed_up and stream.outbox.size <= BACKLOG_BYTES:
                 drained.append(stream)
-        is_narrow = self.received_bytes < self._narrow_until_bytes
+        is_narrow = self.stream_window == NARROW_STREAM_BYTES
+        if is_narrow and self.received_bytes >= self._narrow_until_bytes:
+            self._widen_window()
         window = NARROW_WINDOW_BYTES if is_narrow else CONNECTION_WINDOW_BYTES
         if (increment := window - self._receive_window) > window // 2:
             self._output += frame(frames.WINDOW_UPDATE, 0, 0, increment.to_bytes(4))
@@ -566,7 +617,8 @@ class Http2:
         """Input that the receiver has left in the inbox stays charged to the window, unless it is the start
         of a message whose rest the receiver waits for."""
         kept = len(stream.inbox) if stream.waits_since_s is None else 0
-        if (increment := stream.owed_bytes - kept) >= STREAM_WINDOW_BYTES // 2:
+        if (increment := stream.owed_bytes - kept) >= self.stream_window // 2:
+            increment += STREAM_WINDOW_BYTES - self.stream_window
             self._output += frame(frames.WINDOW_UPDATE, 0, stream.id, increment.to_bytes(4))
             stream.owed_bytes -= increment
 

@@ -13,7 +13,7 @@ from typing import Final
 from kvstore.base.http.messages import JSON, BodyStream, Headers, Request, Response, reason_of
 from kvstore.base.runtime.promises import Promise, then
 from kvstore.base.runtime.turns import Slices, detach
-from kvstore.errors import Denied, KvError, TooLarge
+from kvstore.errors import Denied, KvError, Overloaded, TooLarge
 from kvstore.ports.etcd.api import not_built, status
 from kvstore.ports.etcd.api.large_messages import LARGE_BYTES, PIECE_BYTES
 from kvstore.ports.etcd.api.messages import Message
@@ -83,6 +83,8 @@ class JsonApi:
         """Return the answer to input that the server could not parse as a request."""
         if isinstance(error, TooLarge):
             return _failure(request_too_large())
+        if isinstance(error, Overloaded):
+            return _failure(status.status_of(error, has_token=False))
         code = status.UNAVAILABLE if error.retryable else status.INVALID_ARGUMENT
         return Response(error.http_status, JSON, _failure(Status(code, f"kvstore: {error}")).body)
 
@@ -109,6 +111,7 @@ class JsonApi:
             timeout_s_of(None if timeout is None else timeout.encode(errors="replace")),
             headers.get("Grpc-Metadata-Hasleader") == "true",
         )
+        call.started_s -= request.waited_s
         call.on_close(channel.on_close)
         request.on_gone = channel.on_gone
         request.on_end_of_input = channel.on_end_of_input

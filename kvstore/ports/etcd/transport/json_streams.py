@@ -6,9 +6,11 @@ from collections.abc import Callable
 
 from multidict import CIMultiDict, CIMultiDictProxy
 
+from kvstore.base.budget import Budget
 from kvstore.base.http.messages import BodyStream, Request, Response
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.errors import TooLarge
+from kvstore.errors import Overloaded, TooLarge
+from kvstore.ports.etcd.dispatch import LARGE_REQUEST_BYTES, LARGE_WAIT_S_MAX
 from kvstore.ports.etcd.transport.header_blocks import encode
 from kvstore.ports.etcd.transport.http2 import BACKLOG_BYTES, NO_TRAILERS, Stream
 from kvstore.ports.etcd.transport.json_api import JsonApi, is_open_ended
@@ -17,13 +19,15 @@ from kvstore.ports.etcd.transport.json_api import JsonApi, is_open_ended
 class JsonStream:
     """One request and its response. Implements `http2.Receiver`, `Sink` and `BodyStream`."""
 
-    def __init__(self, api: JsonApi, runtime: Runtime, stream: Stream) -> None:
+    def __init__(self, api: JsonApi, runtime: Runtime, budget: Budget, stream: Stream) -> None:
         self._api = api
         self._runtime = runtime
+        self._budget = budget
         self._stream = stream
         self._request: Request | None = None
         """None once the response is complete or has been given up."""
-        self._has_head = self._is_too_large = False
+        self._has_head = False
+        self._refusal: Response | None = None
         self._on_drain: Callable[[], None] | None = None
 
     def open(self, fields: dict[bytes, bytes], address: str, client_name: str) -> None:
@@ -48,16 +52,27 @@ class JsonStream:
         if request is None:
             return
         setting, bytes_max = self._api.body_limit(request.method, request.target)
-        self._is_too_large |= len(stream.inbox) + (stream.declared_bytes or 0) > bytes_max
-        if self._is_too_large:
+        size = len(stream.inbox) + (stream.declared_bytes or 0)
+        if size > bytes_max:
+            self._refusal = self._api.refusal(TooLarge(setting), request.headers)
+        elif size > LARGE_REQUEST_BYTES and self._refusal is None and not stream.is_lasting:
+            try:
+                if not stream.has_room(self._budget, size, LARGE_WAIT_S_MAX):
+                    return
+            except Overloaded as error:
+                self._refusal = self._api.refusal(error, request.headers)
+        if self._refusal is not None:
+            if stream.reservation is not None:
+                stream.reservation.release()
+            stream.waits_since_s = stream.waits_since_s or self._runtime.now()
             # Discard the rest of the body before refusing, because curl and HAProxy lose an answer that comes
             # while they send. The body's timeout still applies.
             stream.take(len(stream.inbox))
             stream.keep(0)
         if not stream.is_input_ended:
             stream.ask_for_more()
-        elif self._is_too_large:
-            request.respond(self._api.refusal(TooLarge(setting), request.headers))
+        elif self._refusal is not None:
+            request.respond(self._refusal)
         else:
             stream.waits_since_s = None
             request.body = bytes(stream.take(len(stream.inbox)))

@@ -99,6 +99,11 @@ class Parser:
         return self._missing_count > 0 or self._at < len(self._buffer)
 
     @property
+    def is_inside_array(self) -> bool:
+        """Whether `command_bytes` belongs to an incomplete command."""
+        return self._missing_count > 0
+
+    @property
     def is_kept(self) -> bool:
         """False if the current command is too large, so that its bytes are discarded as they arrive."""
         return self.command_bytes <= self._bytes_max
@@ -110,6 +115,13 @@ class Parser:
         if not self._missing_count or self.command_bytes > self._bytes_max:
             return unread
         return unread + self.command_bytes - self.missing_bytes
+
+    def limit(self, bytes_max: int) -> None:
+        """Changes the size limit. If the current command exceeds it, that is discarded, and the limit must
+        stay until `take` has returned the command as `Oversized`."""
+        self._bytes_max = bytes_max
+        if self._missing_count and not self.is_kept:
+            self._arguments, self._pieces = [], bytearray()
 
     def feed(self, piece: bytes) -> None:
         self._buffer, self._at = self._buffer[self._at :] + piece, 0

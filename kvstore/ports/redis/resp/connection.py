@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol
 
 import msgspec
 
+from kvstore.base.budget import LONG_BYTES, Reservation
 from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.base.runtime.turns import Slices, detach
 from kvstore.node.meta.access import Credentials
-from kvstore.node.replication.admission import LONG_BYTES
 from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
 from kvstore.ports.redis.engine.database import too_early
 from kvstore.ports.redis.engine.replies import CommandError, Error, Reply, encode, encode_in_pieces
@@ -34,6 +34,7 @@ from kvstore.ports.redis.resp.shared_pipelines import CONNECTIONS_MIN, SMALL_BYT
 from kvstore.ports.redis.resp.transactions import Transaction
 from kvstore.ports.redis.service.checks import is_admitted
 from kvstore.ports.redis.service.error_replies import outcome_of
+from kvstore.ports.redis.service.origin.sender import budget_group
 from kvstore.ports.redis.service.wire import NATIVE_DB
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.types import ShardId
@@ -163,8 +164,8 @@ class Connection:
         subscription. The next such command can then skip the checks. That is safe because a change of grants
         makes a new `Caller`."""
         self._is_input_held = self._is_input_awaited = self._has_level = self._is_dismissed = False
-        self._waits_for_room = self._has_room = False
-        """Whether the long command that is arriving waits in `intake.py`, and whether it has passed there."""
+        self._room: Reservation | None = None
+        """The reservation of the long command that is arriving."""
 
     # ---- events of the socket --------------------------------------------------------------------
 
@@ -173,8 +174,6 @@ class Connection:
         if not self.is_open or self._is_dismissed:
             return
         self.port.received_bytes += len(piece)
-        if self._has_room:
-            self.port.intake_of(self.database).on_input(self.id)
         if self.is_serving:
             self._input.append((piece, now_s))
             self.input_bytes += len(piece)
@@ -220,7 +219,6 @@ class Connection:
         if self.is_open:
             self.is_open = False
             del self.port.connections[self.id]
-            self.port.intake_of(self.database).release(self.id)
             self._input.clear()
             self._output.clear()
             self.held.clear()
@@ -231,6 +229,11 @@ class Connection:
                 detach(self.subscriber.clear())
             self.pipeline.cancel()
             self.on_drain()
+            if self._room is not None:
+                end_wait = self._room.on_turn
+                self._room.release()
+                if end_wait is not None:
+                    end_wait()
 
     def authorize_again(self) -> None:
         """Close a blocked or subscribed connection if its user has lost the permission for that command."""
@@ -430,7 +433,14 @@ class Connection:
                     if (gathered_count := gathered_count + 1) % COMMANDS_IN_A_TURN_MAX == 0:
                         await self.port.backend.turns.next()
                     continue
-            elif parser.missing_bytes > LONG_BYTES and parser.is_kept and not self._has_room:
+            elif self._room is not None:
+                self._count_command(self._room)
+            elif (
+                parser.is_inside_array
+                and parser.command_bytes > LONG_BYTES
+                and parser.is_kept
+                and self.is_open
+            ):
                 await self._wait_for_room()
             if self._input:
                 piece, self.arrived_s = self._input.popleft()
@@ -452,20 +462,41 @@ class Connection:
                 await self.pause()
 
     async def _wait_for_room(self) -> None:
-        intake, byte_count = self.port.intake_of(self.database), self._parser.command_bytes
-        if not intake.try_reserve(self.id, byte_count):
+        router, parser, turn = self.port.backend.router, self._parser, Promise[None]()
+        # From here on the reservation counts the command's bytes, and the listener does not.
+        self.socket.account(self.input_bytes + self.transaction.byte_count)
+        room = self._room = router.budget.reserve(
+            budget_group(self.port.backend, self.database),
+            parser.command_bytes,
+            parser.held_bytes,
+            lambda: turn.resolve(None),
+            share_bytes=router.admission.waiting_bytes_max,
+        )
+        if not self.is_open:
+            room.release()
+        elif room.is_paused:
             # The node causes this delay, so the client's time to send the command must not run out.
-            self._waits_for_room, self._is_input_awaited = True, False
+            self._is_input_awaited = False
             self.socket.await_input(False)
+            self._count_command(room)
             self._regulate_input()
             await self.pipeline.finish()
             self.flush()
-            await intake.wait(self.id, byte_count)
-            self._waits_for_room = False
+            await turn
             self._regulate_input()
-        self._has_room = True
-        if not self.is_open:
-            intake.release(self.id)
+
+    def _count_command(self, room: Reservation) -> None:
+        room.receive(self._parser.held_bytes)
+        if room.is_refused:
+            self._parser.limit(0)
+
+    def _leave_room(self, room: Reservation) -> CommandError | None:
+        """End the reservation of a command that has arrived, and return its error if it was refused. The
+        sender counts the command while it runs."""
+        is_refused, self._room = room.is_refused, None
+        room.release()
+        self._parser.limit(self.port.backend.config.redis.write_bytes_max)
+        return CommandError(f"TRYAGAIN {room.budget.refusal()}") if is_refused else None
 
     def _on_single_served(self, error: BaseException | None) -> None:
         if self._input and error is None:
@@ -491,14 +522,17 @@ class Connection:
         is_blocked = self.pipeline.is_blocked
         has_backlog = is_blocked or (self._drained is not None and self.is_trusted)
         bytes_max = BACKLOG_BYTES_MAX if has_backlog else READ_AHEAD_BYTES_MAX
-        is_held = self.input_bytes > bytes_max or (self._waits_for_room and not has_backlog)
+        is_held = self.input_bytes > bytes_max or (
+            self._room is not None and self._room.is_paused and not has_backlog
+        )
         if is_held and is_blocked:
             self.close(Error(b"ERR more than %d bytes were sent behind a blocking command" % bytes_max))
             return
         if is_held != self._is_input_held:
             self._is_input_held = is_held
             self.socket.hold_input(is_held)
-        self.socket.account(self.input_bytes + self._parser.held_bytes + self.transaction.byte_count)
+        command_bytes = self._parser.held_bytes if self._room is None else 0
+        self.socket.account(self.input_bytes + command_bytes + self.transaction.byte_count)
 
     async def _authenticate(self) -> Caller | CommandError:
         try:
@@ -515,14 +549,14 @@ class Connection:
             return self._finish_and_close(Error(f"ERR Protocol error: {error}".encode()))
         if words is None:
             return False
-        if self._has_room:
-            self._has_room = False
-            self.port.intake_of(self.database).release(self.id)
+        refusal = None if self._room is None else self._leave_room(self._room)
         if self._is_input_awaited:
             self._is_input_awaited = False
             self.socket.await_input(False)
         if not isinstance(words, list):
-            self.reply(self.transaction.on_refused(b"", self.too_large("command", words.byte_count)))
+            self.reply(
+                self.transaction.on_refused(b"", refusal or self.too_large("command", words.byte_count))
+            )
             return True
         try:
             command = self._accept(words, caller)

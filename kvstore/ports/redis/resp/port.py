@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from functools import cache, partial
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
@@ -12,7 +12,6 @@ from kvstore.base.runtime.measures import REQUEST_BOUNDS_S
 from kvstore.ports.redis.engine.table import COMMANDS
 from kvstore.ports.redis.resp import client_commands, info, pubsub, sentinel, server, transactions, waits  # noqa: F401 - handlers
 from kvstore.ports.redis.resp.connection import Connection, Socket
-from kvstore.ports.redis.resp.intake import Intake
 from kvstore.ports.redis.resp.old_site import dismiss_clients
 from kvstore.ports.redis.resp.shared_pipelines import shareable_commands
 from kvstore.ports.redis.resp.slow_log import SlowLog
@@ -43,7 +42,6 @@ class RedisPort:
         self.copies = Copies(backend)
         self.key_counts = KeyCounts(backend)
         self.shareable = shareable_commands(self)
-        self.intake_of = cache(partial(Intake, backend))
         self.slow_log = SlowLog()
         self.now = backend.runtime.now
         self.started_s = self.now()

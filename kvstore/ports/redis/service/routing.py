@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from kvstore.base.budget import LARGE_BYTES
 from kvstore.base.runtime.promises import then
 from kvstore.core.wire import peer
 from kvstore.errors import InvalidArgument, KvError, Unavailable
@@ -21,7 +22,15 @@ from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import Executor
 from kvstore.ports.redis.service.leader.sequencer import Sequencer
 from kvstore.ports.redis.service.scripts import Scripts
-from kvstore.ports.redis.service.wire import Cancel, Ran, Replies, Request, pack, unpack_request
+from kvstore.ports.redis.service.wire import (
+    Cancel,
+    Ran,
+    Replies,
+    Request,
+    SharedPipeline,
+    pack,
+    unpack_request,
+)
 from kvstore.service.backend import Backend
 from kvstore.store.kv.queries import Revision, Revisions
 from kvstore.types import ShardId
@@ -64,8 +73,9 @@ class Routing:
             done(None, InvalidArgument(f"{self._backend.view.me} cannot read the commands: {error}"))
             return
         call = self._call(forward.shard, message, deadline, done, None)
-        call.is_forwarded = True
-        self._router.dispatch(call)
+        call.is_forwarded, size = True, len(forward.parcel)
+        if size <= LARGE_BYTES or self._router.reserve_forwarded(call, size, _is_urgent(message)):
+            self._router.dispatch(call)
 
     def _call(
         self, shard: ShardId, message: Request | Cancel, deadline: float, done: Done, key: bytes | None
@@ -101,6 +111,16 @@ class Routing:
                 self._backend, replica, self._scripts, self._census, partial(self._sequencers.pop, shard)
             )
         self._sequencers[shard].take(call)
+
+
+def _is_urgent(message: Request | Cancel) -> bool:
+    """Whether a lack of memory must not refuse it: it may have run already, or bundles small commands."""
+    return (
+        isinstance(message, Cancel)
+        or message.is_resent
+        or len(message.pipelines) > 1
+        or any(isinstance(each, SharedPipeline) for each in message.pipelines)
+    )
 
 
 def _shifted(request: Request, by_s: float) -> Request:

@@ -3,21 +3,23 @@
 import json
 import math
 from functools import partial
+from itertools import islice
 from random import Random
 from unittest.mock import Mock, call, patch
 
 import pytest
 from msgspec.structs import replace
 
+from kvstore.base.budget import ARRIVAL_S, SILENCE_S, Budget
 from kvstore.core.wire import peer
 from kvstore.errors import OutcomeUnknown, Overloaded
 from kvstore.node.replication import admission
-from kvstore.ports.redis.resp.intake import ARRIVAL_S, SILENCE_S
 from kvstore.ports.redis.resp.port import RedisPort
 from kvstore.store import commands
 from tests.sim.stages.bank import Bank
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.sim.world.redis_link import Link
+from tests.support.api_node import StubRuntime
 
 VALUE = b"x" * 20_000
 CAPACITY = 40
@@ -63,6 +65,20 @@ def test_writes_that_cannot_finish_in_time_are_refused_long_before_their_deadlin
         script.run(1 / (5 * CAPACITY))
     older_than_half_a_second = puts[: -5 * CAPACITY // 2]
     assert all(each.is_done for each in older_than_half_a_second)
+
+
+@small_window
+def test_a_put_is_refused_unread_only_while_its_like_are_refused_for_overload():
+    script, verdicts = started(), []
+    refuse_unread = partial(script.process(N1).api.refuse_unread, "PUT", "/v1/kv/k?ttl=5")
+    for number in range(5 * CAPACITY):
+        put(script, number)
+        script.run(1 / (5 * CAPACITY))
+        verdicts.append(refuse_unread(1.0))
+    assert not any(verdicts[:CAPACITY])
+    assert (type(verdicts[-1]), refuse_unread(60.0), refuse_unread(0.2)) == (Overloaded, None, None)
+    script.run(1.5)
+    assert refuse_unread(1.0) is None
 
 
 @pytest.mark.parametrize("errors", [[None], [OutcomeUnknown("no leader")] * 3], ids=["a stall", "timeouts"])
@@ -230,10 +246,11 @@ def test_a_long_redis_command_passes_its_room_on(ending):
     assert held(others) == [True, True]
     if ending == "arrives":
         first.receive(bytes(300_000) + b"\r\n")
+        script.run_until(lambda: first.socket.write.called, 1.0, "the command is answered")
     elif ending == "disconnects":
         first.on_lost()
     else:
-        script.run(SILENCE_S)
+        script.run(SILENCE_S + admission.SWEEP_S)
     script.run(admission.SWEEP_S)
     assert held(others) == [False, True]
 
@@ -258,7 +275,7 @@ def test_writes_of_redis_clients_that_have_left_give_way_to_unread_commands():
     script.run(0.05)
     connections = begin_long_sets(script, 2)
     script.run(2 * SILENCE_S)
-    assert held(connections) == [False, True]
+    assert held(connections) == [True, True]
     assert 0 < control.waiting_bytes < 10 * len(VALUE)
     for link in links:
         link.close()
@@ -329,8 +346,89 @@ def test_a_shard_that_hangs_does_not_hold_up_another_or_take_its_room():
         control.admit(
             admission.Ticket(shard, 1 << 20, 5.0, running.append, lambda _, own=shard: refused.append(own))
         )
-    assert (control.spare_bytes("hangs"), refused) == (0, ["hangs"] * 32)
+    assert (control._queues["hangs"].waiting_bytes, refused) == (64 << 20, ["hangs"] * 32)
     for ticket in running:
         if ticket.queue_name == "works":
             control.release(ticket)
     assert [ticket.queue_name for ticket in running].count("works") == 10
+
+
+def test_many_shards_take_turns_and_those_that_hang_delay_the_others_only_briefly():
+    runtime, running = StubRuntime(), []
+    control = admission.Admission(runtime, math.inf, Mock())
+    for shard in [*range(32)] * 2:
+        control.admit(admission.Ticket(shard, 1 << 20, math.inf, running.append, Mock()))
+    assert len(running) == 8
+    for ticket in running[:8]:
+        control.release(ticket)
+    assert [ticket.queue_name for ticket in running] == [*range(16)]
+    runtime.run(0.6)
+    assert [ticket.queue_name for ticket in running] == [*range(24)]
+    for ticket in islice(running, 8, None):
+        control.release(ticket)
+    assert (len(running), control._queues, control._recent_bytes) == (64, {}, 0)
+
+
+def test_shards_that_hang_give_up_their_room_only_when_others_wait_for_it():
+    runtime = StubRuntime()
+    budget = Budget(runtime, 384 << 20)
+    control = admission.Admission(runtime, 64 << 20, Mock(), budget)
+    for shard in [0, 1] * 48:
+        refuse = partial(budget.charge("puts", 1 << 20).release_before(Mock()), None)
+        control.admit(admission.Ticket(shard, 1 << 20, math.inf, Mock(), refuse))
+    runtime.run(admission.HANGS_AFTER_S)
+    other = budget.reserve("puts", 1 << 20, 0, Mock())
+    assert other.is_paused
+    runtime.run(2 * admission.SWEEP_S)
+    assert (other.is_paused, control.waiting_bytes) == (False, 48 << 20)
+
+
+def fill_budget(script, name):
+    budget = script.process(name).node.router.budget
+    return budget.charge("others", budget.bytes_max)
+
+
+def test_a_leader_without_room_refuses_only_large_forwarded_writes_and_a_follower_still_replicates():
+    script, replies = started(), []
+    script.part(N3, N1, N2)
+    link, full = Link(script.process(N2), Random(0), replies.append), fill_budget(script, N1)
+    for value, status in ((VALUE.decode(), 429), ("small", 201)):
+        assert script.put(N2, "k", value).status == status
+        link.send(["SET", "k", value, "NX"])
+        script.run(0.5)
+    assert [reply.split()[0] for reply in replies] == ["TRYAGAIN", "OK"]
+    full.release()
+    assert script.put(N2, "k", VALUE.decode()).status == 200
+    assert [script.process(name).node.router.budget.used_bytes for name in (N1, N2)] == [0, 0]
+    fill_budget(script, N2)
+    assert script.put(N1, "k", VALUE.decode()).status == 200
+
+
+@pytest.mark.parametrize("size", [20_000, 300_000])
+def test_a_redis_command_without_room_is_refused_and_its_connection_goes_on(size):
+    script, socket = started(), Mock(is_paused=False)
+    port = RedisPort(script.process(N1).api.service.backend, script.process(N1).redis.service)
+    connection, full = port.connect(socket, ("10.0.0.9", 1)), fill_budget(script, N1)
+    for _ in range(2):
+        connection.receive(b"*4\r\n$3\r\nSET\r\n$1\r\nk\r\n$%d\r\nx" % size)
+        script.run(0.1)
+        connection.receive(bytes(size - 1) + b"\r\n$2\r\nNX\r\n")
+        script.run(1.0)
+        connection.receive(b"STRLEN k\r\n")
+        script.run(0.1)
+        full.release()
+    refusal, *others = (each.args[0] for each in socket.write.call_args_list)
+    assert refusal.startswith(b"-TRYAGAIN")
+    assert b"requests_bytes_max" in refusal
+    assert (others, full.budget.used_bytes) == ([b":0\r\n", b"+OK\r\n", b":%d\r\n" % size], 0)
+
+
+@small_bound
+def test_redis_clients_that_leave_inside_a_long_command_leave_nothing_behind():
+    script = started()
+    connections = begin_long_sets(script, 3)
+    for connection in connections:
+        connection.on_lost()
+    script.run(0.1)
+    assert not script.process(N1).node.router.budget._groups
+    assert not any(each.is_serving for each in connections)

@@ -481,6 +481,46 @@ def test_after_a_refused_upload_the_connections_window_is_narrow_for_a_while(nod
     assert peer.status(73) == (0, "")
 
 
+def window_of(peer, stream):
+    """What the frames so far allow the client to send on the stream in all."""
+    sizes = [dict(struct.iter_unpack(">HI", content)).get(4) for *_, content in peer.of_kind(wire.SETTINGS)]
+    updates = (content for *_, number, content in peer.of_kind(wire.WINDOW_UPDATE) if number == stream)
+    return next(filter(None, reversed(sizes))) + sum(map(int.from_bytes, updates))
+
+
+def test_a_large_request_waits_for_room_behind_a_closed_window_while_other_streams_go_on(node):
+    peer, content, budget = (
+        Peer(node),
+        prefixed(pb.PutRequest(key=b"a", value=bytes(500_000))),
+        node.port.budget,
+    )
+    peer.send(headers(1, "Put") + data(1, content[:50_000]))
+    others = budget.charge("etcd", budget.bytes_max // 2)
+    for stream, timeout in ((3, "9S"), (5, "400m"), (7, "9S")):
+        peer.send(headers(stream, "Put", grpc_timeout=timeout) + data(stream, content[:20_000]))
+    assert window_of(peer, 3) < 20_000 < len(content) < window_of(peer, 1)
+    peer.send(data(1, content[50_000:], ends=True) + reset(7) + unary(9, "Put", PUT))
+    peer.wait(0.4)
+    assert [peer.status(each)[0] for each in (1, 5, 9)] == [0, 8, 0]
+    others.release()
+    peer.wait(0)
+    assert window_of(peer, 3) > len(content)
+    peer.send(data(3, content[20_000:], ends=True))
+    assert (peer.status(3), budget.used_bytes, budget.waiting_count, peer.held.total) == ((0, ""), 0, 0, 0)
+
+
+@pytest.mark.parametrize(("share", "status"), [(0.5, "200"), (1, "429")])
+def test_json_over_http2_waits_for_room_or_is_refused(node, share, status):
+    peer, budget = Peer(node), node.port.budget
+    others = budget.charge("etcd", int(share * budget.bytes_max))
+    body = b'{"key": "YQ==", "value": "%b"}' % (b"A" * 100_000)
+    peer.send(headers(1, "/v3/kv/put", content_type="application/json") + data(1, body, ends=True))
+    assert node.call("Range", GET).count == 0
+    others.release()
+    peer.wait(0)
+    assert (peer.fields[1][":status"], budget.used_bytes) == (status, 0)
+
+
 def test_large_requests_that_wait_for_their_client_do_not_hold_up_others(node, monkeypatch):
     monkeypatch.setattr(admission, "RUNNING_BYTES_MAX", 150_000)
     large = pb.PutRequest(key=b"a", value=bytes(100_000))

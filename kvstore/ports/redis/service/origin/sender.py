@@ -6,7 +6,7 @@ identity, so that it runs at most once. A pipeline that the shard reports as not
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from enum import IntEnum
 from functools import partial
 from math import inf
@@ -17,6 +17,7 @@ import msgspec
 from msgspec.structs import replace
 
 import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table of commands
+from kvstore.base.budget import LARGE_BYTES, LONG_BYTES
 from kvstore.base.runtime.gathering import GATHER_S, Gatherer, Waves
 from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.turns import detach
@@ -31,7 +32,7 @@ from kvstore.errors import (
     TxnConflict,
     Unavailable,
 )
-from kvstore.node.replication.admission import LARGE_BYTES, Patient
+from kvstore.node.replication.admission import Patient
 from kvstore.node.replication.calls import Call, Done, UnloggedAnswer
 from kvstore.node.replication.routing.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
 from kvstore.ports.redis.engine.table import COMMANDS, Command
@@ -122,6 +123,11 @@ class _Pending(msgspec.Struct, eq=False):
         self.answer([reply_for(error)] * len(self.pipeline.commands))
 
 
+def budget_group(backend: Backend, database: int) -> Hashable:
+    """Database 16 spans all shards, so a command's shard is unknown until the command has been read."""
+    return "redis", None if database == wire.NATIVE_DB else backend.router.shard_of(prefix_of(database))
+
+
 class Sender:
     def __init__(self, backend: Backend, routing: Routing) -> None:
         self._backend = backend
@@ -168,12 +174,25 @@ class Sender:
         pending.done = partial(self._on_result, pending)
         # A shared pipeline consists of many clients' small writes, which never wait for admission.
         is_large = pending.byte_count > LARGE_BYTES and not isinstance(pending.pipeline, wire.SharedPipeline)
-        if is_large and pending.mode is Mode.WRITES:
+        if is_large and pending.mode is not Mode.BLOCKS and not self._reserve(pending):
+            pending.end_attempt(None, self._backend.router.budget.refusal())
+        elif is_large and pending.mode is Mode.WRITES:
             self._admit_large(pending)
         elif pending.mode in self._waves:
             self._waves[pending.mode].admit(pending)
         else:
             self._send_all([pending])
+
+    def _reserve(self, pending: _Pending) -> bool:
+        """Counts the pipeline in the node's budget until this attempt ends. A long command has waited for
+        its room already, before it was read."""
+        assert pending.done is not None
+        budget, (first, *others) = self._backend.router.budget, pending.pipeline.commands
+        is_long = pending.byte_count > LONG_BYTES and isinstance(first, list) and not others
+        group = budget_group(self._backend, pending.pipeline.database)
+        if reservation := (budget.charge if is_long else budget.take)(group, pending.byte_count):
+            pending.done = reservation.release_before(pending.done)
+        return reservation is not None
 
     def _admit_large(self, pending: _Pending) -> None:
         router, send = self._backend.router, self._waves[Mode.WRITES].admit
@@ -181,7 +200,10 @@ class Sender:
         refuse = partial(pending.end_attempt, None)
         ticket = router.admission.admit_write(Patient(shard), pending.byte_count, pending, send, refuse)
         ticket.connected_at = pending.connected_at
-        pending.end_request = lambda _: router.admission.on_client_gone(ticket)
+        unread_bytes = partial(
+            router.budget.wanted_bytes, budget_group(self._backend, pending.pipeline.database)
+        )
+        pending.end_request = lambda _: router.admission.on_client_gone(ticket, unread_bytes())
 
     def _on_result(self, pending: _Pending, result: Replies, error: BaseException | None) -> None:
         """Answers the client, or queues the pipeline again if it has not run."""
