@@ -20,12 +20,22 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from kvstore.client import arguments
 from kvstore.client.api_calls import JSON_BODY
 from kvstore.client.results import Leader, LeaseInfo
-from kvstore.client.transport import codec, probes
+from kvstore.client.transport import codec, probes, sites
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import Event, Reply, Sleep
 from kvstore.client.transport.plan import ApiCall, ClientCore, Kind, Plan, execute
+from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Ticket
-from kvstore.errors import InvalidArgument, KvError, LeaseNotFound, Locked, LockLost, NotApplied, NotFound
+from kvstore.errors import (
+    InvalidArgument,
+    KvError,
+    LeaseNotFound,
+    Locked,
+    LockLost,
+    NotApplied,
+    NotFound,
+    OutcomeUnknown,
+)
 from kvstore.reserved import ELECTIONS, LOCKS
 
 if TYPE_CHECKING:
@@ -40,6 +50,7 @@ WAIT_SLACK_S = 0.5
 AGAIN_S = 0.2
 RELEASE_S_MAX = 2.0
 """The timeout for releasing a claim. A claim that cannot be released expires by its TTL."""
+_MOVED = "the client has moved to another cluster"
 
 
 def _segment(name: str | bytes, what: str) -> str:
@@ -297,6 +308,8 @@ class Acquisition:
         self._clock = clock
         self._ticket: Ticket | None = None
         """The session and sequence number of a claim request whose outcome is still unknown."""
+        self._routes = core.routes
+        """Of the cluster to which that request was sent."""
         self._token: str | None = None
         """The token of a claim that was granted but not yet handed to the caller."""
 
@@ -319,8 +332,10 @@ class Acquisition:
             wait_s = min(left_s, WAIT_S_MAX)
             try:
                 claimed = yield from self._ask(wait_s, event)
-                claim = HeldClaim(self._queue.keep(claimed.token), options.ttl_s, sent_at, clock)
-                if clock() - sent_at > options.ttl_s / (2 * RENEWALS_PER_TTL):
+                claim = HeldClaim(
+                    self._queue.keep(claimed.token), options.ttl_s, sent_at, clock, routes=self._routes
+                )
+                if clock() - sent_at > options.ttl_s / (2 * RENEWALS_PER_TTL) or self._routes.is_left:
                     # We do not know when during the wait the TTL began. A renewal gives a known start.
                     event = yield Sleep(0.0)
                     yield from claim.renew(self._core, min(options.timeout_s, options.ttl_s), event)
@@ -329,6 +344,10 @@ class Acquisition:
                 self._token = None
                 if clock() - began_at >= options.wait_s - WAIT_SLACK_S:
                     raise
+            except OutcomeUnknown:
+                if not self._routes.is_left:
+                    raise
+                self._ticket = None  # No copy of a cluster has its locks, so this claim is void.
             event = yield Sleep(AGAIN_S * (0.5 + event.rng))
 
     def _ask(self, wait_s: float, event: Event) -> Plan[Claimed]:
@@ -342,7 +361,7 @@ class Acquisition:
         return claimed
 
     def _on_identity(self, ticket: Ticket) -> None:
-        self._ticket = ticket
+        self._ticket, self._routes = ticket, self._core.routes
 
     def give_up(self, start: Event) -> Plan[None]:
         """Release the claim if it was granted. If this raises, the claim expires by its TTL."""
@@ -364,6 +383,7 @@ class HeldClaim:
         "_has_token",
         "_is_over",
         "_renewal",
+        "_routes",
         "_sent_at",
         "_until",
         "ending",
@@ -379,7 +399,10 @@ class HeldClaim:
         clock: Callable[[], float],
         *,
         has_token: bool = True,
+        routes: Routes | None = None,
     ) -> None:
+        self._routes = routes
+        """Set for a lock, which holds only in the cluster that has granted it."""
         self._renewal = renewal
         self._clock = clock
         self._sent_at = sent_at
@@ -397,7 +420,11 @@ class HeldClaim:
     @property
     def remaining_s(self) -> float:
         """The seconds for which the claim is certain to hold."""
-        return 0.0 if self._is_over else max(0.0, self._until - self._clock())
+        return 0.0 if self._is_over or self.is_left_behind else max(0.0, self._until - self._clock())
+
+    @property
+    def is_left_behind(self) -> bool:
+        return self._routes is not None and self._routes.is_left
 
     @property
     def is_over(self) -> bool:
@@ -455,11 +482,18 @@ class HeldClaim:
         released."""
         while not self._is_over:
             due_s = self._sent_at + self.ttl_s / RENEWALS_PER_TTL - self._clock()
+            if (
+                self._routes is not None
+                and core.sites.is_watchful
+                and min(due_s, self.remaining_s) > sites.TICK_S
+            ):
+                core.sites.tick((yield Sleep(sites.TICK_S)).now)
+                continue
             event = yield Sleep(max(RENEWAL_S_MIN, min(due_s, self.remaining_s)))
             while not self._is_over:
                 left_s = self.remaining_s
                 if left_s <= 0:
-                    self.end(LockLost("it could not be renewed in time"))
+                    self.end(LockLost(_MOVED if self.is_left_behind else "it could not be renewed in time"))
                     return
                 try:
                     # Use a short timeout rather than all the remaining time. The new TTL counts from when
@@ -484,6 +518,7 @@ def lease_claim(granted: Granted, sent_at: float, clock: Callable[[], float]) ->
 
 def lost(claim: HeldClaim, name: str | bytes, what: str) -> KvError:
     """Return the error that reports a lost claim."""
-    reason = claim.why_lost.detail if claim.why_lost is not None else "its time ran out"
+    unnoticed = _MOVED if claim.is_left_behind else "its time ran out"
+    reason = unnoticed if claim.why_lost is None else claim.why_lost.detail
     kind = LeaseNotFound if what == "lease" else LockLost
     return kind(f"{what} {name!r} was lost: {reason}")

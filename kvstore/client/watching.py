@@ -3,7 +3,8 @@
 It opens a stream at some node, from the last position that it has emitted. Whenever the stream ends or
 breaks, it opens another. The consumer sees no gap or duplicate, because a position records the progress in
 every shard. If the history after the position was compacted, the plan lists the watched keys, emits them as a
-`Resynced`, and continues from the listing's position.
+`Resynced`, and continues from the listing's position. It does the same when the client moves to another
+cluster.
 
 The first stream must open within the client's timeout. After that the plan retries forever, or until no node
 has been reached for `outage_s`.
@@ -12,6 +13,7 @@ has been reached for `outage_s`.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Generator, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import quote
@@ -20,7 +22,7 @@ from kvstore.client import api_calls, arguments, op, telemetry
 from kvstore.client.batch import ItemWithoutTtl, ShardBatch
 from kvstore.client.changes import Change, Delete, Expire, Progress, Put, Resynced
 from kvstore.client.item import Item
-from kvstore.client.transport import codec, probes
+from kvstore.client.transport import codec, probes, sites
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import Event, Failure, Fault, Open, Receive, Request, Send, Sleep
 from kvstore.client.transport.plan import (
@@ -35,6 +37,7 @@ from kvstore.client.transport.plan import (
     prepare,
     suspicion,
 )
+from kvstore.client.transport.routes import ANY
 from kvstore.errors import Compacted, InvalidArgument, KvError, OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:
@@ -157,6 +160,7 @@ class _WatchLoop:
     def run(self) -> WatchPlan:
         while True:
             try:
+                self.check_cluster()
                 if self.must_list:
                     yield from self.resync()
                 else:
@@ -167,6 +171,14 @@ class _WatchLoop:
                 self.must_list = True
                 # The new listing's position may be compacted too, so pause to avoid a tight loop.
                 yield from self.pause()
+
+    def check_cluster(self) -> None:
+        """Raises Compacted if the client has moved, because the position means nothing in another cluster."""
+        self.core.sites.tick(self.now)
+        if self.routes.is_left:
+            self.routes, self.round_count = self.core.routes, 0
+            if self.pos is not None:
+                raise Compacted("the client has moved to another cluster, which lacks this history")
 
     def step(self, event: Event) -> Event:
         self.now, self.rng = event.now, event.rng
@@ -212,6 +224,8 @@ class _WatchLoop:
             cursor = page.next
             if cursor is None:
                 break
+        if self.routes.is_left:  # The pages may be from both clusters.
+            return
         self.on_contact()
         self.pos, self.must_list, self.is_begun = pos, False, True
         yield Emit((Resynced(tuple(items), pos),))
@@ -256,6 +270,7 @@ class _WatchLoop:
             return
         assert event.reply is not None
         self.routes.note_answer(address)
+        self.core.learn_cluster(event.reply.headers.get("kv-cluster"), address, self.now)
         if event.reply.status != 200:
             yield from self.on_rejection(address, codec.problem(event.reply, is_write=False, address=address))
             return
@@ -276,6 +291,8 @@ class _WatchLoop:
             "Accept": "application/x-ndjson",
             "KV-Timeout": codec.milliseconds(limit_s * ANSWER_SHARE),
         }
+        if self.core.spawn_survey is not None:
+            headers["KV-Cluster"] = self.routes.cluster or ANY
         return Request("GET", target, headers, b"")
 
     def read(self, address: str) -> WatchPlan:
@@ -306,7 +323,7 @@ class _WatchLoop:
         until, wait_s = self.now + SILENCE_S_MAX, probes.READY.interval_s
         failure = None
         while True:
-            event = yield Receive(wait_s)
+            event = yield from self.receive_within(wait_s)
             if event.failure is None or event.failure.fault is not Fault.TIMED_OUT:
                 return event
             if failure is not None or event.now >= until - probes.LAST_LOOK_S:
@@ -315,6 +332,15 @@ class _WatchLoop:
             event = yield from probes.ask(self.routes, address, probes.READY, event)
             failure = event.failure
             wait_s = probes.LAST_LOOK_S if failure else max(0.0, min(wait_s, until - event.now))
+
+    def receive_within(self, wait_s: float) -> Generator[Receive, Event, Event]:
+        count = max(1, math.ceil(wait_s / sites.TICK_S)) if self.core.sites.is_watchful else 1
+        for _ in range(count):
+            self.check_cluster()
+            event = self.step((yield Receive(wait_s / count)))
+            if event.failure is None or event.failure.fault is not Fault.TIMED_OUT:
+                break
+        return event
 
     def take(self, lines: list[bytes]) -> Generator[Emit, Event, dict[str, Any] | None]:
         """Emit the changes in these lines. Return the line that ends the stream, or None."""
@@ -352,6 +378,8 @@ class _WatchLoop:
         if isinstance(error, Compacted):
             raise error
         self.tried[address] = error.code
+        if not self.routes.is_left:
+            self.core.sites.on_error(error, self.now)
         yield from self.on_error(error, address)
 
     def on_cut(self, address: str) -> WatchPlan:

@@ -63,6 +63,7 @@ class LiveCluster(Interceptor):
         *,
         plain: Collection[str] = (),
         replication: int | None = None,
+        seed: int = 1,
         **sections: Any,
     ) -> None:
         """`sections` replace those of the configuration: `placement=PlacementSettings()`."""
@@ -73,7 +74,7 @@ class LiveCluster(Interceptor):
         self._tls = {name: tls for name in self.names if tls is not None and name not in plain}
         self._leads_in_turn = replication is None
         self._sections = {"replication": replication or node_count, **sections}
-        self._world = World(seed=1)
+        self._world = World(seed=seed)
         self._sim = SimCluster(self._world, node_count, SHARDS, replication=1)
         self._servers: dict[str, HttpServer] = {}
         self._origin_s: float | None = None

@@ -37,7 +37,7 @@ def ask(
     try:
         effect = next(plan)
         while True:
-            if contact.is_starting and heard_at == start.now and not isinstance(effect, Send):
+            if contact.is_starting and was_silent and heard_at == start.now and not isinstance(effect, Send):
                 raise Unavailable("no node can be reached")
             event = yield effect
             now = event.now

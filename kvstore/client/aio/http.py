@@ -72,12 +72,13 @@ class Connections:
         """Send a request, and wait for the part of its response that `what` specifies."""
         encoded = encode(effect.request, effect.address, self._token)
         resumed: _Connection | None = pending.take() if pending else None
-        connection = resumed or self._take(effect.address)
+        is_fresh = "Connection" in effect.request.headers
+        connection = resumed or (None if is_fresh else self._take(effect.address))
         if connection is None:
             if self.is_closed:
                 return CLOSED
             try:
-                connection = await self._connect(effect.address, effect.timeout_s * CONNECT_SHARE)
+                connection = await self._connect(effect.address, effect.timeout_s * CONNECT_SHARE, is_fresh)
             except OSError as error:
                 return Failure(Fault.NOT_SENT, describe_error(error))
         if resumed is None:
@@ -94,13 +95,13 @@ class Connections:
             pending.take()
         return await connection.wait(what, until) or connection
 
-    async def _connect(self, address: str, timeout_s: float) -> _Connection:
+    async def _connect(self, address: str, timeout_s: float, is_fresh: bool) -> _Connection:
         """Resolve the host and try each of its addresses, all within the timeout. Raises OSError."""
         loop = asyncio.get_running_loop()
         until = loop.time() + min(CONNECT_S_MAX, timeout_s)
         host, _, port = address.rpartition(":")
         async with _limit(until, "the look-up of its name takes too long"):
-            addresses = await self._resolve(host.strip("[]"), int(port))
+            addresses = await self._resolve(host.strip("[]"), int(port), is_fresh)
         failure = OSError("its name stands for no address")
         for number, (family, kind, protocol, _, address_info) in enumerate(addresses):
             share_s = (until - loop.time()) / (len(addresses) - number)
@@ -123,11 +124,11 @@ class Connections:
                 raise
         raise failure
 
-    async def _resolve(self, host: str, port: int) -> list[Any]:
+    async def _resolve(self, host: str, port: int, is_fresh: bool) -> list[Any]:
         with suppress(OSError):  # the host is a name, not an IP address
             return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
         # Not in the loop's executor, because `asyncio.run` waits for its threads on exit.
-        return await asyncio.wrap_future(self._resolver.look_up(host, port))
+        return await asyncio.wrap_future(self._resolver.look_up(host, port, is_fresh=is_fresh))
 
     def _take(self, address: str) -> _Connection | None:
         idle = self._idle.get(address)
@@ -140,7 +141,10 @@ class Connections:
 
     def recycle(self, address: str, connection: _Connection) -> None:
         """Return a connection to the pool after a complete response, or close it if it cannot be reused."""
-        if connection.answer.is_last or self.is_closed:
+        if connection.answer.is_misdirected:
+            for each in (connection, *self._idle.pop(address, ())):
+                each.close()
+        elif connection.answer.is_last or self.is_closed:
             connection.close()
         else:
             connection.idle_since = asyncio.get_running_loop().time()

@@ -118,7 +118,7 @@ class Lock(BaseLock[Held]):
                         watcher.cancel()
             except (KvError, TimeoutError) as error:
                 if not held.lost.is_set():
-                    await steps.run_async(supervisor.outlast(error, self._driver.core.routes.addresses))
+                    await steps.run_async(supervisor.outlast(error, self._driver.core))
 
 
 def _task() -> asyncio.Task[Any] | None:

@@ -94,7 +94,13 @@ class BaseClient(Generic[Scan, Watch, Lock]):
             token: the credential for a cluster with authentication on. `kvctl user add` creates one.
         """
         self._driver = self._driver_type(
-            endpoints, timeout, is_routing=direct, is_patient=patient, trust=tls, token=token
+            endpoints,
+            timeout,
+            is_routing=direct,
+            is_patient=patient,
+            trust=tls,
+            token=token,
+            follows_endpoints=True,
         )
         self._set_up_coalescing(direct)
 

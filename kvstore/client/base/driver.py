@@ -6,6 +6,7 @@ A plan is a generator that yields I/O requests, called effects; see `client/tran
 from __future__ import annotations
 
 import os
+import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
@@ -47,13 +48,14 @@ class BaseDriver(forks.PerProcess):
         is_patient: bool,
         trust: Trust | None = None,
         token: str | None = None,
+        follows_endpoints: bool = False,
     ) -> None:
         super().__init__()
         self.timeout_s = time_limit_s(timeout)
         """The default timeout of a call."""
         self.attached: dict[object, Any] = {}
         """State shared by all queues and objects of `kvstore.apps` that use this client."""
-        self._endpoints = endpoints
+        self._endpoints, self._follows_endpoints = endpoints, follows_endpoints
         self._token = arguments.token(token)
         self._is_routing, self._is_patient = is_routing, is_patient
         self._tls: ClientTls | None = None
@@ -73,6 +75,14 @@ class BaseDriver(forks.PerProcess):
         self._core = ClientCore(
             Routes(self._endpoints), sessions, is_routing=self._is_routing, is_patient=self._is_patient
         )
+        if self._follows_endpoints:
+            # A cycle would keep the sockets of a dropped client open until the garbage collector runs.
+            driver = weakref.proxy(self)
+            self._core.spawn_survey = lambda survey: driver.begin_survey(survey)
+
+    def begin_survey(self, survey: Plan[None]) -> None:
+        """Run a plan in the background. Unlike with `in_background`, `close` does not wait for it."""
+        raise NotImplementedError
 
     @property
     def core(self) -> ClientCore:

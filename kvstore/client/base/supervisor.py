@@ -8,7 +8,7 @@ import logging
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from types import FrameType
 from typing import Any, Final
@@ -16,6 +16,7 @@ from typing import Any, Final
 from kvstore.base.forks import now_s
 from kvstore.client.steps import Steps
 from kvstore.client.transport.exchange import CLOSED
+from kvstore.client.transport.plan import ClientCore
 from kvstore.errors import KvError, Locked, LockLost, TxnConflict, is_store_at_fault, is_unwritable
 
 PAUSE_S: Final = 0.5
@@ -47,10 +48,10 @@ class Supervisor:
             has_failed = True
             yield self._pause(PAUSE_S)
 
-    def outlast(self, error: Exception, addresses: Iterable[str]) -> Steps[None]:
-        """Handle an error of the user's code. After an outage of the cluster at `addresses`, log it and
+    def outlast(self, error: Exception, core: ClientCore) -> Steps[None]:
+        """Handle an error of the user's code. After an outage of the cluster of `core`, log it and
         pause, so that the caller can try again. Raise any other error, and every error once `is_over`."""
-        if self._is_over() or not is_outage(error) or _is_from_elsewhere(error, addresses):
+        if self._is_over() or not is_outage(error) or _is_from_elsewhere(error, core):
             raise error
         self._log.warning("%s begins again, because its job met an outage: %s", self._what, error)
         yield self._pause(PAUSE_S)
@@ -87,13 +88,15 @@ def when_writable(
         yield pause(PAUSE_S)
 
 
-def _is_from_elsewhere(error: BaseException | None, addresses: Iterable[str]) -> bool:
-    """Whether the failed call names the nodes that it tried, and none of them is among `addresses`."""
+def _is_from_elsewhere(error: BaseException | None, core: ClientCore) -> bool:
+    """Whether the failed call names another cluster: by its id, or else by the nodes that it tried."""
     if not isinstance(error, KvError):
         return False
+    if (cluster := error.fields.get("cluster")) and core.visited:
+        return cluster not in core.visited
     if not (tried := error.fields.get("tried")):
-        return _is_from_elsewhere(error.__cause__, addresses)
-    return {*map(_canonical, addresses)}.isdisjoint(_canonical(address) for address, _ in tried)
+        return _is_from_elsewhere(error.__cause__, core)
+    return {*map(_canonical, core.routes.addresses)}.isdisjoint(_canonical(address) for address, _ in tried)
 
 
 def _canonical(address: str) -> str:

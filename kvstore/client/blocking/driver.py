@@ -231,6 +231,14 @@ class Driver(BaseDriver):
 
         return self.in_thread(run, Latch())
 
+    def begin_survey(self, survey: Plan[None]) -> None:
+        def run() -> None:
+            with suppress(KvError):
+                self.drive(survey)
+
+        with suppress(RuntimeError):  # out of threads, or the interpreter is exiting
+            threading.Thread(target=run, name="kvstore-survey", daemon=True).start()
+
     def share(self, plan: SharedPlan, is_served: Callable[[], bool]) -> list[threading.Thread]:
         """Run a plan that sends several calls in one request. The plan moves to a background thread once this
         thread has its own result (`is_served()`) or is interrupted. Returns all threads that were started."""

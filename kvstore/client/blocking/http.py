@@ -103,12 +103,13 @@ class Pool:
         """Send a request, and wait for the head of its response."""
         encoded = encode(effect.request, effect.address, self._token)
         resumed: _Connection | None = pending.take() if pending else None
-        connection = resumed or self._take(effect.address)
+        is_fresh = "Connection" in effect.request.headers
+        connection = resumed or (None if is_fresh else self._take(effect.address))
         if connection is None:
             if self.is_closed:
                 return CLOSED
             try:
-                connection = self._connect(effect.address, min(CONNECT_S_MAX, effect.timeout_s))
+                connection = self._connect(effect.address, min(CONNECT_S_MAX, effect.timeout_s), is_fresh)
             except OSError as error:
                 return Failure(Fault.NOT_SENT, describe_error(error))
         if self.is_closed and resumed is None:
@@ -148,11 +149,11 @@ class Pool:
         self._recycle(effect.address, connection)
         return Reply(answer.status, answer.headers, b"".join(pieces))
 
-    def _connect(self, address: str, timeout_s: float) -> _Connection:
+    def _connect(self, address: str, timeout_s: float, is_fresh: bool) -> _Connection:
         """Resolve the host and try each of its addresses, all within the timeout. Raises OSError."""
         deadline = now_s() + timeout_s
         host, _, port = address.rpartition(":")
-        addresses = self._resolve(host.strip("[]"), int(port), timeout_s)
+        addresses = self._resolve(host.strip("[]"), int(port), timeout_s, is_fresh)
         failure = OSError("its name stands for no address")
         for number, (family, kind, protocol, _, address_info) in enumerate(addresses):
             made = socket.socket(family, kind, protocol)
@@ -171,7 +172,7 @@ class Pool:
             return _Connection(made)
         raise failure
 
-    def _resolve(self, host: str, port: int, timeout_s: float) -> list[Any]:
+    def _resolve(self, host: str, port: int, timeout_s: float, is_fresh: bool) -> list[Any]:
         with suppress(OSError):  # the host is a name, not an IP address
             return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
         with self._lock:
@@ -182,7 +183,7 @@ class Pool:
 
                 self._resolver = Resolver()
         try:
-            return self._resolver.look_up(host, port).result(timeout_s)
+            return self._resolver.look_up(host, port, is_fresh=is_fresh).result(timeout_s)
         except TimeoutError:
             raise TimeoutError("the look-up of its name takes too long") from None
 
@@ -200,7 +201,10 @@ class Pool:
 
     def _recycle(self, address: str, connection: _Connection) -> None:
         """Return a connection to the pool after a complete response, or close it if it cannot be reused."""
-        if not connection.answer.is_last:
+        if connection.answer.is_misdirected:
+            while idle_one := self._take(address):
+                idle_one.close()
+        elif not connection.answer.is_last:
             connection.idle_since = now_s()
             with self._lock:
                 idle = self._idle.setdefault(address, [])

@@ -116,7 +116,7 @@ class Lock(BaseLock[Held]):
                     return _finished(job, job(held))
             except KvError as error:
                 if not held.lost.is_set():
-                    steps.run(supervisor.outlast(error, self._driver.core.routes.addresses))
+                    steps.run(supervisor.outlast(error, self._driver.core))
 
 
 def _finished(function: Callable[..., T], result: T) -> T:

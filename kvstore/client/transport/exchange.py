@@ -16,6 +16,7 @@ class Request(NamedTuple):
     target: str
     """The path and query, already percent-encoded."""
     headers: dict[str, str]
+    """With `Connection`, the request gets a new connection, to the address that the name has now."""
     body: bytes
 
 

@@ -49,6 +49,11 @@ class Response:
         connection."""
         self._chunks: ChunkDecoder | None = None
 
+    @property
+    def is_misdirected(self) -> bool:
+        """Whether another cluster has answered. Then the idle connections to its address are suspect too."""
+        return self.status == 421 and "kv-cluster" in self.headers
+
     def feed(self, data: bytes) -> bytes:
         """Parse more bytes, and return those that belong to the body. Raises ValueError for invalid HTTP."""
         while not self.status:

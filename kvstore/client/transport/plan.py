@@ -14,6 +14,7 @@ The rules:
 3. Errors like `no-leader` and `overloaded` are retried with backoff and full jitter until the deadline.
 4. A write that may have been applied raises `OutcomeUnknown` at the deadline, or if a later attempt is
    rejected. Errors at the deadline list what happened at each node.
+5. If the client moves to another cluster (`sites.py`), the call follows, unless it may have been applied.
 
 Each attempt has its own, growing timeout, so that a frozen node costs one attempt and not the entire call.
 A long attempt ends early if its node fails a probe (`probes.py`).
@@ -21,8 +22,9 @@ A long attempt ends early if its node fails a probe (`probes.py`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping
+from collections.abc import Callable, Generator, Mapping, Sequence
 from enum import Enum
+from functools import cached_property
 from typing import TYPE_CHECKING, Generic, NamedTuple, NoReturn, Protocol, TypeVar
 
 from kvstore.client import arguments, telemetry
@@ -39,10 +41,11 @@ from kvstore.client.transport.exchange import (
     Send,
     Sleep,
 )
-from kvstore.client.transport.routes import Routes
+from kvstore.client.transport.routes import ANY, Routes, cluster_id_of, is_misdirected
 from kvstore.client.transport.session import Sessions, Ticket
 from kvstore.errors import (
     Conflict,
+    DiskFull,
     InvalidArgument,
     ItemLost,
     KvError,
@@ -53,14 +56,17 @@ from kvstore.errors import (
     OutcomeUnknown,
     OutOfRange,
     Overloaded,
+    ReadOnly,
     ReadTimeout,
     Unavailable,
     WrongRoute,
+    is_unwritable,
 )
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
     from kvstore.client.transport.probes import Probe, Probing
+    from kvstore.client.transport.sites import Sites
 
 T = TypeVar("T")
 Plan = Generator[Send | Sleep, Event, T]
@@ -94,6 +100,7 @@ RESTARTS_MAX = 2
 _IS_RESULT = (Conflict, NotANumber, OutOfRange, Locked, LockLost, ItemLost)
 """Errors that the store records as a write's result. They are final even if an earlier attempt's outcome is
 unknown."""
+_REFUSALS = frozenset({DiskFull, ReadOnly})
 _IS_TIMEOUT = (ReadTimeout, OutcomeUnknown)
 """The errors by which a node reports that an attempt timed out."""
 
@@ -186,7 +193,12 @@ class ClientCore:
         self, routes: Routes, sessions: Sessions, *, is_routing: bool = True, is_patient: bool = True
     ) -> None:
         self.routes = routes
+        """A move to another cluster replaces this object."""
         self.sessions = sessions
+        self.spawn_survey: Callable[[Plan[None]], None] | None = None
+        """Runs a survey in the background. Without it, the client knows nothing of cluster ids."""
+        self.visited: set[str] = set()
+        """The ids of the present cluster and of all earlier ones."""
         self.is_routing = is_routing
         """If False, routes are never fetched and nodes forward the requests. For clients that make a call or
         two."""
@@ -203,6 +215,19 @@ class ClientCore:
         """Shards that answered later than a newer request to the same node. Their calls are batched
         separately, so that they do not delay other shards."""
 
+    def learn_cluster(self, cluster: object, address: str, now: float) -> None:
+        """The first cluster that names itself becomes the client's."""
+        if self.spawn_survey and self.routes.cluster is None and (found := cluster_id_of(cluster)):
+            self.routes.cluster, self.routes.entrances = found, {address}
+            self.routes.note_survey(now)
+            self.visited.add(found)
+
+    @cached_property
+    def sites(self) -> Sites:
+        from kvstore.client.transport.sites import Sites  # late, so that one-shot commands start faster
+
+        return Sites(self)
+
 
 def time_limit_s(timeout: Duration) -> float:
     """Convert a caller's timeout to seconds. Even a timeout of 0 allows one quick attempt."""
@@ -218,7 +243,7 @@ def execute(core: ClientCore, call: ApiCall[T], timeout_s: float, start: Event) 
 def prepare(core: ClientCore, timeout_s: float, start: Event) -> Plan[None]:
     """Fetch the routes if they are due, so that the caller can divide its work by shard."""
     if core.is_routing and core.routes.is_fetch_due(start.now):
-        yield from _fetch_routes(core.routes, start.now + timeout_s, start)
+        yield from _fetch_routes(core, start.now + timeout_s, start)
 
 
 class _Fetched(NamedTuple):
@@ -228,9 +253,9 @@ class _Fetched(NamedTuple):
     """The failure at each node that was tried."""
 
 
-def _fetch_routes(routes: Routes, deadline: float, start: Event) -> Plan[_Fetched]:
+def _fetch_routes(core: ClientCore, deadline: float, start: Event) -> Plan[_Fetched]:
     """Try at most two nodes. A failure is not an error, because any node can serve a call without routes."""
-    event, tried = start, dict[str, str]()
+    routes, event, tried = core.routes, start, dict[str, str]()
     for address in routes.order(None, event.now)[:2]:
         limit_s = min(REFRESH_S_MAX, (deadline - event.now) / 4)
         if limit_s < LAST_ATTEMPT_S_MIN:
@@ -243,7 +268,8 @@ def _fetch_routes(routes: Routes, deadline: float, start: Event) -> Plan[_Fetche
             continue
         try:
             if event.reply.status == 200:
-                routes.learn(codec.document(event.reply), event.now)
+                routes.learn(found := codec.document(event.reply), event.now)
+                core.learn_cluster(found.get("cluster"), address, event.now)
                 routes.note_answer(address)
                 break
         except Garbled as error:
@@ -297,8 +323,16 @@ class _Execution(Generic[T]):
         probing = self.probing() if call.wait_s or call.is_long else None
         try:
             while True:
+                if (
+                    self.now >= self.routes.survey_due_at
+                    and self.core.sites.tick(self.now)
+                    and failed_at is None
+                ):
+                    yield from self.wait_for_survey(self.core.routes.survey_due_at)
                 if self.core.is_routing and call.key is not None and self.routes.is_fetch_due(self.now):
                     yield from self.fetch_routes()
+                if self.routes.is_left and (ended := self.follow_move()) is not None:
+                    return ended
                 self.shard = self.routes.shard_of(call.key) if call.key is not None else None
                 if call.kind is Kind.WRITE and self.ticket is None:
                     self.begin_identity()
@@ -313,7 +347,13 @@ class _Execution(Generic[T]):
                     self.contact_at = event.now
                 self.now, self.rng = event.now, event.rng
                 try:
-                    return self.settle(address, event)
+                    try:
+                        return self.settle(address, event, may_move=True)
+                    except _Refused:
+                        yield from self.wait_for_survey(self.now)
+                    if self.routes.is_left and not self.is_over():
+                        continue
+                    return self.settle(address, event, may_move=False)
                 except _Again as again:
                     wait_s, failed_at = again.wait_s, address
                 yield from self.prepare_next(wait_s)
@@ -323,6 +363,9 @@ class _Execution(Generic[T]):
                         self.partial, is_unknown=self.is_maybe_applied, tried=self.tried_nodes()
                     )
                 self.give_up_if_over()
+        except KvError as error:
+            self.name_cluster(error)
+            raise
         finally:
             if probing is not None:
                 probing.close()
@@ -336,17 +379,40 @@ class _Execution(Generic[T]):
 
         if self.call.wait_s:
             probe = self.call.place_probe
-            return probes.Probing(self.routes, probe or probes.READY, has_place=probe is not None)
+            return probes.Probing(self.core, probe or probes.READY, has_place=probe is not None)
         if len(self.routes.addresses) == 1:
             # With a single node, giving up on long work would only start it again at the same node.
             return None
-        return probes.Probing(self.routes, probes.ALIVE, has_place=False)
+        return probes.Probing(self.core, probes.ALIVE, has_place=False)
 
     def fetch_routes(self) -> Plan[None]:
-        fetched = yield from _fetch_routes(self.routes, self.deadline, Event(self.now, self.rng))
+        fetched = yield from _fetch_routes(self.core, self.deadline, Event(self.now, self.rng))
         self.now, self.rng = fetched.event.now, fetched.event.rng
         for address, what in fetched.tried.items():
             self.tried.setdefault(address, what)
+
+    def wait_for_survey(self, since: float) -> Plan[None]:
+        event = yield from self.core.sites.wait(
+            since, (self.deadline - self.now) / 4, Event(self.now, self.rng)
+        )
+        self.now, self.rng = event.now, event.rng
+
+    def follow_move(self) -> T | None:
+        """Begin anew at the client's new cluster, which could not recognise a retry. So a write that may have
+        been applied ends here. Returns the result of a batch that ends."""
+        call = self.call
+        if call.is_write and call.parts is not None and self.partial is not None:
+            return call.parts.abandon(
+                self.partial, is_unknown=self.is_maybe_applied, tried=self.tried_nodes()
+            )
+        if call.is_write and self.is_maybe_applied:
+            detail = "the write may have happened, and the client has moved to another cluster since"
+            raise self.final(OutcomeUnknown(detail, reason="moved"))
+        if self.ticket is not None:
+            self.ticket.finish()
+        self.routes, self.ticket, self.since, self.leader_epoch = self.core.routes, None, None, 0
+        self.avoid.clear()
+        return None
 
     def log_retry(self, failed_at: str, address: str) -> None:
         # Log only the start of the path and of the reason. The rest may have keys and tokens, or quote a
@@ -405,6 +471,8 @@ class _Execution(Generic[T]):
             headers["KV-Timeout"] = codec.milliseconds(self.wait_left_s() + WAIT_ANSWER_S)
             if self.call.waiting is not None:
                 target, body = self.call.waiting(self.wait_left_s())
+        if self.core.spawn_survey is not None:
+            headers["KV-Cluster"] = self.routes.cluster or ANY
         if self.core.reads_old_site:
             headers["KV-Stale"] = "1"
         if is_direct and self.routes.epoch is not None and self.wrong_route_count < WRONG_ROUTES_MAX:
@@ -422,8 +490,9 @@ class _Execution(Generic[T]):
 
     # After an attempt.
 
-    def settle(self, address: str, event: Event) -> T:
-        """Evaluate an attempt: return the call's result, raise its final error, or raise _Again to retry."""
+    def settle(self, address: str, event: Event, *, may_move: bool) -> T:
+        """Evaluate an attempt: return the call's result, raise its final error, or raise _Again to retry.
+        With `may_move`, raises _Refused if another cluster might take the call."""
         reply = event.reply
         if reply is None:
             assert event.failure is not None
@@ -435,6 +504,12 @@ class _Execution(Generic[T]):
                 raise _Again(0.0)
             self.note_failure(address, event.failure)
             raise _Again(None)
+        if reply.status == 421 and is_misdirected(error := codec.problem(reply, is_write=False)):
+            self.tell_sites(error)
+            self.note_failure(address, Failure(Fault.NOT_SENT, "it leads to another cluster"))
+            raise _Again(None)
+        if self.routes.cluster is None:
+            self.core.learn_cluster(reply.headers.get("kv-cluster"), address, self.now)
         self.routes.note_answer(address)
         self.refusal_count = 0
         self.learn_from(reply.headers)
@@ -442,6 +517,8 @@ class _Execution(Generic[T]):
             self.ticket.note_answer(address, int(reply.headers["kv-shard"]))
         if reply.status >= 400 and not self.is_absence(reply):
             error = codec.problem(reply, is_write=self.call.kind is Kind.WRITE, address=address)
+            if may_move and isinstance(error, ReadOnly | NotReady):
+                self.check_refusals([error])
             return self.on_error(address, error)
         try:
             result = self.call.decode(reply)
@@ -452,7 +529,27 @@ class _Execution(Generic[T]):
             raise _Again(None) from garbled
         except NotReady as error:
             return self.on_error(address, error)
+        if (
+            may_move
+            and self.call.parts
+            and isinstance(result, list)
+            and not _REFUSALS.isdisjoint(map(type, result))
+        ):
+            self.check_refusals(result)
         return self.on_result(address, result)
+
+    def check_refusals(self, outcomes: Sequence[object]) -> None:
+        for each in outcomes:
+            if isinstance(each, KvError):
+                self.tell_sites(each)
+                self.name_cluster(each)
+        is_refused = all(isinstance(each, ReadOnly) for each in outcomes) and not self.is_maybe_applied
+        if is_refused and (self.routes.is_left or self.core.sites.is_watchful):
+            raise _Refused
+
+    def tell_sites(self, error: KvError) -> None:
+        if not self.routes.is_left:
+            self.core.sites.on_error(error, self.now)
 
     def is_absence(self, reply: Reply) -> bool:
         """Whether the reply is a 404 that this call treats as a result."""
@@ -638,12 +735,21 @@ class _Execution(Generic[T]):
         error.request_id = request_id
         return error
 
+    def name_cluster(self, error: KvError) -> None:
+        """Lets `lead` tell an outage of its own cluster from one of another."""
+        if self.routes.cluster and ("tried" in error.fields or is_unwritable(error)):
+            error.fields["cluster"] = self.routes.cluster
+
     def tried_nodes(self) -> list[tuple[str, str]]:
         return list(self.tried.items())
 
 
 def is_session_unknown(error: object) -> bool:
     return isinstance(error, OutcomeUnknown) and error.fields.get("reason") == "session-unknown"
+
+
+class _Refused(Exception):
+    """The cluster takes no writes, and has applied nothing of the call."""
 
 
 class _Again(Exception):

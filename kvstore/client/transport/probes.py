@@ -6,12 +6,17 @@ a short request, a *probe*, to the same node on another connection. Nodes of eve
 
 from __future__ import annotations
 
+import math
 from collections.abc import Container, Generator
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvstore.client.transport import codec
 from kvstore.client.transport.exchange import OVERDUE, QUIET, Event, Failure, Fault, Pending, Request, Send
 from kvstore.client.transport.routes import Routes
+from kvstore.client.transport.sites import TICK_S
+
+if TYPE_CHECKING:
+    from kvstore.client.transport.plan import ClientCore
 
 LAST_LOOK_S = 0.25
 """How long to keep waiting after a failed probe, because the response may have arrived meanwhile, or be on
@@ -65,17 +70,19 @@ def ask(routes: Routes, address: str, probe: Probe, start: Event) -> Generator[S
 class Probing:
     """Sends the attempts of one long call. The caller must close it."""
 
-    def __init__(self, routes: Routes, probe: Probe, *, has_place: bool) -> None:
-        self._routes, self._probe, self._has_place = routes, probe, has_place
+    def __init__(self, core: ClientCore, probe: Probe, *, has_place: bool) -> None:
+        self._core, self._probe, self._has_place = core, probe, has_place
         self._earlier: Pending | None = None
         """An abandoned attempt whose connection stays open until a later attempt has passed a probe. If the
         old node is alive after all, closing that connection sooner would make it give up the caller's place
         in the lock's queue."""
 
     def send(self, send: Send, now: float) -> Generator[Send, Event, Event]:
-        """Like `yield send`, but times out early if a probe fails."""
+        """Like `yield send`, but times out early if a probe fails or the client moves."""
         probe, until = self._probe, now + send.timeout_s
-        pending = Pending(probe.interval_s)
+        routes, sites = self._core.routes, self._core.sites
+        tick_count, ticks_per_probe = 0, math.ceil(probe.interval_s / TICK_S) if sites.is_watchful else 1
+        pending = Pending(probe.interval_s / ticks_per_probe)
         failure: Failure | None = None
         try:
             event = yield send._replace(pending=pending)
@@ -84,8 +91,15 @@ class Probing:
                     if self._has_place and self._earlier is None:
                         self._earlier = pending
                     return event._replace(failure=failure)
-                if until - event.now > probe.timeout_s + probe.interval_s / 2:
-                    event = yield from ask(self._routes, send.address, probe, event)
+                sites.tick(event.now)
+                if routes.is_left:
+                    return event._replace(failure=OVERDUE)
+                tick_count += 1
+                if (
+                    tick_count % ticks_per_probe == 0
+                    and until - event.now > probe.timeout_s + probe.interval_s / 2
+                ):
+                    event = yield from ask(routes, send.address, probe, event)
                     if (failure := event.failure) is None:
                         self.close()
                         if probe is not ALIVE and event.now - now >= SILENCE_S_MAX:

@@ -12,6 +12,7 @@ from kvstore.base.forks import now_s
 
 AGE_S_MAX = 10.0
 """How long a result is cached."""
+FRESH_S = 1.0
 
 
 class Resolver:
@@ -21,13 +22,21 @@ class Resolver:
     def __init__(self) -> None:
         self._lock = threading.RLock()
         self._found: dict[tuple[str, int], _LookUp] = {}
+        self._fresh: dict[tuple[str, int], _LookUp] = {}
+        """Each replaces the one in `_found` once it has succeeded, so other callers never wait for it."""
 
-    def look_up(self, host: str, port: int) -> Future[list[Any]]:
+    def look_up(self, host: str, port: int, *, is_fresh: bool = False) -> Future[list[Any]]:
         """Return a future of the result of `getaddrinfo`, or of its OSError. It cannot be cancelled."""
         with self._lock:
-            found = self._found.get((host, port))
-            if found is None or found.is_old():
-                found = self._found[host, port] = _LookUp(host, port)
+            newer, older = self._fresh.get((host, port)), self._found.get((host, port))
+            if newer is not None and newer.done_at > max(
+                now_s() - AGE_S_MAX, older.done_at if older else -math.inf
+            ):
+                self._found[host, port] = newer
+            cache, age_s = (self._fresh, FRESH_S) if is_fresh else (self._found, AGE_S_MAX)
+            found = cache.get((host, port))
+            if found is None or found.is_old(age_s):
+                found = cache[host, port] = _LookUp(host, port)
         return found.answer
 
 
@@ -35,7 +44,7 @@ class _LookUp:
     def __init__(self, host: str, port: int) -> None:
         self.answer: Future[list[Any]] = Future()
         self.answer.set_running_or_notify_cancel()
-        self._done_at = -math.inf
+        self.done_at = -math.inf
         threading.Thread(target=self._run, args=(host, port), name="kvstore-names", daemon=True).start()
 
     def _run(self, host: str, port: int) -> None:
@@ -46,9 +55,9 @@ class _LookUp:
         except UnicodeError:
             self.answer.set_exception(OSError("no name that can be looked up"))
         else:
-            self._done_at = now_s()
+            self.done_at = now_s()
             self.answer.set_result(found)
 
-    def is_old(self) -> bool:
-        """Whether the look-up must be repeated: it has failed, or its result is older than `AGE_S_MAX`."""
-        return self.answer.done() and now_s() - self._done_at > AGE_S_MAX
+    def is_old(self, age_s: float) -> bool:
+        """Whether the look-up must be repeated: it has failed, or its result is older than `age_s`."""
+        return self.answer.done() and now_s() - self.done_at > age_s

@@ -6,6 +6,7 @@ This module does no I/O and reads no clock: callers pass the current time as `no
 
 from __future__ import annotations
 
+import math
 import re
 from bisect import bisect_right
 from collections.abc import Callable, Mapping, Sequence
@@ -14,12 +15,16 @@ from typing import Any, NamedTuple
 
 from kvstore.client import arguments
 from kvstore.client.transport.codec import Garbled
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, KvError
 
 ROUTES_AGE_S_MAX = 60.0
 """Routes are fetched again after this time even if nothing has failed."""
 FETCH_GAP_S_MIN = 0.2
 """The minimum interval between two fetches of the routes."""
+SURVEY_S = 2.5
+"""The pause between two surveys of the endpoints (`sites.py`)."""
+ANY = "any"
+"""As the value of `KV-Cluster`, this asks the node to name its cluster."""
 PROBE_GAP_S_MIN = 1.0
 SUSPECT_S_MIN = 0.5
 SUSPECT_S_MAX = 30.0
@@ -32,6 +37,7 @@ _HOST = re.compile(
     r"\[[0-9A-Fa-f:.]+(?:%[\w.-]+)?\]"  # IPv6, maybe with a zone
     r"|[^\s.:/?#@\[\]]{1,63}(?:\.[^\s.:/?#@\[\]]{1,63})*\.?"  # a host name without empty labels
 )
+_NUMERIC = re.compile(r"(?:\[.*\]|[0-9.]+):[0-9]+")
 
 
 class Shard(NamedTuple):
@@ -102,13 +108,30 @@ def addresses_of(endpoints: Sequence[str]) -> tuple[tuple[str, ...], bool]:
     return addresses, True in kinds
 
 
+def cluster_id_of(found: object) -> str | None:
+    return found if isinstance(found, str) and found.isascii() and found.isalnum() else None
+
+
+def is_misdirected(error: KvError) -> bool:
+    return error.code == "wrong-route" and error.fields.get("reason") == "other-cluster"
+
+
 class Routes:
     def __init__(self, endpoints: Sequence[str]) -> None:
-        self._seeds, self.is_tls = addresses_of(endpoints)
+        self.seeds, self.is_tls = addresses_of(endpoints)
         """`is_tls`: if True, the client uses only those discovered nodes that advertise TLS."""
-        if not self._seeds:
+        if not self.seeds:
             raise InvalidArgument("at least one endpoint is needed")
-        self._addresses = self._seeds
+        self._addresses = self.seeds
+        self.cluster: str | None = None
+        """The cluster's id, once it is known. It never changes: a move makes new routes (`sites.py`)."""
+        self.entrances: set[str] = set()
+        """The endpoints that have ever led to this cluster."""
+        self.surveyed_at = self.survey_due_at = math.inf
+        self.is_left = False
+        """Whether the client has moved to another cluster."""
+        self.are_seeds_nodes = False
+        """Whether each endpoint is the IP address of a node, with no DNS or load balancer in between."""
         self._nodes: dict[str, str] = {}
         self._machines: dict[str, str] = {}
         """The machine of each address."""
@@ -136,6 +159,10 @@ class Routes:
     @property
     def addresses(self) -> tuple[str, ...]:
         return self._addresses
+
+    @property
+    def node_addresses(self) -> set[str]:
+        return set(self._nodes.values())
 
     def is_fetch_due(self, now: float) -> bool:
         """Whether the caller should fetch `/v1/routes`. Returning True counts as a fetch, so that only one of
@@ -218,6 +245,14 @@ class Routes:
 
     # Updates.
 
+    def note_survey(self, now: float) -> None:
+        self.surveyed_at, self.survey_due_at = now, now + SURVEY_S
+
+    def leave(self, first: str) -> Routes:
+        """Return routes that know only the endpoints, and try `first` first."""
+        self.is_left = True
+        return Routes([f"https://{each}" if self.is_tls else each for each in (first, *self.seeds)])
+
     def invalidate(self) -> None:
         """Have the routes fetched again. Until then requests carry no epoch, so that nodes serve them instead
         of refusing them."""
@@ -258,7 +293,7 @@ class Routes:
         self._is_stale = True
 
     def learn(self, routes: Mapping[str, Any], now: float) -> None:
-        """Adopt a response of `/v1/routes`. If it is malformed, raises Garbled and changes nothing."""
+        """Adopt a response of `/v1/routes`. A malformed or foreign one only raises Garbled."""
         try:
             shards = sorted((_shard(each) for each in routes["shards"]), key=lambda shard: shard.start)
             nodes = {
@@ -271,12 +306,17 @@ class Routes:
             raise Garbled(f"routes: {error!r}") from error
         if not shards or shards[0].start != 0:
             raise Garbled("routes: no shard owns the first token")
+        # A node of an earlier release names no cluster, so it is recognised by its peers.
+        is_familiar = not self._nodes or not self.node_addresses.isdisjoint(nodes.values())
+        if self.cluster and routes.get("cluster", self.cluster if is_familiar else None) != self.cluster:
+            raise Garbled("they are those of another cluster")
+        self.are_seeds_nodes = all(each in nodes.values() and _NUMERIC.fullmatch(each) for each in self.seeds)
         self._shards, self._starts = shards, [shard.start for shard in shards]
         self._ids = {shard.id for shard in shards}
         self._nodes = nodes
         self._machines = {address: node.partition("+")[0] for node, address in nodes.items()}
         self._leaders = {shard.id: node for shard in shards if (node := shard.leader or self._guess(shard))}
-        self._addresses = tuple(dict.fromkeys([*nodes.values(), *self._seeds]))
+        self._addresses = tuple(dict.fromkeys([*nodes.values(), *self.seeds]))
         self.epoch, self.level = str(epoch), level
         self._fetched_at, self._is_stale = now, False
         for each in routes["shards"]:

@@ -124,6 +124,10 @@ class Sessions:
     def current(self) -> Session | None:
         return self._current
 
+    def abandon(self) -> None:
+        """Have the next write begin a new session."""
+        self._current = None
+
     def begin(self) -> Ticket:
         if self._current is None or self._current.is_full:
             self._current = Session(self._mint())

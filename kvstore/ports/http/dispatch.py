@@ -12,7 +12,7 @@ from multidict import istr
 from kvstore import __version__
 from kvstore.base.encoding import api
 from kvstore.base.http.messages import JSON, Headers, Request, Response
-from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound
+from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound, WrongRoute
 from kvstore.ports.http import (
     backup,
     batch,
@@ -35,13 +35,14 @@ from kvstore.ports.http import (
     users,
     watch,
 )
-from kvstore.ports.http.exchange import Exchange
+from kvstore.ports.http.exchange import Exchange, NamingExchange
 from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
 from kvstore.ports.http.routes import ANY_USER, IDENTITY, PUBLIC, Route
 from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.rules.access.grants import ADMIN
 from kvstore.rules.access.tokens import token_in
 from kvstore.service.service import Service
+from kvstore.service.view.cluster_state import short_id
 
 _SUBJECTS: Final = (
     kv,
@@ -65,6 +66,7 @@ _SUBJECTS: Final = (
 )
 
 _REQUEST_ID: Final = istr("KV-Request-Id")
+_CLUSTER: Final = istr("KV-Cluster")
 _ORIGIN: Final = istr("Origin")
 _KEY_PREFIX: Final = "/v1/kv/"
 _HOT: Final = {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete, "HEAD": kv.get}
@@ -95,6 +97,7 @@ class Api:
         self._old_site = backend.old_site
         self._id_prefix = backend.id_prefix.encode()
         self._id_count = 0
+        self._cluster = ""
         self._document: bytes | None = None
         described = Route(
             "GET",
@@ -134,7 +137,16 @@ class Api:
 
     def handle(self, request: Request) -> None:
         """Answer the request, now or later. This never raises a `KvError`."""
-        exchange = Exchange(self, request, self._id_of(request.headers), self.now() - request.waited_s)
+        expected, started_s = request.headers.get(_CLUSTER), self.now() - request.waited_s
+        if expected is None or expected == self._cluster:
+            exchange = Exchange(self, request, self._id_of(request.headers), started_s)
+        else:
+            exchange = NamingExchange(self, request, self._id_of(request.headers), started_s)
+            own = self._cluster = short_id(self.service.backend.view.cluster_id().hex())
+            if expected not in ("any", own):
+                detail = f"KV-Cluster names another cluster than this node's, which is {own or 'not founded'}"
+                exchange.fail(WrongRoute(detail, reason="other-cluster"))
+                return
         access = self._access
         caller = UNRESTRICTED if access.is_open else access.callers.get(exchange.credentials)
         if caller is None:

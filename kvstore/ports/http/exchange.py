@@ -23,6 +23,7 @@ from kvstore.rules.access.tokens import claimed_user
 from kvstore.service.answer_budget import SMALL_BYTES
 from kvstore.service.backend import Redirect
 from kvstore.service.service import Service
+from kvstore.service.view.cluster_state import short_id
 from kvstore.store.commands import PRINCIPAL_BYTES_MAX, RequestIdentity
 from kvstore.store.queues.layout import Layout
 from kvstore.types import ShardId
@@ -249,3 +250,15 @@ class Exchange:
             "utf-8", "surrogateescape"
         )
         self.respond(Response(307, b"Location: %b\r\n%b" % (location, self.head())))
+
+
+class NamingExchange(Exchange):
+    """An exchange whose answer names the cluster, because the caller does not know it or expects another."""
+
+    __slots__ = ()
+
+    def head(self, clock_ms: int | None = None) -> bytes:
+        view, head = self.service.backend.view, super().head(clock_ms)
+        if cluster := short_id(view.cluster_id().hex()):
+            head += b"KV-Cluster: %b\r\n" % cluster.encode()
+        return head + b"KV-Read-Only: 1\r\n" if view.standby() or view.switches_to() else head

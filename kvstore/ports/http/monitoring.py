@@ -70,10 +70,20 @@ curl http://THIS/v1/kv/greeting</pre>
 routes = Routes()
 
 
-@routes.add("GET", "/v1/routes", name="routes", grant=ANY_USER, answers={200: ("", cluster_state.Routes)})
-def routing_table(exchange: Exchange) -> None:
+@routes.add(
+    "GET",
+    "/v1/routes",
+    name="routes",
+    grant=ANY_USER,
+    parameters=(Parameter("writable", "boolean", "Also ask the shards whether they take writes."),),
+    answers={200: ("", cluster_state.Routes)},
+)
+async def routing_table(exchange: Exchange) -> None:
     """Show the routing table, by which a client sends each request to the leader of its shard."""
-    exchange.reply(exchange.service.monitoring.routes(exchange))
+    if api.flag_of(exchange.query, "writable"):
+        exchange.reply(await exchange.service.switchovers.routes(exchange))
+    else:
+        exchange.reply(exchange.service.monitoring.routes(exchange))
 
 
 @routes.add("GET", "/v1/keys/{key}/explain", grant="read", answers={200: ("", Explained)})

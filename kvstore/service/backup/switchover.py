@@ -28,8 +28,11 @@ from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.backup.standby import are_whole, open_shard
 from kvstore.service.context import Context
+from kvstore.service.view.cluster_state import Routes, short_id
 from kvstore.store.locks.queries import LastHold
 from kvstore.store.ops import BaseOp, R
+from kvstore.store.restore.apply import COMPLETE, OPEN
+from kvstore.store.restore.queries import FindRestore
 from kvstore.store.standby.queries import FindStandby
 from kvstore.store.standby.state import FOLLOWING, HOME_KEY, ledger_of, standby_of
 from kvstore.store.switchover.ops import (
@@ -47,6 +50,27 @@ class Switchovers:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self._router = backend.router
+
+    async def routes(self, context: Context) -> Routes:
+        """The routes for a client that may move here. The shards are asked whether they take writes, because
+        this node's replicas may lag, or be none."""
+        self._backend.guard.require_user(context)
+        router, view, deadline = self._router, self._backend.view, context.deadline
+        routes, states, is_open = view.routes(), [], True
+        if router.may_ask(FindRestore):
+            restores = await read_shards(router, router.shards(), FindRestore(), deadline)
+            is_open = all(each.value.state in (OPEN, COMPLETE) for each in restores.values())
+        if router.may_ask(FindStandby):
+            answers = await read_shards(router, router.shards(), FindStandby(), deadline)
+            states = [each.value for each in answers.values()]
+        for state in states:
+            is_open &= standby_of(state.standby).phase != FOLLOWING
+            if ledger := ledger_of(state.ledger):
+                routes = replace(routes, source=short_id(ledger.source_id))
+        if is_open and router.may_ask(FindSwitchover):
+            found = await router.read(META_SHARD, FindSwitchover(), "linearizable", deadline)
+            is_open = not barrier_of(found.value.barrier).target_id
+        return replace(routes, writable=is_open)
 
     # ---- at the source ---------------------------------------------------------------------------
 

@@ -94,6 +94,17 @@ class Routes(msgspec.Struct, frozen=True):
     shards: list[RouteRow]
     nodes: list[RouteNode]
     feature_level: int = 0
+    cluster: str | msgspec.UnsetType = msgspec.UNSET
+    """The first 16 digits of the cluster's id, as in the header `KV-Cluster`."""
+    writable: bool | msgspec.UnsetType = msgspec.UNSET
+    """With `writable=1`: False for a standby, during a restore, and once a switchover has closed it."""
+    source: str | msgspec.UnsetType = msgspec.UNSET
+    """With `writable=1`, for a promoted standby: the `cluster` of its source."""
+
+
+def short_id(cluster_id: str) -> str:
+    """The part of a cluster's id that needs no credentials."""
+    return cluster_id[:16]
 
 
 class LostShardRow(msgspec.Struct, frozen=True, omit_defaults=True):

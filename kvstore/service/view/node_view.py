@@ -30,7 +30,7 @@ from kvstore.node.meta.cluster_map import (
 from kvstore.node.moves.progress import moves_of
 from kvstore.node.node import Node
 from kvstore.node.replication.status import last_cut, newest_leaders
-from kvstore.service.view.cluster_state import RouteNode, RouteRow, Routes
+from kvstore.service.view.cluster_state import RouteNode, RouteRow, Routes, short_id
 from kvstore.service.view.machines import DOWN, core_down, machine_row
 from kvstore.service.view.route_epoch import epoch_of
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, by_machine, machine_of, node_of
@@ -183,7 +183,9 @@ class NodeView:
             )
             for node in self._map.running()
         ]
-        return Routes(self.epoch(), rows, nodes, self._node.router.level)
+        return Routes(
+            self.epoch(), rows, nodes, self._node.router.level, short_id(self.cluster_id().hex()) or UNSET
+        )
 
     def _route_of(self, shard: ShardId) -> NodeId | None:
         """The leader. Clients fetch routes right after a split, before the new shards have leaders, and keep

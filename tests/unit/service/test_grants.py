@@ -197,6 +197,7 @@ CASES: dict[str, Case] = {
     "changes.retire": Case("admin", lambda s, c: s.changes.retire(c, "a")),
     "standbys.claim": Case("admin", lambda s, c: s.standbys.claim(c, MirrorClaim("5f", "paris", "pid 1"))),
     "standbys.feed": Case("admin", lambda s, c: s.standbys.feed(c, MirrorFeed(b"id", 1, 1))),
+    "switchovers.routes": Case(ANY_USER, lambda s, c: s.switchovers.routes(c)),
     "switchovers.source": Case("admin", lambda s, c: s.switchovers.source(c)),
     "switchovers.target": Case("admin", lambda s, c: s.switchovers.target(c)),
     "switchovers.step_source": Case(

@@ -82,3 +82,15 @@ def test_an_answer_is_used_again_and_a_failure_is_not(names: SlowNames) -> None:
         with pytest.raises(socket.gaierror, match="no such name"):
             found.look_up("other.test", 1).result(5.0)
     assert names.asked == ["node.test", "other.test", "other.test"]
+
+
+def test_a_fresh_look_up_delays_no_other_and_then_replaces_its_answer(names: SlowNames) -> None:
+    names.may_answer.set()
+    found = Resolver()
+    (old := found.look_up("node.test", 1)).result()
+    names.may_answer.clear()
+    fresh = found.look_up("node.test", 1, is_fresh=True)
+    assert found.look_up("node.test", 1) is old
+    names.may_answer.set()
+    fresh.result()
+    assert found.look_up("node.test", 1) is fresh is not old

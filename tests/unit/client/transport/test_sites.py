@@ -1,0 +1,119 @@
+"""When a client moves to another cluster. The endpoints are scripted, and the time is virtual."""
+
+import json
+
+import pytest
+
+from kvstore.client import op
+from kvstore.client.transport.codec import Garbled
+from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Sleep
+from kvstore.client.transport.plan import ClientCore, execute
+from kvstore.client.transport.routes import Routes
+from kvstore.client.transport.session import Sessions
+from kvstore.errors import ReadOnly
+
+NODES = {"old": "10.0.0.1:1", "new": "10.0.0.2:1"}
+WITHOUT_ID = {
+    "silent": Failure(Fault.TIMED_OUT, ""),
+    "dead": Failure(Fault.NOT_SENT, ""),
+    "no server": Reply(503, {}, b""),
+    "nameless": Reply(200, {"kv-request-id": "1"}, b"{}"),
+}
+
+
+def routes_of(cluster):
+    nodes, shards = [{"id": "n1", "client": NODES[cluster]}], [{"id": 0, "start": "0", "leader": "n1"}]
+    return {"epoch": 1, "shards": shards, "nodes": nodes, "cluster": cluster}
+
+
+def answer(state):
+    if state in WITHOUT_ID:
+        return WITHOUT_ID[state]
+    cluster, _, how = state.partition(" ")
+    headers = {"kv-cluster": cluster} | ({"kv-read-only": "1"} if how in ("closed", "lagging") else {})
+    facts = {"writable": how not in ("closed", "restoring"), "source": "old" if how == "promoted" else ""}
+    return Reply(200, headers, json.dumps(routes_of(cluster) | facts).encode())
+
+
+class Stage:
+    """A client that has found the old cluster at its first endpoint, at time 0."""
+
+    def __init__(self, *states, endpoints=("a:1", "b:1")):
+        self.states, self.surveys = dict(zip(endpoints, states, strict=False)), []
+        self.core = ClientCore(Routes(list(self.states)), Sessions(lambda: "5"))
+        self.core.spawn_survey = self.surveys.append
+        self.core.routes.learn(routes_of("old"), 0.0)
+        self.core.learn_cluster("old", endpoints[0], 0.0)
+
+    def survey(self, now):
+        plan = self.surveys.pop()
+        effect = next(plan)
+        while not isinstance(effect, Sleep):
+            now += self.states[effect.address] == "silent"
+            effect = plan.send(Event.of(now, 0.5, answer(self.states[effect.address])))
+        with pytest.raises(StopIteration):
+            plan.send(Event(now, 0.5))
+
+    def put(self, now):
+        return execute(self.core, op.put("k", "v").as_call(), 5.0, Event(now, 0.5))
+
+
+@pytest.mark.parametrize(
+    ("states", "cluster", "after_refusal"),
+    [
+        ("new", "new", "new"),
+        ("new closed", "old", "old"),
+        ("new restoring", "old", "old"),
+        ("silent", "old", "old"),
+        ("nameless", "old", "old"),
+        ("new promoted, old", "old", "old"),
+        ("old closed, new", "new", "new"),
+        ("old lagging, new", "old", "old"),
+        ("silent, new promoted", "old", "new"),
+        ("nameless, new promoted", "old", "new"),
+        ("dead, new", "old", "new"),
+        ("dead, new promoted", "new", "new"),
+        ("no server, new promoted", "new", "new"),
+        ("new, dead", "new", "new"),
+    ],
+)
+def test_what_the_endpoints_answer_decides_the_cluster(states, cluster, after_refusal):
+    quiet, refused = (Stage(*states.split(", ")) for _ in range(2))
+    quiet.core.sites.tick(3.0)
+    refused.core.sites.on_error(ReadOnly(), 3.0)
+    for stage, expected in ((quiet, cluster), (refused, after_refusal)):
+        stage.survey(3.0)
+        assert (stage.core.routes.cluster, stage.core.routes.node_addresses) == (expected, {NODES[expected]})
+
+
+def test_after_five_idle_seconds_no_call_goes_to_the_old_site():
+    stage = Stage("new")
+    calls = [stage.put(5.0), stage.put(5.0)]
+    assert [type(next(each)) for each in calls] == [Sleep, Sleep]
+    stage.survey(5.0)
+    assert {each.send(Event(5.01, 0.5)).address for each in calls} == {NODES["new"]}
+    assert not stage.surveys
+
+
+def test_a_busy_client_waits_for_no_survey_and_no_client_waits_twice_for_a_silent_endpoint():
+    stage = Stage("silent")
+    assert next(stage.put(3.0)).address == NODES["old"]
+    stage.survey(3.0)
+    assert next(stage.put(30.0)).address == NODES["old"]
+
+
+def test_endpoints_that_are_the_addresses_of_nodes_need_no_survey():
+    stage = Stage("old", endpoints=[NODES["old"]])
+    assert (next(stage.put(30.0)).request.headers["KV-Cluster"], stage.surveys) == ("old", [])
+
+
+def test_routes_are_taken_only_from_the_present_cluster_even_without_an_id():
+    routes = Stage("old").core.routes
+    own, foreign = (
+        {key: each for key, each in routes_of(name).items() if key != "cluster"} for name in NODES
+    )
+    for document in (routes_of("new"), foreign):
+        with pytest.raises(Garbled, match="another cluster"):
+            routes.learn(document, 1.0)
+    routes.learn(own | {"epoch": 2}, 1.0)
+    assert (routes.cluster, routes.epoch) == ("old", "2")
