@@ -7,11 +7,13 @@ from typing import Any
 from chaos.callers import BACKOFF_S, Caller, End
 from chaos.exchange import Lost, NotSent
 from chaos.history import Operation, Outcome
-from chaos.redis_requests import WAYS, Calls, Command, calls_of, outcome_of
+from chaos.redis_requests import LARGE_SCRIPT, WAYS, Calls, Command, Way, calls_of, outcome_of
 
 WORKLOADS = ("register", "counter", "queue", "group")
 """The workloads that need only the operations below."""
 ASK_S = 0.5
+LARGE_EVERY_S = (10.0, 200.0)
+"""The shortest and the longest time between the large commands of one caller."""
 
 
 class _Failed(Exception):
@@ -22,6 +24,8 @@ class _Failed(Exception):
 class RedisCaller(Caller):
     """A Redis client cannot give its commands an identity, so it sends a write again only if it was certainly
     not applied."""
+
+    _large_at: float | None = None
 
     async def put(
         self, key: str, value: str, *, if_revision: int | None = None, if_absent: bool = False
@@ -43,7 +47,7 @@ class RedisCaller(Caller):
         deadline, error = self._now() + self.timeout_s, "deadline"
         while self._now() < deadline:
             await self._find_node()
-            node, calls = self._node, calls_of(kind, key, argument, self.rng.choice(WAYS))
+            node, calls = self._node, calls_of(kind, key, argument, self._choose_way())
             try:
                 outcome, result = await self._attempt(node, calls, deadline)
                 return self._complete(operation, End(None, outcome, "", node), result)
@@ -55,6 +59,12 @@ class RedisCaller(Caller):
                     return self._complete(operation, End(None, "unknown", error, node), None)
             await asyncio.sleep(self.rng.uniform(*BACKOFF_S))
         return self._complete(operation, End(None, "refused", error, self._node), None)
+
+    def _choose_way(self) -> Way:
+        is_due = self._large_at is not None and self._large_at <= self._now()
+        if is_due or self._large_at is None:
+            self._large_at = self._now() + self.rng.uniform(*LARGE_EVERY_S)
+        return "large" if is_due else self.rng.choice(WAYS)
 
     async def _find_node(self) -> None:
         if self._node not in self._endpoints:
@@ -86,6 +96,9 @@ class RedisCaller(Caller):
         if not errors:
             return reply
         outcome = outcome_of(errors[0])
+        if LARGE_SCRIPT in commands[-1] and errors[0].endswith("nothing was written"):
+            # The cluster's feature level is too low, or a fault has used up the script's time.
+            outcome = "refused"
         if outcome is None:
             self.unexpected[f"{commands[-1][0]} {errors[0]}"] += 1
         raise _Failed(outcome or "unknown", errors[0])

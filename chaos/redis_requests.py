@@ -15,11 +15,21 @@ Calls = Generator[list[Command], Any, tuple[Outcome, Any]]
 """Yields pipelines for one connection, and is sent the last reply of each, in RESP2 with strings as text.
 Returns the outcome and the result."""
 
-Way = Literal["alone", "multi", "watch", "script"]
+Way = Literal["alone", "multi", "watch", "script", "large"]
 """How a command is sent. Each way takes another path through the node."""
-WAYS: tuple[Way, ...] = get_args(Way)
+WAYS: tuple[Way, ...] = get_args(Way)[:-1]
+"""The cheap ways."""
 
 _SCRIPT = "return redis.call(ARGV[1], KEYS[1], unpack(ARGV, 2))"
+LARGE_SCRIPT = f"""local tag = redis.call('INCR', 'ballast')
+for number = 1, 15 do
+    local found = tonumber(redis.call('GETRANGE', 'ballast' .. number, 0, 7)) or 0
+    if found ~= tag - 1 then return redis.error_reply('a large command was applied in part') end
+    redis.call('SET', 'ballast' .. number, string.format('%08d', tag))
+    redis.call('SETRANGE', 'ballast' .. number, 2 ^ 20, 'x')
+end
+{_SCRIPT}"""
+"""Also writes more than one log entry holds, after checking that the last such write is there whole."""
 _CREATE_GROUP = """if redis.call('EXISTS', KEYS[1]) == 0 then
     redis.call('XGROUP', 'CREATE', KEYS[1], 'g', 0, 'MKSTREAM')
 end"""
@@ -85,8 +95,8 @@ def _group_call(kind: str, key: str, argument: Any, way: Way) -> Generator[list[
 def _call(way: Way, name: str, key: str, *arguments: str) -> Generator[list[Command], Any, Any]:
     if way == "multi":
         return (yield _multi((name, key, *arguments)))[0]
-    if way == "script":
-        return (yield [("EVAL", _SCRIPT, "1", key, name, *arguments)])
+    if way in ("script", "large"):
+        return (yield [("EVAL", _SCRIPT if way == "script" else LARGE_SCRIPT, "1", key, name, *arguments)])
     return (yield [(name, key, *arguments)])
 
 

@@ -79,3 +79,5 @@ QUEUE_TURNS: Final = 5
 cancelled."""
 SUCCESSOR: Final = 5
 """A cluster records that a switchover has replaced it, and then stops serving (`node/meta/old_site.py`)."""
+LARGE_COMMANDS: Final = 5
+"""A Redis command's writes and reply may be staged in several log entries."""

@@ -219,7 +219,7 @@ LEVELS: Final = (
         ops=commands.parts_of_level(5),
         queries=queries.names_of_level(5),
         meta_keys=(SUCCESSOR_KEY,),
-        settings=("redis.sentinel", "limits.requests_bytes_max"),
+        settings=("redis.command_bytes_max", "redis.sentinel", "limits.requests_bytes_max"),
     ),
 )
 SUPPORTED: Final = len(LEVELS) - 1

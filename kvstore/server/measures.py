@@ -36,6 +36,7 @@ def measures_of(metrics: NodeMetrics) -> Measures:
     sums = defaultdict[tuple[str, tuple[tuple[str, str], ...]], float](float)
     for name, labels, value, *_ in metrics.select(_NAMES):
         if labels.get("op", labels.get("route")) not in _OBSERVING and labels.get("route") not in _WAITING:
-            sums[name, tuple(each for each in labels.items() if each[0] not in _SUMMED_OVER)] += value
+            summed = _SUMMED_OVER if name.startswith(load.METRICS) else ()
+            sums[name, tuple(each for each in labels.items() if each[0] not in summed)] += value
     series = tuple((name, dict(labels), value) for (name, labels), value in sums.items())
     return Measures(time.time(), series)  # noqa: TID251 - the nodes' wall clocks are compared

@@ -28,7 +28,8 @@ from kvstore.store.ops import OPS, BaseOp, Packed
 from kvstore.store.queues.apply import PURGED_MAX
 from kvstore.store.queues.layout import Layout, id_in
 from kvstore.store.queues.ops import COMPLETE, Acknowledge, Cancel, ClearDead, Purge
-from kvstore.store.redis.ops import Write
+from kvstore.store.redis import staging
+from kvstore.store.redis.ops import CommitStaged, StageAnswer, StageWrites, Write
 from kvstore.store.results import Ok
 from kvstore.store.standby import apply as standby
 from kvstore.store.standby.ops import CutFacts, Drain, DrainGrouped, KeyRow, Row, Stage
@@ -37,6 +38,7 @@ from kvstore.store.txn.ops import Prepare, Txn, branch_op
 DELETING: Final = (
     *(Delete, Touch, DeleteRange, Txn, Prepare, Expire, Ended),
     *(EtcdTxn, EtcdRevoke, Write, Acknowledge, Cancel, Purge, ClearDead, Drain),
+    *(StageWrites, StageAnswer, CommitStaged),
 )
 _CODES: Final = frozenset(code for code, op in OPS.items() if issubclass(op.shape, DELETING))
 _PAGE_RECORDS: Final = 256
@@ -53,7 +55,8 @@ def may_delete(ops: Iterable[Packed]) -> bool:
 
 
 def copied_bytes(machine: Machine, op: BaseOp[Ok], clock_ms: int) -> Iterator[int]:
-    """Yields the bytes of each key that the op would delete; for `Expire`, those of each due deadline.
+    """Yields the bytes of each key that the op would delete; for `Expire`, those of each due deadline. A
+    staged part counts with its own size.
 
     The caller may pause between two items, for as long as the tablet is open. Raises: Fatal."""
     match op:
@@ -78,6 +81,11 @@ def copied_bytes(machine: Machine, op: BaseOp[Ok], clock_ms: int) -> Iterator[in
             yield from _of_etcd_lease(machine, space.lease_id(op.lease))
         case Write():
             yield from (_of_key(machine, key) for key, record in op.writes.items() if record is None)
+        case StageWrites() | StageAnswer():
+            yield len(msgspec.msgpack.encode(op))
+        case CommitStaged():
+            for part in staging.parts(machine.engine.get, op.term):
+                yield from copied_bytes(machine, part, clock_ms)
         case Acknowledge() | Cancel():
             yield _of_key(machine, Layout(op.name).item(op.item_id))
         case Purge():

@@ -51,6 +51,7 @@ from kvstore.store.leases.apply import EndedCount
 from kvstore.store.ops import Packed
 from kvstore.store.quotas.meters import Meters
 from kvstore.store.quotas.use import Use
+from kvstore.store.redis import staging
 from kvstore.store.redis.queries import CountRedisKeys
 from kvstore.store.restore.apply import SETTLING, Restoring
 from kvstore.store.results import SEALED, CommandResult, Result
@@ -332,6 +333,7 @@ class Machine:
         for entry, payload in zip(entries, payloads, strict=True):
             if entry.term != batch.term and batch.seal is None:
                 timelines.end_term(batch)
+                staging.drop(batch)
             batch.index, batch.term = entry.index, entry.term
             answers: list[CommandResult] = []
             if payload is not None:
@@ -352,7 +354,7 @@ class Machine:
         batch.close(entry.index, entry.term)
         if self.meters.prefixes:
             yield from self.meters.note(batch)
-        if len(batch.pending) > 2 * batch.slice_work:
+        if len(batch.pending) > 2 * batch.slice_work or batch.work > 8 * SLICE_WORK:
             yield from self._engine.write_in_steps(batch.pending)
         else:
             self._engine.write(batch.pending)
@@ -446,7 +448,10 @@ class Machine:
         if batch.spend(len(batch.changes) // records.CHANGE_FIELDS):
             yield
         logged = batch.close_changes()
-        if batch.seal is None:
+        if batch.writes.get(keys.STAGING, b"") is None:
+            # The entry ends a staged write, whose records each scan of the batch would have to pass.
+            self._compaction.reset()
+        elif batch.seal is None:
             self._compaction.step(batch, logged)
             self._sessions.expire(batch)
 

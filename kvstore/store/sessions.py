@@ -75,6 +75,9 @@ class Sessions:
         self._cached_results = 0
         self._bytes_of: dict[bytes, int] | None = None
         self._next_due_ms = 0
+        record = self._engine.get(keys.PIECE_LISTS)
+        self._pieces: dict[bytes, list[bytes]] = {} if record is None else msgspec.msgpack.decode(record)
+        """For the record key of a stored result, those of the pieces that are deleted with it."""
 
     def trim(self) -> None:
         """Bounds the cache. Call only between write batches, when the engine has everything that is
@@ -198,6 +201,18 @@ class Sessions:
             self.keep(batch, session, sequence, identity.body_hash, runs_of(known | {0: result}))
         self.settle(batch, session, identity.acked_below, sequence)
 
+    def keep_pieces(self, batch: WriteBatch, identity: RequestIdentity, staged: list[bytes]) -> list[bytes]:
+        """Returns those of the record keys `staged` that are pieces of the request's answer. They will be
+        deleted with the request's result, which the caller must store next."""
+        prefix = keys.answer_pieces_of(identity.session, identity.sequence)
+        if pieces := [key for key in staged if key.startswith(prefix)]:
+            self._pieces[keys.result(identity.session, identity.sequence)] = pieces
+            self._write_piece_lists(batch)
+        return pieces
+
+    def _write_piece_lists(self, batch: WriteBatch) -> None:
+        batch.writes[keys.PIECE_LISTS] = msgspec.msgpack.encode(self._pieces) if self._pieces else None
+
     def keep(
         self,
         batch: WriteBatch,
@@ -247,7 +262,10 @@ class Sessions:
         byte_count = 0
         for number in sequences:
             byte_count += session.kept.pop(number)[1]
-            batch.writes[keys.result(session.session_id, number)] = None
+            batch.writes[key := keys.result(session.session_id, number)] = None
+            if key in self._pieces:
+                batch.writes.update(dict.fromkeys(self._pieces.pop(key)))
+                self._write_piece_lists(batch)
         self._cached_results -= len(sequences)
         session.kept_bytes -= byte_count
 

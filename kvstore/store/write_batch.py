@@ -16,6 +16,7 @@ from __future__ import annotations
 import heapq
 import struct
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
 import google_crc32c
@@ -349,13 +350,14 @@ class WriteBatch:
         self._first_revision = self.revision + 1
         return logged
 
-    def close_part(self, ordinal: int) -> None:
+    def close_part(self, ordinal: int, *, with_markers_ahead: bool = False) -> None:
         """Stores the changes collected so far as one *part* of a large revision. `ordinal` is the index of
         the part's first change within the revision. Each change gets a version marker that points to this
         part.
 
         Every part but the first may reach the engine early, before the batch's atomic write. That is safe,
-        because readers ignore revisions that the tablet has not reached yet."""
+        because readers ignore revisions that the tablet has not reached yet. `with_markers_ahead` lets
+        their markers go along. It needs feature level 5, because earlier releases would follow them."""
         changes, revision = self.changes, self.revision
         markers = dict.fromkeys(
             (keys.marker(key, revision) for key in changes[::CHANGE_FIELDS]), keys.number(ordinal)
@@ -366,7 +368,7 @@ class WriteBatch:
         part = keys.change_part(revision, ordinal)
         self._write_changes(part, others)
         if ordinal:
-            self._olds.append(part)
+            self._olds += (part, *markers) if with_markers_ahead else (part,)
         self.work += len(markers) + len(self.writes[part] or b"") // BYTES_PER_WORK
         self.changes, self.others, self._first_revision = [], [], revision + 1
 
@@ -412,7 +414,9 @@ class WriteBatch:
                 content = b"".join(values)  # type: ignore[arg-type]
             except TypeError:
                 content = b"".join([_REMOVED if value is None else value for value in values])
-            self.state_hash = _extend(self._hash_before_values(index, term, len(content)), content)
+            self.state_hash = _extend(
+                self._hash_before_values(index, term, b"".join(writes), len(content)), content
+            )
         if self.pending:
             self.pending.update(writes)
         else:
@@ -423,11 +427,16 @@ class WriteBatch:
         """Computes the state hash of an entry that wrote records to the engine early. It reads those back one
         by one, and then removes them from `writes`."""
         writes, ahead_bytes = self.writes, self._ahead_bytes
-        byte_count = sum(
-            ahead_bytes[key] if value is _WRITTEN_AHEAD else len(_REMOVED if value is None else value)
-            for key, value in writes.items()
-        )
-        state_hash = self._hash_before_values(index, term, byte_count)
+        names, byte_count, pairs = [], 0, iter(writes.items())
+        while some := dict(islice(pairs, SLICE_WORK)):
+            names.append(b"".join(some))
+            byte_count += sum(
+                ahead_bytes[key] if value is _WRITTEN_AHEAD else len(_REMOVED if value is None else value)
+                for key, value in some.items()
+            )
+            if self.spend(len(some) // 4):
+                yield
+        state_hash = self._hash_before_values(index, term, b"".join(names), byte_count)
         for key in list(writes):
             value = writes[key]
             if value is _WRITTEN_AHEAD:
@@ -439,8 +448,7 @@ class WriteBatch:
                 yield
         self.state_hash, self._ahead_bytes = state_hash, {}
 
-    def _hash_before_values(self, index: int, term: int, values_bytes: int) -> int:
-        names = b"".join(self.writes)
+    def _hash_before_values(self, index: int, term: int, names: bytes, values_bytes: int) -> int:
         counters = _COUNTERS.pack(
             index,
             term,

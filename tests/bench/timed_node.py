@@ -47,6 +47,8 @@ class Turns:
 
     def _sample(self, _number, frame):
         now_s = time.thread_time()
+        while frame.f_code is self._sample.__code__:
+            frame = frame.f_back
         self._places[frame.f_code.co_qualname] += now_s - self._sampled_s
         self._sampled_s = now_s
 

@@ -32,7 +32,16 @@ from kvstore.store.locks import ops as lock_commands
 from kvstore.store.majority_loss import ops as recovery_commands
 from kvstore.store.queues import ops as queue_ops
 from kvstore.store.quotas.ops import Refuse
-from kvstore.store.redis.ops import ShrinkAndTouch, Write, WriteAndTouch, WriteShrink
+from kvstore.store.redis.ops import (
+    CommitStaged,
+    DropStaged,
+    ShrinkAndTouch,
+    StageAnswer,
+    StageWrites,
+    Write,
+    WriteAndTouch,
+    WriteShrink,
+)
 from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops as backup_commands
 from kvstore.store.splits.ops import Seal
@@ -246,6 +255,16 @@ STANDBY_OPS: dict[str, commands.Op] = {
     "standby-promote": standby.Promote(),
     "standby-adopt": standby.Adopt(b"id", [(b"l", 3), (b"ended", 0)]),
     "standby-end": standby.EndStandby(b"id", 1 << 40, [(0, 7_000)]),
+}
+REQUEST = commands.RequestIdentity(b"session", 7)
+STAGING_OPS: dict[str, commands.Op] = {
+    "staging-begin": StageWrites(1, 0, {}, {b"dropped": None}, []),
+    "staging-gap": StageWrites(1, 2, {}, {}, []),
+    "staging-drop": DropStaged(1),
+    "staging-first": StageWrites(1, 0, {b"a": 0}, {b"a": (b"1", 9_000)}, []),
+    "staging-second": StageWrites(1, 1, {}, {b"b": (b"2", None), b"c": None}, []),
+    "staging-answer": StageAnswer(1, 2, REQUEST, 0, b"piece"),
+    "staging-commit": CommitStaged(1, 3, [(REQUEST, b"\x92\x04\x01")], []),
 }
 VALUE_OPS: dict[str, commands.Op] = {
     "values-put": commands.put(b"k", bytes(4097)),

@@ -114,6 +114,7 @@ def current() -> dict[str, str]:
         STANDBY_OPS,
         HOLD_OPS,
         EVENT_OPS,
+        op_samples.STAGING_OPS,
         op_samples.VALUE_OPS,
         TIMELINE_OPS,
         GROUPED_OPS,

@@ -40,7 +40,7 @@ from kvstore.store.ops import type_argument
 from kvstore.store.queries import QUERIES, decode
 from kvstore.store.queues.queries import DeadLetters, Decided, Front, HeldItems
 from kvstore.store.quotas.queries import QuotaUse, Sizes
-from kvstore.store.redis.queries import CountRedisKeys
+from kvstore.store.redis.queries import AnswerPiece, CountRedisKeys
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.restore.queries import FindRestore
 from kvstore.store.standby.queries import FindStandby, UsedLeases
@@ -85,6 +85,7 @@ SENT = [
     (HeldItems(b"q", True, 7, 8, 9), ("queue_held", b"q", True, 7, 8, 9)),
     (QuotaUse([b"p"]), ("quota_use", [b"p"])),
     (Sizes(b"", b"/", b"a"), ("sizes", b"", b"/", b"a")),
+    (AnswerPiece(b"s", 7, 2), ("redis_answer", b"s", 7, 2)),
     (CountRedisKeys(b"p", b"a", b"z", 7, 5), ("redis_keys", b"p", b"a", b"z", 7, 5)),
     (FindRestore(), ("restore",)),
     (FindStandby(), ("standby",)),

@@ -22,6 +22,7 @@ REQUESTS = {
 ANSWERS = {
     "ran": wire.Ran([[b"+OK\r\n", b":1\r\n"], *map(wire.NotRun, range(4))]),
     "ran-quota": wire.Ran([wire.NotRun.QUOTA]),
+    "in-pieces": wire.InPieces(3),
     "waiting": wire.Waiting([b"BRPOP", b"q", b"0"]),
 }
 

@@ -13,7 +13,7 @@ from kvstore.store.format import keys
 from kvstore.store.leases.ops import Attach, GrantTo, Revoke
 from kvstore.store.locks.ops import Enter
 from kvstore.store.splits.halves import NEITHER, RULES
-from tests.compat.op_samples import OPS, STANDBY_OPS, VALUE_OPS
+from tests.compat.op_samples import OPS, STAGING_OPS, STANDBY_OPS, VALUE_OPS
 from tests.support.split_tablets import new_tablet, split
 
 GOLDEN = Path(__file__).with_name("split_records.txt")
@@ -39,7 +39,10 @@ def current() -> dict[str, str]:
     for op in VALUE_OPS.values():
         large.run(op)
     names = ("low", "high", "standby-low", "standby-high", "values-low", "values-high")
-    for name, child in zip(names, (low, high, *split(standby), *split(large)), strict=True):
+    staging = new_tablet()
+    staging.run(*STAGING_OPS.values(), STAGING_OPS["staging-begin"])
+    children = low, high, *split(standby), *split(large), *split(staging)
+    for name, child in zip((*names, "staging-low", "staging-high"), children, strict=True):
         lines |= {f"{name}:{key.hex()}": value.hex() or "-" for key, value in child.pairs()}
     return lines
 

@@ -71,11 +71,11 @@ class Program:
         self.process.stdin.close()
 
 
-def output_of(*command, given="", **variables):
+def output_of(*command, given="", wait_s=WAIT_S, **variables):
     """Run a command that must succeed, with the input `given`."""
     environment = os.environ | variables
     done = subprocess.run(
-        command, input=given, env=environment, capture_output=True, text=True, timeout=WAIT_S
+        command, input=given, env=environment, capture_output=True, text=True, timeout=wait_s
     )
     if done.returncode:
         raise Failed(f"{command} ended with {done.returncode}: {done.stdout[-2000:]}{done.stderr[-2000:]}")

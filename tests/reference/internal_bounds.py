@@ -82,6 +82,8 @@ base.http.single_request: BODY_BYTES_MAX
 base.http.upload: WAITING_BYTES_MAX
 rules.limits.algorithms: AFTER_MAX
 rules.limits.allowance: GROWTH_MAX
+ports.redis.lua.frames: RESULT_BYTES_MAX
+ports.redis.service.execution.executor: KEPT_LUA_BYTES_MAX
 ports.redis.lua.process: _BLOCKING_S_MAX _FRAME_BYTES_MAX
 ports.redis.lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _PROBLEM_BYTES_MAX
 node.backup.cut: OPEN_S_MAX
@@ -201,7 +203,8 @@ store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX
 store.quotas.use: PAGE_RECORDS_MAX PAGE_BYTES_MAX LOOKED_UP_BYTES_MAX
 store.fleeting_keys: KEYS_MAX
 store.sessions: CACHED_MAX
-store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX
+store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX FOLLOWED_RECORDS_MAX FOLLOWED_BYTES_MAX
+store.splits.copier: OUTDATED_KEYS_MAX
 store.standby.apply: RECORDS_MAX BYTES_MAX
 store.standby.queries: LEASES_MAX
 store.txn.apply: GROUP_MAX

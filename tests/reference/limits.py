@@ -520,22 +520,13 @@ GROUPS = {
         ("a frame of HTTP/2", "ports.etcd.transport.frames:FRAME_BYTES_MAX", "the connection is closed"),
     ),
     "The Redis port": (
-        (
-            "a command, MULTI or script, and what it writes; so also a string",
-            "redis.write_bytes_max",
-            REFUSED,
-        ),
-        (
-            "records that it writes, such as keys and fields",
-            "ports.redis.engine.database:WRITTEN_RECORDS_MAX",
-            REFUSED,
-        ),
-        ("its reply", "redis.reply_bytes_max", REFUSED),
-        (
-            "the names of the keys that it reads, its writes and its reply",
-            "ports.redis.service.execution.executor:COMMAND_BYTES_MAX",
-            REFUSED,
-        ),
+        ("a command, MULTI or script; a string; all messages of one", "redis.write_bytes_max", REFUSED),
+        ("the names of the keys that it reads, its writes and its reply", "redis.command_bytes_max", REFUSED),
+        ("the same in database 16", "ports.redis.service.execution.executor:COMMAND_BYTES_MAX", REFUSED),
+        ("records that it writes", "ports.redis.engine.database:LARGE_RECORDS_MAX", REFUSED),
+        ("the same in database 16", "ports.redis.engine.database:WRITTEN_RECORDS_MAX", REFUSED),
+        ("its reply in database 16", "redis.reply_bytes_max", REFUSED),
+        ("strings in a reply", "ports.redis.engine.database:REPLY_STRINGS_MAX", REFUSED),
         ("its time if it writes, with the wait for its turn", "timeouts.request_s", REFUSED),
         (
             "the same after its connection has broken",
@@ -701,7 +692,7 @@ GROUPS = {
             "ports.redis.engine.arguments:INTEGER_MIN ports.redis.engine.arguments:INTEGER_MAX",
             "an error, as in Redis",
         ),
-        ("a script's call of a command, or its result", "ports.redis.lua.sandbox:CALL_BYTES_MAX", "an error"),
+        ("a script's call of a command", "ports.redis.lua.sandbox:CALL_BYTES_MAX", "an error"),
     ),
     "The gateway": (
         ("connections of callers, per worker", "gateway.server:CONNECTIONS_MAX", CROWDED),

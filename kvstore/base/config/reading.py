@@ -79,6 +79,9 @@ def parse_config(
         config = msgspec.structs.replace(config, has_lease_ms=True)
     if "script_ms_max" in tree.get("redis", ()):
         config = msgspec.structs.replace(config, has_script_ms_max=True)
+    for name in ("reply_bytes_max", "write_bytes_max"):
+        if name in tree.get("redis", ()) and not config.sets_redis_limit(name):
+            config = msgspec.structs.replace(config, set_redis_limits=(*config.set_redis_limits, name))
     if word == AUTO:
         shards = shards_for(len(config.nodes), config.replication)
         config = msgspec.structs.replace(config, shards=shards, has_auto_shards=True)

@@ -270,16 +270,23 @@ class RedisSettings(SettingsGroup, frozen=True):
     """Settings of the Redis port. They also count on a node without the port, which may lead a database."""
 
     reply_bytes_max: Annotated[
-        int, Meta(ge=KIB, le=8 * MIB), "bytes of the reply to one Redis command, MULTI or script"
+        int, Meta(ge=KIB, le=8 * MIB), "bytes of a reply in database 16; if set, of every Redis reply"
     ] = 8 * MIB
     write_bytes_max: Annotated[
-        int, Meta(ge=KIB, le=8 * MIB), "bytes that one Redis command, MULTI or script may send or write"
+        int,
+        Meta(ge=KIB, le=8 * MIB),
+        "bytes of a Redis command, MULTI or record; if set, also of all that one writes",
     ] = 8 * MIB
     script_ms_max: Annotated[
         Millis,
         "milliseconds that a Lua script may compute; if set, even to 1000, its commands count too",
     ] = 1000
-    script_bytes_max: Annotated[int, Meta(ge=MIB, le=4 * GIB), "bytes of memory for a Lua script"] = 64 * MIB
+    script_bytes_max: Annotated[int, Meta(ge=MIB, le=4 * GIB), "bytes of memory for a Lua script"] = 256 * MIB
+    command_bytes_max: Annotated[
+        int,
+        Meta(ge=16 * MIB, le=64 * MIB),
+        "bytes of the keys, writes and reply of a command, MULTI or script",
+    ] = 64 * MIB
     sentinel: Annotated[
         bool, "whether the node answers as a Sentinel, and closes connections to move clients"
     ] = True
@@ -327,6 +334,7 @@ class Config(SettingsGroup, frozen=True):
         "has_auto_shards",
         "has_script_ms_max",
         "has_lease_ms",
+        "set_redis_limits",
         "file",
         "variables",
         "unused",
@@ -362,6 +370,8 @@ class Config(SettingsGroup, frozen=True):
     has_script_ms_max: bool = False
     """Whether the file or an environment variable sets `redis.script_ms_max`. If so, that setting bounds the
     total running time of a script."""
+    set_redis_limits: tuple[str, ...] = ()
+    """Those of `redis.reply_bytes_max` and `redis.write_bytes_max` that are set to their default value."""
     has_lease_ms: bool = False
     """Whether the file or an environment variable sets `timeouts.lease_ms`. If so, every leader lease has
     exactly that length."""
@@ -384,6 +394,10 @@ class Config(SettingsGroup, frozen=True):
     def is_supervised(self) -> bool:
         """Whether the node runs under the supervisor of a machine with several cores."""
         return bool(self.own_client)
+
+    def sets_redis_limit(self, name: str) -> bool:
+        """Whether the file or an environment variable sets this limit, so that large commands keep to it."""
+        return name in self.set_redis_limits or getattr(self.redis, name) != getattr(RedisSettings(), name)
 
     def single_values(self) -> dict[str, Any]:
         """The settings outside of any section, as a file states them."""

@@ -21,6 +21,8 @@ def as_tree(config: Config) -> dict[str, Any]:
         tree.setdefault("timeouts", {})["lease_ms"] = config.timeouts.lease_ms
     if config.has_script_ms_max:
         tree.setdefault("redis", {})["script_ms_max"] = config.redis.script_ms_max
+    for name in config.set_redis_limits:
+        tree.setdefault("redis", {})[name] = getattr(config.redis, name)
     if config.browser_hosts:
         tree["browser_hosts"] = list(config.browser_hosts)
     if config.tls != Tls():

@@ -117,7 +117,11 @@ class Copy:
         if copier.failure is not None:
             raise copier.failure
         unflushed_count = self._machine.written_count - self._flushed_count
-        if self._machine.seal is not None or unflushed_count > UNFLUSHED_RECORDS_MAX:
+        if not copier.is_whole:
+            self.step = Step.COPYING
+            self.parent.note_halves(are_ready=False)
+            self._on_step(self)
+        elif self._machine.seal is not None or unflushed_count > UNFLUSHED_RECORDS_MAX:
             self._flush(copier)
 
     def _flush(self, copier: Copier) -> None:

@@ -53,6 +53,7 @@ METRICS: Final = (
     "kv_quota_limit",
     "kv_quota_used",
     "kv_raft_replication_lag_entries",
+    "kv_redis_repeated_refusals",
     "kv_scrub_age_seconds",
     "kv_scrub_interval_seconds",
     "kv_tablet_damage_found_total",
@@ -98,7 +99,7 @@ def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
             found = f"not checked on {_first_few(lacking)}"
             finding = Finding(finding.check, WARNING, found, "run doctor again when all nodes answer")
         findings.append(finding)
-    return findings + _quotas(now) + _change_readers(now)
+    return findings + _quotas(now) + _change_readers(now) + _redis_limits(now)
 
 
 def _quotas(now: ClusterSample) -> list[Finding]:
@@ -117,6 +118,20 @@ def _quotas(now: ClusterSample) -> list[Finding]:
         step = "delete keys (`kvctl quota usage PREFIX` shows the largest), or raise it: kvctl quota set NAME"
         return [Finding("quotas", WARNING, f"full or nearly full: {_first_few(full)}", step)]
     return [Finding("quotas", OK, f"all are less than {QUOTA_SHARE_MAX:.0%} full")] if limits else []
+
+
+def _redis_limits(now: ClusterSample) -> list[Finding]:
+    """Gives a finding only while Redis commands keep exceeding a limit."""
+    counts = Counter[tuple[str, str]]()
+    for _, metrics in now.metrics():
+        for of, count in metrics.of("kv_redis_repeated_refusals"):
+            counts[of["command"], of["limit"]] += int(count)
+    named = [
+        f"{command.upper()} by {'a fixed limit' if limit == 'fixed' else limit} ({count} times)"
+        for (command, limit), count in counts.most_common()
+    ]
+    step = "a program may be stuck: change the setting, or do less at once: docs/reference/redis.md#limits"
+    return [Finding("redis limits", WARNING, f"refused: {_first_few(named)}", step)] if named else []
 
 
 def _change_readers(now: ClusterSample) -> list[Finding]:

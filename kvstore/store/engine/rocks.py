@@ -50,6 +50,7 @@ _LINK_TRIES: Final = 3
 _FEW: Final = 16
 """Up to this many records, a plain loop is faster than the bulk path of `write`."""
 _RECORDS_PER_STEP: Final = 16_384
+_BYTES_PER_STEP: Final = 4 * MIB
 _UNPACKED_TIMES: Final = 2
 """An estimate of how much larger a block is in the cache than compressed on disk. If the estimate is too low,
 `trim_cache` evicts some blocks that are still in use, and they must be read from the disk again."""
@@ -166,12 +167,16 @@ class RocksEngine:
         # This sort is quick, because it only has to merge the sorted runs.
         keys.sort()
         yield
+        byte_count = 0
         for run in runs:
             for key in keys[run]:
                 if (value := writes[key]) is not None:
                     batch.put(key, value)
                 else:
                     batch.delete(key)
+                if (byte_count := byte_count + len(key) + len(value or b"")) >= _BYTES_PER_STEP:
+                    byte_count = 0
+                    yield
             yield
         self._commit(batch, writes)
 

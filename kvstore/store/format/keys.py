@@ -21,6 +21,9 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `my` | the bound of the history in bytes, and a running total (`records.HistorySize`) |
 | `V` revision, key | a large value, to which versions of the key refer |
 | `g` epoch, batch, place, key | a row that a mirror has staged (`standby/apply.py`) |
+| `mg`, `w` number | the list of a large Redis write's staged records, and its parts (`redis/staging.py`) |
+| `ma` | the list of the pieces of stored results (`sessions.py`) |
+| `x` length of session, session, sequence, index | a piece of a large Redis answer |
 | `h` key | the key's head: its newest version (`records.pack_head`) |
 | `c` first revision | the changes of one entry, with the replaced versions (`records.pack_change`) |
 | `c` revision, ordinal | a *part* of the changes of one large revision, from that change on |
@@ -65,6 +68,8 @@ SWITCHOVER: Final = b"mx"
 CLOSED_UNTIL: Final = b"mo"
 SEPARATION: Final = b"mv"
 HISTORY_SIZE: Final = b"my"
+STAGING: Final = b"mg"
+PIECE_LISTS: Final = b"ma"
 
 VALUE: Final = b"V"
 """The prefix of the records that hold large values. It sorts before all other prefixes, and RocksDB ends a
@@ -91,6 +96,8 @@ COUNTER: Final = b"a"
 COUNTER_ROOM: Final = b"b"
 STAGED: Final = b"g"
 KEY_INDEX: Final = b"t"
+STAGED_WRITES: Final = b"w"
+ANSWER_PIECE: Final = b"x"
 
 TXN: Final = b"p"
 TXN_END: Final = b"q"
@@ -202,6 +209,18 @@ def results_of(session_id: bytes) -> bytes:
 
 def result(session_id: bytes, sequence: int) -> bytes:
     return results_of(session_id) + number(sequence)
+
+
+def answer_pieces_of(session_id: bytes, sequence: int) -> bytes:
+    return ANSWER_PIECE + result(session_id, sequence)[1:]
+
+
+def answer_piece(session_id: bytes, sequence: int, index: int) -> bytes:
+    return answer_pieces_of(session_id, sequence) + number(index)
+
+
+def staged_writes(part: int) -> bytes:
+    return STAGED_WRITES + number(part)
 
 
 def expiry(due_ms: int, session_id: bytes) -> bytes:

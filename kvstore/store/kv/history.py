@@ -213,7 +213,9 @@ class Reader:
             markers = [each for each, _ in islice(engine.scan(keys.markers_of(key), end, reverse=True), 1)]
         at = 0 if head is None else unpack_head(head)[1]
         if nearest := max((marker for marker in markers if marker < end), default=None):
-            at = keys.marker_parts(nearest)[1]
+            # An unfinished entry may already have written the markers of its revision.
+            marked = keys.marker_parts(nearest)[1]
+            at = marked if marked <= at or marked <= self._newest else at
         while at:
             replaced, old = self._replaced_at(key, at)
             if replaced <= revision:

@@ -95,6 +95,6 @@ class Meters:
                 # again.
                 self._meters[prefix] = _Meter()
                 continue
-            for key, change in changes:
-                if key.startswith(prefix) and (meter.rest is None or key < meter.rest):
-                    meter.use += change
+            rest = meter.rest
+            own = [use for key, use in changes if key.startswith(prefix) and (rest is None or key < rest)]
+            meter.use += Use(sum([use.bytes for use in own]), sum([use.keys for use in own]))

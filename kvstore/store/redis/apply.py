@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+from itertools import islice
+from typing import Final
+
 import msgspec
 
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes, unpack_head
 from kvstore.store.kv import mvcc
 from kvstore.store.ops import applies
-from kvstore.store.redis.ops import ShrinkAndTouch, Write, WriteAndTouch, WriteShrink
+from kvstore.store.redis import staging
+from kvstore.store.redis.ops import CommitStaged, Record, ShrinkAndTouch, Write, WriteAndTouch, WriteShrink
 from kvstore.store.redis.space import (
     EVENT_SETTINGS,
     NAME_AT,
@@ -24,6 +29,9 @@ from kvstore.store.results import OK, Result
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
+PART_CHANGES: Final = 500
+"""The most changes in one change record of a staged write. This number is part of the log's format."""
+
 
 @applies(ShrinkAndTouch)
 @applies(WriteAndTouch)
@@ -36,11 +44,62 @@ def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
     if is_void or not all(batch.sessions.is_new(identity) for identity, _ in replies):
         return [OK, batch.revision, True]
     batch.share_revision(True)
-    keeps, fleeting = set(op.keeps), []
     touched = set(op.touched) if isinstance(op, WriteAndTouch) else ()
-    record_keys = [keys.HEAD + key for key in op.writes]
+    fleeting = yield from _write_keys(batch, op.writes, set(op.keeps), touched)
+    return _finish(batch, fleeting, replies)
+
+
+@applies(CommitStaged)
+def _apply_commit(batch: WriteBatch, op: CommitStaged) -> Steps[Result]:
+    replies = [(RequestIdentity(*parts), packed) for parts, packed in op.replies]  # type: ignore[misc]
+    if op.term != batch.term:
+        return [OK, batch.revision, True]
+    staged = staging.record_keys(batch.get)
+    is_whole = len(staged) == op.part_count and all(batch.sessions.is_new(each) for each, _ in replies)
+    if not is_whole or (yield from _has_void_part(batch)):
+        staging.drop(batch)
+        return [OK, batch.revision, True]
+    fleeting = yield from _write_parts(batch, set(op.keeps))
+    pieces = [key for identity, _ in replies for key in batch.sessions.keep_pieces(batch, identity, staged)]
+    staging.drop(batch, frozenset(pieces))
+    return _finish(batch, fleeting, replies)
+
+
+def _has_void_part(batch: WriteBatch) -> Steps[bool]:
+    for part in staging.parts(batch.get, batch.term):
+        if (yield from _is_void(batch, part)):
+            return True
+        if batch.spend(len(part.writes) // 2):
+            yield
+    return False
+
+
+def _write_parts(batch: WriteBatch, keeps: Container[bytes]) -> Steps[list[bytes]]:
+    """Writes all staged keys at one revision, whose changes are logged in parts."""
+    batch.close_changes()
+    batch.share_revision(True)
+    fleeting: list[bytes] = []
+    ordinal = 0
+    for part in staging.parts(batch.get, batch.term):
+        writes, touched = iter(part.writes.items()), set(part.touched)
+        while some := dict(islice(writes, PART_CHANGES)):
+            fleeting += yield from _write_keys(batch, some, keeps, touched)
+            if count := len(batch.changes) // records.CHANGE_FIELDS:
+                batch.close_part(ordinal, with_markers_ahead=True)
+                ordinal += count
+        if batch.spend(len(part.guards) // 2):
+            yield
+    return fleeting
+
+
+def _write_keys(
+    batch: WriteBatch, writes: dict[bytes, Record | None], keeps: Container[bytes], touched: Container[bytes]
+) -> Steps[list[bytes]]:
+    """Returns the keys of the HTTP API that were created and deleted within this write."""
+    fleeting = []
+    record_keys = [keys.HEAD + key for key in writes]
     yield from batch.fetch_heads(record_keys)
-    for (key, record), record_key in zip(op.writes.items(), record_keys, strict=True):
+    for (key, record), record_key in zip(writes.items(), record_keys, strict=True):
         old = batch.head(record_key)
         if record is not None:
             value, deadline_ms = record
@@ -57,6 +116,10 @@ def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
             fleeting.append(key)
         if batch.spend():
             yield
+    return fleeting
+
+
+def _finish(batch: WriteBatch, fleeting: list[bytes], replies: list[tuple[RequestIdentity, bytes]]) -> Result:
     batch.share_revision(False)
     for key in fleeting:
         batch.fleeting.add(key, batch.revision)

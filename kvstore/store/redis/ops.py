@@ -11,6 +11,10 @@ from kvstore.store.results import Ok, RevisionResult
 
 WRITE: Final = 50
 WRITE_SHRINK: Final = 51
+STAGE_WRITES: Final = 83
+STAGE_ANSWER: Final = 84
+COMMIT_STAGED: Final = 85
+DROP_STAGED: Final = 86
 EXPIRE_AND_NOTIFY: Final = 103
 WRITE_AND_TOUCH: Final = 106
 SHRINK_AND_TOUCH: Final = 107
@@ -78,6 +82,56 @@ class ShrinkAndTouch(WriteAndTouch, frozen=True, tag=SHRINK_AND_TOUCH):
     """A `WriteAndTouch` that deletes more data than it adds, and so is accepted on a full disk."""
 
     SPEC = Spec(level=4, runs=Runs.ON_FULL_DISK, copies=True)
+
+
+class StageWrites(BaseOp[WriteResult], frozen=True, tag=STAGE_WRITES):
+    """Stores some guards and writes of a large `WriteAndTouch`, until `CommitStaged` applies them.
+
+    The staging ops run on a full disk, for large deletes. The leader stages nothing else there."""
+
+    SPEC = Spec(level=5, runs=Runs.ON_FULL_DISK)
+    term: Count
+    number: Count
+    """Part 0 begins a new write. Any other part is void unless it is the next one."""
+    guards: dict[Key, Count]
+    writes: dict[Key, Record | None]
+    """No key may be written by two parts."""
+    touched: list[Key]
+
+    def problem(self) -> str | None:
+        return WriteAndTouch(self.term, 0, self.guards, self.writes, [], [], self.touched).problem()
+
+
+class StageAnswer(BaseOp[WriteResult], frozen=True, tag=STAGE_ANSWER):
+    """A part of a large write that holds piece number `index` of the answer to a request."""
+
+    SPEC = StageWrites.SPEC
+    term: Count
+    number: Count
+    identity: RequestIdentity
+    index: Count
+    piece: bytes
+
+
+class CommitStaged(BaseOp[WriteResult], frozen=True, tag=COMMIT_STAGED):
+    """Applies the staged parts like one `Write`, or drops them if that is void or a part is missing. The
+    pieces of an answer stay as long as its entry in `replies`."""
+
+    SPEC = Spec(level=5, runs=Runs.ON_FULL_DISK, copies=True)
+    term: Count
+    part_count: Count
+    replies: list[tuple[RequestIdentity, bytes]]
+    keeps: list[Key]
+
+    def problem(self) -> str | None:
+        return Write(self.term, 0, {}, {}, self.replies).problem()
+
+
+class DropStaged(BaseOp[Ok], frozen=True, tag=DROP_STAGED):
+    """Frees the parts of a write that the leader of `term` has given up."""
+
+    SPEC = Spec(level=5, runs=Runs.ALWAYS | Runs.ON_STANDBY)
+    term: Count
 
 
 class ExpireAndNotify(Expire, frozen=True, tag=EXPIRE_AND_NOTIFY):

@@ -1,14 +1,16 @@
-"""The query that counts the keys of a Redis database."""
+"""The queries that count the keys of a Redis database, and read a large answer."""
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
+
+import msgspec
 
 from kvstore.store.engine.interface import Engine, TooManyDeleted
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import Meta
 from kvstore.store.key_index import tree as key_index
-from kvstore.store.ops import Packed
+from kvstore.store.ops import Count, Packed
 from kvstore.store.queries import Query, Unsigned, since_level
 from kvstore.store.redis.expiring import deadlines_in
 from kvstore.store.redis.space import FLUSHING, KEYS
@@ -86,3 +88,17 @@ class CountRedisKeys(Query[KeyPage | None], frozen=True, tag="redis_keys"):
             elif deadline_ms > now_ms:
                 count, expiring_count, sum_ms = count + 1, expiring_count + 1, sum_ms + deadline_ms
         return KeyPage(count, expiring_count, float(sum_ms), None)
+
+
+@since_level(5)
+class AnswerPiece(Query[bytes | None], frozen=True, tag="redis_answer"):
+    """Reads a piece of the stored answer to a request. Answers None if the shard has no such answer."""
+
+    session: Annotated[bytes, msgspec.Meta(max_length=255)]
+    sequence: Count
+    index: Count
+
+    def answer(self, engine: Engine, meta: Meta) -> bytes | None:
+        if engine.get(keys.result(self.session, self.sequence)) is None:
+            return None
+        return engine.get(keys.answer_piece(self.session, self.sequence, self.index))

@@ -12,6 +12,7 @@ from kvstore.store.format import keys
 from kvstore.store.format.records import SealRecord
 from kvstore.store.kv.compaction import pins_in_force
 from kvstore.store.ops import applies
+from kvstore.store.redis import staging
 from kvstore.store.results import OK, Result
 from kvstore.store.splits import ops
 from kvstore.store.splits.ops import Seal, SealResult
@@ -26,6 +27,7 @@ def _apply_seal(batch: WriteBatch, op: Seal) -> Result:
         batch.seal = SealRecord(batch.configuration, Term(batch.term), ClockMs(batch.clock_ms))
         batch.writes[keys.SEAL] = msgspec.msgpack.encode(batch.seal)
         batch.intents.hand_over(batch)
+        staging.drop(batch)
     return SealResult(OK, obstacle).as_list()
 
 

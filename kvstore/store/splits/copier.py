@@ -32,6 +32,10 @@ if TYPE_CHECKING:
 SLICE_RECORDS_MAX: Final = 128
 SLICE_BYTES_MAX: Final = 128 << 10
 """A slice ends with the record that reaches either bound. It then takes one or two milliseconds."""
+FOLLOWED_RECORDS_MAX: Final = 20_000
+FOLLOWED_BYTES_MAX: Final = 16 << 20
+OUTDATED_KEYS_MAX: Final = 1_000_000
+"""A larger write of the parent is left to the next slices, unless this many keys wait for them already."""
 CHANGE_WEIGHT: Final = 8
 """The bytes of a change record count this many times, because each of its changes is decoded and hashed."""
 FIRST_INDEX: Final = LogIndex(1)
@@ -61,6 +65,8 @@ class Copier:
         self._children = (_Child(low), _Child(high))
         self._cursor = b""
         """The records with lower keys have been copied."""
+        self._outdated: list[bytes] = []
+        """The keys of large writes that are still to be copied."""
         self._owed_slices = 0.0
         """How many extra slices must still be copied to make up for new writes that landed ahead of the
         cursor."""
@@ -71,12 +77,16 @@ class Copier:
 
     @property
     def is_whole(self) -> bool:
-        """Whether the cursor has passed all records, and the copy has not failed."""
-        return self._cursor == _END and self.failure is None
+        """Whether the cursor has passed all records, and the copy has not failed. A large write of the parent
+        makes it false again."""
+        return self._cursor == _END and not self._outdated and self.failure is None
 
     def step(self, records_max: int = SLICE_RECORDS_MAX) -> None:
         """Copies the next slice, if there is one."""
         self._check()
+        if self._outdated:
+            self._catch_up(records_max)
+            return
         pairs: list[tuple[bytes, bytes]] = []
         following, count, byte_count = _END, 0, 0
         for key, record in self._parent.engine.scan(self._cursor, _END):
@@ -95,6 +105,16 @@ class Copier:
         self._check()
         self._cursor = following
         self.copied_count += len(pairs)
+
+    def _catch_up(self, records_max: int) -> None:
+        found: Writes = {}
+        byte_count = 0
+        while self._outdated and len(found) < records_max and byte_count < SLICE_BYTES_MAX:
+            key = self._outdated.pop()
+            record = found[key] = self._parent.engine.get(key)
+            byte_count += _weighted_bytes(key, record or b"")
+        self._copy_passed(found)
+        self._check()
 
     def finish(self) -> SnapshotMeta:
         """Completes the children of a sealed parent, and returns the position at which both start. Its work
@@ -121,13 +141,21 @@ class Copier:
         assert self._parent.on_write == self._follow, "the copier was stopped"
 
     def _follow(self, writes: Mapping[bytes, bytes | None]) -> None:
+        sizes = map(len, filter(None, writes.values()))
+        is_large = len(writes) > FOLLOWED_RECORDS_MAX or sum(sizes) > FOLLOWED_BYTES_MAX
+        if is_large and len(self._outdated) < OUTDATED_KEYS_MAX:
+            self._outdated += writes
+            return
+        self._copy_passed(writes)
+        if self._cursor != _END:
+            self._keep_up(writes)
+
+    def _copy_passed(self, writes: Mapping[bytes, bytes | None]) -> None:
         # Copy the writes behind the cursor now; the cursor will reach the others. The exception is a lease's
         # registrations (the records of which shards use it). They are copied together with their lease, so a
         # child may already have them even if they lie ahead of the cursor.
         cursor = self._cursor
         self._copy(sorted(pair for pair in writes.items() if pair[0] < cursor or _is_registration(pair[0])))
-        if cursor != _END:
-            self._keep_up(writes)
 
     def _keep_up(self, writes: Mapping[bytes, bytes | None]) -> None:
         """Copies as much extra data as was just written ahead of the cursor, so that the copy ends even under

@@ -75,6 +75,8 @@ RULES: Final[dict[bytes, Rule]] = {
     # Either child may get the retry of a request, or a late put with an ended lease.
     **dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY, keys.LEASE_TOMBSTONE), BOTH),
     **dict.fromkeys((keys.LEASE_GENERATION, keys.LIMITS, keys.RESTORE), BOTH),
+    **dict.fromkeys((keys.PIECE_LISTS, keys.ANSWER_PIECE), BOTH),
+    **dict.fromkeys((keys.STAGING, keys.STAGED_WRITES), NEITHER),
     keys.CHANGE_READER_PINS: BOTH,
     keys.TIMELINES: BOTH,
     **dict.fromkeys((keys.TXN, keys.FINISHED), HEIR),

@@ -1,4 +1,4 @@
-// node bullmq.js features|stream|backlog HOST:PORT [DATABASE]
+// node bullmq.js features|stream|backlog|drain|clean HOST:PORT [DATABASE]
 // Each scene ends by printing what it saw as JSON.
 
 const { once } = require("node:events");
@@ -81,7 +81,20 @@ async function backlog() {
   return seen;
 }
 
-({ features, stream, backlog })[scene]().then((seen) => {
+// One script removes 20,000 jobs.
+async function emptied(remove) {
+  const queue = new Queue("jobs", options);
+  const jobs = Array.from({ length: 500 }, () => ({ name: "mail" }));
+  for (let round = 0; round < 40; round++) await queue.addBulk(jobs);
+  const before = await queue.count();
+  await remove(queue);
+  return { before, after: await queue.count() };
+}
+
+const drain = () => emptied((queue) => queue.drain());
+const clean = () => emptied((queue) => queue.clean(0, 0, "wait"));
+
+({ features, stream, backlog, drain, clean })[scene]().then((seen) => {
   console.log(JSON.stringify(seen));
   process.exit(0);
 });

@@ -22,7 +22,7 @@ NEVER_HELD = """
 BoundHistory EndStandby Excuse ExcuseHolds
 Adopt Ask BeginRecovery BeginTimeline ClaimEpoch Commit CompactHistory Decide EndRecovery EndRestore
 EtcdCompact EtcdOpen EtcdRenew EtcdRenewGeneration Extend Finish GiveBack Leave Own Pause PinChanges
-PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartStandIns Take
+DropStaged PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartStandIns Take
 Fail TakeInTurn TakeMany Undeliver SetBarrier LiftBarrier DecideSwitchover
 """
 

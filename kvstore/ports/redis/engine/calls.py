@@ -7,6 +7,7 @@ from kvstore.ports.redis.engine.database import READ_ONLY, Database
 from kvstore.ports.redis.engine.key_events import NotifyingDatabase
 from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Outcome, Work
 from kvstore.ports.redis.engine.replies import (
+    PIECE_BYTES,
     CommandError,
     Encoded,
     Reply,
@@ -26,7 +27,7 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
     A `TooLarge` error is raised instead. Inside a MULTI or a script a command never blocks, so the outcome is
     always a reply."""
     mark = database.records.mark()
-    database.reply_bytes, expired_count = 0, len(database.expired)
+    database.reply_bytes, database.reply_count, expired_count = 0, 0, len(database.expired)
     try:
         command = lookup(words, True)
         if command.handler is None:
@@ -74,4 +75,13 @@ def encode_paced(database: Database, reply: Reply, size_bytes: int) -> Work[byte
         if pieces:
             yield PAUSE
         pieces.append(piece)
-    return b"".join(pieces)
+    return (yield from joined(pieces)) if database.is_large else b"".join(pieces)
+
+
+def joined(pieces: list[bytes]) -> Work[bytes]:
+    """Joins the pieces, and empties the list. A long result gets a turn of the event loop for itself."""
+    whole = b"".join(pieces)
+    pieces.clear()
+    if len(whole) > PIECE_BYTES:
+        yield PAUSE
+    return whole

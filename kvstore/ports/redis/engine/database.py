@@ -22,8 +22,12 @@ READ_ONLY: Final = (
 MEMBER_BYTES_MAX: Final = 16 * 1024
 """The longest hash field or set member. It is limited because it becomes part of a record's key."""
 WRITTEN_RECORDS_MAX: Final = 50_000
-"""One command, MULTI or script may write this many records. Replicas store them without yielding to the event
-loop, which must take much less than an election timeout."""
+"""One log entry holds this many records of a command, MULTI or script."""
+LARGE_RECORDS_MAX: Final = 150_000
+"""A large command may write this many records. Replicas store them without yielding to the event loop, which
+must take much less than an election timeout."""
+REPLY_STRINGS_MAX: Final = 1_500_000
+"""A short string takes ten times its size in memory, so a limit on bytes is not enough for a large reply."""
 PAGE_ROWS_MAX: Final = 250
 SLICE_WORK_MAX: Final = 500
 """A command yields to the event loop after this many units of work. A unit takes about 10 microseconds, and
@@ -46,6 +50,12 @@ class Limits(Struct, frozen=True):
     write_bytes_max: int = 8 << 20
     feature_level: int = sys.maxsize
     """The feature level that all nodes support. It limits which record formats may be written."""
+    records_max: int = WRITTEN_RECORDS_MAX
+    large_reply_bytes_max: int = 0
+    large_write_bytes_max: int = 0
+    """Unless 0, these bound a whole reply and all writes. Pages and records keep the lower limits."""
+    script_bytes_max: int = 0
+    """Lua's memory, which bounds the replies that a script gets in place of `large_reply_bytes_max`."""
 
 
 def too_early(what: str, needed: int, level: int) -> CommandError:
@@ -124,7 +134,12 @@ class Database:
         self.written_bytes = 0
         self._counted_bytes: dict[bytes, int] = {}
         """For each written key, the bytes that it has added to `written_bytes`."""
-        self.reply_bytes = 0
+        self._message_bytes = 0
+        self.reply_bytes = self.reply_count = 0
+        self.is_refused = False
+        """Set when a command has exceeded a limit and was undone. The caller resets it."""
+        self.is_large = False
+        """True once a command has needed one of the limits of large commands."""
 
     # Keys
 
@@ -232,7 +247,7 @@ class Database:
         return None if record is None else record[0]
 
     def put(self, key: bytes, value: bytes, deadline_ms: int | None = None) -> None:
-        self.check_write(len(key) + len(value) + _RESTORE_OVERHEAD_BYTES)
+        self.check_record(len(key) + len(value) + _RESTORE_OVERHEAD_BYTES)
         self.count_write(len(key) + len(value), key)
         self.records.put(key, value, deadline_ms)
 
@@ -282,13 +297,30 @@ class Database:
     def count_reply(self, size_bytes: int, count: int = 1) -> None:
         """Adds `count` strings totalling `size_bytes` to the reply's size, to refuse a large one early."""
         self.reply_bytes += size_bytes + count * _REPLY_OVERHEAD_BYTES
-        self.check_reply(self.reply_bytes)
+        self.reply_count += count
+        self.check_reply(self.reply_bytes, self.reply_count)
 
-    def check_reply(self, size_bytes: int) -> None:
-        if size_bytes > self.limits.reply_bytes_max:
+    def check_reply(self, size_bytes: int, count: int = 0) -> None:
+        """Checks a reply of this size that has at least `count` strings."""
+        limits = self.limits
+        if size_bytes > limits.reply_bytes_max:
+            if not limits.large_reply_bytes_max:
+                bytes_max, name = limits.reply_bytes_max, "redis.reply_bytes_max"
+            elif self.is_in_script:
+                # Lua holds the reply twice while it decodes it.
+                bytes_max, name = limits.script_bytes_max // 2, "half of redis.script_bytes_max"
+            else:
+                # kvctl of every release asks for less if an error names `reply_bytes_max`.
+                bytes_max = limits.large_reply_bytes_max
+                name = "redis.command_bytes_max (redis.reply_bytes_max is not set)"
+            if size_bytes > bytes_max:
+                raise TooLarge(
+                    f"ERR the reply is larger than {name}, {bytes_max} bytes: ask for less at a time"
+                )
+            self.is_large = True
+        if count > REPLY_STRINGS_MAX and limits.large_reply_bytes_max:
             raise TooLarge(
-                f"ERR the reply is larger than redis.reply_bytes_max, {self.limits.reply_bytes_max} bytes: "
-                "ask for less at a time"
+                f"ERR the reply has too many strings, and the limit is {REPLY_STRINGS_MAX}: ask for fewer"
             )
 
     def count_write(self, size_bytes: int, key: bytes | None = None) -> None:
@@ -297,6 +329,7 @@ class Database:
         size_bytes += _WRITE_OVERHEAD_BYTES
         if not self.written_bytes:
             self._counted_bytes.clear()
+            self._message_bytes = 0
         if key is not None:
             counted_bytes = self._counted_bytes.get(key, 0)
             size_bytes = max(size_bytes - counted_bytes, 0)
@@ -306,16 +339,33 @@ class Database:
         self.written_bytes += size_bytes
         self.check_write(self.written_bytes)
 
+    def count_message(self, size_bytes: int) -> None:
+        """Counts a published message or key event. Those of one command share one record."""
+        self.count_write(size_bytes)
+        self._message_bytes += size_bytes + _WRITE_OVERHEAD_BYTES
+        self.check_record(self._message_bytes)
+
     def check_records(self, count: int) -> None:
-        if count > WRITTEN_RECORDS_MAX:
+        if count > self.limits.records_max:
             raise TooLarge(
-                f"ERR this writes more than {WRITTEN_RECORDS_MAX} records (one for a key or field, two "
+                f"ERR this writes more than {self.limits.records_max} records (one for a key or field, two "
                 "for a member of a set), which no setting raises: nothing was written; write less at once"
             )
+        self.is_large |= count > WRITTEN_RECORDS_MAX
 
     def check_write(self, size_bytes: int) -> None:
+        """Checks the size of all writes together."""
         if size_bytes > self.limits.write_bytes_max:
-            raise TooLarge(
-                f"ERR the writes are larger than redis.write_bytes_max, {self.limits.write_bytes_max} bytes: "
-                "nothing was written"
-            )
+            if not (bytes_max := self.limits.large_write_bytes_max):
+                self.check_record(size_bytes)
+            if size_bytes > bytes_max:
+                raise _writes_too_large("command_bytes_max", bytes_max)
+            self.is_large = True
+
+    def check_record(self, size_bytes: int) -> None:
+        if size_bytes > self.limits.write_bytes_max:
+            raise _writes_too_large("write_bytes_max", self.limits.write_bytes_max)
+
+
+def _writes_too_large(setting: str, bytes_max: int) -> TooLarge:
+    return TooLarge(f"ERR the writes are larger than redis.{setting}, {bytes_max} bytes: nothing was written")

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Final, cast
 
 import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table
-from kvstore.ports.redis.engine.calls import call, encode_paced, encode_scalar
+from kvstore.ports.redis.engine.calls import call, encode_paced, encode_scalar, joined
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.outcomes import Blocked, Unfinished, Work
 from kvstore.ports.redis.engine.replies import Error, Reply, Status, TooLarge, encode
@@ -51,9 +51,9 @@ def run_multi(database: Database, commands: Sequence[Arguments | bytes]) -> Work
             size_bytes += len(parts[-1])
             database.check_reply(size_bytes)
             yield from database.pace(1)
+        return (yield from joined(parts))
     except TooLarge as error:
         return _undo(database, mark, error)
-    return b"".join(parts)
 
 
 def _undo(database: Database, mark: int, error: TooLarge) -> bytes:
@@ -61,4 +61,5 @@ def _undo(database: Database, mark: int, error: TooLarge) -> bytes:
     if database.records.mark() > mark and _UNDONE not in text:
         text += b"; " + _UNDONE
     database.records.undo(mark)
+    database.is_refused = True
     return encode(Error(text), database.protocol)

@@ -113,7 +113,7 @@ class NotifyingDatabase(Database):
 
     def notify(self, event: bytes, name: bytes) -> None:
         if _CLASS_OF[event] in self._classes:
-            self.count_write(len(event) + len(name))
+            self.count_message(len(event) + len(name))
             self.records.notify(name, event, self._route)
 
     def put(self, key: bytes, value: bytes, deadline_ms: int | None = None) -> None:

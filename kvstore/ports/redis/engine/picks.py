@@ -27,7 +27,7 @@ def positions(database: Database, size: int, count: int) -> Iterator[int]:
     """Yields up to `count` distinct random numbers below `size`. A negative count allows repeats."""
     random = database.records.random
     if count < 0:
-        database.check_reply(-count)
+        database.check_reply(-count, -count)
         yield from (random(size) for _ in range(-count))
         return
     # This is a partial Fisher-Yates shuffle that stores only the positions it has swapped.

@@ -6,6 +6,7 @@ from typing import Final, TypeAlias
 from msgspec import Struct
 
 _PARTS_IN_A_PIECE_MAX: Final = 2000
+PIECE_BYTES: Final = 2 << 20
 
 
 class Status(Struct, frozen=True):
@@ -92,13 +93,15 @@ def encode_in_pieces(reply: Reply, protocol: int) -> Iterator[bytes]:
     """Encodes a reply in pieces that take at most about a millisecond each, so that the caller can yield."""
     parts: list[bytes] = []
     unfinished: list[Iterator[Reply]] = [iter((reply,))]
+    byte_count = 0
     while unfinished:
         for item in unfinished[-1]:
-            if len(parts) >= _PARTS_IN_A_PIECE_MAX:
+            if len(parts) >= _PARTS_IN_A_PIECE_MAX or byte_count >= PIECE_BYTES:
                 yield b"".join(parts)
-                parts.clear()
+                parts, byte_count = [], 0
             if type(item) is bytes:
-                parts.append(b"$%d\r\n%b\r\n" % (len(item), item))
+                parts.append(b"$%d\r\n%b\r\n" % (length := len(item), item))
+                byte_count += length
                 continue
             head, children = _open(item, protocol == 3)
             parts.append(head)

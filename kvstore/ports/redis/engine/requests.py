@@ -76,6 +76,7 @@ class Parser:
         "_missing_count",
         "_pieces",
         "command_bytes",
+        "first_word",
     )
 
     def __init__(self, bytes_max: int) -> None:
@@ -92,6 +93,8 @@ class Parser:
         `missing_bytes` are still to come."""
         self.command_bytes = 0
         """The size of the command that `take` has returned or is reading."""
+        self.first_word = b""
+        """The beginning of that command's name. It is only sure to be set if the command is oversized."""
 
     @property
     def is_inside_command(self) -> bool:
@@ -150,7 +153,10 @@ class Parser:
         self._at, self.command_bytes = end, size
         if end == len(buffer):
             self._buffer, self._at = b"", 0
-        return words if size <= self._bytes_max else Oversized(size)
+        if size <= self._bytes_max:
+            return words
+        self.first_word = words[0]
+        return Oversized(size)
 
     def _take_by_line(self, is_trusted: bool) -> list[bytes] | Oversized | None:
         buffer, at = self._buffer, self._at
@@ -165,7 +171,7 @@ class Parser:
             if line_end < 0:
                 self._await_line(at, "mbulk count string" if is_array else "inline request")
                 return None
-            line = buffer[at:line_end]
+            line, self.first_word = buffer[at:line_end], b""
             if is_array:
                 at, size = line_end + 2, 0
                 missing = _COUNTS.get(line) or _count_of(line, is_trusted)
@@ -193,6 +199,8 @@ class Parser:
                 missing -= 1
                 arguments.append(buffer[start : at - 2])
         self._missing_count, self.command_bytes = missing, size
+        if arguments and not self.first_word:
+            self.first_word = arguments[0][:_SHORT_BYTES]
         if missing:
             if size > bytes_max:
                 arguments.clear()

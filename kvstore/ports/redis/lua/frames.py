@@ -9,7 +9,9 @@ from msgspec import Struct, msgpack
 LENGTH_BYTES: Final = 4
 LOG_LINES_MAX: Final = 100
 """One script may log this many lines. Further lines are dropped."""
-_encode: Final = msgpack.Encoder().encode
+RESULT_BYTES_MAX: Final = 64 << 20
+"""A script's result can never be larger than this, whatever the settings."""
+_encode_into: Final = msgpack.Encoder().encode_into
 
 
 class Ready(Struct, frozen=True, array_like=True, tag=True):
@@ -23,6 +25,8 @@ class Log(Struct, frozen=True, array_like=True, tag=True):
     text: bytes
 
 
-def frame(message: Struct | tuple[float, Struct]) -> bytes:
-    packed = _encode(message)
-    return len(packed).to_bytes(LENGTH_BYTES) + packed
+def frame(message: Struct | tuple[float, Struct]) -> bytearray:
+    framed = bytearray(64)
+    _encode_into(message, framed, LENGTH_BYTES)
+    framed[:LENGTH_BYTES] = (len(framed) - LENGTH_BYTES).to_bytes(LENGTH_BYTES)
+    return framed

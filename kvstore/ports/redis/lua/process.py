@@ -26,7 +26,7 @@ from kvstore.ports.redis.engine.lua_messages import (
     LuaRequest,
     RedisCall,
 )
-from kvstore.ports.redis.lua.frames import LENGTH_BYTES, Log, Ready, frame
+from kvstore.ports.redis.lua.frames import LENGTH_BYTES, RESULT_BYTES_MAX, Log, Ready, frame
 
 log = logging.getLogger("kvstore.lua.process")
 
@@ -35,7 +35,7 @@ _QUICK_ANSWER_MS: Final = 1
 loop."""
 _BLOCKING_S_MAX: Final = 0.004
 """After blocking the event loop for this long, the node waits for the Lua process asynchronously."""
-_FRAME_BYTES_MAX: Final = 9 << 20
+_FRAME_BYTES_MAX: Final = RESULT_BYTES_MAX + (1 << 20)
 _READ_BYTES: Final = 64 << 10
 _LOG_LEVELS: Final = (logging.DEBUG, logging.DEBUG, logging.INFO, logging.WARNING)
 _INHERITED: Final = ("LD_LIBRARY_PATH", "DYLD_LIBRARY_PATH")
@@ -79,7 +79,7 @@ class LuaProcess:
     def kill(self, reason: str) -> None:
         if not self.is_alive:
             return
-        self.is_alive = False
+        self.is_alive, self._unsent, self._received = False, memoryview(b""), bytearray()
         self._release()
         waiting, self._answer = self._answer, Promise()
         self._answer.resolve(Killed(reason))
@@ -131,6 +131,7 @@ class LuaProcess:
         self._send()
         if not self._unsent and self._socket is not None:
             self._loop.remove_writer(self._socket)
+            self._unsent = memoryview(b"")  # Even an empty slice keeps the whole frame in memory.
 
     def _receive(self) -> None:
         if self._socket is None:
@@ -143,19 +144,18 @@ class LuaProcess:
             chunk = b""
         if not chunk:
             self._on_ended()
-        received = self._received
-        received += chunk
-        while self.is_alive and len(received) >= LENGTH_BYTES:
+        self._received += chunk
+        while self.is_alive and len(received := self._received) >= LENGTH_BYTES:
             end = LENGTH_BYTES + int.from_bytes(received[:LENGTH_BYTES])
             if end > _FRAME_BYTES_MAX:
                 self.kill("the Lua process sent too large a message")
             if end > len(received):
                 return
-            packed = received[LENGTH_BYTES:end]
-            del received[:end]
+            packed = memoryview(received)[LENGTH_BYTES:end]
+            self._received = received[end:]
             self._on_frame(packed)
 
-    def _on_frame(self, packed: bytearray) -> None:
+    def _on_frame(self, packed: memoryview) -> None:
         try:
             self.worked_s, message = _decode(packed)
         except DecodeError as error:

@@ -3,6 +3,7 @@
 local find, format, gsub, match, sub = string.find, string.format, string.gsub, string.match, string.sub
 local rawget, tonumber, type = rawget, tonumber, type
 local DEPTH_MAX = 1000
+local LONG_BYTES, JOINED_BYTES_MAX = 256, 2 ^ 20
 
 -- Returns the value of the encoded reply that begins at `at`, and where the next one begins.
 local function decode(text, at)
@@ -76,10 +77,11 @@ local function single(value, is_resp3, script_protocol)
 end
 
 -- Encodes a script's result in the client's `protocol`. `script_protocol` is what `redis.setresp` chose.
+-- A large result is returned as a list of pieces, because joining them here takes several times its memory.
 local function encode(result, protocol, script_protocol)
   local is_resp3 = protocol == 3
   if type(result) ~= "table" then return single(result, is_resp3, script_protocol) end
-  local pieces, add = {}, nil
+  local pieces, long_bytes, add = {}, 0, nil
 
   -- Encodes the members of a map, set or array, and returns the RESP header line that precedes them.
   local function add_members(value, depth)
@@ -103,13 +105,20 @@ local function encode(result, protocol, script_protocol)
 
   function add(value, depth)
     local place = #pieces + 1
+    if type(value) == "string" and #value >= LONG_BYTES then
+      pieces[place] = "$" .. #value .. "\r\n"
+      pieces[place + 1] = value
+      pieces[place + 2] = "\r\n"
+      long_bytes = long_bytes + #value
+      return
+    end
     pieces[place] = single(value, is_resp3, script_protocol)
       or (depth > DEPTH_MAX and "-ERR reached lua stack limit\r\n")
     if not pieces[place] then pieces[place] = add_members(value, depth + 1) end
   end
 
   add(result, 1)
-  return table.concat(pieces)
+  return long_bytes > JOINED_BYTES_MAX and pieces or table.concat(pieces)
 end
 
 return {decode = decode, encode = encode, error_line = error_line}

@@ -5,14 +5,16 @@ from __future__ import annotations
 import re
 from hashlib import sha1
 from importlib.resources import files
+from io import BytesIO
 from typing import Any, Final, NoReturn, Protocol
 
 from lupa.lua51 import LuaMemoryError, LuaRuntime
 
 from kvstore.ports.redis.engine.lua_messages import Compile, Finished, Invalid, RedisCall, Run
+from kvstore.ports.redis.lua.frames import RESULT_BYTES_MAX
 
 CALL_BYTES_MAX: Final = 8 << 20
-"""A script's command or result can never be larger than this, whatever the settings."""
+"""A script's command can never be larger than this, whatever the settings."""
 _COMPILED_BYTES_MAX: Final = 4 << 20
 """The cache of compiled scripts is cleared when their sources exceed this size."""
 _COMPILED_OVERHEAD_BYTES: Final = 1024
@@ -102,9 +104,18 @@ class Sandbox:
         reply = self._run(*self._compiled[source], keys, arguments, request.protocol, request.seed)
         if self._answered:
             self._host.kill(_NOT_CALLED)
-        if len(reply) > CALL_BYTES_MAX:
-            self._host.kill(f"the script's result has {len(reply)} bytes, more than redis.reply_bytes_max")
-        return Finished(reply)
+        if isinstance(reply, bytes):
+            self._check_result(len(reply))
+            return Finished(reply)
+        whole = BytesIO()
+        for index in range(len(reply)):
+            whole.write(reply[index + 1])
+            self._check_result(whole.tell())
+        return Finished(whole.getvalue())
+
+    def _check_result(self, size_bytes: int) -> None:
+        if size_bytes > RESULT_BYTES_MAX:
+            self._host.kill("the script's result is larger than redis.command_bytes_max")
 
     def _make_room(self) -> None:
         """Resets the memory limit, so that garbage of earlier scripts does not count against the next."""

@@ -555,7 +555,9 @@ class Connection:
             self.socket.await_input(False)
         if not isinstance(words, list):
             self.reply(
-                self.transaction.on_refused(b"", refusal or self.too_large("command", words.byte_count))
+                self.transaction.on_refused(
+                    b"", refusal or self.too_large("command", self._parser.first_word, words.byte_count)
+                )
             )
             return True
         try:
@@ -628,9 +630,14 @@ class Connection:
             self.port.subscriptions.check_channels(words[1:2])
         return command
 
-    def too_large(self, what: str, byte_count: int) -> CommandError:
+    def too_large(self, what: str, name: bytes, byte_count: int) -> CommandError:
         bytes_max = self.port.backend.config.redis.write_bytes_max
-        return CommandError(f"ERR the {what} has {byte_count} bytes, redis.write_bytes_max is {bytes_max}")
+        error = CommandError(f"ERR the {what} has {byte_count} bytes, redis.write_bytes_max is {bytes_max}")
+        command = COMMANDS.get(name.lower())
+        self.port.refusals.on_error(
+            command.name if command else "other", self.database, encode(error.reply, 2)
+        )
+        return error
 
     async def _finish_and_close(self, error: Error) -> None:
         await self.pipeline.finish()

@@ -37,6 +37,7 @@ SCRIPT_WORDS_MAX: Final = 32
 """A script may PUBLISH to a channel named by any of its keys or arguments. So before it runs, this node
 counts its subscribers for each of them, up to this many."""
 _RUNNING_SCRIPTS: Final = frozenset({"eval", "evalsha", "exec"})
+_MINUS: Final = ord("-")
 _EXEC: Final = [b"exec"]
 _Done = Callable[[BaseException | None], None]
 
@@ -212,14 +213,18 @@ class CommandQueue:
             range(count), lambda at: () if replies[at][:1] == b"-" else _sampled_keys(database, commands[at])
         )
         if self.blocked_in is not None:
+            if replies:
+                port.refusals.on_error(lookup(self.blocked_in).name, database, replies[0])
             return
         port.durations.observe(seconds)
         has_scripts = False
-        for command in commands[:count]:
+        for command, reply in zip(commands, replies, strict=False):
             words = command if isinstance(command, list) else _EXEC
             name = (COMMANDS.get(words[0].lower()) or lookup(words)).name
             port.command_seconds[name] += seconds if is_shared else seconds / count
             has_scripts |= name in _RUNNING_SCRIPTS
+            if reply[0] == _MINUS:
+                port.refusals.on_error(name, database, reply)
         if has_scripts:
             self._audit_scripts(context, replies)
 

@@ -13,6 +13,7 @@ from kvstore.ports.redis.engine.table import COMMANDS
 from kvstore.ports.redis.resp import client_commands, info, pubsub, sentinel, server, transactions, waits  # noqa: F401 - handlers
 from kvstore.ports.redis.resp.connection import Connection, Socket
 from kvstore.ports.redis.resp.old_site import dismiss_clients
+from kvstore.ports.redis.resp.refusals import Refusals
 from kvstore.ports.redis.resp.shared_pipelines import shareable_commands
 from kvstore.ports.redis.resp.slow_log import SlowLog
 from kvstore.ports.redis.service.checks import Checks
@@ -43,6 +44,7 @@ class RedisPort:
         self.key_counts = KeyCounts(backend)
         self.shareable = shareable_commands(self)
         self.slow_log = SlowLog()
+        self.refusals = Refusals(backend)
         self.now = backend.runtime.now
         self.started_s = self.now()
         self.connections: dict[int, Connection] = {}

@@ -32,7 +32,7 @@ more than it saves."""
 SMALL_BYTES: Final = 800
 """Only a command up to this size may share a pipeline. It is within the lowest possible
 `redis.write_bytes_max`."""
-_NAMES: Final = b"get set setex incr incrby exists ttl hget hset lpush rpush sadd zadd".split()
+_NAMES: Final = b"get set setex incr incrby exists ttl expire hget hset lpush rpush sadd zadd".split()
 """The commands that may share a pipeline. They never run for long, so they need not be stopped when their
 client disconnects. They all need the same grant and feature level, and change nothing in their connection."""
 

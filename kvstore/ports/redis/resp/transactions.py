@@ -99,7 +99,7 @@ class Transaction:
         """Adds to the transaction's size. Raises `CommandError` if that would exceed its limit."""
         connection, total = self._connection, self.byte_count + byte_count
         if total > connection.port.backend.config.redis.write_bytes_max:
-            raise connection.too_large("transaction", total)
+            raise connection.too_large("transaction", b"exec", total)
         self.byte_count = total
 
     async def answer_local(self) -> dict[int, bytes]:

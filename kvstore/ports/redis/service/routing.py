@@ -20,17 +20,10 @@ from kvstore.node.replication.calls import Call, Done, ReadAnswer, Shortcut, Unl
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import Executor
+from kvstore.ports.redis.service.execution.large import LargeCommands
 from kvstore.ports.redis.service.leader.sequencer import Sequencer
 from kvstore.ports.redis.service.scripts import Scripts
-from kvstore.ports.redis.service.wire import (
-    Cancel,
-    Ran,
-    Replies,
-    Request,
-    SharedPipeline,
-    pack,
-    unpack_request,
-)
+from kvstore.ports.redis.service.wire import Cancel, Ran, Request, SharedPipeline, pack, unpack_request
 from kvstore.service.backend import Backend
 from kvstore.store.kv.queries import Revision, Revisions
 from kvstore.types import ShardId
@@ -46,6 +39,7 @@ class Routing:
         self._now = backend.runtime.now
         self._scripts = scripts
         self._census = census
+        self._large = LargeCommands(backend)
         self._sequencers: dict[ShardId, Sequencer] = {}
         self._shortcut = Shortcut(
             self._at_leader, self._forward_message, lambda _: (), _resent, is_deferred=True
@@ -60,7 +54,7 @@ class Routing:
         if replica is None:
             self._router.dispatch(call)
         else:
-            read(self._backend, replica, call)
+            read(self._backend, replica, call, self._large)
 
     def on_forwarded(self, forward: peer.ForwardRedis, deadline: float, done: Done) -> None:
         try:
@@ -101,14 +95,19 @@ class Routing:
 
     def _at_leader(self, replica: Replica, call: Call, clock_ms: int) -> None:
         if not call.is_write:
-            read(self._backend, replica, call)
+            read(self._backend, replica, call, self._large)
             return
         shard = replica.shard
         if shard in self._sequencers:
             self._sequencers[shard].check_term()
         if shard not in self._sequencers:
             self._sequencers[shard] = Sequencer(
-                self._backend, replica, self._scripts, self._census, partial(self._sequencers.pop, shard)
+                self._backend,
+                replica,
+                self._scripts,
+                self._census,
+                self._large,
+                partial(self._sequencers.pop, shard),
             )
         self._sequencers[shard].take(call)
 
@@ -136,7 +135,7 @@ def _resent(message: Request | Cancel) -> Request | Cancel:
     return message
 
 
-def read(backend: Backend, replica: Replica, call: Call) -> None:
+def read(backend: Backend, replica: Replica, call: Call, large: LargeCommands) -> None:
     """Runs a read-only request on a snapshot of `replica`, once the replica has all committed writes."""
 
     def on_read(answer: ReadAnswer[Revisions] | None, error: BaseException | None) -> None:
@@ -150,13 +149,22 @@ def read(backend: Backend, replica: Replica, call: Call) -> None:
             # the leader too.
             backend.router.dispatch(call)
         else:
-            executor = Executor(backend, replica)
+            executor = Executor(backend, replica, large, is_forwarded=call.is_forwarded)
             executor.overrun = partial(_read_overrun, backend, call)
-            then(executor.drive(executor.run_all(call.payload.pipelines)), on_ran)
+            then(run(executor), on_ran)
 
-    def on_ran(replies: list[Replies] | None, error: BaseException | None) -> None:
-        if replies is not None:
-            call.finish(UnloggedAnswer(replica.shard, pack(Ran(replies)), replica.known_clock_ms))
+    async def run(executor: Executor) -> bytes:
+        try:
+            packed = pack(Ran(await executor.drive(executor.run_all(call.payload.pipelines))))
+            if executor.is_large:
+                await backend.turns.next()
+            return packed
+        finally:
+            large.leave(executor)
+
+    def on_ran(packed: bytes | None, error: BaseException | None) -> None:
+        if packed is not None:
+            call.finish(UnloggedAnswer(replica.shard, packed, replica.known_clock_ms))
         else:
             call.fail(error if isinstance(error, KvError) else KvError(f"internal error ({error!r})"))
 

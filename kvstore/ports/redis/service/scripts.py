@@ -64,6 +64,11 @@ class Scripts:
         """Returns an error text if the shard's script, which waits for a Redis command, is out of time."""
         return self._hosted[shard].overrun()
 
+    def retire(self, shard: ShardId) -> None:
+        """Ends the shard's interpreter, which would keep the memory of a large script."""
+        if (timed := self._hosted.pop(shard, None)) is not None:
+            timed.retire()
+
     def warn_of_stop(self, shard: ShardId, reason: str) -> None:
         """Logs that a script was stopped, at most once per `WARN_AGAIN_S`: clients tend to retry at once."""
         if self._runtime.now() >= self._warned_s + WARN_AGAIN_S:
@@ -133,6 +138,10 @@ class _Timed:
 
     def overrun(self) -> str | None:
         return self._too_long if self._clock() >= self._deadline_s else None
+
+    def retire(self) -> None:
+        self.interpreter.kill("the script was abandoned")
+        self._answer = Promise()
 
     def _on_deadline(self) -> None:
         self.interpreter.kill(self._too_long)

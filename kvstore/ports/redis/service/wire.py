@@ -162,6 +162,13 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag=2):
     command: Command
 
 
+class InPieces(msgspec.Struct, frozen=True, array_like=True, tag=4):
+    """Stands for a large `Ran`, which the client's node reads from the shard with the query `AnswerPiece`. It
+    needs feature level 5."""
+
+    count: int
+
+
 pack: Final = msgspec.msgpack.Encoder().encode
 unpack_request: Final = msgspec.msgpack.Decoder(Request | Cancel).decode
-unpack_answer: Final = msgspec.msgpack.Decoder(Ran | Waiting).decode
+unpack_answer: Final = msgspec.msgpack.Decoder(Ran | Waiting | InPieces).decode

@@ -105,14 +105,14 @@ def redis_no_read_round() -> Iterator[None]:
 def redis_reads_are_stale() -> Iterator[None]:
     read = routing.read
 
-    def stale(backend, replica, call):
+    def stale(backend, *more):
         read_then = backend.router.read_then
         with patch.object(
             backend.router,
             "read_then",
             lambda shard, query, _, *rest: read_then(shard, query, "stale", *rest),
         ):
-            read(backend, replica, call)
+            read(backend, *more)
 
     with patch.object(routing, "read", stale):
         yield

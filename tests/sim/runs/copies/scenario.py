@@ -42,6 +42,7 @@ from tests.sim.runs.scenario import HEAL_S, LOOK_S, Scenario
 from tests.sim.stages.splits import request_change
 from tests.sim.world.cluster import Process, SimCluster
 from tests.sim.world.kvctl import Kvctl, Link, endpoints, exchange, virtual_kvctl
+from tests.sim.world.large_commands import small_parts
 from tests.sim.world.threads import Program, sleep
 from tests.support.sim_files import SimFiles
 
@@ -95,6 +96,7 @@ class Copies(Scenario):
             self._directory = Path(stack.enter_context(TemporaryDirectory(prefix="sim-")))
             stack.enter_context(virtual_kvctl(self.world))
             stack.enter_context(patch.dict("os.environ", KVCTL_TOKEN=ROOT, KVCTL_TO_TOKEN=ROOT))
+            stack.enter_context(small_parts())
             for name, values in SCALED.items():
                 stack.enter_context(patch(name, self.rng.choice(values)))
             stack.callback(self._program.kill)

@@ -34,6 +34,7 @@ NOT_BY_CLIENTS = {
     "kv.BoundHistory": "it holds a setting, of which each cluster has its own",
     "kv.SeparateValues": "leaders propose it after the first large value",
     "redis.ShrinkAndTouch": "it takes the place of WriteAndTouch only on a full disk",
+    "redis.DropStaged": "it deletes only hidden records, after a refusal",
     "etcd.EtcdShrink": "from feature level 3 on, EtcdLargeShrink takes its place",
     "queues.ExcuseHolds": "promotions and cancelled switchovers propose it",
     "queues.Enqueue": "from feature level 4 on, Append takes its place",
@@ -389,6 +390,11 @@ def redis_write(user: User) -> None:
 def redis_touch(user: User) -> None:
     user.redis(0, f"SETRANGE page 5000 {user.value()}")
     user.redis(0, f"EXPIRE page {user.ttl_s()}")
+
+
+@causes("redis", "StageWrites StageAnswer CommitStaged")
+def redis_large_command(user: User) -> None:
+    user.redis(0, "MULTI", *(f"GETSET part{number} {user.value() * 100}" for number in range(9)), "EXEC")
 
 
 @causes("redis", "ExpireAndNotify")

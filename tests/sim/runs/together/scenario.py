@@ -34,6 +34,7 @@ from tests.sim.runs.scenario import (
 )
 from tests.sim.runs.together import conditions, people, work
 from tests.sim.runs.together.harm import COLD, NoHarm
+from tests.sim.runs.together.large_commands import LargeCommands
 from tests.sim.runs.together.mending import MEND_S, Mending
 from tests.sim.runs.together.part import Part
 from tests.sim.runs.together.site import Site
@@ -66,6 +67,7 @@ PARTS: dict[str, type[Part]] = {
     "queues": people.Queues,
     "stop": people.Stop,
     "advice": people.Advice,
+    "staging": LargeCommands,
     # Last, because its switchover closes the cluster.
     "mirror": work.Mirror,
 }

@@ -14,7 +14,6 @@ from kvstore.node import settings_of
 from kvstore.ports.redis.engine.outcomes import PAUSE
 from kvstore.ports.redis.engine.table import COMMANDS
 from kvstore.ports.redis.service import scripts
-from kvstore.ports.redis.service.execution import executor
 from kvstore.ports.redis.service.execution.overlay import Overlay
 from kvstore.ports.redis.service.routing import READ_S_MAX
 from kvstore.ports.redis.service.wire import Pipeline
@@ -181,10 +180,10 @@ def test_a_multi_is_undone_to_the_first_value_and_a_command_in_it_to_the_last(sc
     assert script.say(N1, "LRANGE q 0 -1") == b"*3\r\n" + bulk("a") + bulk("b") + bulk("c")
 
 
+@pytest.mark.parametrize("script", [{"command_bytes_max": 10_000}], indirect=True)
 def test_a_script_is_stopped_as_soon_as_the_keys_that_it_has_read_are_too_large(script) -> None:
     source = b"for n = 1, 1e9 do redis.call('EXISTS', string.rep('k', 1000) .. n) end"
-    with patch.object(executor, "COMMAND_BYTES_MAX", 10_000):
-        assert b"keys, writes and reply together" in script.say(N1, [b"EVAL", source, b"0"])
+    assert b"keys, writes and reply together" in script.say(N1, [b"EVAL", source, b"0"])
 
 
 def test_a_key_that_is_overdue_at_watch_is_no_change(script) -> None:

@@ -36,7 +36,10 @@ def test_a_file_with_every_default_written_out_means_the_same() -> None:
     text = "\n".join(f"{section}:\n" + "\n".join(rows) for section, rows in lines.items())
     # The exceptions: written out, a script limit also bounds the commands, and a lease has a fixed length.
     assert parse_config(f"{TEXT}{text}\n") == replace(
-        parse_config(TEXT), has_script_ms_max=True, has_lease_ms=True
+        parse_config(TEXT),
+        has_script_ms_max=True,
+        has_lease_ms=True,
+        set_redis_limits=("reply_bytes_max", "write_bytes_max"),
     )
 
 

@@ -41,7 +41,15 @@ def test_a_comment_removed_is_the_default_set() -> None:
                             for line in text.splitlines())  # fmt: skip
     plain, full = parse_config(text), parse_config(uncommented)
     # The exceptions: written out, a script limit also bounds the commands, and a lease has a fixed length.
-    assert replace(plain, has_script_ms_max=True, has_lease_ms=True) == full
+    assert (
+        replace(
+            plain,
+            has_script_ms_max=True,
+            has_lease_ms=True,
+            set_redis_limits=("reply_bytes_max", "write_bytes_max"),
+        )
+        == full
+    )
     assert plain.limits == Config.__struct_defaults__[-9] or plain.limits == full.limits
 
 

@@ -231,7 +231,7 @@ def _run_fields(database: Database, name: bytes, fields: list[_Field]) -> Work[l
     # As in Redis, the string grows even for a write that then fails.
     bits = max((field.offset + field.width for field in fields if field.action != b"get"), default=0)
     length = (bits + 7) // 8
-    database.check_write(length)
+    database.check_record(length)
     value = bytearray(old_value.ljust(length, b"\0"))
     replies: list[int | None] = []
     for field in fields:

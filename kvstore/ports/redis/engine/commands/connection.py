@@ -33,7 +33,7 @@ def publish(database: Database, arguments: Arguments, kind: Kind = Kind.CHANNEL)
     channel, message = arguments
     if len(channel) > (limit := database.limits.key_bytes_max):
         raise TooLarge(f"ERR the channel has {len(channel)} bytes, key_bytes_max is {limit}")
-    database.count_write(len(channel) + len(message))
+    database.count_message(len(channel) + len(message))
     count = database.records.publish(channel, message, Route.SHARD.value if kind is Kind.SHARD else 0)
     if database.limits.feature_level < levels.PUBSUB:
         return count

@@ -170,7 +170,7 @@ def hrandfield(database: Database, arguments: Arguments) -> Work[Reply]:
     header = database.collection(arguments[0], Kind.HASH)
     if header is None:
         return [] if len(arguments) > 1 else None
-    database.check_reply(-count)
+    database.check_reply(-count, -count)
     fields = yield from _some_fields(database, header, abs(count))
     picked: list[bytes] = []
     for position in picks.positions(database, len(fields), count):

@@ -126,7 +126,8 @@ def _run(database: Database, run: Run, is_read_only: bool) -> Work[Reply]:
                 reply = cast("Reply", (yield from call(database, answer.words)))
             elif len(answer.words) == 2 and answer.words[0].lower() == b"select":
                 reply = OK if answer.words[1] == b"%d" % database.number else reply
-            answer = yield Resume((yield from encode_paced(database, reply, 0)))
+            reply = yield from encode_paced(database, reply, 0)
+            answer = yield Resume(reply)
     finally:
         database.is_atomic, database.is_in_script, database.protocol = was_atomic, False, run.protocol
     return _reply_of(answer)

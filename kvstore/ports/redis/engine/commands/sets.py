@@ -4,6 +4,7 @@ Members are numbered from 0 to `size - 1` without gaps: when one is removed, the
 member has two records, from member to position and back. So picking a random member takes one read, and a
 scan never has to skip deleted records."""
 
+import itertools
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final
@@ -282,7 +283,13 @@ def _register_operation(name: str, operation: _Operation) -> None:
     @command(name + "store", -3, "write", ALL_KEYS)
     def store(database: Database, arguments: Arguments) -> Work[Reply]:
         written_bytes = database.written_bytes
-        result = yield from _combine(database, arguments[1:], operation, database.count_write)
+        record_counts = itertools.count(2, 2)
+
+        def count_member(size_bytes: int) -> None:
+            database.count_write(size_bytes)
+            database.check_records(next(record_counts))
+
+        result = yield from _combine(database, arguments[1:], operation, count_member)
         # `_combine` counted bytes only to refuse a large result early. Reset that: `sadd` counts them again.
         database.written_bytes = written_bytes
         database.remove(arguments[0])

@@ -181,7 +181,7 @@ def setrange(database: Database, arguments: Arguments) -> Reply:
         end = offset + len(patch)
         if end > _REDIS_STRING_BYTES_MAX:
             raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
-        database.check_write(end)
+        database.check_record(end)
         value = value[:offset].ljust(offset, b"\0") + patch + value[end:]
         database.store_string(name, value, deadline_ms)
     return len(value)

@@ -7,22 +7,23 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from kvstore import levels
-from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.errors import Fatal, KvError, Unavailable
 from kvstore.node.quotas.gate import Outcome, QuotaGate
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.calls import encode_scalar
-from kvstore.ports.redis.engine.database import SLICE_WORK_MAX, Database, Limits
+from kvstore.ports.redis.engine.database import SLICE_WORK_MAX, WRITTEN_RECORDS_MAX, Database, Limits
 from kvstore.ports.redis.engine.execution import run_command, run_multi
 from kvstore.ports.redis.engine.key_events import NotifyingDatabase
-from kvstore.ports.redis.engine.lua_messages import Killed, RedisCall
+from kvstore.ports.redis.engine.lua_messages import Finished, Killed, RedisCall, Resume
 from kvstore.ports.redis.engine.native import NativeDatabase
 from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Unfinished, Work
 from kvstore.ports.redis.engine.replies import NULL_ARRAY, OK, CommandError, TooLarge, encode
 from kvstore.ports.redis.engine.table import COMMANDS, lookup
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.error_replies import OOM, error_reply
+from kvstore.ports.redis.service.execution.large import LargeCommands
 from kvstore.ports.redis.service.execution.overlay import Overlay, Stopped
 from kvstore.ports.redis.service.scripts import Scripts
 from kvstore.ports.redis.service.wire import (
@@ -36,7 +37,6 @@ from kvstore.ports.redis.service.wire import (
 )
 from kvstore.service.backend import Backend
 from kvstore.service.guard import check_duration
-from kvstore.store.quotas.use import gains_of
 from kvstore.store.redis.space import EVENT_SETTINGS, FLUSHING, unpack_events
 
 log = logging.getLogger("kvstore.service.redis.steps")
@@ -47,12 +47,18 @@ FULL_S: Final = 0.05
 FULL_RECORDS: Final = 2000
 """A batch starts no further command after this many written records: replicas apply it without yielding."""
 COMMAND_BYTES_MAX: Final = 14 << 20
-"""The limit on one command's writes and reply, so that its whole batch fits in one message between nodes."""
+"""With this many bytes of one command's keys, writes and reply, its whole batch still fits in one message
+between nodes. A larger command is staged or, where that is not possible, refused."""
+KEPT_LUA_BYTES_MAX: Final = 48 << 20
+"""The Lua process is replaced after a batch in which it has received and returned more than this."""
+LINE_S: Final = 0.01
+"""A large command that waits for another looks this often whether its turn has come."""
+SURVEY_S: Final = 1.0
 REPLY_OVERHEAD_BYTES: Final = 8
 WAITED_KEYS_MAX: Final = 10_000
 """A blocking command may wait for this many keys. The leader indexes them all in one event loop turn."""
 
-_TOO_LARGE: Final = f"ERR the keys, writes and reply together are larger than {COMMAND_BYTES_MAX} bytes"
+_NO_TURN: Final = "TRYAGAIN the node was busy with other large commands; nothing was written"
 _MOVES: Final = frozenset(
     b"lmove blmove rpoplpush brpoplpush smove rename renamenx xreadgroup xclaim xautoclaim".split()
 )
@@ -83,7 +89,14 @@ class Executor:
     """Runs commands on one snapshot and buffers their writes. For reads, omit `scripts` and `census`."""
 
     def __init__(
-        self, backend: Backend, replica: Replica, scripts: Scripts | None = None, census: Census | None = None
+        self,
+        backend: Backend,
+        replica: Replica,
+        large: LargeCommands,
+        scripts: Scripts | None = None,
+        census: Census | None = None,
+        *,
+        is_forwarded: bool = False,
     ) -> None:
         self._backend = backend
         self._scripts = scripts
@@ -106,6 +119,18 @@ class Executor:
             settings.write_bytes_max,
             backend.view.feature_level(),
         )
+        self._large = large
+        self._is_local_read = scripts is None and not is_forwarded
+        # Any other large answer goes through the log, which a read-only shard refuses.
+        self._allows_large = self._limits.feature_level >= levels.LARGE_COMMANDS and (
+            self._is_local_read or not replica.machine.is_read_only
+        )
+        self.is_large = False
+        """Whether a command has grown so large that the batch needs its turn in `large`."""
+        self.needs_staging = False
+        """Whether the batch is too large for one log entry."""
+        self._database: Database | None = None
+        self._lua_bytes = 0
         self._work = self._freed_work = 0
         self._database_number = 0
         self.overlay = Overlay(backend, replica, census)
@@ -121,6 +146,7 @@ class Executor:
     def is_full(self) -> bool:
         return self._has_run and (
             self.has_no_bytes_left
+            or self.is_large
             or len(self.overlay.snapshot.writes) >= FULL_RECORDS
             or self._now() >= self._full_at
         )
@@ -142,6 +168,8 @@ class Executor:
                     self._check_term(term)
                     snapshot.catch_up()
                 problem = self._exceeded_limit()
+                if problem is None and self._needs_turn() and not self._large.admits(self):
+                    problem = await self._wait_for_turn(term)
                 if problem is not None and self._is_in_script and self._scripts is not None:
                     self._scripts.warn_of_stop(snapshot.replica.shard, problem.partition(" ")[2])
                 yielded = work.send(answer) if problem is None else work.throw(TooLarge(problem))
@@ -154,9 +182,15 @@ class Executor:
                     has_waited = not asked.is_done
                     answer = await asked
                     self._is_in_script = isinstance(answer, RedisCall)
-                    if isinstance(answer, Killed):
+                    if isinstance(yielded, Resume):
+                        self._lua_bytes += len(yielded.reply)
+                    if isinstance(answer, Finished):
+                        self._lua_bytes += len(answer.reply)
+                    elif isinstance(answer, Killed):
                         self._scripts.warn_of_stop(snapshot.replica.shard, answer.reason)
         except StopIteration as stop:
+            if self._lua_bytes > KEPT_LUA_BYTES_MAX and self._scripts is not None:
+                self._scripts.retire(snapshot.replica.shard)
             result: T = stop.value
             return result
         except Fatal as error:
@@ -165,11 +199,38 @@ class Executor:
             # `overrun` refers to our caller. That reference cycle would keep the buffered writes in memory.
             self.overrun = _never
 
+    def _needs_turn(self) -> bool:
+        if self._command_began_s is None or self._database is None or not self._allows_large:
+            return False
+        byte_count = max(self._lua_bytes, self.overlay.held_bytes)
+        self.is_large |= self._database.is_large or byte_count > COMMAND_BYTES_MAX
+        return self.is_large
+
+    async def _wait_for_turn(self, term: int | None) -> str | None:
+        """Returns an error text if the command's time ends first."""
+        while not self._large.admits(self):
+            await sleep(self._backend.runtime, LINE_S)
+            self._check_term(term)
+            self.overlay.snapshot.catch_up()
+            if self._exceeded_limit() is not None:
+                return _NO_TURN
+        return None
+
+    def _size_problem(self, byte_count: int) -> str | None:
+        """Returns an error text if the running command may not have this many bytes in all."""
+        bytes_max, name = COMMAND_BYTES_MAX, "a limit that no setting raises"
+        if self._allows_large and self._database_number != NATIVE_DB:
+            bytes_max, name = self._backend.config.redis.command_bytes_max, "redis.command_bytes_max"
+        if byte_count <= bytes_max:
+            return None
+        limit = f"{name}, {bytes_max} bytes"
+        return f"ERR the keys, writes and reply together are larger than {limit}: nothing was written"
+
     def _exceeded_limit(self) -> str | None:
         if self._command_began_s is None:
             return None
-        if self.overlay.held_bytes - self._bytes_before_command > COMMAND_BYTES_MAX:
-            return f"{_TOO_LARGE}: nothing was written"
+        if problem := self._size_problem(self.overlay.held_bytes - self._bytes_before_command):
+            return problem
         shard = self.overlay.snapshot.replica.shard
         if self._is_in_script and self._scripts is not None and (reason := self._scripts.overrun(shard)):
             return f"ERR {reason}; nothing was written"
@@ -253,11 +314,12 @@ class Executor:
             read_only = tuple(self._backend.guard.protected())
             database = NativeDatabase(overlay, self._limits, pipeline.protocol, self._check_put, read_only)
         else:
+            limits = self._large.limits(self._limits) if self._allows_large else self._limits
             if pipeline.database in self._event_flags:
                 flags = self._event_flags[pipeline.database]
-                database = NotifyingDatabase(overlay, self._limits, pipeline.protocol, flags)
+                database = NotifyingDatabase(overlay, limits, pipeline.protocol, flags)
             else:
-                database = Database(overlay, self._limits, pipeline.protocol)
+                database = Database(overlay, limits, pipeline.protocol)
             database.keeps_scripts = pipeline.database == 0
         database.number = pipeline.database
         database.is_read_only = overlay.snapshot.machine.is_read_only
@@ -319,18 +381,29 @@ class Executor:
             overlay.read_clocks()
         self._has_run = True
         self._command_began_s, self._bytes_before_command = self._now(), overlay.held_bytes
+        self._database = database
+        record_count, needed_staging = len(overlay.snapshot.writes), self.needs_staging
         reply: bytes | Blocked | Unfinished
         try:
             if isinstance(command, list):
                 reply = yield from run_command(database, command)
             else:
                 reply = yield from self._run_multi(database, command)
+            byte_count = overlay.held_bytes - self._bytes_before_command
+            byte_count += len(reply) if isinstance(reply, bytes) else 0
+            record_count = len(overlay.snapshot.writes) - record_count
+            if (
+                byte_count > COMMAND_BYTES_MAX or record_count > WRITTEN_RECORDS_MAX
+            ) and not database.is_refused:
+                yield from self._admit_large(byte_count)
         except (Stopped, Fatal, Unavailable):
             overlay.undo(mark)
+            if self.is_large:
+                overlay.forget_guards(guard_count)
             raise
         except CommandError as error:
             overlay.undo(mark)
-            reply = encode(error.reply, database.protocol)
+            reply, database.is_refused = encode(error.reply, database.protocol), isinstance(error, TooLarge)
         except Exception as error:
             log.exception("a Redis command failed unexpectedly")
             overlay.undo(mark)
@@ -348,17 +421,18 @@ class Executor:
             overlay.put(FLUSHING, b"")
             self._is_flushing[self._database_number] = True
             reply = encode(OK, database.protocol)
-        elif overlay.held_bytes - self._bytes_before_command + len(reply) > COMMAND_BYTES_MAX:
+        elif self.is_disk_full and (yield from overlay.adds_data(mark)):
             overlay.undo(mark)
-            while len(overlay.guards) > guard_count:
-                overlay.guards.popitem()
-            reply = error_reply(f"{_TOO_LARGE}: nothing was written")
-        elif self.is_disk_full and overlay.adds_data(mark):
-            overlay.undo(mark)
-            reply = error_reply(OOM)
+            reply, database.is_refused = error_reply(OOM), True
         elif self._quotas is not None and overlay.mark() > mark:
             is_move = self._database_number != NATIVE_DB and _only_moves(command)
-            reply = self._over_quota(self._quotas, mark, is_move) or reply
+            if refusal := (yield from self._over_quota(self._quotas, mark, is_move)):
+                reply, database.is_refused = refusal, True
+        if database.is_refused:
+            database.is_refused, self.needs_staging = False, needed_staging
+            # Checking many keys again, or logging them, would only delay the refusal.
+            if self.is_large or overlay.held_bytes - self._bytes_before_command > FULL_BYTES:
+                overlay.forget_guards(guard_count)
         if database.is_flushed_by_script:
             database.is_flushed_by_script = False
             if overlay.mark() > mark and self._limits.feature_level >= levels.FLUSH_MARKS:
@@ -366,11 +440,28 @@ class Executor:
         self._reply_bytes += len(reply) + REPLY_OVERHEAD_BYTES
         return reply
 
-    def _over_quota(self, quotas: QuotaGate, mark: int, is_move: bool) -> bytes | None:
+    def _admit_large(self, byte_count: int) -> Work[None]:
+        """Decides on a finished command that may not fit into one log entry or message. Raises: TooLarge."""
+        if problem := self._size_problem(byte_count):
+            raise TooLarge(problem)
+        if not self._allows_large:
+            return
+        if self._scripts is None and not self._is_local_read:
+            raise Stopped(NotRun.WRITES)
+        self.is_large = True
+        yield PAUSE  # `drive` now waits for the command's turn.
+        self.needs_staging = True
+
+    def _over_quota(self, quotas: QuotaGate, mark: int, is_move: bool) -> Work[bytes | None]:
         """If the command exceeds a quota, undoes it and returns its error reply. Otherwise returns None."""
         overlay = self.overlay
-        growth = gains_of(overlay.changes_of_use(mark, quotas.prefixes), quotas.prefixes)
+        growth = yield from overlay.growth(mark, quotas.prefixes)
         verdict = quotas.decide_step(overlay.snapshot.replica, self, growth, is_move)
+        # A large command would outlast each survey of the quotas if it ran again, so it waits for one here.
+        until = self._now() + SURVEY_S
+        while verdict.outcome is Outcome.WAIT and self.is_large and self._now() < until:
+            yield sleep(self._backend.runtime, LINE_S)
+            verdict = quotas.decide_step(overlay.snapshot.replica, self, growth, is_move)
         if verdict.outcome is Outcome.ADMIT:
             return None
         overlay.undo(mark)
@@ -382,7 +473,8 @@ class Executor:
         return error_reply(f"OOM {verdict.first_error()}")
 
     def end(self) -> None:
-        """Releases the quota that the commands reserved. Call it once their writes are applied or failed."""
+        """Releases what the commands have reserved. Call it once their writes are applied or failed."""
+        self._large.leave(self)
         if self._quotas is not None:
             self._quotas.end_group(self.overlay.snapshot.replica, self)
 

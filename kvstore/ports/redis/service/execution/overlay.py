@@ -6,13 +6,16 @@ only if those keys are still unchanged. A *mark* is a savepoint: a position in t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
+from itertools import islice
 from typing import Final
 
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.audience import Audience, is_denied
+from kvstore.ports.redis.engine.database import SLICE_WORK_MAX
 from kvstore.ports.redis.engine.native import CROSS_SLOT
+from kvstore.ports.redis.engine.outcomes import PAUSE, Work
 from kvstore.ports.redis.engine.records import Row
 from kvstore.ports.redis.engine.replies import CommandError
 from kvstore.ports.redis.service import messages
@@ -22,7 +25,7 @@ from kvstore.ports.redis.service.wire import NATIVE_DB, NotRun, Pipeline
 from kvstore.service.backend import Backend
 from kvstore.store.format import records
 from kvstore.store.ops import INT64_MAX
-from kvstore.store.quotas.use import Use, use_of
+from kvstore.store.quotas.use import NOTHING, Use, gains_of, use_of
 from kvstore.store.redis.ops import Record
 from kvstore.store.redis.space import prefix_of
 
@@ -260,6 +263,11 @@ class Overlay:
         """An upper bound on the size of the conflict checks, writes and messages in the Raft log."""
         return self.byte_count - self._replaced_bytes
 
+    def forget_guards(self, kept_count: int) -> None:
+        """Drops the newest guards. Their command must have been undone."""
+        self.guards = dict(islice(self.guards.items(), kept_count))
+        self._unchanged = {key: value for key, value in self._unchanged.items() if key in self.guards}
+
     def deletes_new_key(self, mark: int) -> bool:
         """Whether the command since the savepoint `mark` deleted a key created earlier in this batch. In one
         log entry the two would cancel out, and WATCH would miss the change."""
@@ -275,11 +283,13 @@ class Overlay:
     def keys_written(self, mark: int) -> list[bytes]:
         return [key for key, _ in self._effects[mark:]]
 
-    def adds_data(self, mark: int) -> bool:
+    def adds_data(self, mark: int) -> Work[bool]:
         """Whether the writes since the savepoint `mark` count as adding data: they publish a message other
         than a keyspace notification, or change values without reducing their total size."""
         grown, has_changed = 0, False
-        for key, before in self._first_effects(mark):
+        for number, (key, before) in enumerate(self._first_effects(mark), 1):
+            if number % SLICE_WORK_MAX == 0:
+                yield PAUSE
             if before is True:
                 count = sum(effect[0] == key for effect in self._effects[mark:])
                 if all(map(messages.is_event, self._published[key][-count:])):
@@ -295,12 +305,18 @@ class Overlay:
                 has_changed |= before[0] != new[0] if before else not self.snapshot.has_value(key, new[0])
         return has_changed and grown >= 0
 
-    def changes_of_use(self, mark: int, prefixes: tuple[bytes, ...]) -> Iterator[tuple[bytes, Use]]:
-        """Yields each key under `prefixes` written since savepoint `mark`, and its change in quota usage."""
-        for key, before in self._first_effects(mark):
+    def growth(self, mark: int, prefixes: tuple[bytes, ...]) -> Work[dict[bytes, Use]]:
+        """Returns what the writes since the savepoint `mark` add to the use of the quotas on `prefixes`."""
+        sums: dict[bytes, Use] = {}
+        for number, (key, before) in enumerate(self._first_effects(mark), 1):
+            if number % SLICE_WORK_MAX == 0:
+                yield PAUSE
             if before is not True and key.startswith(prefixes):
                 new = self._writes[key]
-                yield key, use_of(key, new and len(new[0])) - use_of(key, self._bytes_before(key, before))
+                change = use_of(key, new and len(new[0])) - use_of(key, self._bytes_before(key, before))
+                innermost = max(filter(key.startswith, prefixes), key=len)
+                sums[innermost] = sums.get(innermost, NOTHING) + change
+        return gains_of(sums.items(), prefixes)
 
     def _bytes_before(self, key: bytes, before: Record | bool | None) -> int | None:
         """Returns the size of the value that an entry of the undo log restores, or None for an absent key."""

@@ -18,6 +18,7 @@ from sortedcontainers import SortedSet
 from kvstore.errors import Corrupt, Unavailable
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
+from kvstore.store.etcd.space import PREFIX as ETCD_PREFIX
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import BLANK_KEY, HEAD_BYTES, unpack_head
 from kvstore.store.key_index import tree as key_index
@@ -48,18 +49,22 @@ class Snapshot:
     def catch_up(self) -> None:
         """Remembers the old versions of the keys that changed. Call it after each yield to the event loop.
 
-        Raises `Unavailable` if the replica was removed, split or restored, or has compacted those changes."""
+        Raises `Unavailable` if the replica was removed, split or restored, or has compacted those changes.
+        It also does after a staged write, whose old versions are too many to remember."""
         machine, replica = self.machine, self.replica
         is_there = self._router.hosts(replica) and replica.machine is machine and machine.seal is None
         if not is_there or machine.is_closed or machine.compacted > self._followed_to + 1:
             raise Unavailable(f"the replica of shard {replica.shard} changed while the command ran")
         if machine.revision == self._followed_to:
             return
-        for record_key, record in machine.engine.scan(keys.change(self._followed_to + 1), keys.CHANGE_END):
+        span = keys.change(self._followed_to + 1), keys.change(machine.revision + 1)
+        for record_key, record in machine.engine.scan(*span):
             first_revision, ordinal = keys.change_place(record_key)
             if ordinal is not None:
-                # Only the etcd port's changes have an `ordinal`, and Redis commands never read its keys.
-                continue
+                # Redis commands never read the etcd port's keys.
+                if ordinal or records.unpack_flat_changes(record)[0].startswith(ETCD_PREFIX):
+                    continue
+                raise Unavailable(f"a large write changed shard {replica.shard} while the command ran")
             for revision, key, _, _, old in records.unpack_changes(first_revision, record):
                 if key != BLANK_KEY and key not in self._replaced:
                     self._replaced[key] = revision if old is True else old or None

@@ -18,10 +18,12 @@ from kvstore.ports.redis.service.execution.executor import FULL_S, Executor
 from kvstore.ports.redis.service.leader.confirmations import CONFIRM_S_MAX, Confirmations
 from kvstore.ports.redis.service.leader.forecast import likely_served
 from kvstore.ports.redis.service.leader.pending import WAITERS_BYTES_MAX, PendingRequest, Wait, Waiters
+from kvstore.ports.redis.service.leader.staging import piece_starts
 from kvstore.ports.redis.service.leader.stored_answers import abridge, restore
-from kvstore.ports.redis.service.wire import NotRun, Ran, Replies, Waiting, pack
+from kvstore.ports.redis.service.wire import InPieces, NotRun, Ran, Replies, Waiting, pack
 from kvstore.service.backend import Backend
 from kvstore.store.redis.ops import KeptReplies, ShrinkAndTouch, Write, WriteAndTouch, WriteShrink
+from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import OK, code_of
 from kvstore.types import Term
 
@@ -61,6 +63,8 @@ class GroupCommit:
         """Each finished request's encoded answer, or None if the shard no longer knows whether it ran."""
         self.stored: dict[PendingRequest, bytes] = {}
         """The answers that the shard must store in case their requests are resent, or has stored already."""
+        self.in_pieces: list[tuple[RequestIdentity, bytes]] = []
+        """The large answers, for which `answers` and `stored` have an `InPieces`."""
         self._replayed: set[PendingRequest] = set()
         self.woken_keys: dict[bytes, None] = {}
         """The keys whose blocked commands this batch retried. If this batch fails to commit, the next batch
@@ -99,7 +103,7 @@ class GroupCommit:
         replies = [
             (each.identity, packed) for each, packed in self.stored.items() if each not in self._replayed
         ]
-        if not writes and not replies:
+        if not (writes or replies or self.executor.needs_staging):
             return None
         overlay, shrinks = self._overlay, self.executor.is_disk_full
         conditions = term, overlay.snapshot.revision, overlay.guards
@@ -127,7 +131,10 @@ class GroupCommit:
 
     def _finish(self, pending: PendingRequest, replies: list[Replies], mark: int) -> None:
         packed = self.answers[pending] = pack(Ran(replies))
-        if pending.must_be_stored or self._overlay.mark() > mark:
+        if self.executor.needs_staging and (count := len(piece_starts(packed))) > 1:
+            self.in_pieces.append((pending.identity, packed))
+            self.answers[pending] = self.stored[pending] = pack(InPieces(count))
+        elif pending.must_be_stored or self._overlay.mark() > mark:
             if self._may_touch and (values := self._overlay.unchanged_values(mark)):
                 packed = abridge(packed, self._overlay.snapshot.revision, values)
             self.stored[pending] = packed

@@ -14,6 +14,7 @@ import logging
 import math
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, Final
 
 from kvstore.base.runtime.promises import Promise, sleep
@@ -34,16 +35,18 @@ from kvstore.node.replication.routing.forwarding import WAIT_SLICE_S
 from kvstore.ports.redis.engine.table import lookup
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import FULL_RECORDS, Executor
+from kvstore.ports.redis.service.execution.large import LargeCommands
 from kvstore.ports.redis.service.leader.confirmations import Confirmations
 from kvstore.ports.redis.service.leader.group_commit import GroupCommit
 from kvstore.ports.redis.service.leader.pending import PendingRequest, Waiters
+from kvstore.ports.redis.service.leader.staging import parts_of
 from kvstore.ports.redis.service.scripts import Scripts
 from kvstore.ports.redis.service.wire import Cancel, Ran, Request, Waiting, pack
 from kvstore.service.backend import Backend
 from kvstore.store import commands
 from kvstore.store.format.keys import HEAD
 from kvstore.store.kv.queries import Revision
-from kvstore.store.redis.ops import Write
+from kvstore.store.redis.ops import CommitStaged, DropStaged, Write
 
 log = logging.getLogger("kvstore.service.redis.leader")
 
@@ -59,7 +62,13 @@ _CHECKED_KEYS_MAX: Final = 20
 
 class Sequencer:
     def __init__(
-        self, backend: Backend, replica: Replica, scripts: Scripts, census: Census, on_end: Callable[[], Any]
+        self,
+        backend: Backend,
+        replica: Replica,
+        scripts: Scripts,
+        census: Census,
+        large: LargeCommands,
+        on_end: Callable[[], Any],
     ) -> None:
         assert replica.led_term is not None, "only a leader runs commands that write"
         self._backend = backend
@@ -69,6 +78,7 @@ class Sequencer:
         self._term = replica.led_term
         self._scripts = scripts
         self._census = census
+        self._large = large
         self._on_end = on_end
         self._requests: dict[tuple[bytes, int], PendingRequest] = {}
         self._numbers = itertools.count()
@@ -192,8 +202,10 @@ class Sequencer:
             # The code that applies log entries resumed this task. Yield, so that it can go on applying.
             await self._backend.turns.next()
         self._is_working = False
-        if self._conflict_count and not self._has_ended:
-            self._pause_other_writes(False)
+        if not self._has_ended:
+            self._replica.hold_expiry(0)
+            if self._conflict_count:
+                self._pause_other_writes(False)
 
     def _refuse_all(self, error: KvError) -> None:
         while self._queue:
@@ -203,12 +215,12 @@ class Sequencer:
             self._drop(pending, error)
 
     async def _run_group_commit(self) -> None:
-        executor = Executor(self._backend, self._replica, self._scripts, self._census)
+        executor = Executor(self._backend, self._replica, self._large, self._scripts, self._census)
         commit = self._commit = GroupCommit(
             self._backend, executor, self._waiters, self._confirmations, self._is_wanted
         )
         failure: KvError | None = None
-        is_valid = False
+        is_valid, was_expiry_held = False, self._replica.expiry_held_until > 0
         try:
             await executor.drive(commit.run(self._queue, self._on_taken))
             is_valid = self.check_term() and await self._commit_or_verify(commit)
@@ -226,6 +238,8 @@ class Sequencer:
             self._is_proposed = False
         if self.check_term():
             self._commit, self._is_proposed = None, False
+            if was_expiry_held or is_valid or failure is not None:
+                self._replica.hold_expiry(0)
             had_conflict = not is_valid and failure is None and bool(executor.overlay.ordinary_keys)
             if had_conflict or self._conflict_count:
                 self._pause_other_writes(had_conflict)
@@ -248,7 +262,11 @@ class Sequencer:
         that were read are unchanged. Returns False if the requests must run again."""
         op = commit.op(self._term)
         if op is not None:
-            return await self._propose(op)
+            if len(op.guards) > FULL_RECORDS:
+                # Among so many keys, some may expire during every run. So if this op is void, nothing expires
+                # until the next batch has ended.
+                self._replica.hold_expiry(self._runtime.now() + self._backend.config.timeouts.request_s)
+            return await (self._stage(op, commit) if commit.executor.needs_staging else self._propose(op))
         if not commit.requests:
             return True
         await self._call_replica(Revision().packed(), "linearizable")
@@ -269,6 +287,36 @@ class Sequencer:
             await self._backend.turns.next()
             if not self.check_term():
                 return False
+        return await self._propose_last(command, op)
+
+    async def _stage(self, op: Write, commit: GroupCommit) -> bool:
+        """Commits `op` in several log entries. They go one by one, so other APIs' writes pass in between."""
+        part_count = 0
+        try:
+            await self._backend.turns.next()
+            for part in parts_of(op, commit.in_pieces):
+                command = commands.encode(None, [part])
+                commands.check(command)
+                if not self.check_term() or (await self._call_replica(command, None)).result_of(part).is_void:
+                    return False
+                part_count += 1
+                await self._backend.turns.next()
+                if not commit.executor.is_disk_full and self._router.refuses_growth(self._replica):
+                    raise DiskFull("the disk is nearly full")
+            command = commands.encode(None, [CommitStaged(op.term, part_count, op.replies, op.keeps)])
+            commands.check(command)
+            is_valid = self.check_term() and await self._propose_last(command, op)
+        except KvError:
+            if self.check_term():
+                with suppress(KvError):
+                    await self._call_replica(commands.encode(None, [DropStaged(op.term)]), None)
+            raise
+        # Applying the op has taken long, and so does freeing the batch.
+        await sleep(self._runtime, TICK_S / 10)
+        return is_valid
+
+    async def _propose_last(self, command: bytes, op: Write) -> bool:
+        """Proposes the command by which `op` takes effect."""
         self._is_proposed, proposed_s = True, self._runtime.now()
         result = (await self._call_replica(command, None)).result_of(Write)
         if not result.is_void:
@@ -409,6 +457,10 @@ class Sequencer:
         self._confirmations.close()
         replica = self._replica
         replica.resume_writes()
+        replica.hold_expiry(0)
+        if self._commit is not None:
+            # A former leader that is cut off may wait long for the outcome of its entry.
+            self._large.leave(self._commit.executor)
         # A stopping node's replica still counts as the leader, so rerouting would only bring the requests
         # back here. Fail them instead.
         is_stuck = replica.led_term == self._term and not self._router.shard_map.is_sealed(replica.shard)

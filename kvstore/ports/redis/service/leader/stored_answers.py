@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.ports.redis.service.wire import Ran, pack
+from kvstore.ports.redis.service.wire import InPieces, Ran, pack
 from kvstore.store.format import records
 from kvstore.store.kv import history
 from kvstore.store.machine import Machine
@@ -31,7 +31,7 @@ class Abridged(msgspec.Struct, frozen=True, array_like=True, tag=3):
     end: bytes
 
 
-_unpack: Final = msgspec.msgpack.Decoder(Ran | Abridged).decode
+_unpack: Final = msgspec.msgpack.Decoder(Ran | Abridged | InPieces).decode
 
 
 def abridge(answer: bytes, revision: int, values: Iterable[tuple[bytes, bytes]]) -> bytes:
@@ -51,7 +51,7 @@ def abridge(answer: bytes, revision: int, values: Iterable[tuple[bytes, bytes]])
 def restore(stored: bytes, machine: Machine) -> bytes | None:
     """Returns the whole answer, or None if the shard no longer has one of its values. Raises: Fatal."""
     found = _unpack(stored)
-    if isinstance(found, Ran):
+    if not isinstance(found, Abridged):
         return stored
     if found.revision < machine.compacted:
         return None

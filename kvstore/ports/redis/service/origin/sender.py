@@ -44,6 +44,7 @@ from kvstore.ports.redis.service.wire import CommandOrMulti, NotRun, Pipeline, R
 from kvstore.service.backend import Backend
 from kvstore.service.identities import Identities
 from kvstore.store.commands import encode
+from kvstore.store.redis.queries import AnswerPiece
 from kvstore.store.redis.space import prefix_of
 from kvstore.store.request_identity import REDIS_PRINCIPAL
 
@@ -309,6 +310,8 @@ class Sender:
                 await sleep(self._runtime, pause_s)
                 continue
             outcome = self._read_answer(request, key, answer)
+            if isinstance(outcome, wire.InPieces):
+                outcome = await self._read_pieces(request, key, answer, outcome.count)
             if not isinstance(outcome, wire.Waiting):
                 return outcome
             request.pipelines = [replace(request.pipelines[0], commands=[outcome.command])]
@@ -354,20 +357,53 @@ class Sender:
 
     def _read_answer(
         self, request: Request, key: bytes, answer: UnloggedAnswer[bytes]
-    ) -> list[Replies] | wire.Waiting | KvError:
+    ) -> list[Replies] | wire.Waiting | wire.InPieces | KvError:
         """Decodes the shard's answer. The shard stores each write's answer in case the request is resent,
         until this node's next request. A large answer is acknowledged at once, to free that space."""
         try:
-            outcome = wire.unpack_answer(answer.value)
+            outcome: wire.Ran | wire.Waiting | wire.InPieces = wire.unpack_answer(answer.value)
         except (msgspec.MsgspecError, TypeError):
             return OutcomeUnknown("the leader's answer could not be read")
-        if isinstance(outcome, wire.Waiting):
+        if not isinstance(outcome, wire.Ran):
             return outcome
         if len(answer.value) > STORED_BYTES_MAX and (identity := request.identity) is not None:
             command = encode(replace(identity, acked_below=identity.sequence + 1), ())
             deadline = self._runtime.now() + self._request_s
             self._backend.router.write_then(answer.shard, command, True, deadline, _ignore, key)
         return outcome.replies
+
+    async def _read_pieces(
+        self, request: Request, key: bytes, answer: UnloggedAnswer[Any], count: int
+    ) -> list[Replies] | KvError:
+        """Reads a large answer from the shard, and so from this node's replica if it has one."""
+        whole, reservation = bytearray(), self._backend.router.budget.charge("large reply", 0)
+        try:
+            for index in range(count):
+                whole += await self._read_piece(request, key, index)
+                reservation.resize(2 * len(whole))
+            outcome = self._read_answer(request, key, replace(answer, value=whole))
+        except KvError as error:
+            return OutcomeUnknown(f"the command has run, but its reply could not be read: {error.detail}")
+        finally:
+            reservation.release()
+        return outcome if isinstance(outcome, list) else OutcomeUnknown("the stored answer could not be read")
+
+    async def _read_piece(self, request: Request, key: bytes, index: int) -> bytes:
+        """Each piece has the time of a request: the answer may hold the only copy of popped values."""
+        router, deadline = self._backend.router, self._runtime.now() + self._request_s
+        assert request.identity is not None, "only the answers of writes are stored"
+        query = AnswerPiece(request.identity.session, request.identity.sequence, index)
+        while True:
+            try:
+                piece = await router.read(router.shard_of(key), query, "linearizable", deadline, key=key)
+            except KvError:
+                if self._runtime.now() + RETRY_S >= deadline:
+                    raise
+                await sleep(self._runtime, RETRY_S)
+            else:
+                if piece.value is None:
+                    raise Unavailable("the shard has forgotten it")
+                return piece.value
 
     def _end_request(
         self, request: Request, key: bytes, members: list[_Pending], call: Call, wants_reply: bool

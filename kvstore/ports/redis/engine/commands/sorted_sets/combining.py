@@ -107,8 +107,12 @@ def _register(operation: _Operation) -> None:
     @command(f"{name}store", -4, "write", _store_keys)
     def store(database: Database, arguments: Arguments) -> Work[Reply]:
         request = yield from _parse(database, arguments[1:], f"{name}store", operation, options)
-        scores = yield from _combine(database, request, database.check_write, _MEMBER_OVERHEAD_BYTES)
-        database.check_records(len(scores))
+
+        def check_size(size_bytes: int, count: int) -> None:
+            database.check_write(size_bytes)
+            database.check_records(count)
+
+        scores = yield from _combine(database, request, check_size, _MEMBER_OVERHEAD_BYTES)
         database.remove(arguments[0])
         yield from store_items(database, arguments[0], (pack_score(s) + m for m, s in scores.items()))
         return len(scores)
@@ -132,10 +136,10 @@ def zintercard(database: Database, arguments: Arguments) -> Work[Reply]:
 
 
 def _combine(
-    database: Database, request: _Request, check_size: Callable[[int], None], overhead_bytes: int
+    database: Database, request: _Request, check_size: Callable[[int, int], None], overhead_bytes: int
 ) -> Work[_Scores]:
-    """Computes the union, intersection or difference. `check_size` is called with the result's size as it
-    grows, in which each member counts `overhead_bytes` extra."""
+    """Computes the union, intersection or difference. `check_size` is called with the result's bytes and
+    members as it grows. Each member counts `overhead_bytes` extra."""
     scores: _Scores = {}
     size_bytes = 0
     if request.operation != "union":
@@ -144,8 +148,8 @@ def _combine(
         while batch := (yield from _next_batch(database, pages)):
             found = yield from _filter(database, request, batch)
             size_bytes += sum(map(len, found)) + overhead_bytes * len(found)
-            check_size(size_bytes)
             scores |= found
+            check_size(size_bytes, len(scores))
         return scores
     for name, weight in request.sources:
         for page in _Source(database, name).pages(weight):
@@ -155,7 +159,7 @@ def _combine(
                 else:
                     scores[member] = score
                     size_bytes += len(member) + overhead_bytes
-            check_size(size_bytes)
+            check_size(size_bytes, len(scores))
             yield from database.pace(len(page))
         yield from database.pace()
     return scores

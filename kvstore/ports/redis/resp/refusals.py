@@ -1,0 +1,76 @@
+"""Reports commands that exceed a limit. Libraries tend to repeat such a command for ever, and say nothing."""
+
+from __future__ import annotations
+
+import logging
+import math
+import re
+from dataclasses import dataclass
+from typing import Final
+
+from kvstore.service.backend import Backend
+
+log = logging.getLogger("kvstore.ports.redis.refusals")
+
+REPEATED_COUNT: Final = 3
+FORGET_S: Final = 600.0
+"""Refusals are *repeated* from `REPEATED_COUNT` on, until there has been none for this long."""
+WARN_AGAIN_S: Final = 60.0
+_TEXT_BYTES: Final = 300
+_LIMIT: Final = re.compile(
+    rb"-ERR (?:the|this|a|with|SORT) .*?(?:(redis\.(?:(?:command|reply|write|script)_bytes|script_ms)_max"
+    rb"|timeouts\.request_s|(?:key|value)_bytes_max)|no setting raises|the limit is \d|its limit of \d)"
+)
+"""The refusal may come from a leader of any release, so only its text tells the limit."""
+
+
+@dataclass(slots=True)
+class _Series:
+    count: int = 0
+    last_s: float = -math.inf
+    warned_s: float = -math.inf
+
+
+class Refusals:
+    def __init__(self, backend: Backend) -> None:
+        self._now = backend.runtime.now
+        self._series: dict[tuple[str, str], _Series] = {}
+        """By command and limit. Both come from fixed lists."""
+        self._total = backend.metrics.counter(
+            "kv_redis_refusals_total",
+            "Redis commands that exceeded a limit, which is a setting or `fixed`.",
+            ("command", "limit"),
+        )
+        self._repeated = backend.metrics.gauge(
+            "kv_redis_repeated_refusals",
+            "Such refusals, from the third on, until there has been none for 10 minutes.",
+            ("command", "limit"),
+        )
+        backend.metrics.on_scrape(self._fill_metrics)
+
+    def on_error(self, command: str, database: int, reply: bytes) -> None:
+        """Takes an encoded reply, and ignores it unless it names a limit."""
+        if (found := _LIMIT.match(reply, 0, _TEXT_BYTES)) is None:
+            return
+        limit = (found[1] or b"fixed").decode()
+        if found[1] and "." not in limit:
+            limit = f"limits.{limit}"
+        self._total.of(command, limit).value += 1
+        series, now_s = self._series.setdefault((command, limit), _Series()), self._now()
+        series.count = series.count + 1 if now_s < series.last_s + FORGET_S else 1
+        series.last_s = now_s
+        if series.count >= REPEATED_COUNT and now_s >= series.warned_s + WARN_AGAIN_S:
+            series.warned_s = now_s
+            log.warning(
+                "the Redis command %s was refused %d times, last in database %d: %r",
+                command.upper(),
+                series.count,
+                database,
+                reply[1:_TEXT_BYTES].decode(errors="replace").rstrip(),
+            )
+
+    def _fill_metrics(self) -> None:
+        self._repeated.cells.clear()
+        for labels, series in self._series.items():
+            if series.count >= REPEATED_COUNT and self._now() < series.last_s + FORGET_S:
+                self._repeated.of(*labels).value = series.count
