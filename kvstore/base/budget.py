@@ -37,9 +37,9 @@ STANDSTILL_S: Final = 3.0
 """A group gets a turn this often even beyond its share, which requests that cannot wait may have filled."""
 WAITING_SHARE: Final = 0.75
 """A request may wait for this share of its timeout. It needs the rest to run."""
-BYTES_PER_TURN: Final = 16 << 20
-"""Requests of this total size resume in one turn of the event loop. Reading a thousand at once would make the
-turn so long that leases end."""
+BYTES_PER_TURN: Final = 4 << 20
+"""Long requests of this total size start in one turn of the event loop, or four times as many are discarded.
+Reading a thousand at once would make the turn so long that leases end."""
 _LATE_S: Final = 1.0
 """After a request has waited in vain, the newest of its group goes first for this long."""
 _RATIO: Final = 3
@@ -67,7 +67,7 @@ class Reservation:
     group: Hashable
     size: int
     since_s: float
-    """When it was made or, if it had to wait, granted."""
+    """When it was made or, if it had to wait, resumed."""
     state: State = State.RELEASED
     received_bytes: int = 0
     is_running: bool = False
@@ -142,7 +142,7 @@ class Budget:
         self.waiting_count = self.refused_count = self.stalled_count = 0
         self._runtime = runtime
         self._groups: dict[Hashable, _Group] = {}
-        self._counted_bytes = self._granted_bytes = 0
+        self._counted_bytes = self._granted_bytes = self._turn_bytes = 0
         self._due: deque[Reservation] = deque()
         """Granted or refused, and still paused."""
         self._is_advancing = self._is_sweeping = False
@@ -179,7 +179,7 @@ class Budget:
         is_first = not (self.waiting_count and (self.wanted_bytes(group) or self._next(now)))
         if is_first and self._is_within_share(new) and self._has_room(new):
             self._grant(new, now)
-            return new
+            return self._paced(new, on_turn)
         new.on_turn = on_turn
         if self._fits(group, received_bytes):
             self._change(new, State.WAITING)
@@ -190,12 +190,7 @@ class Budget:
 
     def turn_away(self, size: int, error: KvError, on_turn: Callable[[], None]) -> Reservation:
         """Like `reserve`, for a request that is refused anyway. Discarding a long one needs a turn too."""
-        new = Reservation(self, None, size, 0.0, State.REFUSED, error=error)
-        if size > LONG_BYTES:
-            new.on_turn = on_turn
-            self._due.append(new)
-            self._advance_soon()
-        return new
+        return self._paced(Reservation(self, None, size, 0.0, State.REFUSED, error=error), on_turn)
 
     def take(self, group: Hashable, byte_count: int) -> Reservation | None:
         """Count a request that has arrived and cannot wait. None means that it must be refused."""
@@ -243,7 +238,7 @@ class Budget:
     # ---- transitions -----------------------------------------------------------------------------
 
     def _grant(self, request: Reservation, now: float) -> None:
-        request.waited_s, request.since_s, request.heard_at = now - request.since_s, now, now
+        request.heard_at = now
         self._change(request, State.GRANTED)
         self._groups[request.group].turn_at = now
 
@@ -303,24 +298,38 @@ class Budget:
 
     # ---- in later turns --------------------------------------------------------------------------
 
+    def _paced(self, request: Reservation, on_turn: Callable[[], None]) -> Reservation:
+        if request.size - request.received_bytes > LONG_BYTES:
+            if self._due or not self._try_start(request):
+                request.on_turn = on_turn
+                self._due.append(request)
+            self._advance_soon()
+        return request
+
+    def _try_start(self, request: Reservation) -> bool:
+        if self._turn_bytes >= BYTES_PER_TURN:
+            return False
+        self._turn_bytes += request.size // 4 if request.is_refused else request.size
+        return True
+
     def _advance_soon(self) -> None:
         if not self._is_advancing:
             self._is_advancing = True
             self._runtime.call_soon(self._advance)
 
     def _advance(self) -> None:
-        now, resumed_bytes = self._runtime.now(), 0
+        now, self._turn_bytes = self._runtime.now(), 0
         while (request := self._next(now)) and self._has_room(request):
             self._grant(request, now)
             self._due.append(request)
         self._is_advancing = False
-        while self._due and resumed_bytes < BYTES_PER_TURN:
+        while self._due and self._try_start(self._due[0]):
             request = self._due.popleft()
-            on_turn, request.on_turn, request.heard_at = request.on_turn, None, now
+            on_turn, request.on_turn = request.on_turn, None
             if on_turn is not None:
-                resumed_bytes += request.size
+                request.waited_s, request.since_s, request.heard_at = now - request.since_s, now, now
                 on_turn()
-        if self._due:
+        if self._turn_bytes:
             self._advance_soon()
 
     def _sweep_later(self) -> None:

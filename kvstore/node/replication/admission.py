@@ -32,10 +32,11 @@ from kvstore.types import ShardId
 RUNNING_BYTES_MAX: Final = 4 << 20
 """The most bytes of large requests that run at once. The shards' queues share it equally, and each may exceed
 its share by one request."""
-_RECENT_S: Final = 0.5
 _RECENT_COUNT: Final = 4
 """With many shards, one request each would delay a keepalive by seconds. So the queues take turns while twice
 `RUNNING_BYTES_MAX` run, in at least this many requests. Only recent ones count, because a shard may hang."""
+_RECENT_S: Final = 0.5
+"""A request is recent for this long or, on a slow node, for three times the latest successful run."""
 PATIENT_EXCESS: Final = 4
 """A patient queue overflows only at this multiple of the bound. At the bound itself its port stops reading
 long commands, but each connection can still deliver a command that fits into one read."""
@@ -129,11 +130,13 @@ class _Queue:
         self.running_bytes -= ticket.byte_count
 
     def next_to_start(self, now: float) -> Ticket:
-        newest = next(reversed(self.waiting))
+        oldest, newest = next(iter(self.waiting)), next(reversed(self.waiting))
         round_s = self.run_s + self.turn_s
         all_done_s = round_s * (1 + self.waiting_bytes / (self.running_bytes + newest.byte_count))
-        is_late = not self.is_patient and now + all_done_s > newest.deadline
-        return newest if is_late or now < self.overflowed_at + _OVERFLOW_S else next(iter(self.waiting))
+        # Under overload, a request that would only just make it is not worth the risk.
+        is_risky = now < self.refused_at + _OVERFLOW_S and now + 2 * self.run_s > oldest.deadline
+        is_late = not self.is_patient and (is_risky or now + all_done_s > newest.deadline)
+        return newest if is_late or now < self.overflowed_at + _OVERFLOW_S else oldest
 
     def wait_s(self, ahead_bytes: int, now: float) -> float:
         if not (self.waiting and self.running):
@@ -183,6 +186,7 @@ class Admission:
         self._queues: dict[Hashable, _Queue] = {}
         self._recent: OrderedDict[Ticket, None] = OrderedDict()
         self._recent_bytes = 0
+        self._recent_s = 2 * _RECENT_S
         self._in_line: OrderedDict[Hashable, float] = OrderedDict()
         """The queues that wait for their turn, and since when."""
         self._is_sweeping = self._is_giving_turns = False
@@ -207,7 +211,8 @@ class Admission:
 
         def on_answer(ticket: Ticket, done: Any, answer: Any, error: BaseException | None) -> None:
             if error is None:
-                self._queues[name].succeeded_at = self._runtime.now()
+                now = self._queues[name].succeeded_at = self._runtime.now()
+                self._recent_s = min(max(_RECENT_S, 3 * (now - ticket.since_s)), HANGS_AFTER_S)
             else:
                 # A failure must not raise the estimate, because the shard may only be electing a leader.
                 ticket.earlier_run_s = self._queues[name].steady_run_s
@@ -366,7 +371,7 @@ class Admission:
 
     def _sweep(self) -> None:
         self._is_sweeping, now = False, self._runtime.now()
-        while self._recent and now - (oldest := next(iter(self._recent))).since_s >= _RECENT_S:
+        while self._recent and now - (oldest := next(iter(self._recent))).since_s >= self._recent_s:
             self._forget_recent(oldest)
         self._give_turns()
         for name, queue in list(self._queues.items()):
@@ -395,6 +400,7 @@ class Admission:
                 if ticket in queue.running and queue.blocked_bytes < txn_waiters.BYTES_MAX:
                     queue.free_share_of(ticket)
                     queue.blocked_bytes += ticket.byte_count
+                    self._forget_recent(ticket)
             self._advance(name)
 
         earlier, queue.is_probing = list(queue.running), True

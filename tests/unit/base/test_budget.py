@@ -95,6 +95,15 @@ def test_a_burst_resumes_over_several_turns(monkeypatch):
         assert len(scene.turns) == count
 
 
+def test_long_requests_that_have_room_start_over_several_turns_too():
+    scene = Scene(1 << 30)
+    requests = [scene.reserve(module.BYTES_PER_TURN) for _ in range(3)]
+    for count in (2, 1, 0):
+        assert sum(each.is_paused for each in requests) == count
+        scene.runtime._turns.pop()()
+    assert not scene.reserve(module.BYTES_PER_TURN).is_paused
+
+
 @pytest.mark.parametrize("seed", range(12))
 def test_under_any_load_the_bound_holds_no_request_starves_and_nothing_leaks(seed):
     dice, scene, largest = Random(seed), Scene(1000), 150

@@ -18,7 +18,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
-from kvstore.base.budget import WAITING_SHARE, Budget, Reservation
+from kvstore.base.budget import WAITING_SHARE, Budget, Reservation, State
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.transport import frames
@@ -158,7 +158,8 @@ class Stream:
         if room.is_paused or room.is_refused:
             # Without a wait for the message, it cannot time out, and its window stays closed.
             self.waits_since_s = None
-            self._connection.narrow_window()
+            if room.state is not State.GRANTED:
+                self._connection.narrow_window()
         if room.is_refused:
             room.release()
             raise budget.refusal()

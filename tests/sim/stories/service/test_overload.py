@@ -362,7 +362,7 @@ def test_many_shards_take_turns_and_those_that_hang_delay_the_others_only_briefl
     for ticket in running[:8]:
         control.release(ticket)
     assert [ticket.queue_name for ticket in running] == [*range(16)]
-    runtime.run(0.6)
+    runtime.run(1.1)
     assert [ticket.queue_name for ticket in running] == [*range(24)]
     for ticket in islice(running, 8, None):
         control.release(ticket)
