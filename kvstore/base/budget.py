@@ -54,7 +54,8 @@ class State(Enum):
     GRANTED = auto()
     """The whole size counts. In the other states only the received bytes do."""
     SLOW = auto()
-    """The sender has lost its reservation. It may go on while its bytes fit."""
+    """The sender has lost its reservation. It may go on while its bytes fit. If all such senders hold more
+    than half of the budget, the oldest is refused."""
     REFUSED = auto()
     RELEASED = auto()
 
@@ -78,11 +79,7 @@ class Reservation:
     error: KvError | None = None
     """The reason of a refusal, unless that is a lack of room."""
     on_turn: Callable[[], None] | None = None
-    """Set for as long as the owner must not read on."""
-
-    @property
-    def is_paused(self) -> bool:
-        return self.on_turn is not None
+    is_paused: bool = False
 
     @property
     def is_refused(self) -> bool:
@@ -118,7 +115,7 @@ class Reservation:
         self.budget._runtime.call_later(delay_s, self.release)
 
     def release(self) -> None:
-        self.on_turn = None
+        self.on_turn, self.is_paused = None, False
         if self.state not in (State.REFUSED, State.RELEASED):
             self.budget._change(self, State.RELEASED)
 
@@ -142,7 +139,8 @@ class Budget:
         self.waiting_count = self.refused_count = self.stalled_count = 0
         self._runtime = runtime
         self._groups: dict[Hashable, _Group] = {}
-        self._counted_bytes = self._granted_bytes = self._turn_bytes = 0
+        self._counted_bytes = self._granted_bytes = self._turn_bytes = self._slow_bytes = 0
+        self._slow: dict[Reservation, None] = {}
         self._due: deque[Reservation] = deque()
         """Granted or refused, and still paused."""
         self._is_advancing = self._is_sweeping = False
@@ -172,15 +170,16 @@ class Budget:
         its group has been granted `share_bytes`.
 
         If the result `is_paused`, stop reading until `on_turn` is called, in a later turn of the event loop.
-        Whenever it `is_refused`, drop the request's bytes, and answer with `refusal`."""
+        Whenever it `is_refused`, drop the request's bytes, and answer with `refusal`. `on_turn` is also
+        called if a slow sender is refused later."""
         now = self._runtime.now()
-        new = Reservation(self, group, size, now, received_bytes=received_bytes)
+        new = Reservation(self, group, size, now, received_bytes=received_bytes, on_turn=on_turn)
         new.deadline, new.share_bytes = now + wait_s, share_bytes
         is_first = not (self.waiting_count and (self.wanted_bytes(group) or self._next(now)))
         if is_first and self._is_within_share(new) and self._has_room(new):
             self._grant(new, now)
-            return self._paced(new, on_turn)
-        new.on_turn = on_turn
+            return self._paced(new)
+        new.is_paused = True
         if self._fits(group, received_bytes):
             self._change(new, State.WAITING)
             self._sweep_later()
@@ -190,7 +189,7 @@ class Budget:
 
     def turn_away(self, size: int, error: KvError, on_turn: Callable[[], None]) -> Reservation:
         """Like `reserve`, for a request that is refused anyway. Discarding a long one needs a turn too."""
-        return self._paced(Reservation(self, None, size, 0.0, State.REFUSED, error=error), on_turn)
+        return self._paced(Reservation(self, None, size, 0.0, State.REFUSED, error=error, on_turn=on_turn))
 
     def take(self, group: Hashable, byte_count: int) -> Reservation | None:
         """Count a request that has arrived and cannot wait. None means that it must be refused."""
@@ -259,6 +258,13 @@ class Budget:
             self._refuse(request)
         else:
             self._change(request, request.state, (max(request.size, byte_count), byte_count))
+            self._limit_slow()
+
+    def _limit_slow(self) -> None:
+        while self._slow_bytes > self.bytes_max // 2:
+            oldest = next(iter(self._slow))
+            oldest.is_paused = True
+            self._refuse(oldest)
 
     def _resize(self, request: Reservation, byte_count: int) -> None:
         request.is_running = True
@@ -275,7 +281,11 @@ class Budget:
             request.size, request.received_bytes = sizes
         self._count(group, request, 1)
         is_arriving = state is State.GRANTED and not request.is_running
-        for members, is_member in ((group.waiting, state is State.WAITING), (group.arriving, is_arriving)):
+        for members, is_member in (
+            (group.waiting, state is State.WAITING),
+            (group.arriving, is_arriving),
+            (self._slow, state is State.SLOW),
+        ):
             if is_member:
                 members[request] = None
             else:
@@ -295,13 +305,15 @@ class Budget:
         elif request.state is State.WAITING:
             group.wanted_bytes += sign * request.size
             self.waiting_count += sign
+        elif request.state is State.SLOW:
+            self._slow_bytes += byte_count
 
     # ---- in later turns --------------------------------------------------------------------------
 
-    def _paced(self, request: Reservation, on_turn: Callable[[], None]) -> Reservation:
+    def _paced(self, request: Reservation) -> Reservation:
         if request.size - request.received_bytes > LONG_BYTES:
             if self._due or not self._try_start(request):
-                request.on_turn = on_turn
+                request.is_paused = True
                 self._due.append(request)
             self._advance_soon()
         return request
@@ -325,10 +337,10 @@ class Budget:
         self._is_advancing = False
         while self._due and self._try_start(self._due[0]):
             request = self._due.popleft()
-            on_turn, request.on_turn = request.on_turn, None
-            if on_turn is not None:
+            if request.is_paused and request.on_turn is not None:
+                request.is_paused = False
                 request.waited_s, request.since_s, request.heard_at = now - request.since_s, now, now
-                on_turn()
+                request.on_turn()
         if self._turn_bytes:
             self._advance_soon()
 
@@ -350,5 +362,6 @@ class Budget:
                 if is_silent or previous_at >= request.since_s + ARRIVAL_S:
                     self.stalled_count += 1
                     self._change(request, State.SLOW)
+        self._limit_slow()
         self._advance_soon()
         self._sweep_later()

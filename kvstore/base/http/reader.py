@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 Body = SizedBody | ChunkedBody
 
 _SHORT_BYTES = 64 << 10
-"""Bodies up to this size, such as many keepalives together, do not queue behind longer ones."""
+"""Bodies up to this size, such as many limit checks together, do not queue behind longer ones."""
 _HEAD_END = b"\r\n\r\n"
 _CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 _CONTENT_LENGTH = istr("Content-Length")
@@ -282,7 +282,8 @@ class RequestReader:
         timeout_s = self._server.timeout_s_of(head.headers)
         if error := self._server.refuse_unread(head.method, head.path, timeout_s):
             return budget.turn_away(size, error, self._connection.on_turn)
-        group = self._body_limit[0], size > _SHORT_BYTES
+        kind = head.path if head.path in self._server.bundle_paths else self._body_limit[0]
+        group = kind, size > _SHORT_BYTES
         return budget.reserve(
             group, size, received_bytes, self._connection.on_turn, WAITING_SHARE * timeout_s
         )

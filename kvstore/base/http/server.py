@@ -93,6 +93,8 @@ class HttpServer(Listener):
         self.refusal = refusal or (lambda error, headers: Response(*problem(error)))
         self.refuse_unread: Callable[[str, str, float], KvError | None] = lambda *_: None
         """Gets a large request's method, target and timeout before the budget does, and may refuse it."""
+        self.bundle_paths: frozenset[str] = frozenset()
+        """Their bodies consist of many small requests, and do not queue behind other paths' bodies."""
         self.takes_uploads = takes_uploads
         self.status_lines: dict[int, bytes] = {}
         self.refused = 0

@@ -87,6 +87,8 @@ class _Path(NamedTuple):
 class Api:
     """The HTTP API of one node. It generates an id for each request without KV-Request-Id."""
 
+    bundle_paths: Final = frozenset({"/v1/requests", "/v1/leases/keepalive"})
+
     def __init__(self, service: Service, more_routes: Iterable[Route] = ()) -> None:
         backend = service.backend
         self.service = service

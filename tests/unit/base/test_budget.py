@@ -7,7 +7,9 @@ import pytest
 
 from kvstore.base import budget as module
 from kvstore.base.budget import ARRIVAL_S, SILENCE_S, STANDSTILL_S, SWEEP_S, Budget, State
-from tests.support.api_node import StubRuntime
+from kvstore.base.config import Limits
+from kvstore.node.settings_of import requests_bytes_max
+from tests.support.api_node import StubRuntime, config_of
 
 
 class Scene:
@@ -47,7 +49,7 @@ def test_the_group_that_has_least_goes_first_and_smaller_requests_do_not_pass_it
 @pytest.mark.parametrize(("is_silent", "kept_s"), [(True, SILENCE_S), (False, ARRIVAL_S)])
 def test_a_slow_sender_loses_its_reservation_and_can_still_finish(is_silent, kept_s):
     scene = Scene()
-    slow, other, steps = scene.reserve(250), scene.reserve(200), 0
+    slow, other, steps = scene.reserve(150), scene.reserve(200), 0
     while other.is_paused and steps < 100:
         scene.run()
         steps += 1
@@ -55,9 +57,20 @@ def test_a_slow_sender_loses_its_reservation_and_can_still_finish(is_silent, kep
             slow.receive(steps)
     assert kept_s <= steps * SWEEP_S <= kept_s + 2 * SWEEP_S
     other.release()
-    slow.receive(250)
-    slow.resize(250)
-    assert (slow.state, scene.budget.used_bytes, scene.budget.stalled_count) == (State.GRANTED, 250, 1)
+    slow.receive(150)
+    slow.resize(150)
+    assert (slow.state, scene.budget.used_bytes, scene.budget.stalled_count) == (State.GRANTED, 150, 1)
+
+
+def test_senders_that_stall_before_their_last_byte_cannot_fill_the_budget():
+    scene = Scene()
+    stalled = [scene.reserve(90) for _ in range(8)]
+    for request in stalled:
+        while request.is_paused:
+            scene.run()
+        request.receive(89)
+    assert [each.is_refused for each in stalled] == [True] * 5 + [False] * 3
+    assert stalled[0] in scene.turns
 
 
 def test_a_stall_of_the_node_costs_no_sender_its_reservation():
@@ -121,8 +134,8 @@ def test_under_any_load_the_bound_holds_no_request_starves_and_nothing_leaks(see
                 continue
             live[request] = dice.choice((0, 2, 40, 40, largest, largest)), request.is_paused
         for request, (speed, was_paused) in list(live.items()):
-            assert (request in told) == (was_paused and not request.is_paused)
-            if request.is_paused:
+            assert request.is_refused or (request in told) == (was_paused and not request.is_paused)
+            if request.is_paused and not request.is_refused:
                 assert now <= min(request.deadline + SWEEP_S, request.since_s + 30)
                 is_over = speed == 0 and dice.random() < 0.02
             elif request.received_bytes + speed < request.size:
@@ -139,12 +152,27 @@ def test_under_any_load_the_bound_holds_no_request_starves_and_nothing_leaks(see
                 del live[request]
         scene.run()
         while scene.turns:
-            assert scene.turns[-1] in live.keys() - told
+            assert scene.turns[-1] in live
             told.add(scene.turns.pop())
         assert budget.used_bytes == sum(each.counted_bytes for each in live) <= budget.bytes_max + largest
     for request in live:
         request.release()
     scene.run()
     assert (budget.used_bytes, budget.waiting_count, budget._granted_bytes) == (0, 0, 0)
-    assert not any((budget._groups, budget._due, scene.turns, scene.runtime._timers))
+    assert not any(
+        (budget._groups, budget._due, budget._slow, budget._slow_bytes, scene.turns, scene.runtime._timers)
+    )
     assert told
+
+
+@pytest.mark.parametrize(
+    ("limits", "mib"),
+    [
+        ({}, 384),
+        ({"shard_queue_bytes_max": 968 << 20}, 6000),
+        ({"answers_bytes_max": 1000 << 20}, 1500),
+        ({"answers_bytes_max": 1000 << 20, "requests_bytes_max": 64 << 20}, 64),
+    ],
+)
+def test_unless_it_is_set_the_budget_leaves_room_for_what_other_settings_allow(limits, mib):
+    assert requests_bytes_max(config_of(limits=Limits(**limits))) == mib << 20

@@ -166,6 +166,7 @@ class Connection:
         self._is_input_held = self._is_input_awaited = self._has_level = self._is_dismissed = False
         self._room: Reservation | None = None
         """The reservation of the long command that is arriving."""
+        self._turn: Promise[None] | None = None
 
     # ---- events of the socket --------------------------------------------------------------------
 
@@ -230,10 +231,8 @@ class Connection:
             self.pipeline.cancel()
             self.on_drain()
             if self._room is not None:
-                end_wait = self._room.on_turn
                 self._room.release()
-                if end_wait is not None:
-                    end_wait()
+                self._on_turn()
 
     def authorize_again(self) -> None:
         """Close a blocked or subscribed connection if its user has lost the permission for that command."""
@@ -462,19 +461,20 @@ class Connection:
                 await self.pause()
 
     async def _wait_for_room(self) -> None:
-        router, parser, turn = self.port.backend.router, self._parser, Promise[None]()
+        router, parser = self.port.backend.router, self._parser
         # From here on the reservation counts the command's bytes, and the listener does not.
         self.socket.account(self.input_bytes + self.transaction.byte_count)
         room = self._room = router.budget.reserve(
             budget_group(self.port.backend, self.database),
             parser.command_bytes,
             parser.held_bytes,
-            lambda: turn.resolve(None),
+            self._on_turn,
             share_bytes=router.admission.waiting_bytes_max,
         )
         if not self.is_open:
             room.release()
         elif room.is_paused:
+            turn = self._turn = Promise()
             # The node causes this delay, so the client's time to send the command must not run out.
             self._is_input_awaited = False
             self.socket.await_input(False)
@@ -483,7 +483,14 @@ class Connection:
             await self.pipeline.finish()
             self.flush()
             await turn
+
+    def _on_turn(self) -> None:
+        turn, self._turn = self._turn, None
+        if self.is_open and self._room is not None:
+            self._count_command(self._room)
             self._regulate_input()
+        if turn is not None:
+            turn.resolve(None)
 
     def _count_command(self, room: Reservation) -> None:
         room.receive(self._parser.held_bytes)

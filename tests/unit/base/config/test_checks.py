@@ -50,6 +50,7 @@ def test_a_contradiction_in_the_cluster_is_named(old: str, new: str, message: st
         ("timeouts", "heartbeat_ms", 500, "expected at most 1/3 of election_ms_min (1000)"),
         ("timeouts", "lease_ms", 950, "expected at most 9/10 of election_ms_min (1000)"),
         ("limits", "batch_bytes_max", 1000, "expected at least value_bytes_max (1048576)"),
+        ("limits", "requests_bytes_max", 1000, "expected 0, or four times the largest request"),
         ("limits", "shard_queue_bytes_max", 1000, "expected room for one batch: at least 8392704"),
         ("limits", "header_bytes_max", 4096, "expected at least 3 x key_bytes_max + 1024"),
     ],

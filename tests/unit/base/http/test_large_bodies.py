@@ -68,6 +68,14 @@ async def test_a_body_that_its_head_has_refused_takes_no_memory():
     assert [each.method for each in port.requests] == ["GET"]
 
 
+async def test_a_bundle_of_small_requests_passes_other_bodies():
+    port = Port()
+    port.server.bundle_paths = frozenset({"/bundle"})
+    _, waiting = port.connect(), port.connect()
+    port.connect(b"POST /bundle HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n\r\n" % SIZE + bytes(SIZE))
+    assert (waiting.is_reading_paused, port.requests[0].target) == (True, "/bundle")
+
+
 async def test_a_small_body_needs_no_room():
     port = Port()
     port.budget.charge("others", port.budget.bytes_max)

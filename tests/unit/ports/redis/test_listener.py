@@ -114,13 +114,15 @@ def test_a_subscriber_that_does_not_read_is_disconnected(address):
 def test_unfinished_commands_of_all_connections_share_a_limit(address):
     start = b"*2\r\n$4\r\nECHO\r\n$8000000\r\n"
     with ExitStack() as stack:
-        largest, *others = (stack.enter_context(Peer(address)) for _ in range(37))
-        largest.socket.sendall(start + bytes(7_900_000))
+        oldest, *others = (stack.enter_context(Peer(address)) for _ in range(45))
+        oldest.socket.sendall(start + bytes(7_900_000))
         for peer in others:
             peer.socket.sendall(start + bytes(7_300_000))
-        assert largest.rest() == b""
-        others[0].socket.sendall(bytes(700_000) + b"\r\n")
-        assert others[0].read() == bytes(8_000_000)
+        oldest.socket.sendall(bytes(100_000) + b"\r\n")
+        assert "requests_bytes_max" in oldest.read()
+        assert oldest("PING") == "+PONG"
+        others[-1].socket.sendall(bytes(700_000) + b"\r\n")
+        assert others[-1].read() == bytes(8_000_000)
 
 
 @pytest.mark.slow
