@@ -193,7 +193,9 @@ class Attempt:
         if response is None or response.status == 504:
             self.was_unknown = self.was_unknown or self.is_write
             self._retry_or_end("unknown", not self.is_write or caller.is_identified)
-        elif response.status in (429, 503, 507):
+        elif response.status in (429, 503, 507) or (
+            response.status == 409 and b"a switchover to" in response.body
+        ):
             caller.cluster.states["disk full"] += response.status == 507
             self.refusal_count += 1
             self._retry_or_end("unknown" if self.was_unknown else "refused", True)

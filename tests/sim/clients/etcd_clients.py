@@ -158,7 +158,7 @@ class EtcdClient(Caller):
             if response is not None:
                 self._step(operation, calls, response)
                 return
-            if (outcome := outcome_of(error)) is None:
+            if (outcome := "refused" if "a switchover to" in error else outcome_of(error)) is None:
                 self.wrong.append(f"{method} was answered {error}")
             self.disappointed()
             self._end(operation, "refused" if method == "Range" else outcome or "unknown", None)

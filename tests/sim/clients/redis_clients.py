@@ -135,7 +135,8 @@ class RedisCaller(Caller):
         self.link.send(*commands)
 
     def _outcome_of(self, error: str, command: str) -> Outcome:
-        outcome = "refused" if error.endswith("nothing was written") else outcome_of(error)
+        is_refused = error.endswith("nothing was written") or error.startswith("READONLY")
+        outcome = "refused" if is_refused else outcome_of(error)
         if outcome is None:
             self.wrong.append(f"{command} was answered {error}")
         return outcome or "unknown"

@@ -7,6 +7,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
+from kvstore.client.transport.plan import _Execution
 from kvstore.core.backup.switchover import is_last_cut
 from kvstore.service.backup import standby as service
 from kvstore.store.kv.ops import Put
@@ -14,6 +15,7 @@ from kvstore.store.ops import Runs
 from kvstore.store.standby import apply
 from kvstore.store.standby.ops import Drain
 from tests.sim.planted.plant import planted
+from tests.sim.runs.aim import Aim
 
 TESTS = "tests/sim/stories/backup/test_standby.py::"
 UNCOMMITTED = TESTS + "test_rows_that_were_staged_but_not_committed_never_show"
@@ -161,4 +163,31 @@ def cancelled_switchover_commits() -> Iterator[None]:
 )
 def switchover_to_full_standby() -> Iterator[None]:
     with patch("kvstore.backup.switchover.Switchover._require_room", lambda *_: []):
+        yield
+
+
+FOLLOWED = Aim("together", ("switchovers", "mirror"), nodes=3)
+
+
+@planted(0, "a client resends a doubtful write to another cluster", aim=FOLLOWED, sign="at both sites")
+def write_resent_to_other_cluster() -> Iterator[None]:
+    follow_move = _Execution.follow_move
+
+    def carelessly(execution: Any) -> Any:
+        execution.is_maybe_applied = False
+        return follow_move(execution)
+
+    with patch.object(_Execution, "follow_move", carelessly):
+        yield
+
+
+@planted(0, "the old site answers linearizable reads", aim=FOLLOWED, sign="of the old site")
+def old_site_answers_reads() -> Iterator[None]:
+    with patch("kvstore.ports.http.old_site.is_served", lambda *_: True):
+        yield
+
+
+@planted(0, "a client stays at the old site", aim=FOLLOWED, sign="does not reach")
+def client_stays_at_old_site() -> Iterator[None]:
+    with patch("kvstore.client.transport.sites.Sites._move", lambda *_: None):
         yield

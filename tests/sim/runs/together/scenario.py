@@ -32,7 +32,7 @@ from tests.sim.runs.scenario import (
     Scenario,
     small_splits,
 )
-from tests.sim.runs.together import conditions, people, work
+from tests.sim.runs.together import conditions, people, switchover, work
 from tests.sim.runs.together.harm import COLD, NoHarm
 from tests.sim.runs.together.large_commands import LargeCommands
 from tests.sim.runs.together.mending import MEND_S, Mending
@@ -68,6 +68,7 @@ PARTS: dict[str, type[Part]] = {
     "stop": people.Stop,
     "advice": people.Advice,
     "staging": LargeCommands,
+    "switchovers": switchover.Switchover,
     # Last, because its switchover closes the cluster.
     "mirror": work.Mirror,
 }
@@ -85,6 +86,9 @@ class Together(Scenario):
             for name, part in PARTS.items()
             if aim.has(name, by_seed=Random(f"{seed}/has {name}").random() < part.share)
         ]
+        if "switchovers" in self.drawn and "mirror" not in self.drawn:
+            assert aim.faults is None, "the part `switchovers` needs `mirror`"
+            self.drawn.remove("switchovers")
         super().__init__(seed, aim=aim._replace(faults=()), **how)
         self.cluster.maintenance = replace(SHORT_LOGS, free_bytes_min=conditions.FREE_BYTES_MIN)
         self.append_bytes_max = 1 << 20

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -29,6 +29,8 @@ class Site:
         self.cluster, self.world, self.rng = cluster, cluster.world, rng
         self.clusters = [cluster]
         """Also the standby, and those that backups are restored into."""
+        self.standby: Site | None = None
+        self.around_switchover: Callable[[], AbstractContextManager[None]] = nullcontext
         self.program = Program(self.world)
         self.cleanup = ExitStack()
         self.cleanup.callback(self.program.kill)

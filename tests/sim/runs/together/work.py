@@ -220,6 +220,7 @@ class Mirror(Copying):
 
     def run(self) -> None:
         self._standby, self._began_at = self._found(), self.world.now
+        self.site.standby = self._standby
         while self.site.goes_on(0.5):
             self._start()
             self.site.wait_for(self._command.ended.is_set)
@@ -238,8 +239,11 @@ class Mirror(Copying):
                 "n1"
             ].files.capacity_bytes = standby.cluster.config.storage.free_bytes_min
             sleep(NEWS_S)
-        switch = self.site.kvctl("cluster", "switchover", "--wait=10s", "--to", endpoints(standby.cluster))
-        switch.ended.wait()
+        with self.site.around_switchover():
+            switch = self.site.kvctl(
+                "cluster", "switchover", "--wait=10s", "--to", endpoints(standby.cluster)
+            )
+            switch.ended.wait()
         if sum(bool(each.ask("PUT", "/v1/kv/switched")) for each in (self.site, standby)) != 1:
             self.harm.fail(f"after a switchover, not exactly one site takes writes: {switch.said[-1]}")
         if not is_full:
