@@ -63,9 +63,11 @@ def nginx(nodes: list[str], directory: Path) -> Iterator[int]:
 
 
 @contextmanager
-def haproxy(nodes: list[str], directory: Path) -> Iterator[int]:
+def haproxy(nodes: list[str], directory: Path, backup: str = "") -> Iterator[int]:
     if shutil.which("haproxy") is None:
         pytest.skip("haproxy is not installed")
     path, port = configured("haproxy.cfg", "127.0.0.1:8081", nodes, directory)
+    if backup:
+        path.write_text(f"{path.read_text()}  server standby {backup} backup\n")
     with balancing(["haproxy", "-db", "-f", str(path)], port, directory / "haproxy.log"):
         yield port

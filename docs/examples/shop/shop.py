@@ -6,11 +6,12 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Annotated
 
-from fastapi import Depends, FastAPI, Header, HTTPException
+from fastapi import Depends, FastAPI, Header, HTTPException, Request
+from fastapi.responses import JSONResponse
 
 from kvstore.apps import AsyncExperiments, AsyncLimiter, AsyncSharedCache, limit_fastapi
 from kvstore.client import AsyncClient
-from kvstore.errors import Locked
+from kvstore.errors import KvError, Locked
 from kvstore.gateway import passport
 
 CENTS = {"tea": 300, "jam": 450}
@@ -56,6 +57,10 @@ def create_app() -> FastAPI:
 
     app = FastAPI(lifespan=lifespan)
     limited = limit_fastapi(AsyncLimiter(kv), user=current_user, tier=tier_of)
+
+    @app.exception_handler(KvError)
+    async def store_failed(request: Request, error: KvError) -> JSONResponse:
+        return JSONResponse({"detail": error.title}, 503)
 
     @app.get("/prices/{item}", dependencies=[Depends(current_user)])
     async def price(item: str) -> Price:
