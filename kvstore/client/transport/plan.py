@@ -41,7 +41,7 @@ from kvstore.client.transport.exchange import (
     Send,
     Sleep,
 )
-from kvstore.client.transport.routes import ANY, Routes, cluster_id_of, is_misdirected
+from kvstore.client.transport.routes import ANY, UNKNOWN, Routes, cluster_id_of, is_misdirected
 from kvstore.client.transport.session import Sessions, Ticket
 from kvstore.errors import (
     Conflict,
@@ -472,7 +472,7 @@ class _Execution(Generic[T]):
             if self.call.waiting is not None:
                 target, body = self.call.waiting(self.wait_left_s())
         if self.core.spawn_survey is not None:
-            headers["KV-Cluster"] = self.routes.cluster or ANY
+            headers["KV-Cluster"] = self.routes.cluster or (UNKNOWN if self.is_maybe_applied else ANY)
         if self.core.reads_old_site:
             headers["KV-Stale"] = "1"
         if is_direct and self.routes.epoch is not None and self.wrong_route_count < WRONG_ROUTES_MAX:

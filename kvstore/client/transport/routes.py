@@ -25,6 +25,8 @@ SURVEY_S = 2.5
 """The pause between two surveys of the endpoints (`sites.py`)."""
 ANY = "any"
 """As the value of `KV-Cluster`, this asks the node to name its cluster."""
+UNKNOWN = "unknown"
+"""Likewise, for the retry of a write that went to an unknown cluster. A new site refuses it."""
 PROBE_GAP_S_MIN = 1.0
 SUSPECT_S_MIN = 0.5
 SUSPECT_S_MAX = 30.0

@@ -12,7 +12,7 @@ from multidict import istr
 from kvstore import __version__
 from kvstore.base.encoding import api
 from kvstore.base.http.messages import JSON, Headers, Request, Response
-from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound, WrongRoute
+from kvstore.errors import Denied, KvError, MethodNotAllowed, NotFound, OutcomeUnknown, WrongRoute
 from kvstore.ports.http import (
     backup,
     batch,
@@ -145,7 +145,11 @@ class Api:
         else:
             exchange = NamingExchange(self, request, self._id_of(request.headers), started_s)
             own = self._cluster = short_id(self.service.backend.view.cluster_id().hex())
-            if expected not in ("any", own):
+            if expected == "unknown" and self.service.backend.view.is_recent_copy():
+                detail = "the write may have happened in the cluster of which this one is a copy"
+                exchange.fail(OutcomeUnknown(detail, reason="session-unknown"))
+                return
+            if expected not in ("any", "unknown", own):
                 detail = f"KV-Cluster names another cluster than this node's, which is {own or 'not founded'}"
                 exchange.fail(WrongRoute(detail, reason="other-cluster"))
                 return

@@ -324,6 +324,13 @@ class NodeView:
         """Return the cluster's standby state as this node's own replicas know it."""
         return self._standby(last_cut(self._host.replicas.values()))
 
+    def is_recent_copy(self) -> bool:
+        """Whether this node has mirrored writes so recent that their clients may still retry them."""
+        oldest_s = self._host.runtime.wall_s() - self._config.sessions.lifetime_s
+        return any(
+            each.machine.standby.cut_ms > max(0, oldest_s * 1000) for each in self._host.replicas.values()
+        )
+
     def switches_to(self) -> str:
         """If a switchover has closed this node's replicas to writes, return the name of the standby that
         takes over. Otherwise return an empty string."""

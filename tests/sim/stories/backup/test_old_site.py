@@ -9,8 +9,9 @@ from kvstore.ports.etcd.api.status import UNAVAILABLE
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.transport.monitoring import health
 from kvstore.ports.redis.resp.port import RedisPort
-from tests.sim.stages.copied_standby import etcd
+from tests.sim.stages.copied_standby import copied, etcd
 from tests.sim.stages.script import N1, N2, N3
+from tests.sim.stages.standby import cut
 from tests.sim.stages.two_sites import TwoSites
 from tests.support.api_node import ListStream
 from tests.support.etcd_calls import LocalCall
@@ -167,3 +168,13 @@ def test_a_reopened_site_serves_again_despite_a_late_retirement():
     assert sites.switchover().cancel_alone()
     assert sites.source.json("POST", SOURCE, retire)["reason"] == "superseded"
     assert statuses(sites.source) == (200, 404)
+
+
+def test_the_new_site_refuses_a_retry_from_an_unknown_cluster_while_it_may_have_that_write():
+    standby = copied()
+    runtime, unknown = standby.process(N1).runtime, {"KV-Cluster": "unknown"}
+    standby.promote()
+    runtime.wall_s = lambda: cut(1).time_ms / 1000 + 10
+    assert standby.put(N1, "k", "v", **unknown).status == 504
+    runtime.wall_s = lambda: cut(1).time_ms / 1000 + standby.cluster.config.sessions.lifetime_s + 1
+    assert standby.put(N1, "k", "v", **unknown).status == 201

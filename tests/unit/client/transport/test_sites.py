@@ -117,3 +117,11 @@ def test_routes_are_taken_only_from_the_present_cluster_even_without_an_id():
             routes.learn(document, 1.0)
     routes.learn(own | {"epoch": 2}, 1.0)
     assert (routes.cluster, routes.epoch) == ("old", "2")
+
+
+def test_the_retry_of_a_first_write_says_that_its_cluster_is_unknown():
+    core = ClientCore(Routes(["a:1", "b:1", "c:1"]), Sessions(lambda: "5"), is_routing=False)
+    core.spawn_survey = pytest.fail
+    plan = execute(core, op.put("k", "v").as_call(), 5.0, Event(0.0, 0.5))
+    sends = [next(plan), *(plan.send(Event.of(0.1, 0.5, answer(each))) for each in ("dead", "silent"))]
+    assert [each.request.headers["KV-Cluster"] for each in sends] == ["any", "any", "unknown"]
