@@ -54,7 +54,7 @@ LINES = {
         zrandmember Z | zscan Z 0 | zrange Z 0 1 | zrevrange Z 0 1 | zrangebyscore Z 0 1 | zcount Z 0 1
         zrevrangebyscore Z 1 0 | zrangebylex Z - + | zrevrangebylex Z + - | zlexcount Z - + | zinter 1 Z
         zintercard 1 Z | zdiff 1 Z | zunion 1 Z | xlen X | xrange X - + | xrevrange X + - | xpending X g
-        time | function|flush | xinfo|stream X | xinfo|groups X | xinfo|consumers X g
+        xread streams X 0 | time | function|flush | xinfo|stream X | xinfo|groups X | xinfo|consumers X g
         subscribe NEW | psubscribe NEW | ssubscribe NEW | pubsub|numsub NEW | pubsub|shardnumsub NEW
         pubsub|channels | pubsub|shardchannels | pubsub|numpat | script|exists {SHA}
     """,
@@ -78,7 +78,7 @@ LINES = {
         sdiffstore NEW S | sunionstore NEW S | zadd Z 0 v | zincrby Z 1 v | zrangestore NEW Z 0 1
         zinterstore NEW 1 Z | zdiffstore NEW 1 Z | zunionstore NEW 1 Z | xadd X 3 f v | xgroup|create X n 0
         xgroup|createconsumer X g n | multi; set NEW v; exec | eval return(redis.call('incr',KEYS[1])) 1 NEW
-        xclaim X g n 0 1 | xautoclaim X g n 0 0
+        xreadgroup group g c streams X > | xclaim X g n 0 1 | xautoclaim X g n 0 0
     """,
     LOCAL.but("standby", SHUT): "wait 0 0 | waitaof 0 0 0",
     LOCAL.but("switched away", DOWN): "ping | echo a | unsubscribe | punsubscribe | sunsubscribe",

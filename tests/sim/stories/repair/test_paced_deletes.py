@@ -70,6 +70,16 @@ def test_an_atomic_delete_that_cannot_fit_is_refused() -> None:
 
 
 @values_in_heads
+def test_a_touch_whose_copy_cannot_fit_is_refused() -> None:
+    script, lengths = SmallDisks(nodes=1), {"small": 1, "large": 500_000}
+    for key, length in lengths.items():
+        script.put(N1, key, "v" * length)
+    script.leave_free(FREE_BYTES_MIN - 1)
+    touched = [script.ask(N1, "POST", f"/v1/keys/{key}/touch", b'{"ttl": 60}') for key in lengths]
+    assert [each.status for each in touched] == [200, 507]
+
+
+@values_in_heads
 def test_while_large_deletes_wait_small_ones_keepalives_and_compaction_go_on() -> None:
     script = SmallDisks(nodes=1)
     script.fill(N1, 1, value=LARGE)

@@ -35,6 +35,7 @@ from kvstore.errors import (
 from kvstore.node.replication.admission import Patient
 from kvstore.node.replication.calls import Call, Done, UnloggedAnswer
 from kvstore.node.replication.routing.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
+from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
 from kvstore.ports.redis.engine.table import COMMANDS, Command
 from kvstore.ports.redis.service import wire
 from kvstore.ports.redis.service.error_replies import reply_for
@@ -477,7 +478,9 @@ def _mode_of(command: CommandOrMulti) -> Mode:
     if not isinstance(command, list):
         only_reads = all(_mode_of(each) is Mode.READS for each in command.distinct)
         return Mode.READS if only_reads and not command.watches else Mode.WRITES
-    mode = _MODES.get(command[0].lower())
+    mode = _MODES.get(name := command[0].lower())
+    if mode is Mode.BLOCKS and name.startswith(b"xread") and not has_block_option(command):
+        return Mode.READS if name == b"xread" else Mode.WRITES
     return _MODES.get(b"|".join(command[:2]).lower(), Mode.WRITES) if mode is None else mode
 
 
