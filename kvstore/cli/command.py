@@ -11,7 +11,6 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from kvstore.base import windows
 from kvstore.cli import exit_codes, failures, output
 from kvstore.cli.arguments import misplaced_command_warning, options_first, repeated
 from kvstore.cli.global_settings import DURATION, Settings
@@ -38,6 +37,8 @@ _NEED_UNIX = ("demo", "backup", "wal", "quarantine", "aside")
 
 
 def require_unix(what: str) -> None:
+    from kvstore.base import windows
+
     if refusal := windows.refusal(what):
         raise failures.Failure(refusal)
 

@@ -20,6 +20,7 @@ from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
 
 LASTING: Final = ("single_copy", "too_few_copies")
 """The reasons against stopping that waiting cannot cure: they would hold even if every node were healthy."""
+_CHANGING: Final = "changing", "its voters are being changed"
 
 
 class ShardAtRisk(msgspec.Struct, frozen=True):
@@ -30,15 +31,23 @@ class ShardAtRisk(msgspec.Struct, frozen=True):
 
 
 def shards_at_risk(
-    stopping: Set[NodeId], desired: Mapping[ShardId, Sequence[NodeId]], before: Statuses, after: Statuses
+    stopping: Set[NodeId],
+    desired: Mapping[ShardId, Sequence[NodeId]],
+    before: Statuses,
+    after: Statuses,
+    replication: int = 3,
 ) -> list[ShardAtRisk]:
-    """Return those shards of `desired` that might become unavailable if the nodes in `stopping` stop."""
+    """Return those shards of `desired` that might become unavailable if the nodes in `stopping` stop.
+    `replication` is the cluster's setting, which the desired nodes may not show yet."""
     led_before, led_after = newest_leaders(before), newest_leaders(after)
     found = []
     for shard, nodes in sorted(desired.items()):
         if shard in led_before and shard in led_after:
-            if risk := _risk(stopping, len(nodes), led_before[shard], led_after[shard], after):
+            led = led_after[shard]
+            if risk := _risk(stopping, len(nodes), led_before[shard], led, after):
                 found.append(ShardAtRisk(shard, *risk))
+            elif _is_needed_next(stopping, nodes, replication, led, after):
+                found.append(ShardAtRisk(shard, *_CHANGING))
         elif any(node in nodes or _may_host(after.get(node), shard) for node in stopping):
             found.append(ShardAtRisk(shard, "no_leader", "no leader answers"))
     return found
@@ -53,19 +62,18 @@ def _risk(
 ) -> tuple[str, str] | None:
     if stopping.isdisjoint(map(node_of, led.voters)):
         return None
-    changing = "changing", "its voters are being changed"
     is_resizing = len(led.voters) != desired_count
     # A leader of an older release does not report a joint configuration, so assume one while the number of
     # voters is changing.
     if led.voters != before.voters or (led.joint is None and is_resizing):
-        return changing
+        return _CHANGING
     goal = max(before.applied, dict(before.matches).get(before.leader, 0))
     for voters in led.joint or (led.voters,):
         others = [voter for voter in voters if node_of(voter) not in stopping]
         needed = majority(len(voters))
         if len(others) < needed:
             if led.joint or is_resizing:
-                return changing
+                return _CHANGING
             if len(voters) == 1:
                 return "single_copy", f"its only copy is on {_nodes(voters)}"
             return "too_few_copies", f"it needs {needed} of its copies on {_nodes(voters)}"
@@ -75,6 +83,23 @@ def _risk(
         if why := judgement.against_relying_on(others, needed, led, statuses, despite, goal):
             return "no_majority", why
     return None
+
+
+def _is_needed_next(
+    stopping: Set[NodeId], desired: Sequence[NodeId], replication: int, led: LedShard, statuses: Statuses
+) -> bool:
+    """Whether a change of voters that may come at any moment would make the shard depend on these nodes."""
+    ready = [each for each in led.learners if {*judgement.flaws(each, led, statuses)} <= {Flaw.FULL}]
+    members = {node_of(each): each for each in (*led.voters, *ready)}
+    if stopping.isdisjoint(members):
+        return False
+    if min(replication, len(desired) or replication) < 3 and len(members) > 1:
+        return True  # The shard passes through two voters, of which it can spare none.
+    following = [each for node, each in members.items() if node in desired]
+    others = [each for each in following if node_of(each) not in stopping]
+    if others == following or {*following} == {*led.voters} or len(following) < len(desired):
+        return False
+    return bool(judgement.against_relying_on(others, majority(len(following)), led, statuses, {Flaw.FULL}))
 
 
 def _nodes(voters: Iterable[ReplicaId]) -> str:

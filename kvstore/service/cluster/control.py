@@ -163,7 +163,8 @@ class ClusterControl:
             after = await self._node.status.ask_all()
             router.learn_sealed(max(each.sealed for each in after.values()))
             desired = {shard: router.desired_nodes.get(shard, ()) for shard in living_shards(router)}
-            shards = shards_at_risk({node, *cluster_map.extras_of(node)}, desired, before, after)
+            stopping = {node, *cluster_map.extras_of(node)}
+            shards = shards_at_risk(stopping, desired, before, after, cluster_map.settings.replication)
             should_wait = any(each.reason not in LASTING for each in shards)
             if not should_wait or self._runtime.now() >= until:
                 return CanStopRow(node, not shards, should_wait, shards)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from kvstore.cli import exit_codes
 from kvstore.store.kv.ops import EXPIRE
 from kvstore.types import node_of
+from tests.sim.clients.backup_clients import SHORT_PIN_MS
 from tests.sim.runs.copies.scenario import found, stop
 from tests.sim.runs.together.harm import COLD, CONVERSIONS, NEWS_S, NoHarm
 from tests.sim.runs.together.part import Part
@@ -198,7 +199,12 @@ class Backup(Copying):
             if self.site.wait_for(command.ended.is_set) and not command.exit_code:
                 self._newest = directory, began_at
             command.kill()
-            self._check_exit(command, exit_codes.UNAVAILABLE)
+            # The simulator's pins are shorter than one of kvctl's retried calls.
+            may_be_unpinned = self.world.now - began_at > SHORT_PIN_MS / 1000
+            if command.exit_code and may_be_unpinned and "is compacted" in command.said[-1]:
+                self.cluster.count("excused: a backup outlasts its shortened pin")
+            else:
+                self._check_exit(command, exit_codes.UNAVAILABLE)
             if not self.site.goes_on(self.rng.uniform(1, 10)):
                 return
 

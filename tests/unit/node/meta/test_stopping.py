@@ -92,3 +92,22 @@ def test_a_voter_behind_a_broken_link_may_be_what_lets_a_shard_take_writes() -> 
     statuses["a"] = replace(statuses["a"], reached=("c",))
     statuses["c"] = replace(statuses["c"], troubles=(("disk_space", ""),))
     assert reason("abc", statuses) == "no_majority"
+
+
+@pytest.mark.parametrize(
+    ("behind", "reached", "expected"), [("", "bd", "changing"), ("b", "bd", ""), ("", "bcd", "")]
+)
+def test_a_learner_stays_if_its_promotion_is_due_and_would_need_it(behind, reached, expected) -> None:
+    """Found by seed 800076 of `--together`."""
+    statuses = reports("abcd", behind, index=1)
+    led = replace(statuses["a"].led[0], voters=replicas("acd"), learners=replicas("b"))
+    statuses["a"] = replace(statuses["a"], led=(led,), reached=tuple(reached))
+    assert reason("abc", statuses) == expected
+
+
+def test_a_voter_stays_if_a_lower_replication_is_about_to_need_it() -> None:
+    """Found by seed 800160 of `--together`."""
+    statuses = reports("abc")
+    assert [each.reason for each in shards_at_risk({"b"}, {0: "abc"}, statuses, statuses, 1)] == ["changing"]
+    assert reason("abc", reports("abcde", behind="c", index=1)) == "changing"
+    assert reason("abc", reports("abcde")) == ""
