@@ -1,6 +1,6 @@
 <?php
 // php laravel.php HOST:PORT COUNT
-// Schedules jobs of 1 KB that are all due at once, and prints what the first pop leaves behind as JSON.
+// Schedules jobs of 1 KB that are all due at once, and prints the time of each pop, and what is left as JSON.
 
 require 'Illuminate/Queue/autoload.php';
 
@@ -27,7 +27,7 @@ foreach (array_chunk(range(1, (int) $argv[2]), 200) as $numbers) {
 for ($tries = 1, $job = null; !$job && $tries <= 3; $tries++) {
     $began = microtime(true);
     $job = $queue->pop();
-    fprintf(STDERR, "pop %d: %.1f s %s\n", $tries, microtime(true) - $began, $redis->connection()->client()->getLastError());
+    printf("pop %d: %.1f s %s\n", $tries, microtime(true) - $began, $redis->connection()->client()->getLastError());
 }
 $job->delete();
 echo json_encode([

@@ -32,8 +32,9 @@ class Patient(RedisNodes):
 @pytest.mark.parametrize(("kind", "count"), [(Defaults, 10_000), (Patient, 20_000)])
 def test_laravel_moves_all_jobs_that_are_due(tmp_path, kind, count):
     with kind(tmp_path) as nodes:
-        seen = json.loads(output_of("php", HERE / "laravel.php", nodes.follower(), str(count)))
-    assert seen == {"is_1_kb": True, "ready": count - 1, "delayed": 0}
+        *pops, seen = output_of("php", HERE / "laravel.php", nodes.follower(), str(count)).splitlines()
+    print(pops)
+    assert json.loads(seen) == {"is_1_kb": True, "ready": count - 1, "delayed": 0}
 
 
 def test_dramatiq_prefetches_messages_of_1_mib(tmp_path):
