@@ -85,7 +85,7 @@ rules.limits.allowance: GROWTH_MAX
 ports.redis.lua.frames: RESULT_BYTES_MAX
 ports.redis.service.execution.executor: KEPT_LUA_BYTES_MAX
 ports.redis.lua.process: _BLOCKING_S_MAX _FRAME_BYTES_MAX
-ports.redis.lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _PROBLEM_BYTES_MAX
+ports.redis.lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _MARKED_BYTES_MAX _PROBLEM_BYTES_MAX
 node.backup.cut: OPEN_S_MAX
 node.disk.full_nodes: LAG_ENTRIES_MAX
 node.replication.disk_guard: HELD_MAX HELD_BYTES_MAX

@@ -23,6 +23,9 @@ class RedisCall(_Message, frozen=True):
 
     protocol: int
     words: Sequence[bytes]
+    unread: Sequence[Sequence[bytes]] = []
+    """In place of `words`: calls whose results the script ignores. They run up to the first error. The reply
+    is an empty list, or the failed call's number, from 1, and its error."""
 
 
 class Run(_Message, frozen=True):

@@ -5,7 +5,9 @@ local globals, call_node = protection.globals, host.call
 local select, type = select, type
 local SCRIPT_NAME = "@user_script"
 local LOG_BYTES_MAX, FRAMES_MAX = 1024, 10000
-local script_protocol
+local SINGLE_CALLS, QUEUED_CALLS_MAX, QUEUED_BYTES_MAX = 500, 200, 2 ^ 18
+local script_protocol, failed_line, call_count
+local queued_lines, queued_bytes = {}, 0
 
 local function fail(text) error({err = "ERR " .. text}) end
 
@@ -15,7 +17,19 @@ local redis = {
   REDIS_VERSION = "7.0.15", REDIS_VERSION_NUM = 0x07000f,
 }
 
-function redis.pcall(...)
+-- Has the node run the queued calls. If one fails, the script ends as it would have at that call.
+local function flush()
+  local lines = queued_lines
+  queued_lines, queued_bytes = {}, 0
+  local failure = resp.decode(host.flush(), 1)
+  if failure[1] then
+    failed_line = lines[failure[1]]
+    error(failure[2])
+  end
+end
+
+-- Returns the arguments of a call as strings, and their size; or only an error reply.
+local function words_of(...)
   local count, arguments, bytes = select("#", ...), {...}, 0
   if count == 0 then return {err = "ERR Please specify at least one argument for this redis lib call"} end
   for index = 1, count do
@@ -28,7 +42,15 @@ function redis.pcall(...)
     bytes = bytes + #arguments[index]
   end
   if bytes > host.call_bytes_max then host.call_too_large(bytes) end
-  return (resp.decode(call_node(script_protocol, unpack(arguments, 1, count)), 1))
+  return arguments, bytes
+end
+
+function redis.pcall(...)
+  if queued_lines[1] then flush() end
+  local words, bytes = words_of(...)
+  if not bytes then return words end
+  call_count = call_count + 1
+  return (resp.decode(call_node(script_protocol, unpack(words)), 1))
 end
 
 function redis.call(...)
@@ -36,6 +58,19 @@ function redis.call(...)
   if type(reply) == "table" and reply.err then error(reply) end
   return reply
 end
+
+local function queue_call(...)
+  local words, bytes = words_of(...)
+  if not bytes then error(words) end
+  host.queue(unpack(words))
+  queued_lines[#queued_lines + 1] = debug.getinfo(2, "l").currentline
+  queued_bytes = queued_bytes + bytes + 16 * #words
+  if #queued_lines >= QUEUED_CALLS_MAX or queued_bytes >= QUEUED_BYTES_MAX then flush() end
+end
+
+-- `sandbox.py` wraps `redis.call` in this where the result is ignored. In a long script such calls then share
+-- round trips. The first calls go singly, because the node may have run them ahead.
+function globals.__unread(call) return call == redis.call and call_count >= SINGLE_CALLS and queue_call or call end
 
 local function is_one_string(...) return select("#", ...) == 1 and type((...)) == "string" end
 
@@ -63,6 +98,7 @@ function redis.log(level, ...)
   if not (level >= 0 and level < 4) then fail("Invalid debug level.") end
   local words = {}
   for index = 1, select("#", ...) do words[#words + 1] = as_text((select(index, ...))) or nil end
+  if queued_lines[1] then flush() end
   host.log(math.floor(level), string.sub(table.concat(words, " "), 1, LOG_BYTES_MAX))
 end
 
@@ -95,14 +131,12 @@ local function compile(source)
   return compiled, problem
 end
 
-local failed_line
-
 local function note_line(problem)
   for level = 2, FRAMES_MAX do
     local frame = debug.getinfo(level, "Sl")
     if not frame then break end
     if frame.source == SCRIPT_NAME then
-      failed_line = frame.currentline
+      failed_line = failed_line or frame.currentline
       break
     end
   end
@@ -113,9 +147,13 @@ end
 
 -- Runs a compiled script and returns its result, encoded in RESP.
 local function run(compiled, sha, keys, arguments, protocol, seed)
-  globals.KEYS, globals.ARGV, script_protocol, failed_line = keys, arguments, 2, nil
+  globals.KEYS, globals.ARGV, script_protocol, failed_line, call_count = keys, arguments, 2, nil, 0
   random.seed(seed)
   local is_ok, result = protection.unless_out_of_memory(xpcall(compiled, note_line))
+  if queued_lines[1] then
+    local is_flushed, problem = protection.unless_out_of_memory(xpcall(flush, note_line))
+    if not is_flushed then is_ok, result = false, problem end
+  end
   globals.KEYS, globals.ARGV = nil, nil
   protection.clean()
   if is_ok then return resp.encode(result, protocol, script_protocol) end

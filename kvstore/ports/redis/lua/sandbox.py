@@ -6,6 +6,7 @@ import re
 from hashlib import sha1
 from importlib.resources import files
 from io import BytesIO
+from itertools import pairwise
 from typing import Any, Final, NoReturn, Protocol
 
 from lupa.lua51 import LuaMemoryError, LuaRuntime
@@ -30,6 +31,10 @@ _TOKEN: Final = re.compile(
 """Matches Lua strings, comments, parentheses, and tail calls such as `return redis.call(`. An unclosed string
 matches too, or the search would take quadratic time. It would hold the GIL meanwhile, and so block the thread
 that ends this process when the node exits."""
+_ANY_TOKEN: Final = re.compile(_TOKEN.pattern + rb"| [\w.]+ | \S", _TOKEN.flags)
+_BEFORE_STATEMENT: Final = (b"do", b"then", b"else", b"end", b")", b"]")
+_CATCHES: Final = re.compile(rb"\b(?:x?pcall|coroutine|load|loadstring|_G)\b")
+_MARKED_BYTES_MAX: Final = 64 << 10
 
 
 class Host(Protocol):
@@ -53,6 +58,7 @@ class Sandbox:
         self._answered: list[tuple[RedisCall, bytes]] = []
         """The calls that the node has run ahead of the script, with their replies. They are in reverse order,
         so the script's next call is at the end."""
+        self._queued: list[tuple[bytes, ...]] = []
         self._lua = lua = LuaRuntime(
             encoding=None,
             register_eval=False,
@@ -64,6 +70,8 @@ class Sandbox:
             b"call_bytes_max": CALL_BYTES_MAX,
             b"call_too_large": self._call_too_large,
             b"call": self._call,
+            b"queue": lambda *words: self._queued.append(words),
+            b"flush": self._flush,
             b"log": host.log,
             b"sha1hex": _sha1hex,
             b"out_of_memory": self._out_of_memory,
@@ -137,6 +145,13 @@ class Sandbox:
                 self._host.kill(_NOT_CALLED)
         else:
             reply = self._host.call(call)
+        return self._checked(reply)
+
+    def _flush(self) -> bytes:
+        queued, self._queued = self._queued, []
+        return self._checked(self._host.call(RedisCall(2, (), queued)))
+
+    def _checked(self, reply: bytes) -> bytes:
         if self._lua.get_memory_used() + 2 * len(reply) > self._lua.get_max_memory():
             self._out_of_memory()
         return reply
@@ -171,7 +186,26 @@ def _prepared(source: bytes) -> bytes:
             return b"))"
         return token[0]
 
-    return _TOKEN.sub(rewritten, source)
+    return _TOKEN.sub(rewritten, _with_unread_calls(source))
+
+
+def _with_unread_calls(source: bytes) -> bytes:
+    """Marks each `redis.call(...)` that is surely a whole statement. Its error may then come late, so a
+    script that could catch errors is left as it is."""
+    if len(source) > _MARKED_BYTES_MAX or _CATCHES.search(source):
+        return source
+    tokens = [each for each in _ANY_TOKEN.finditer(source) if not each[0].startswith(b"--")]
+    texts = [*(each[0] for each in tokens), b";"]
+    opened, starts = [], []
+    for at, text in enumerate(texts):
+        if text == b"(":
+            opened.append(at)
+        elif text == b")" and opened and texts[name_at := opened.pop() - 1] == b"redis.call":
+            is_last = texts[at + 1] == b";" or texts[at + 1][:1].isalpha()
+            if is_last and texts[name_at - 1] in _BEFORE_STATEMENT:
+                starts.append(tokens[name_at].start())
+    first, *others = (source[start:end] for start, end in pairwise([0, *sorted(starts), len(source)]))
+    return first + b"".join(each.replace(b"redis.call", b"__unread(redis.call)", 1) for each in others)
 
 
 def _sha1hex(text: bytes) -> bytes:

@@ -2,6 +2,7 @@
 
 Even EVAL_RO has the flag `write`, because only a shard's leader has an interpreter."""
 
+from collections.abc import Sequence
 from typing import Final, cast
 
 from kvstore.ports.redis.engine import stored_scripts
@@ -121,16 +122,30 @@ def _run(database: Database, run: Run, is_read_only: bool) -> Work[Reply]:
         answer: LuaAnswer = yield run
         while isinstance(answer, RedisCall):
             database.protocol = answer.protocol
-            reply: Reply = _refusal(answer.words, is_read_only)
-            if reply is None:
-                reply = cast("Reply", (yield from call(database, answer.words)))
-            elif len(answer.words) == 2 and answer.words[0].lower() == b"select":
-                reply = OK if answer.words[1] == b"%d" % database.number else reply
+            if answer.unread:
+                reply = yield from _call_all(database, answer.unread, is_read_only)
+            else:
+                reply = yield from _call(database, answer.words, is_read_only)
             reply = yield from encode_paced(database, reply, 0)
             answer = yield Resume(reply)
     finally:
         database.is_atomic, database.is_in_script, database.protocol = was_atomic, False, run.protocol
     return _reply_of(answer)
+
+
+def _call(database: Database, words: Arguments, is_read_only: bool) -> Work[Reply]:
+    if (refusal := _refusal(words, is_read_only)) is None:
+        return cast("Reply", (yield from call(database, words)))
+    is_select = len(words) == 2 and words[0].lower() == b"select"
+    return OK if is_select and words[1] == b"%d" % database.number else refusal
+
+
+def _call_all(database: Database, calls: Sequence[Arguments], is_read_only: bool) -> Work[Reply]:
+    for number, words in enumerate(calls, 1):
+        if isinstance(reply := (yield from _call(database, words, is_read_only)), Error):
+            return [number, reply]
+        yield from database.pace(1)
+    return []
 
 
 def _reply_of(answer: Finished | Invalid | Killed) -> Reply:

@@ -3,11 +3,13 @@
 import asyncio
 import logging
 import os
+import re
 import signal
 import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -280,3 +282,41 @@ async def test_unpack_refuses_a_range_whose_length_overflows(leader_with, bounds
 async def test_a_source_with_many_open_strings_is_refused_at_once(leader_with, opening):
     reply = await leader_with(script_ms_max=20_000).eval(opening * 500_000)
     assert reply.startswith(b"-ERR Error compiling script")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("ending", "is_batched"),
+    [
+        ("return redis.call('GET', 'n')", True),
+        ("redis.call('LPOP', 'n')\n redis.call('INCR', 'n')\n return 1", True),
+        ("redis.call('LPOP', 'n')\n return redis.call('INCR', 'n')", True),
+        ("redis.call('NOPE')\n error('later')", True),
+        ("redis.call('LPOP', 'n')\n while true do redis.call('INCR', 'n') end", True),
+        ("redis.call('INCR', {})\n redis.call('INCR', 'n')", True),
+        ("redis.call('PING').x = 1 return {(1); redis.call('GET', 'n'); 'do redis.call() end'}", True),
+        ("local n = -- then\n redis.call('INCR', 'n') return n", True),
+        ("local redis = {call = error} do redis.call('own') end", True),
+        ("return {pcall(function() redis.call('LPOP', 'n') end)}", False),
+    ],
+)
+async def test_calls_with_ignored_results_share_round_trips_and_change_nothing(
+    leader_with, ending, is_batched
+):
+    leader, outcomes = leader_with(), []
+    for comment in ("-- pcall", ""):
+        source = f"redis.call('DEL', 'n') for _ = 1, 900 do redis.call('INCR', 'n') end {comment}\n{ending}"
+        with patch.object(leader.scripts, "ask", wraps=leader.scripts.ask) as ask:
+            reply = re.sub(rb"\w{40}", b"", await leader.eval(source))
+        outcomes.append((reply, await leader.eval("return redis.call('GET', 'n')")))
+        assert (ask.call_count < 600) == (is_batched and not comment)
+    assert outcomes[0] == outcomes[1]
+
+
+@pytest.mark.slow
+async def test_a_result_of_many_long_strings_takes_little_of_luas_memory(leader_with):
+    leader = leader_with(script_bytes_max=8 << 20)
+    source = "local all, long = {}, string.rep('x', 2^20) for n = 1, %d do all[n] = {long, n} end return all"
+    items = (b"*2\r\n$1048576\r\n%b\r\n:%d\r\n" % (b"x" * 2**20, n) for n in range(1, 8))
+    assert await leader.eval(source % 7) == b"*7\r\n" + b"".join(items)
+    assert b"redis.command_bytes_max" in await leader.eval(source % 9999)
