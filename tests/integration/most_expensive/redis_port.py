@@ -229,6 +229,7 @@ def case_of(line, uses_up=False):
     commands = [each.split(" ") for each in line.split("; ")]
     name = commands[-1][0]
     family = family_of(name)
+    uses_up = uses_up or ("pop" in name and "MANY" in line)
 
     def run(redis):
         if COMMANDS[name.encode()].family == "keys":
