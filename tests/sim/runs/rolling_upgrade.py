@@ -108,7 +108,11 @@ class ReleaseWatch:
                 self._check_message(above, message, f"{who} gets")
             on_frame(source, lane, frame)
             meta = host.replicas.get(META_SHARD)
-            if NODE_PREFIX in above.meta_keys and meta is not None and meta.machine.applied > looked_at:
+            if (
+                NODE_PREFIX in above.barred_meta_keys
+                and meta is not None
+                and meta.machine.applied > looked_at
+            ):
                 looked_at = meta.machine.applied
                 if meta.machine.query(["scan", *_NODES, {}])[0]:
                     self._fail(f"{who} has records that it does not know")
@@ -120,7 +124,7 @@ class ReleaseWatch:
             self._failures.append(failure)
 
     def _check_message(self, above: Features, message: peer.PeerMessage, who: str) -> None:
-        if type(message) in above.messages:
+        if type(message) in above.barred_messages:
             self._fail(f"{who} a {type(message).__name__}")
         if (
             isinstance(message, peer.RaftMessages)
@@ -140,7 +144,7 @@ class ReleaseWatch:
 
     def _check_entries(self, above: Features, envelope: peer.RaftMessages) -> None:
         is_meta = envelope.shard == META_SHARD
-        if not above.ops and not is_meta:
+        if not above.barred_ops and not is_meta:
             return
         for message in envelope.messages:
             for entry in message.entries if isinstance(message, AppendRequest) else ():
