@@ -87,8 +87,9 @@ class Standby(RedisScript):
         body = b"" if content is None else msgspec.json.encode(content)
         return content_of(self.ask(N1, method, target, body, {"Content-Type": "application/json"}))
 
-    def listed(self, consistency: str = "linearizable") -> dict[str, str]:
-        page = self.json("GET", f"/v1/kv?limit=1000&consistency={consistency}")
+    def listed(self) -> dict[str, str]:
+        """Also of a site that a switchover has replaced."""
+        page = content_of(self.ask(N1, "GET", "/v1/kv?limit=1000", b"", {"KV-Stale": "1"}))
         assert page["next"] is None, "the test has too many keys"
         return {item["key"]: item["value"] for item in page["items"]}
 

@@ -132,8 +132,8 @@ def test_the_last_cut_waits_for_a_prepared_transaction():
     assert source.replica(N1).machine.intents.prepared_count
     source.mend()
     run(sites.switchover())
-    assert source.listed("stale") == dict.fromkeys(NAMES, "v")
-    assert sites.standby.listed() == source.listed("stale"), "a committed transaction is lost"
+    assert source.listed() == dict.fromkeys(NAMES, "v")
+    assert sites.standby.listed() == source.listed(), "a committed transaction is lost"
 
 
 def test_a_closed_source_refuses_writes_and_expires_nothing_until_it_is_reopened():
