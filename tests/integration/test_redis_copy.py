@@ -328,6 +328,8 @@ def test_commands_that_we_lack_are_named(cluster, server, old, new):
     old("CLIENT", "TRACKING", "off")
     for _ in range(2):
         assert "them: CLIENT TRACKING, CONFIG RESETSTAT, GEOADD\n" in import_(cluster, server.url).stderr
+    old("ACL", "SETUSER", "blind", "on", ">secret", "+@read", "~*")
+    assert "refuses INFO" in import_(cluster, server.url.replace("//", "//blind:secret@")).stderr
 
 
 def test_a_collection_may_be_larger_than_a_command_and_a_reply(cluster, server, old, new, monkeypatch):

@@ -47,11 +47,8 @@ def import_from(
             )
             if target.retrying(target.delete_leftovers):
                 settings.tell(f"database {database} has keys: those of the same name are replaced")
-            if missing := not_copied.missing_commands(source, target):
-                output.warn(
-                    "the source has run commands that kvstore does not have; check that your programs do not "
-                    f"need them: {output.printable(b', '.join(missing), 2000)}"
-                )
+            for warning in not_copied.missing_commands(source, target):
+                output.warn(warning)
             _copy(settings, source, target, pruning, "import")
 
 

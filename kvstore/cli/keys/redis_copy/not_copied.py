@@ -32,13 +32,16 @@ def warnings(source: Readable, target: Readable) -> Iterator[str]:
         )
 
 
-def missing_commands(source: Readable, target: Readable) -> list[bytes]:
-    """Returns the commands that the source has run and the target lacks, as far as both tell."""
+def missing_commands(source: Readable, target: Readable) -> Iterator[str]:
+    """Yields a warning of the commands that the source has run and the target lacks."""
     [statistics] = source.exchange([[b"INFO", b"commandstats"]])
     if not isinstance(statistics, bytes):
-        return []
+        yield "the source refuses INFO, so it is unknown whether kvstore has all its programs' commands"
+        return
     used = sorted(set(_USED.findall(statistics)) - _NOT_FROM_PROGRAMS)
     replies = target.exchange([[b"COMMAND", b"INFO", name] for name in used])
-    return [
-        name.replace(b"|", b" ").upper() for name, reply in zip(used, replies, strict=True) if reply == [None]
-    ]
+    if missing := b", ".join(name for name, reply in zip(used, replies, strict=True) if reply == [None]):
+        yield (
+            "the source has run commands that kvstore does not have; check that your programs do not need "
+            f"them: {output.printable(missing.replace(b'|', b' ').upper(), 2000)}"
+        )
