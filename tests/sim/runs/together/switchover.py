@@ -30,8 +30,11 @@ class Switchover(Part):
     """The bounds of the client's counter."""
 
     def run(self) -> None:
-        while self.site.standby is None:
-            sleep(0.2)
+        # Before the mirror has begun, the other cluster is writable, and the client would rightly move there.
+        if not self.site.wait_for(
+            lambda: self.site.standby and any(each.machine.is_standby for each in self.site.standby.leaders())
+        ):
+            return
         self._standby, self.site.around_switchover = self.site.standby, self._completing
         self._connect()
         self._client.spawn(self._keep_counting)
