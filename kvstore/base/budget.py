@@ -38,7 +38,7 @@ STANDSTILL_S: Final = 3.0
 WAITING_SHARE: Final = 0.75
 """A request may wait for this share of its timeout. It needs the rest to run."""
 BYTES_PER_TURN: Final = 4 << 20
-"""Long requests of this total size start in one turn of the event loop, or four times as many are discarded.
+"""Long requests of this total size start in one turn of the event loop, or twice as many are discarded.
 Reading a thousand at once would make the turn so long that leases end."""
 _LATE_S: Final = 1.0
 """After a request has waited in vain, the newest of its group goes first for this long."""
@@ -149,6 +149,10 @@ class Budget:
     def used_bytes(self) -> int:
         return self._counted_bytes + sum(buffered() for buffered in self.buffers)
 
+    @property
+    def is_busy(self) -> bool:
+        return bool(self.waiting_count or self._due)
+
     def wanted_bytes(self, group: Hashable) -> int:
         """The size of the group's requests that wait."""
         return self._groups[group].wanted_bytes if group in self._groups else 0
@@ -190,6 +194,12 @@ class Budget:
     def turn_away(self, size: int, error: KvError, on_turn: Callable[[], None]) -> Reservation:
         """Like `reserve`, for a request that is refused anyway. Discarding a long one needs a turn too."""
         return self._paced(Reservation(self, None, size, 0.0, State.REFUSED, error=error, on_turn=on_turn))
+
+    def pace(self, byte_count: int, on_turn: Callable[[], None]) -> bool:
+        """Note a long read from a socket that many requests share. After True, pause it until `on_turn`."""
+        read = Reservation(self, None, byte_count, 0.0, on_turn=on_turn)
+        self._start_or_pause(read)
+        return read.is_paused
 
     def take(self, group: Hashable, byte_count: int) -> Reservation | None:
         """Count a request that has arrived and cannot wait. None means that it must be refused."""
@@ -312,16 +322,19 @@ class Budget:
 
     def _paced(self, request: Reservation) -> Reservation:
         if request.size - request.received_bytes > LONG_BYTES:
-            if self._due or not self._try_start(request):
-                request.is_paused = True
-                self._due.append(request)
-            self._advance_soon()
+            self._start_or_pause(request)
         return request
+
+    def _start_or_pause(self, request: Reservation) -> None:
+        if self._due or not self._try_start(request):
+            request.is_paused = True
+            self._due.append(request)
+        self._advance_soon()
 
     def _try_start(self, request: Reservation) -> bool:
         if self._turn_bytes >= BYTES_PER_TURN:
             return False
-        self._turn_bytes += request.size // 4 if request.is_refused else request.size
+        self._turn_bytes += request.size // 2 if request.is_refused else request.size
         return True
 
     def _advance_soon(self) -> None:

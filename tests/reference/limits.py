@@ -191,7 +191,7 @@ GROUPS = {
         ),
         ("the same, if this is not 0", "limits.requests_bytes_max", "the same"),
         (
-            "writes above 16 KiB that a node runs at once; about twice that with many shards",
+            "writes above 16 KiB that a node runs at once; half as much again with many shards",
             "node.replication.admission:RUNNING_BYTES_MAX",
             "the others wait",
         ),

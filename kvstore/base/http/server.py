@@ -82,11 +82,8 @@ class HttpServer(Listener):
         stages: Stages | None = None,
         budget: Budget | None = None,
     ) -> None:
-        super().__init__(_consistent(limits or HttpLimits()), stages)
+        super().__init__(_consistent(limits or HttpLimits()), stages, budget)
         self.known_heads = KnownHeads(self.limits.target_bytes_max)
-        self.budget = budget
-        if budget is not None:
-            budget.buffers.append(lambda: self.buffered_bytes)
         self.body_limit = body_limit or (
             lambda method, target: ("body_bytes_max", self.limits.body_bytes_max)
         )

@@ -14,10 +14,18 @@ from collections.abc import Callable
 from typing import Final
 
 ACCEPTS_PER_TURN: Final = 128
+BUSY_ACCEPTS_PER_TURN: Final = 32
+"""During a burst of large requests, each new connection is likely to bring a long first read."""
 
 
 class Acceptor:
-    def __init__(self, listening_fd: int, new_protocol: Callable[[], asyncio.BaseProtocol]) -> None:
+    def __init__(
+        self,
+        listening_fd: int,
+        new_protocol: Callable[[], asyncio.BaseProtocol],
+        is_busy: Callable[[], bool] = bool,
+    ) -> None:
+        self._is_busy = is_busy
         self._loop = asyncio.get_running_loop()
         self._new_protocol = new_protocol
         self._opening: set[asyncio.Task[None]] = set()
@@ -34,7 +42,7 @@ class Acceptor:
             await asyncio.wait(self._opening)
 
     def _accept(self) -> None:
-        for _ in range(ACCEPTS_PER_TURN):
+        for _ in range(BUSY_ACCEPTS_PER_TURN if self._is_busy() else ACCEPTS_PER_TURN):
             try:
                 accepted, _address = self._socket.accept()
             except OSError:

@@ -20,6 +20,7 @@ from typing import Any
 
 import msgspec
 
+from kvstore.base.budget import Budget
 from kvstore.base.tcp.acceptor import Acceptor
 from kvstore.base.tcp.connection import Connection
 from kvstore.base.tcp.stages import StagedTransport, Stages
@@ -65,8 +66,13 @@ class Listener:
     """The base class of a port's server. Each protocol subclasses both `Listener` and `Connection`, and
     implements `_new_connection`."""
 
-    def __init__(self, limits: ListenerLimits, stages: Stages | None = None) -> None:
+    def __init__(
+        self, limits: ListenerLimits, stages: Stages | None = None, budget: Budget | None = None
+    ) -> None:
         self.limits = limits
+        self.budget = budget
+        if budget is not None:
+            budget.buffers.append(lambda: self.buffered_bytes)
         self._stages = stages
         self.loop: asyncio.AbstractEventLoop = None  # type: ignore[assignment] # set by start
         self.now_s = 0.0
@@ -120,9 +126,14 @@ class Listener:
         )
         self._servers.append(server)
         if not isinstance(self.loop, asyncio.BaseEventLoop):  # asyncio's own loop empties the backlog itself.
-            self._acceptors += (Acceptor(each.fileno(), new_protocol) for each in server.sockets)
+            self._acceptors += (
+                Acceptor(each.fileno(), new_protocol, self._is_busy) for each in server.sockets
+            )
         if self._sweeper is None:
             self._sweep()
+
+    def _is_busy(self) -> bool:
+        return self.budget is not None and self.budget.is_busy
 
     def share_caps_with(self, other: Listener) -> None:
         """Count the connections of both listeners together, against the caps of `other`."""

@@ -33,8 +33,8 @@ RUNNING_BYTES_MAX: Final = 4 << 20
 """The most bytes of large requests that run at once. The shards' queues share it equally, and each may exceed
 its share by one request."""
 _RECENT_COUNT: Final = 4
-"""With many shards, one request each would delay a keepalive by seconds. So the queues take turns while twice
-`RUNNING_BYTES_MAX` run, in at least this many requests. Only recent ones count, because a shard may hang."""
+"""With many shards, one request each would delay a keepalive by seconds. So the queues take turns while 1.5
+times `RUNNING_BYTES_MAX` run, in at least this many requests. Only recent ones count, as a shard may hang."""
 _RECENT_S: Final = 0.5
 """A request is recent for this long or, on a slow node, for three times the latest successful run."""
 PATIENT_EXCESS: Final = 4
@@ -56,6 +56,8 @@ _HOPELESS_FACTOR: Final = 2
 covers the error of the estimate."""
 _BACKLOG_SHARE: Final = 1 / 3
 """Under lasting overload, a backlog of this share of a timeout keeps the shard busy."""
+_STALL_S: Final = 0.25
+"""A single run counts for at most this long in an estimate, because it may have met a stall."""
 _FORECAST_FACTOR: Final = 4
 """An estimated wait is at most this many times the age of the backlog. The first requests of a burst run
 slowly while the node receives the rest, so they say little about the following seconds."""
@@ -186,7 +188,7 @@ class Admission:
         self._queues: dict[Hashable, _Queue] = {}
         self._recent: OrderedDict[Ticket, None] = OrderedDict()
         self._recent_bytes = 0
-        self._recent_s = 2 * _RECENT_S
+        self._recent_s = HANGS_AFTER_S
         self._in_line: OrderedDict[Hashable, float] = OrderedDict()
         """The queues that wait for their turn, and since when."""
         self._is_sweeping = self._is_giving_turns = False
@@ -249,14 +251,22 @@ class Admission:
         queue, now = self._queues.get(name), self._runtime.now()
         return 0.0 if queue is None else queue.wait_s(queue.waiting_bytes + arriving_bytes, now)
 
+    def backlog_s(self, name: Hashable, arriving_bytes: int) -> float:
+        """Like `wait_s`, but it also knows an overload in its first moments, and one in which all fail."""
+        queue, wait_s = self._queues.get(name), self.wait_s(name, arriving_bytes)
+        if queue is None or not (queue.waiting and queue.running):
+            return wait_s
+        run_s = min(max(queue.run_s, self._runtime.now() - next(iter(queue.running)).since_s), _STALL_S)
+        return max(wait_s, run_s * (queue.waiting_bytes + arriving_bytes) / queue.running_bytes)
+
     def refuse_unread(self, name: Hashable, timeout_s: float) -> Overloaded | None:
         """Return an error for a request that would only displace another. Refusing it before it is read
         costs far less. A request may still displace those that have more time than itself."""
         queue, now = self._queues.get(name), self._runtime.now()
-        if queue is None or now > queue.refused_at + _OVERFLOW_S:
+        if queue is None or not queue.waiting or next(iter(queue.waiting)).deadline > now + timeout_s:
             return None
-        wait_s = queue.wait_s(queue.waiting_bytes, now)
-        if wait_s <= _BACKLOG_SHARE * timeout_s or next(iter(queue.waiting)).deadline > now + timeout_s:
+        share = _BACKLOG_SHARE if now < queue.refused_at + _OVERFLOW_S else 1
+        if self.backlog_s(name, 0) <= share * timeout_s:
             return None
         queue.refused_at = now
         return Overloaded("more large writes arrive than the shard can finish in time", retry_after=1)
@@ -301,7 +311,7 @@ class Admission:
 
     @property
     def _is_crowded(self) -> bool:
-        return self._recent_bytes >= 2 * RUNNING_BYTES_MAX and len(self._recent) >= _RECENT_COUNT
+        return self._recent_bytes >= 1.5 * RUNNING_BYTES_MAX and len(self._recent) >= _RECENT_COUNT
 
     def _forget_recent(self, ticket: Ticket) -> None:
         if ticket in self._recent:

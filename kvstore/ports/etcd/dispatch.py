@@ -96,7 +96,7 @@ class EtcdPort:
         """Refuse a large request at its first bytes if it could not finish in time. The others that are
         arriving on its connection have `ahead_bytes`, and need `ahead_s` to arrive. They share the connection
         in turns, so receiving the rest would make them late too."""
-        wait_s = max(ahead_s, self._large.wait_s(None, ahead_bytes))
+        wait_s = max(ahead_s, self._large.backlog_s(None, ahead_bytes))
         if call.timeout_s and wait_s > max(call.timeout_s - RESERVED_S, call.timeout_s / 2):
             call.fail(Overloaded(f"other large requests would keep this one waiting for {wait_s:.1f} s"))
 

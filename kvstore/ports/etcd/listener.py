@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from kvstore.base.http.connection import Connection
 from kvstore.base.http.server import HttpServer
 from kvstore.base.tcp import connection as tcp
-from kvstore.ports.etcd.dispatch import LARGE_WAIT_S_MAX, EtcdPort
+from kvstore.ports.etcd.dispatch import LARGE_REQUEST_BYTES, LARGE_WAIT_S_MAX, EtcdPort
 from kvstore.ports.etcd.service.service import Etcd
 from kvstore.ports.etcd.transport import http2
 from kvstore.ports.etcd.transport.frames import PREFACE
@@ -74,13 +74,26 @@ class _GrpcSocket(tcp.Connection):
         limits = http2.Limits(
             own.header_bytes_max, own.header_s, own.body_s, own.write_s, own.write_bytes_min
         )
+        self._budget = listener.port.budget
+        self._is_held = self._is_paced = False
         self._http2: http2.Http2 | None = GrpcConnection(
             listener.port, self, limits, address, client_name
         ).http2
 
     def data_received(self, data: bytes) -> None:
         if self._http2 is not None:
+            if len(data) > LARGE_REQUEST_BYTES and not self._is_paced:
+                self._set_paced(self._budget.pace(len(data), self._set_paced))
             self._http2.receive(data)
+
+    def _set_paced(self, is_paced: bool = False) -> None:
+        if is_paced != self._is_paced and self._http2 is not None:
+            self._is_paced = is_paced
+            self.hold_input(self._is_held)
+
+    def hold_input(self, is_held: bool) -> None:
+        self._is_held = is_held
+        super().hold_input(is_held or self._is_paced)
 
     def connection_lost(self, error: BaseException | None) -> None:
         super().connection_lost(error)

@@ -18,9 +18,8 @@ from kvstore.service.backend import Backend
 
 class RedisListener(Listener):
     def __init__(self, backend: Backend, service: Redis, beside: Listener) -> None:
-        super().__init__(replace(beside.limits, idle_s=math.inf))
+        super().__init__(replace(beside.limits, idle_s=math.inf), budget=backend.router.budget)
         self.share_caps_with(beside)
-        backend.router.budget.buffers.append(lambda: self.buffered_bytes)
         self.port = RedisPort(backend, service)
         export_connections(self, backend.metrics, "Redis")
 

@@ -117,6 +117,13 @@ def test_long_requests_that_have_room_start_over_several_turns_too():
     assert not scene.reserve(module.BYTES_PER_TURN).is_paused
 
 
+def test_long_reads_of_shared_sockets_take_turns_and_reserve_nothing():
+    scene = Scene()
+    pauses = [scene.budget.pace(module.BYTES_PER_TURN, lambda: scene.turns.append(0)) for _ in range(3)]
+    scene.run()
+    assert (pauses, len(scene.turns), scene.budget.used_bytes) == ([False, True, True], 2, 0)
+
+
 @pytest.mark.parametrize("seed", range(12))
 def test_under_any_load_the_bound_holds_no_request_starves_and_nothing_leaks(seed):
     dice, scene, largest = Random(seed), Scene(1000), 150

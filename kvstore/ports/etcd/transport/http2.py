@@ -237,8 +237,9 @@ class Http2:
         """`on_stream` gets a new stream, its headers and their size. It must set the stream's `receiver`."""
         self.streams: dict[int, Stream] = {}
         self.held_bytes = self.received_bytes = self._unsent_bytes = 0
-        self.stream_window = STREAM_WINDOW_BYTES
-        """The peer may send this much on a stream, less its `owed_bytes`."""
+        self.stream_window = frames.FIRST_WINDOW_BYTES
+        """The peer may send this much on a stream, less its `owed_bytes`. It grows only once the connection
+        has delivered a full window, so that a burst of new clients waits for room before it sends."""
         self._meter = FrameMeter(runtime.now())
         self._reader = FrameReader(self._meter, HEADER_EXCESS * limits.header_bytes_max, runtime.now())
         self._decoder = BlockDecoder(HEADER_EXCESS * limits.header_bytes_max)
@@ -269,7 +270,7 @@ class Http2:
         its table."""
         settings = {
             frames.CONCURRENT_STREAMS: STREAMS_MAX,
-            frames.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
+            frames.INITIAL_WINDOW_SIZE: self.stream_window,
             frames.HEADER_LIST_SIZE: limits.header_bytes_max,
         }
         self._output = bytearray(frames.settings_frame(settings))
@@ -548,8 +549,8 @@ class Http2:
             room -= self._send_some(stream)
             if was_backed_up and stream.outbox.size <= BACKLOG_BYTES:
                 drained.append(stream)
-        is_narrow = self.stream_window == NARROW_STREAM_BYTES
-        if is_narrow and self.received_bytes >= self._narrow_until_bytes:
+        is_narrow = self.received_bytes < self._narrow_until_bytes
+        if self.stream_window < STREAM_WINDOW_BYTES <= self.received_bytes and not is_narrow:
             self._widen_window()
         window = NARROW_WINDOW_BYTES if is_narrow else CONNECTION_WINDOW_BYTES
         if (increment := window - self._receive_window) > window // 2:

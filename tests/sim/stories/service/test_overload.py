@@ -68,7 +68,7 @@ def test_writes_that_cannot_finish_in_time_are_refused_long_before_their_deadlin
 
 
 @small_window
-def test_a_put_is_refused_unread_only_while_its_like_are_refused_for_overload():
+def test_a_put_is_refused_unread_only_behind_more_of_its_like_than_can_finish():
     script, verdicts = started(), []
     refuse_unread = partial(script.process(N1).api.refuse_unread, "PUT", "/v1/kv/k?ttl=5")
     for number in range(5 * CAPACITY):
@@ -358,13 +358,13 @@ def test_many_shards_take_turns_and_those_that_hang_delay_the_others_only_briefl
     control = admission.Admission(runtime, math.inf, Mock())
     for shard in [*range(32)] * 2:
         control.admit(admission.Ticket(shard, 1 << 20, math.inf, running.append, Mock()))
-    assert len(running) == 8
-    for ticket in running[:8]:
+    assert len(running) == 6
+    for ticket in running[:6]:
         control.release(ticket)
-    assert [ticket.queue_name for ticket in running] == [*range(16)]
-    runtime.run(1.1)
-    assert [ticket.queue_name for ticket in running] == [*range(24)]
-    for ticket in islice(running, 8, None):
+    assert [ticket.queue_name for ticket in running] == [*range(12)]
+    runtime.run(admission.HANGS_AFTER_S + 0.1)
+    assert [ticket.queue_name for ticket in running] == [*range(18)]
+    for ticket in islice(running, 6, None):
         control.release(ticket)
     assert (len(running), control._queues, control._recent_bytes) == (64, {}, 0)
 

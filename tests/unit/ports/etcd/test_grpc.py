@@ -176,7 +176,7 @@ def test_answers_keep_to_the_window_of_the_connection(node):
 def test_a_request_above_the_window_gets_more_of_it(node):
     peer, content = Peer(node), prefixed(pb.PutRequest(key=b"a", value=bytes(1_500_000)))
     peer.send(headers(1, "Put") + data(1, content[: 1 << 20]))
-    assert (1, struct.pack(">I", 1 << 20)) in peer.of_kind(wire.WINDOW_UPDATE)
+    assert window_of(peer, 1) >= 2 << 20
     peer.send(data(1, content[1 << 20 :], ends=True))
     assert peer.status(1) == (0, "")
 
@@ -486,6 +486,14 @@ def window_of(peer, stream):
     sizes = [dict(struct.iter_unpack(">HI", content)).get(4) for *_, content in peer.of_kind(wire.SETTINGS)]
     updates = (content for *_, number, content in peer.of_kind(wire.WINDOW_UPDATE) if number == stream)
     return next(filter(None, reversed(sizes))) + sum(map(int.from_bytes, updates))
+
+
+def test_a_new_connection_gets_wide_windows_only_after_its_first_megabyte(node):
+    peer = Peer(node)
+    assert window_of(peer, 1) == 65_535
+    for stream in (1, 3):
+        peer.send(unary(stream, "Put", pb.PutRequest(key=b"a", value=bytes(600_000))))
+    assert window_of(peer, 5) == http2.STREAM_WINDOW_BYTES
 
 
 def test_a_large_request_waits_for_room_behind_a_closed_window_while_other_streams_go_on(node):
