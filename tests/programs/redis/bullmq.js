@@ -3,6 +3,7 @@
 
 const { once } = require("node:events");
 const { FlowProducer, Queue, QueueEvents, Worker } = require("bullmq");
+const Redis = require("ioredis");
 
 const [scene, address, db = 0] = process.argv.slice(2);
 const [host, port] = address.split(":");
@@ -81,13 +82,19 @@ async function backlog() {
   return seen;
 }
 
-// One script removes 20,000 jobs.
+// One script removes 20,000 jobs. They are copies of one, because adding each would take minutes.
 async function emptied(remove) {
   const queue = new Queue("jobs", options);
-  const jobs = Array.from({ length: 500 }, () => ({ name: "mail" }));
-  for (let round = 0; round < 40; round++) await queue.addBulk(jobs);
+  const client = new Redis(options.connection);
+  const fields = await client.hgetall(queue.toKey((await queue.add("mail", {})).id));
+  for (let first = 2; first <= 20000; first += 500) {
+    const ids = Array.from({ length: Math.min(500, 20001 - first) }, (_, at) => first + at);
+    await client.multi(ids.map((id) => ["hset", queue.toKey(id), fields])).lpush(queue.toKey("wait"), ids).exec();
+  }
   const before = await queue.count();
+  console.time("removal");
   await remove(queue);
+  console.timeEnd("removal");
   return { before, after: await queue.count() };
 }
 

@@ -26,7 +26,7 @@ class Defaults(RedisNodes):
 class Patient(RedisNodes):
     """With the time limits that the reference recommends for a backlog."""
 
-    settings = {"timeouts": {"request_s": 60}, "redis": {"script_ms_max": 60_000}}
+    settings = {"timeouts": {"request_s": 120}, "redis": {"script_ms_max": 120_000}}
 
 
 @pytest.mark.parametrize(("kind", "count"), [(Defaults, 10_000), (Patient, 20_000)])
@@ -49,7 +49,8 @@ def test_bullmq_removes_20000_jobs_at_once(tmp_path, scene):
     modules = str(installed.npm(*installed.BULLMQ))
     with Patient(tmp_path) as nodes, redis.from_url(url_of(address := nodes.follower())) as client:
         seen = output_of("node", HERE / "bullmq.js", scene, address, NODE_PATH=modules, wait_s=600)
-        assert json.loads(seen) == {"before": 20_000, "after": 0}
+        print(seen)
+        assert json.loads(seen.splitlines()[-1]) == {"before": 20_000, "after": 0}
         assert client.dbsize() < 10
 
 

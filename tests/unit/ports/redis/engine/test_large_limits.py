@@ -2,7 +2,10 @@
 
 import pytest
 
+from kvstore.base.config import parse_config
+from kvstore.ports.redis.engine.database import Limits
 from kvstore.ports.redis.engine.replies import TooLarge
+from kvstore.ports.redis.service.execution import large
 from tests.unit.ports.redis.engine.memory import MemoryRedis
 
 VALUE = "v" * 500
@@ -35,3 +38,19 @@ def test_a_reply_may_be_large_but_a_page_stays_small(redis):
 def test_a_refusal_names_its_setting(redis, words, limit):
     with pytest.raises(TooLarge, match=f"larger than {limit}"):
         redis(*words)
+
+
+@pytest.mark.parametrize(
+    ("setting", "reply_mib", "write_mib"),
+    [
+        ("", 64, 64),
+        ("command_bytes_max: 16777216", 16, 16),
+        ("reply_bytes_max: 8388608", 0, 64),
+        ("write_bytes_max: 4096", 64, 0),
+    ],
+)
+def test_a_limit_that_is_set_is_not_raised(setting, reply_mib, write_mib):
+    nodes = "nodes: [{id: n1, client: '127.0.0.1:1', peer: '127.0.0.1:2'}]"
+    config = parse_config(f"cluster: c\nreplication: 1\n{nodes}\nredis: {{{setting}}}")
+    limits = large._raised(config, Limits())
+    assert (limits.large_reply_bytes_max >> 20, limits.large_write_bytes_max >> 20) == (reply_mib, write_mib)
