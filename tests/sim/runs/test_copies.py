@@ -13,6 +13,7 @@ from tests.sim.runs.copies.scenario import Copies
 from tests.sim.runs.copies.workload import ACTIONS, NOT_BY_CLIENTS, Workload, op_names
 from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S
 from tests.sim.stages.script import Script
+from tests.sim.world.large_commands import small_parts
 from tests.sim.world.threads import Program
 from tests.support.releases import PROJECT
 
@@ -61,7 +62,7 @@ def test_the_actions_bring_all_their_ops_into_the_log():
     script.run(2.0)
     workload, program = Workload(script.cluster, Random(1)), Program(script.world)
     program.spawn(lambda: (workload.prepare(), *(program.spawn(workload.run) for _ in range(5))))
-    with patch.object(commands, "payload", noted):
+    with patch.object(commands, "payload", noted), small_parts():
         script.world.run_while(lambda: bool(unseen), 120.0, 1.0)
     program.kill()
     assert not unseen
