@@ -136,7 +136,7 @@ def _is_void(batch: WriteBatch, op: Write) -> Steps[bool]:
             head = batch.head(keys.HEAD + key)
             if revision != (0 if head is None else unpack_head(head)[1]):
                 return True
-            if batch.spend(1):
+            if batch.spend():
                 yield
     return False
 
