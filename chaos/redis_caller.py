@@ -12,7 +12,7 @@ from chaos.redis_requests import LARGE_SCRIPT, WAYS, Calls, Command, Way, calls_
 WORKLOADS = ("register", "counter", "queue", "group")
 """The workloads that need only the operations below."""
 ASK_S = 0.5
-LARGE_EVERY_S = (10.0, 200.0)
+LARGE_EVERY_S = (20.0, 600.0)
 """The shortest and the longest time between the large commands of one caller."""
 
 
