@@ -206,6 +206,8 @@ class ClientCore:
         """False: give up as soon as every endpoint has refused the connection twice."""
         self.reads_old_site = False
         """Whether to read from a cluster even if a switchover has replaced it."""
+        self.on_old_site: Callable[[KvError], None] | None = None
+        """If set, the client does so when no endpoint leads to the new site, and first calls this."""
         self.reads_alone_until = float("-inf")
         """Reads are not coalesced until this time, because some node omits TTLs in batches (`batch`)."""
         self.single_until: dict[str, float] = {}
@@ -519,6 +521,12 @@ class _Execution(Generic[T]):
             error = codec.problem(reply, is_write=self.call.kind is Kind.WRITE, address=address)
             if may_move and isinstance(error, ReadOnly | NotReady):
                 self.check_refusals([error])
+            if self.core.on_old_site and error.fields.get("reason") == "switched-away":
+                if may_move and self.core.sites.is_watchful:
+                    raise _Refused
+                if not (self.core.reads_old_site or self.routes.is_left):
+                    self.core.on_old_site(error)
+                    self.core.reads_old_site = True
             return self.on_error(address, error)
         try:
             result = self.call.decode(reply)
