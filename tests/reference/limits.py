@@ -529,7 +529,7 @@ GROUPS = {
         ("strings in a reply", "ports.redis.engine.database:REPLY_STRINGS_MAX", REFUSED),
         ("its time if it writes, with the wait for its turn", "timeouts.request_s", REFUSED),
         (
-            "the same after its connection has broken",
+            "the same after its connection was reset; a plain close may still expect the reply",
             "ports.redis.service.leader.group_commit:ABANDONED_S_MAX",
             "it is undone",
         ),

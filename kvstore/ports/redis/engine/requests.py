@@ -18,6 +18,8 @@ UNTRUSTED_ARGUMENTS_MAX: Final = 10
 UNTRUSTED_BULK_BYTES_MAX: Final = 16_384
 ARGUMENT_BYTES: Final = 16
 """Each argument counts this many extra bytes, so that the byte limit also limits the argument count."""
+OBJECT_BYTES: Final = 48
+"""About what a parsed argument takes in memory besides its content."""
 
 _STAR: Final = ord("*")
 _COUNTS: Final = {b"*%d" % count: count for count in range(1, UNTRUSTED_ARGUMENTS_MAX + 1)}
@@ -118,6 +120,17 @@ class Parser:
         if not self._missing_count or self.command_bytes > self._bytes_max:
             return unread
         return unread + self.command_bytes - self.missing_bytes
+
+    @property
+    def object_bytes(self) -> int:
+        """The memory that the arguments parsed so far take besides `held_bytes`."""
+        return OBJECT_BYTES * len(self._arguments)
+
+    @property
+    def expected_bytes(self) -> int:
+        """The least memory that the incomplete command will take, by the number of its arguments."""
+        missing_count = min(self._missing_count, self._bytes_max // ARGUMENT_BYTES)
+        return self.command_bytes + self.object_bytes + (OBJECT_BYTES + ARGUMENT_BYTES) * missing_count
 
     def limit(self, bytes_max: int) -> None:
         """Changes the size limit. If the current command exceeds it, that is discarded, and the limit must

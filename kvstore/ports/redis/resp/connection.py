@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, Literal, Protocol
 
 import msgspec
 
-from kvstore.base.budget import LONG_BYTES, Reservation
+from kvstore.base.budget import LARGE_BYTES, LONG_BYTES, Reservation
 from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.base.runtime.turns import Slices, detach
 from kvstore.node.meta.access import Credentials
@@ -54,6 +54,9 @@ FLUSH_BYTES: Final = 64 << 10
 COMMANDS_IN_A_TURN_MAX: Final = 100
 """A connection yields to the event loop after parsing this many commands. A full time slice for each would
 stall the loop when many connections receive long pipelines at once."""
+_DENSE_ARGUMENTS: Final = 500
+"""Input with more arguments than this in its first `LARGE_BYTES` may take milliseconds to parse. So it waits
+for a turn, or many connections together would stall the event loop."""
 _REPLY_TO_HTTP: Final = (
     b"HTTP/1.1 400 Bad Request\r\nServer: kvstore-redis\r\nContent-Length: 24\r\nConnection: close\r\n\r\n"
     b"This is the Redis port.\n"
@@ -187,6 +190,9 @@ class Connection:
             self.is_serving = True
             self.active_s = self.arrived_s = now_s
             self.is_ending |= self.port.is_stopping
+            if len(piece) > LARGE_BYTES and piece.count(b"\r\n$", 0, LARGE_BYTES) > _DENSE_ARGUMENTS:
+                self.port.backend.turns.next().on_done(lambda _: self._start_serving(None))
+                return
             try:
                 caller = self._access.caller(self.credentials)
                 taken = None if caller is None else self._take(caller)
@@ -436,7 +442,7 @@ class Connection:
                 self._count_command(self._room)
             elif (
                 parser.is_inside_array
-                and parser.command_bytes > LONG_BYTES
+                and parser.expected_bytes > LONG_BYTES
                 and parser.is_kept
                 and self.is_open
             ):
@@ -466,8 +472,8 @@ class Connection:
         self.socket.account(self.input_bytes + self.transaction.byte_count)
         room = self._room = router.budget.reserve(
             budget_group(self.port.backend, self.database),
-            parser.command_bytes,
-            parser.held_bytes,
+            parser.expected_bytes,
+            parser.held_bytes + parser.object_bytes,
             self._on_turn,
             share_bytes=router.admission.waiting_bytes_max,
         )
@@ -493,7 +499,7 @@ class Connection:
             turn.resolve(None)
 
     def _count_command(self, room: Reservation) -> None:
-        room.receive(self._parser.held_bytes)
+        room.receive(self._parser.held_bytes + self._parser.object_bytes)
         if room.is_refused:
             self._parser.limit(0)
 
@@ -641,9 +647,10 @@ class Connection:
         bytes_max = self.port.backend.config.redis.write_bytes_max
         error = CommandError(f"ERR the {what} has {byte_count} bytes, redis.write_bytes_max is {bytes_max}")
         command = COMMANDS.get(name.lower())
-        self.port.refusals.on_error(
-            command.name if command else "other", self.database, encode(error.reply, 2)
-        )
+        if not self.transaction.has_errors:  # A MULTI counts once.
+            self.port.refusals.on_error(
+                command.name if command else "other", self.database, encode(error.reply, 2)
+            )
         return error
 
     async def _finish_and_close(self, error: Error) -> None:

@@ -22,6 +22,8 @@ _LIMIT: Final = re.compile(
     rb"|timeouts\.request_s|(?:key|value)_bytes_max)|no setting raises|the limit is \d|its limit of \d)"
 )
 """The refusal may come from a leader of any release, so only its text tells the limit."""
+_TIMED_OUT: Final = re.compile(rb"-ERR outcome unknown: .* before its deadline")
+"""A command that is too slow gets this if the leader's refusal comes too late."""
 
 
 @dataclass(slots=True)
@@ -34,6 +36,7 @@ class _Series:
 class Refusals:
     def __init__(self, backend: Backend) -> None:
         self._now = backend.runtime.now
+        self._request_s = backend.config.timeouts.request_s
         self._series: dict[tuple[str, str], _Series] = {}
         """By command and limit. Both come from fixed lists."""
         self._total = backend.metrics.counter(
@@ -49,23 +52,28 @@ class Refusals:
         backend.metrics.on_scrape(self._fill_metrics)
 
     def on_error(self, command: str, database: int, reply: bytes) -> None:
-        """Takes an encoded reply, and ignores it unless it names a limit."""
-        if (found := _LIMIT.match(reply, 0, _TEXT_BYTES)) is None:
+        """Takes an encoded reply, and ignores it unless it names a limit or is a timeout."""
+        if found := _LIMIT.match(reply, 0, _TEXT_BYTES):
+            limit = (found[1] or b"fixed").decode()
+            limit = f"limits.{limit}" if found[1] and "." not in limit else limit
+        elif _TIMED_OUT.match(reply, 0, _TEXT_BYTES):
+            limit = "timeouts.request_s"
+        else:
             return
-        limit = (found[1] or b"fixed").decode()
-        if found[1] and "." not in limit:
-            limit = f"limits.{limit}"
-        self._total.of(command, limit).value += 1
         series, now_s = self._series.setdefault((command, limit), _Series()), self._now()
+        if not found and now_s < series.last_s + self._request_s:
+            return  # An outage fails many commands at once. Only those that follow each other count.
+        self._total.of(command, limit).value += 1
         series.count = series.count + 1 if now_s < series.last_s + FORGET_S else 1
         series.last_s = now_s
         if series.count >= REPEATED_COUNT and now_s >= series.warned_s + WARN_AGAIN_S:
             series.warned_s = now_s
             log.warning(
-                "the Redis command %s was refused %d times, last in database %d: %r",
+                "the Redis command %s was refused %d times, last in database %d (limit: %s): %r",
                 command.upper(),
                 series.count,
                 database,
+                limit,
                 reply[1:_TEXT_BYTES].decode(errors="replace").rstrip(),
             )
 

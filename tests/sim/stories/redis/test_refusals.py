@@ -47,3 +47,27 @@ def test_repeated_refusals_are_reported_with_the_command_and_the_setting(words, 
     assert [call.args[1:3] for call in warning.call_args_list] == [(words[0], 3)]
     [total] = metrics.select(["kv_redis_refusals_total"])
     assert (total.labels, total.value) == ({"command": words[0].lower(), "limit": limit}, 6)
+
+
+def counts(script):
+    found = script.process(N2).api.service.backend.metrics.select(["kv_redis_refusals_total"])
+    return {(each.labels["command"], each.labels["limit"]): each.value for each in found}
+
+
+def test_a_multi_counts_once() -> None:
+    script = RedisScript(redis={"write_bytes_max": 20_000})
+    Link(script.process(N2), Random(1), lambda _: None).send(
+        ["MULTI"], *[["SET", "a", "x" * 9000]] * 6, ["EXEC"]
+    )
+    script.run(1.5)
+    assert counts(script) == {("exec", "redis.write_bytes_max"): 1}
+
+
+def test_timeouts_count_if_they_follow_each_other() -> None:
+    script = RedisScript()
+    link = Link(script.process(N2), Random(1), lambda _: None)
+    script.sift(lambda source, target, message: not getattr(message, "entries", ()))
+    for _ in range(2):
+        link.send(*[["SADD", "s", "m"]] * 5)
+        script.run(6.0)
+    assert counts(script) == {("sadd", "timeouts.request_s"): 2}

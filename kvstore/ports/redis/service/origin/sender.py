@@ -36,6 +36,7 @@ from kvstore.node.replication.admission import Patient
 from kvstore.node.replication.calls import Call, Done, UnloggedAnswer
 from kvstore.node.replication.routing.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
 from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
+from kvstore.ports.redis.engine.requests import OBJECT_BYTES
 from kvstore.ports.redis.engine.table import COMMANDS, Command
 from kvstore.ports.redis.service import wire
 from kvstore.ports.redis.service.error_replies import reply_for
@@ -190,9 +191,10 @@ class Sender:
         its room already, before it was read."""
         assert pending.done is not None
         budget, (first, *others) = self._backend.router.budget, pending.pipeline.commands
-        is_long = pending.byte_count > LONG_BYTES and isinstance(first, list) and not others
+        byte_count = pending.byte_count + (OBJECT_BYTES * len(first) if isinstance(first, list) else 0)
+        is_long = byte_count > LONG_BYTES and isinstance(first, list) and not others
         group = budget_group(self._backend, pending.pipeline.database)
-        if reservation := (budget.charge if is_long else budget.take)(group, pending.byte_count):
+        if reservation := (budget.charge if is_long else budget.take)(group, byte_count):
             pending.done = reservation.release_before(pending.done)
         return reservation is not None
 

@@ -1,10 +1,13 @@
 """Which limits a large command may exceed, and which it keeps."""
 
+import sys
+
 import pytest
 
 from kvstore.base.config import parse_config
 from kvstore.ports.redis.engine.database import Limits
 from kvstore.ports.redis.engine.replies import TooLarge
+from kvstore.ports.redis.engine.requests import Parser
 from kvstore.ports.redis.service.execution import large
 from tests.unit.ports.redis.engine.memory import MemoryRedis
 
@@ -54,3 +57,13 @@ def test_a_limit_that_is_set_is_not_raised(setting, reply_mib, write_mib):
     config = parse_config(f"cluster: c\nreplication: 1\n{nodes}\nredis: {{{setting}}}")
     limits = large._raised(config, Limits())
     assert (limits.large_reply_bytes_max >> 20, limits.large_write_bytes_max >> 20) == (reply_mib, write_mib)
+
+
+def test_the_memory_of_many_short_arguments_is_known_from_their_number():
+    parser = Parser(8 << 20)
+    parser.feed(b"*10000\r\n")
+    assert parser.take() is None
+    expected_bytes = parser.expected_bytes
+    parser.feed(b"$2\r\nab\r\n" * 10_000)
+    words = parser.take()
+    assert 1 <= expected_bytes / sum(map(sys.getsizeof, [words, *words])) < 2
