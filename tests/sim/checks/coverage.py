@@ -68,6 +68,8 @@ FAKES: dict[str, tuple[str, ...]] = {
     "tests.sim.world.cluster.Process (process: signals, memory, metrics' export, watchdog thread)": (
         "kvstore.server.main",
         "kvstore.server.background",
+        "kvstore.base.children",
+        "kvstore.base.windows",
         "kvstore.base.runtime.allocator",
         "kvstore.base.runtime.gc_pauses",
         "kvstore.base.runtime.log_lines",
