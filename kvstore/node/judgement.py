@@ -210,6 +210,8 @@ def verdicts(replies: Mapping[ReplicaId, ScrubReply], learner: ReplicaId | None 
     agreed = [digest for digest, count in digests.items() if count >= majority(len(voters))]
     # A dispute does not end just because one side of it cannot be read at present.
     goes_on = {reply in read for reply in voters if reply.is_disputed} == {True, False}
+    # Nor does it end when no voter can be read any more: the learner may be a copy of either side.
+    goes_on |= not read and any(reply.is_disputed and reply.damage for reply in voters)
     is_disputed = not agreed and (len(digests) > 1 or goes_on)
 
     def verdict(node: NodeId, reply: ScrubReply) -> VerifiedReplica:

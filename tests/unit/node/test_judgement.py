@@ -16,6 +16,7 @@ REPLIES = {
     "!": ScrubReply(0, 9, b"1", is_disputed=True),
     ">": ScrubReply(0, 10, b"1"),
     "d": ScrubReply(0, damage="a bad block"),
+    "x": ScrubReply(0, damage="a bad block", is_disputed=True),
     "w": ScrubReply(0, damage=WRONG),
     "-": SILENCE,
 }
@@ -81,6 +82,9 @@ def test_a_voter_is_condemned_exactly_if_a_majority_of_all_voters_contradicts_it
         ("1d-", "1", "abc", False),
         ("!d-", "1", "ab", False),
         ("wdd", "1", "abc", False),
+        ("xx-", "1", "ab", False),
+        ("xx1", "1", "abc", True),
+        ("xx2", "1", "abc", False),
     ],
 )
 def test_a_new_voter_agrees_with_all_that_can_be_known(
