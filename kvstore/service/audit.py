@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -11,7 +12,9 @@ from kvstore.node.telemetry.audit import Act, time_text
 from kvstore.reserved import GATEWAY_TOKEN_ID_CHARS, GATEWAY_TOKENS
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
-from kvstore.service.context import Context
+from kvstore.service.context import Context, Done
+
+T = TypeVar("T")
 
 ASK_S: Final = 2.0
 
@@ -49,6 +52,27 @@ async def recent_lines(backend: Backend, context: Context, limit: int, match: st
     ]
     missing = replies.keys() - reported.keys()
     return RecentAudit(rows, sorted(missing), {node: reply.uptime_s for node, reply in reported.items()})
+
+
+def with_token_audit(
+    backend: Backend,
+    context: Context,
+    writes: Sequence[tuple[bytes, bool]],
+    outcomes_of: Callable[[T], Sequence[object]],
+    done: Done[T],
+) -> Done[T]:
+    """Begin an audit line for each (token's key, is it deleted), and return a callback that ends the lines
+    before it calls `done`."""
+    _ = context.deadline  # A malformed timeout must raise before a line is begun.
+    acts = [token_act(backend, context, *write) for write in writes]
+
+    def on_done(result: T | None, error: BaseException | None) -> None:
+        outcomes = [error] * len(acts) if result is None else outcomes_of(result)
+        for act, outcome in zip(acts, outcomes, strict=True):
+            act.end_with(outcome)
+        done(result, error)
+
+    return on_done
 
 
 def token_act(backend: Backend, context: Context, key: bytes, is_delete: bool) -> Act:

@@ -20,11 +20,10 @@ from kvstore.base.runtime.promises import then
 from kvstore.errors import Denied, InvalidArgument, ShardSealed, TooLarge
 from kvstore.node.replication.calls import Answer, ReadAnswer, in_doubt
 from kvstore.node.replication.routing.parts import Part, numbered
-from kvstore.node.telemetry.audit import Act
 from kvstore.reserved import GATEWAY_TOKENS
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.service.answer_budget import AnswerBytes
-from kvstore.service.audit import token_act
+from kvstore.service.audit import with_token_audit
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import UNDERSCORE
@@ -92,8 +91,10 @@ class Batches:
         backend.activity.note_all(range(len(ops)), lambda at: () if outcomes[at] else uses_of(ops[at]))
         written = (at for level in levels for positions in level.writes.values() for at in positions)
         if tokens := [at for at in written if ops[at].key.startswith(GATEWAY_TOKENS)]:
-            acts = {at: token_act(backend, context, ops[at].key, type(ops[at]) is Delete) for at in tokens}
-            run.done = partial(_on_tokens_written, acts, done)
+            writes = [(ops[at].key, type(ops[at]) is Delete) for at in tokens]
+            run.done = with_token_audit(
+                backend, context, writes, lambda result: [result.outcomes[at] for at in tokens], done
+            )
         run.start()
 
     def try_puts_then(
@@ -126,14 +127,6 @@ class Batches:
         )
         for shard in dict.fromkeys(living):
             router.write_then(shard, command, True, deadline, lambda answer, error: None)
-
-
-def _on_tokens_written(
-    acts: dict[int, Act], done: Done[BatchResult], result: BatchResult | None, error: BaseException | None
-) -> None:
-    for position, act in acts.items():
-        act.end_with(error if result is None else result.outcomes[position])
-    done(result, error)
 
 
 @dataclass(slots=True, eq=False)

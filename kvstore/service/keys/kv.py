@@ -11,10 +11,9 @@ import msgspec
 from kvstore.base.runtime.promises import then
 from kvstore.errors import KvError, ShardSealed
 from kvstore.node.replication.calls import Answer, ReadAnswer
-from kvstore.node.telemetry.audit import Act
 from kvstore.reserved import GATEWAY_TOKENS
 from kvstore.rules.access.caller import UNRESTRICTED
-from kvstore.service.audit import token_act
+from kvstore.service.audit import with_token_audit
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import UNDERSCORE, check_duration, check_revision
@@ -127,11 +126,8 @@ class Keys:
         self._backend.route(context, shard)
         self._note(key, True)
         if not plain and key.startswith(GATEWAY_TOKENS):
-            # Parse the timeout now, so that a malformed one raises before the audit line is begun.
-            _ = context.deadline
-            done = partial(
-                _on_token_written, token_act(self._backend, context, key, type(op) is Delete), done
-            )
+            writes = [(key, type(op) is Delete)]
+            done = with_token_audit(self._backend, context, writes, lambda it: [it.outcome], done)
         on_written = partial(_on_written, type(op), done)
         if plain:
             command = commands.encode(identity, (plain,))
@@ -171,13 +167,6 @@ def _on_authorized(
         write()
     else:
         done(None, error)
-
-
-def _on_token_written(
-    act: Act, done: Done[Written], written: Written | None, error: BaseException | None
-) -> None:
-    act.end_with(error if written is None else written.outcome)
-    done(written, error)
 
 
 def _on_written(
