@@ -62,7 +62,6 @@ FAKES: dict[str, tuple[str, ...]] = {
     "tests.sim.world.redis_link (the socket of the Redis port)": ("kvstore.ports.redis.listener",),
     "tests.sim.world.interpreter (the Lua process)": (
         "kvstore.ports.redis.lua.child",
-        "kvstore.ports.redis.lua.frames",
         "kvstore.ports.redis.lua.process",
     ),
     "tests.sim.world.cluster.Process (process: signals, memory, metrics' export, watchdog thread)": (

@@ -26,9 +26,12 @@ def levels_ignored() -> Iterator[None]:
     def forget_others(self: Features) -> None:
         bar(self)
         if self.supported:
-            self.meta_keys = ()
+            self.barred_meta_keys = ()
 
-    with patch.object(Features, "_bar", forget_others):
+    with (
+        patch.object(Features, "_bar", forget_others),
+        patch.object(Features, "has", lambda self, level: self.supported >= level),
+    ):
         yield
 
 
