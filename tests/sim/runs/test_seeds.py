@@ -40,7 +40,7 @@ RARE_STATES = {"replica rebuilt": "rot", "joint configuration": "members", "disk
 `SEEDS` away from one. Then runs with only that fault reach it."""
 SEEDS = sorted({*range(1, 51), *CORPUS, *RARE})
 QUICK_SEEDS = (3,)
-"""The seeds of the default suite. They run again with `-m slow`."""
+"""The seeds of the default suite. They run again with `-m sim_long`."""
 
 LONG_SEEDS, SEEDS_PER_TEST = 2000, 50
 
@@ -56,8 +56,10 @@ def test_a_few_seeds_hold(seed: int) -> None:
     assert not outcome.failures, report(outcome, SHORT_FAULT_PHASE_S)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.sim_long
+@pytest.mark.parametrize(
+    "seed", [pytest.param(each, marks=pytest.mark.slow) if each in CORPUS else each for each in SEEDS]
+)
 def test_seed_holds(seed: int, coverage: Coverage) -> None:
     outcome = run_seed(seed, SHORT_FAULT_PHASE_S)
     coverage.add(outcome)
@@ -66,7 +68,7 @@ def test_seed_holds(seed: int, coverage: Coverage) -> None:
     assert outcome.acknowledged > 50, "hardly anything was served"
 
 
-@pytest.mark.slow
+@pytest.mark.sim_long
 def test_seeds_reach_what_they_are_for(coverage: Coverage) -> None:
     if coverage.seeds < len(SEEDS):
         pytest.skip("needs the seeds before it")
