@@ -14,14 +14,18 @@ class Row(NamedTuple):
     ratio: float
 
 
-def draw(title: str, names: tuple[str, str], rows: list[Row]) -> str:
+def draw(title: str, names: tuple[str, str], sections: dict[str, list[Row]]) -> str:
+    rows: list[Row | str] = [each for heading, own in sections.items() for each in (heading, *own)]
     height = TOP + ROW_HEIGHT * len(rows)
-    scale = BAR_MAX / max(max(row.ours, row.theirs) for row in rows)
+    scale = BAR_MAX / max(max(row.ours, row.theirs) for row in rows if isinstance(row, Row))
     parts = [_box(0, 0, WIDTH, height, "white"), _text(12, 22, title, "bold")]
     for x, name, colour in zip((LEFT, LEFT + 100), names, COLOURS, strict=True):
         parts += [_box(x, 37, 12, 12, colour), _text(x + 18, 48, name)]
     for number, row in enumerate(rows):
         top = TOP + number * ROW_HEIGHT
+        if isinstance(row, str):
+            parts.append(_text(12, top + 24, row, "bold"))
+            continue
         parts += [_text(12, top + 19, row.label), _text(WIDTH - 70, top + 19, f"{row.ratio:.2f} x", "bold")]
         for y, rate, colour in zip((top, top + 15), (row.ours, row.theirs), COLOURS, strict=True):
             width = max(1, round(rate * scale))

@@ -72,10 +72,6 @@ class Running:
     pids: tuple[int, ...]
     etcd_ports: dict[str, str] = field(default_factory=dict)
 
-    def leader(self) -> str:
-        """The etcd port of the present leader, which may change during a long run."""
-        return _etcd_leader(self.etcd_ports)
-
     def cpu_s(self) -> dict[int, float]:
         """Processor time that each of its processes has used so far."""
         return {pid: cpu_s(pid) for pid in self.pids}

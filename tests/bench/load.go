@@ -118,7 +118,7 @@ func connect(api, address string, callers int) store {
 		transport := &http.Transport{MaxIdleConnsPerHost: callers, DisableCompression: true}
 		return kvstore{&http.Client{Timeout: timeout, Transport: transport}, "http://" + address}
 	}
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{address}, DialTimeout: timeout})
+	client, err := clientv3.New(clientv3.Config{Endpoints: strings.Split(address, ","), DialTimeout: timeout})
 	must(err)
 	return etcd{client}
 }

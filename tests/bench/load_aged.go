@@ -190,11 +190,10 @@ func (a aged) ycsb(letter string) func() {
 	}[letter]
 }
 
-// kubernetes compacts and opens the watches. finish returns when each of them has seen every write.
+// kubernetes opens the watches. finish returns when each of them has seen every write.
 func (a aged) kubernetes() (call, finish func()) {
 	const last = "/registry/last"
 	since := a.revision()
-	a.compact(since)
 	var writes, lease atomic.Int64
 	var watchers sync.WaitGroup
 	for range apiServers {
