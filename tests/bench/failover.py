@@ -1,6 +1,6 @@
 """Measures how long a shard accepts no writes after `kill -9` of its leader:
 
-    python -m tests.bench.failover [--clusters 5] [--kills 2] [--shards 16] [--leases]
+    python -m tests.bench.failover [--clusters 5] [--kills 2] [--shards 4] [--leases]
 
 One caller writes a key without a pause, at a node that does not lead its shard. The gap is the longest time
 between two acknowledged writes. The first kill of each new cluster is also reported by itself.
@@ -93,7 +93,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.failover")
     parser.add_argument("--clusters", type=int, default=5)
     parser.add_argument("--kills", type=int, default=2, help="in each cluster")
-    parser.add_argument("--shards", type=int, default=16)
+    parser.add_argument("--shards", type=int, default=4)
     parser.add_argument("--leases", action="store_true", help="keep a cache and rate limits in use")
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"))
     options = parser.parse_args()

@@ -24,7 +24,7 @@ import tempfile
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -38,6 +38,7 @@ from chaos.targets.local import free_ports
 from kvstore.cli.apps.gateway import new_token
 from kvstore.client import Client
 from tests.bench.processes import cpu_s
+from tests.programs.running import eventually
 from tests.support.local_cluster import served_cluster
 
 LIMITS = {"bare / nginx": 5.0, "bare / aiohttp": 0.5, "jwt / bare": 1.5, "full / bare": 1.5}
@@ -148,7 +149,7 @@ def running(
     with (directory / f"{port}.out").open("wb") as out, (directory / f"{port}.err").open("wb") as err:
         process = subprocess.Popen(command, stdout=out, stderr=err, env=os.environ | environment)
         try:
-            wait_until(lambda: answers(port) or process.poll() is not None)
+            eventually(lambda: answers(port) or process.poll() is not None)
             if process.poll() is not None:
                 raise SystemExit((directory / f"{port}.err").read_text())
             yield process
@@ -165,14 +166,6 @@ def answers(port: int) -> bool:
     except OSError:
         return False
     return True
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    end = time.monotonic() + 60
-    while not condition():
-        if time.monotonic() > end:
-            raise SystemExit("a server did not start")
-        time.sleep(0.05)
 
 
 def measure(pid: int, url: str, headers: list[str], options: argparse.Namespace) -> float:

@@ -30,8 +30,9 @@ from pathlib import Path
 
 from chaos.targets.local import free_ports
 from kvstore.client import Client
-from tests.bench.gateway_compare import run_wrk, wait_until
+from tests.bench.gateway_compare import run_wrk
 from tests.bench.processes import cpu_s
+from tests.programs.running import eventually
 from tests.support.gateway_process import exchange
 from tests.support.local_cluster import LocalCluster
 from tests.support.releases import released
@@ -237,7 +238,7 @@ def started(
         environment = os.environ | {"PYTHONPATH": str(cwd or "")}
         process = subprocess.Popen(command, stdout=out, stderr=err, cwd=cwd, env=environment)
     try:
-        wait_until(lambda: process.poll() is not None or exchange(ready_port, "GET", "/readyz", {})[0] == 200)
+        eventually(lambda: process.poll() is not None or exchange(ready_port, "GET", "/readyz", {})[0] == 200)
         if process.poll() is not None:
             raise SystemExit(errors.read_text())
         yield process

@@ -44,7 +44,7 @@ def main() -> None:
     parser.add_argument("--apis", nargs="+", choices=APIS, default=APIS)
     parser.add_argument("--bytes", type=int, nargs="+", default=[64, 128 << 10])
     parser.add_argument("--callers", type=int, default=2000)
-    parser.add_argument("--shards", type=int, default=1)
+    parser.add_argument("--shards", type=int, default=4)
     parser.add_argument("--seconds", type=float, default=8)
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
     options = parser.parse_args()

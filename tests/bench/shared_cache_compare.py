@@ -72,7 +72,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=3.0)
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory, served_cluster(Path(directory)) as cluster:
+    with tempfile.TemporaryDirectory() as directory, served_cluster(Path(directory), shards=4) as cluster:
         asyncio.run(measure(list(cluster.client.values()), options))
 
 

@@ -104,7 +104,7 @@ def main() -> int:
     parser.add_argument("--address", help="of nodes that run already, separated by commas")
     parser.add_argument("--clients", default="1,32", help="counts to measure, in this order")
     parser.add_argument("--seconds", type=float, default=5.0)
-    parser.add_argument("--shards", type=int, default=16)
+    parser.add_argument("--shards", type=int, default=4)
     parser.add_argument("--hot", type=int, default=0, help="accounts that all clients share")
     parser.add_argument("--check", type=float, default=0.0, help="least ratio of the last rate to the first")
     options = parser.parse_args()

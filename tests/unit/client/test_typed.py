@@ -20,6 +20,7 @@ import pytest
 from kvstore.client import AsyncClient, Client, Conflict, InvalidValue, Unavailable
 from kvstore.client.typed_json import codec_of
 from kvstore.errors import KeyNotFound
+from tests.support.http_socket import until
 from tests.support.live_cluster import LiveCluster
 
 NOON = datetime(2025, 1, 2, 12, tzinfo=UTC)
@@ -67,11 +68,6 @@ async def kv(request, cluster, other):
 
 async def done(result):
     return await result if inspect.isawaitable(result) else result
-
-
-async def until(condition):
-    while not condition():
-        await asyncio.sleep(0.002)
 
 
 @pytest.mark.parametrize(

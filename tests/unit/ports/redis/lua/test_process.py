@@ -18,6 +18,7 @@ from kvstore.base.runtime.aio import AioRuntime
 from kvstore.ports.redis.engine.execution import run_command, run_multi
 from kvstore.ports.redis.lua.process import LuaProcess
 from kvstore.ports.redis.service import scripts
+from tests.support.http_socket import until
 from tests.unit.ports.redis.engine.memory import MemoryRedis, as_words
 
 LOOP = "while true do end"
@@ -81,11 +82,6 @@ async def leader_with():
         for interpreter in leader.started:
             interpreter.kill("the test is over")
     assert runtime.stop(60) == []
-
-
-async def until(is_met):
-    while not is_met():
-        await asyncio.sleep(0.01)
 
 
 def environment_of(pid):
