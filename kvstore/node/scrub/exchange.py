@@ -84,10 +84,13 @@ class ScrubExchange:
         if replica is not None and replica.me == request.replica:
             reply, damage = self._advance(replica, request), replica.damage or ""
             reply = replace(reply, is_disputed=replica.is_disputed)
-        elif host.damaged_replicas.get(request.shard) == request.replica:
-            reply, damage = ScrubReply(0), host.damaged[request.shard]
         else:
-            reply, damage = ScrubReply(0, problem="the replica is not in service"), ""
+            is_disputed = self._scrubber.findings.disputed_tablet(request.shard, request.replica) is not None
+            reply, damage = ScrubReply(0, is_disputed=is_disputed), ""
+            if host.damaged_replicas.get(request.shard) == request.replica:
+                damage = host.damaged[request.shard]
+            else:
+                reply = replace(reply, problem="the replica is not in service")
         answer = partial(
             host.send_control, node, replace(reply, id=request.id, damage=damage[:DETAIL_CHARS_MAX])
         )

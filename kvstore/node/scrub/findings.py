@@ -13,10 +13,12 @@ from typing import Final
 
 import msgspec
 
+from kvstore.core.wire.scrub_messages import WRONG
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
+from kvstore.types import ReplicaId, ShardId, incarnation_of
 
 log = logging.getLogger(__name__)
 
@@ -49,12 +51,23 @@ class Findings:
         with suppress(OSError):
             if files.exists(self._path) and (body := unseal(MAGIC, read_atomic(files, self._path))):
                 self._by_directory = msgspec.msgpack.decode(body, type=dict[str, Finding])
+            # An operator ends a dispute by taking a tablet away while its node is stopped.
+            for directory, finding in self._by_directory.items():
+                finding.differs = finding.differs and files.exists(join(data, "tablets", directory))
 
     def of(self, replica: Replica) -> Finding:
         """Return what is known about the replica's tablet. A caller that changes it must then call `save`."""
         if replica.directory not in self._by_directory:
             self._by_directory[replica.directory] = Finding(self._host.runtime.wall_s())
         return self._by_directory[replica.directory]
+
+    def disputed_tablet(self, shard: ShardId, replica: ReplicaId) -> str | None:
+        """For a replica that is out of service: its directory, if it may be the last right copy."""
+        prefix = f"{shard}-{incarnation_of(replica)}-"
+        disputed = (
+            name for name, each in self._by_directory.items() if each.differs and each.damage != WRONG
+        )
+        return next((name for name in disputed if name.startswith(prefix)), None)
 
     def age_s(self, replica: Replica) -> float:
         """Return the time since the last scrub. A date in the future counts like one in the past, so that a

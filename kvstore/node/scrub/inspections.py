@@ -177,11 +177,10 @@ class Inspections:
         members = [*this.voters, *filter(None, [learner])]
         newest, reached = {node_of(each): each for each in members}, (self._host.me, *self._status.reached())
         asked = [each for node, each in newest.items() if node in reached]
-        unasked = {
-            each: SILENCE if each in newest.values() else ScrubReply(0, damage="it is being rebuilt")
-            for each in members
-            if each not in asked
-        }
+        unasked = {each: SILENCE for each in members if each not in asked}
+        replaced = [each for each in members if each not in newest.values()]
+        for each, reply in (await self._scrubs.ask(shard, replaced, run)).items():
+            unasked[each] = ScrubReply(0, damage="it is being rebuilt", is_disputed=reply.is_disputed)
         while self._is_wanted(this):
             if compares:
                 this.found = await compare(self._scrubs, shard, asked, run, unasked=unasked, learner=learner)

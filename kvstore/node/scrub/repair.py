@@ -120,6 +120,8 @@ class Repair:
             self._hand_over(replica, healthy)
             return "it hands over its leadership"
         if desired is not None and self._host.me not in desired and healthy:
+            if {*desired} < {*map(node_of, led.voters)}:
+                return "it is to be dropped for a lower replication"
             return "it is being moved to another node"
         is_voting = self._is_in_service(replica) and replica.me not in led.learners
         if is_voting and (obstacle := self._obstacle(replica, led, statuses)):

@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 CHECK_TICKS: Final = 20
 SOON_S: Final = 600.0
 """The wait before the first scrub of a tablet, and after one that could not be finished."""
+_DIFFERS: Final = "shard {}: tablet {} differs: {}"
 
 
 class Scrubber:
@@ -198,11 +199,14 @@ class Scrubber:
         self.findings.save()
 
     def differences(self) -> list[str]:
-        return [
-            _difference(each) for each in self._host.replicas.values() if each.is_wrong or each.is_disputed
-        ]
+        host = self._host
+        found = [_difference(each) for each in host.replicas.values() if each.is_wrong or each.is_disputed]
+        for shard, replica in host.damaged_replicas.items():
+            if directory := self.findings.disputed_tablet(shard, replica):
+                found.append(_DIFFERS.format(shard_name(shard), directory, DISPUTED))
+        return found
 
 
 def _difference(replica: Replica) -> str:
     why = replica.damage if replica.is_wrong else DISPUTED
-    return f"shard {shard_name(replica.shard)}: tablet {replica.directory} differs: {why}"
+    return _DIFFERS.format(shard_name(replica.shard), replica.directory, why)

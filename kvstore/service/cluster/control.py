@@ -262,6 +262,12 @@ class ClusterControl:
                     return RebuildRow(shard, node, newest, role)
                 check_lost(newest, led, statuses.get(node))
                 _check_rebuild_can_end(newest, led, statuses)
+                desired = self._node.cluster_map.desired_nodes(shard, self._node.shard_map)
+                if desired and node not in desired and {*desired} < {*map(node_of, led.voters)}:
+                    raise InvalidArgument(
+                        f"{newest} is to be dropped for a lower replication: to rebuild it, first run "
+                        f"`kvctl cluster set --replication {len(led.voters)}`"
+                    )
                 try:
                     replacement = await self._node.rebuilds.ask(node_of(led.leader), shard, newest)
                     failure = OutcomeUnknown(f"{replacement} was proposed, but is not committed yet")

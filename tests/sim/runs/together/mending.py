@@ -43,7 +43,7 @@ class Mending(Advice):
 
     def _decide(self) -> None:
         """Takes the wrong tablets away, as the manual says."""
-        voters = [each for each in self.site.replicas() if each.me in self.harm.voters.get(each.shard, ())]
+        voters = [each for each in self._held() if each.me in self.harm.voters.get(each.shard, ())]
         if not (wrong := [each for each in voters if mark_of(each, COLD[0]) == WRONG]):
             return
         shard = self.cluster.shard_of(COLD[0])
@@ -51,7 +51,11 @@ class Mending(Advice):
         self.needs_recovery = 2 * right_count <= len(self.harm.voters[shard])
         self.cluster.count(f"excused: a dispute needs a {'recovery' if self.needs_recovery else 'decision'}")
         for each in () if self.needs_recovery else wrong:
-            self.cluster.processes[node_of(each.me)].node.host.halt(each, "it is taken away", is_lost=True)
+            node = self.cluster.processes[node_of(each.me)].node
+            node.scrubber.findings.of(each).differs = False
+            node.scrubber.findings.save()
+            if each in self.site.replicas():
+                node.host.halt(each, "it is taken away", is_lost=True)
 
     def _unmended(self) -> list[str]:
         nodes = {name: each.node for name, each in self.cluster.processes.items()}

@@ -56,6 +56,14 @@ def rebuild(script: Rotting, node: NodeId) -> int:
     return script.ask(N2, "POST", "/v1/shards/0/rebuild", b'{"node":"%b"}' % node.encode()).status
 
 
+def take_tablet_away(script: Rotting, node: NodeId) -> None:
+    path = f"/data/tablets/{script.replica(node).directory}"
+    script.flush()
+    script.kill(node)
+    script.cluster.machines[node].files.remove_tree(path)
+    script.restart(node)
+
+
 def assert_right_answers(script: Rotting) -> None:
     for node in sorted(script.cluster.processes):
         for consistency in ("stale", "lease", "linearizable"):
@@ -273,10 +281,12 @@ def test_nothing_is_dropped_while_no_majority_agrees() -> None:
 @slow
 def test_an_operator_ends_a_dispute_by_taking_one_tablet_away() -> None:
     with rotting() as script:
+        script.fill(N1, 3)  # With a complete log, the node would just build the tablet again.
+        script.run(1.0)
         falsify(script, N1)
         script.rot(N2)
         assert script.verify() == {N1: "differs", N2: "damaged", N3: "differs"}
-        script.process(N1).node.host.halt(script.replica(N1), "its tablet is gone", is_lost=True)
+        take_tablet_away(script, N1)
         script.run(6.0)
         assert rebuild(script, N1) == 202
         script.run(20.0)
@@ -295,7 +305,7 @@ def test_a_voter_that_is_too_far_behind_to_settle_a_dispute_waits_for_the_operat
         script.run(5.0)
         assert holders(script) == [N1]
         assert "decide" in finding(script, "state hashes").next
-        script.process(N1).node.host.halt(script.replica(N1), "its tablet is gone", is_lost=True)
+        take_tablet_away(script, N1)
         script.run_until(lambda: not script.replica(N3).is_disputed, 70.0, "the end of the dispute")
         script.run(8.0)
         assert rebuild(script, N1) == 202
@@ -328,6 +338,34 @@ def test_a_dispute_outlasts_the_absence_of_one_side() -> None:
         script.restart(N3)
         script.run(8.0)
         assert (script.voters(), N3 in holders(script)) == (FOUNDERS, False)
+
+
+@slow
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_dispute_outlasts_the_quarantine_of_one_side(is_restarted: bool) -> None:
+    with rotting() as script:
+        falsify(script, N1)
+        script.rot(N2)
+        script.verify()
+        script.process(N3).node.host.halt(script.replica(N3), "a bad block", is_lost=True)
+        script.run(2.0)
+        if is_restarted:
+            script.kill(N3)
+            script.restart(N3)
+        script.run(6.0)
+        rebuild(script, N3)
+        script.run(20.0)
+        assert script.voters() == FOUNDERS, "the right copies were replaced"
+        assert DISPUTED in script.trouble(N3, "state_hash")
+
+
+@slow
+def test_a_rebuild_is_refused_if_a_lower_replication_would_undo_it() -> None:
+    with rotting() as script:
+        script.process(N3).node.host.halt(script.replica(N3), "a bad block", is_lost=True)
+        with patch.object(script.process(N2).node.cluster_map, "desired_nodes", lambda *_: [N1]):
+            answer = script.ask(N2, "POST", "/v1/shards/0/rebuild", b'{"node":"n3"}')
+        assert (answer.status, b"--replication 3" in answer.body) == (400, True)
 
 
 @slow
