@@ -181,14 +181,15 @@ def test_the_data_of_all_ports_and_the_users_arrive(tmp_path: Path) -> None:
         copy.revoke("held")
         assert copy.get("leased") is None
 
-        def at_old_site(*arguments: str) -> bytes:
+        def at_old_site(*arguments: str, stderr: int | None = None) -> bytes:
             env = environment | {"REDISCLI_AUTH": own}
             return subprocess.check_output(
-                kvctl_command(source, *arguments), cwd=PROJECT, env=env, timeout=120
+                kvctl_command(source, *arguments), cwd=PROJECT, env=env, timeout=120, stderr=stderr
             )
 
         assert json.loads(at_old_site("export", "leased"))["lease"] == "held"
-        at_old_site("export", "--replace", "--to", f"redis://{standby.redis['n1']}/3")
+        url = f"redis://{standby.redis['n1']}/3"
+        assert b"its data is old" in at_old_site("export", "--replace", "--to", url, stderr=subprocess.STDOUT)
         assert db_copy.lpop("list") == b"0"
         at_old_site("backup", "create", str(tmp_path / "last"))
 

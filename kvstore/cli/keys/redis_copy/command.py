@@ -70,6 +70,8 @@ def export_to(
         closing(Database([server], server.database or 0, timeout_s, port_option=None)) as target,
     ):
         target.retrying(_check_different, source, target)
+        if warning := source.retrying(source.old_site_warning):
+            output.warn(warning)
         place = f"database {target.database} of {server}"
         if target.retrying(target.delete_leftovers) and not may_replace:
             next_step = "name an empty database, or add --replace to overwrite keys of the same name"

@@ -7,6 +7,7 @@ import secrets
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from typing import Any, TypeVar
 
 from kvstore.cli import exit_codes
@@ -101,6 +102,12 @@ class Database:
         # Wait until the database has a leader, without which this read is not answered.
         self.ask(b"EXISTS", TEMPORARY_PREFIX)
         self.delete_unfinished()
+
+    def old_site_warning(self) -> str:
+        """Returns what the port tells other clients if a switchover has replaced its cluster, or ""."""
+        with closing(Connection(self.server, self._timeout_s)) as plain:
+            _, reply = plain.exchange([(b"SELECT", b"%d" % self.database), (b"EXISTS", TEMPORARY_PREFIX)])
+        return reply.text.partition(" ")[2] if isinstance(reply, Error) and reply.code == "MASTERDOWN" else ""
 
     def delete_unfinished(self) -> None:
         if self.unfinished:
