@@ -75,6 +75,7 @@ def run(arguments: Sequence[str]) -> int:
     if options.data == "":
         log.warning("--data is empty: the data directory is %s", os.path.abspath(data))
     try:
+        _require_text_path(data)
         if options.etcd is not None:
             _require_etcd_extra("--etcd")
         if options.join:
@@ -226,7 +227,19 @@ def _cores(text: str) -> int | str:
 def _require_etcd_extra(source: str) -> None:
     if not has_etcd_extra():
         remedy = "in kvstore's source directory: pip install '.[etcd]'"
-        raise ConfigError(source, "", f"the etcd port needs the packages hpack and protobuf; {remedy}")
+        raise ConfigError(
+            source, "", f"the etcd port needs the packages hpack and protobuf 5 or newer; {remedy}"
+        )
+
+
+def _require_text_path(data: str) -> None:
+    """RocksDB cannot open a path that Python could not decode."""
+    try:
+        data.encode()
+    except UnicodeEncodeError:
+        raise ConfigError(
+            "--data", "", f"expected a path in UTF-8, found {data!a}; try PYTHONUTF8=1"
+        ) from None
 
 
 def _is_founded(data: str) -> bool:

@@ -1,10 +1,14 @@
-"""The optional packages that a node's ports need. They are looked for here, and not imported."""
+"""The optional packages that a node's ports need."""
 
+from importlib import import_module
 from importlib.util import find_spec
 
 
 def has_etcd_extra() -> bool:
-    return all(find_spec(name) is not None for name in ("hpack", "google", "google.protobuf"))
+    if any(find_spec(name) is None for name in ("hpack", "google", "google.protobuf")):
+        return False
+    # Users of python-etcd3 pin protobuf 3, which cannot build our messages.
+    return hasattr(import_module("google.protobuf.message_factory"), "GetMessageClass")
 
 
 def has_redis_extra() -> bool:

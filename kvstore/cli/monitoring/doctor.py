@@ -121,7 +121,8 @@ def _newest_backup(backups: Path, cluster_id: str | None, now: datetime, age_s: 
     if layout.is_archive(backups):
         return _newest_moment(backups, cluster_id, now, age_s)
     own, unreadable, other_count = list[tuple[datetime, Path, Manifest]](), list[Path](), 0
-    for directory in sorted(each.parent for each in backups.glob(f"*/{MANIFEST}")):
+    manifests = [*backups.glob(f"*/{MANIFEST}")] or backups.glob(MANIFEST)
+    for directory in sorted(each.parent for each in manifests):
         try:
             manifest = read_manifest(directory)
         except (Corrupt, Unsupported, OSError):

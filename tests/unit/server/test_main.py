@@ -220,3 +220,8 @@ def test_check_names_what_would_stop_the_start(config: Path, capsys: pytest.Capt
     ):
         assert (code, expected[1] in text) == (expected[0], True), text
     running.release()
+
+
+def test_a_data_directory_that_is_not_utf_8_is_refused(config, capsys):
+    assert command.run(["--config", str(config), "--node", "n1", "--data", f"{config}\udcfc"]) == 2
+    assert "PYTHONUTF8" in capsys.readouterr().err

@@ -304,6 +304,7 @@ def test_doctor_knows_the_age_of_the_newest_backup(
     assert "no backup in" in run("doctor", "--backups", str(tmp_path)).stdout
     assert run("backup", "create", str(tmp_path / "monday")).exit_code == 0
     assert run("doctor", "--backups", str(tmp_path)).exit_code == 0
+    assert run("doctor", "--backups", str(tmp_path / "monday")).exit_code == 0
     (tmp_path / "broken").mkdir()
     (tmp_path / "broken" / "manifest.json").write_text("{}")
     assert run("doctor", "--backups", str(tmp_path)).exit_code == 0

@@ -201,11 +201,14 @@ def test_the_record_of_a_node_without_the_port_is_unchanged():
     assert decode_node(plain).etcd == ""
 
 
-def test_a_port_without_its_packages_stops_the_start(tmp_path, monkeypatch, capsys):
+@pytest.mark.parametrize(
+    "module", [("hpack", None), ("google.protobuf.message_factory", object())], ids=["missing", "old"]
+)
+def test_a_port_without_its_packages_stops_the_start(tmp_path, monkeypatch, capsys, module):
     config = tmp_path / "cluster.yaml"
     config.write_text(
         '{cluster: c, replication: 1, nodes: [{id: n1, client: "a:1", peer: "a:2", etcd: "a:3"}]}'
     )
-    monkeypatch.setitem(sys.modules, "hpack", None)
+    monkeypatch.setitem(sys.modules, *module)
     assert main.run(["--config", str(config), "--node", "n1"]) == 2
     assert "pip install '.[etcd]'" in capsys.readouterr().err
