@@ -143,9 +143,12 @@ class NoHarm:
             return
         right = [each for each in self._site.replicas(shard) if not self.flaws.get((shard, each.me))]
         has_witness = any(each.me in voters and not self.remote[node_of(each.me)] for each in right)
+        sources = [
+            each for (_, each), flaws in self.flaws.items() if WRONG in flaws and node_of(each) != node
+        ]
         if not self.has_spread and now > self._doubted_at + NEWS_S:
             self.fail(f"{which} is copied from a replica that is known to differ, and votes")
-        elif self._was_learner[replica] and has_witness and all(map(self._could_compare, self._wrong_nodes)):
+        elif self._was_learner[replica] and has_witness and all(map(self._could_compare, sources)):
             self.fail(f"{which} is built from a wrong replica, and votes")
         self._world.note(f"{which} votes with the wrong value")
         self._wrong_nodes.add(node)
