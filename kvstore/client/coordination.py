@@ -489,7 +489,7 @@ class HeldClaim:
             ):
                 core.sites.tick((yield Sleep(sites.TICK_S)).now)
                 continue
-            event = yield Sleep(max(RENEWAL_S_MIN, min(due_s, self.remaining_s)))
+            event = yield self._pause(due_s)
             while not self._is_over:
                 left_s = self.remaining_s
                 if left_s <= 0:
@@ -509,7 +509,11 @@ class HeldClaim:
                     return
                 except KvError:
                     # After any other error, a later renewal may still succeed in time.
-                    event = yield Sleep(max(RENEWAL_S_MIN, min(self.ttl_s / 20, self.remaining_s)))
+                    event = yield self._pause(self.ttl_s / 20)
+
+    def _pause(self, seconds: float) -> Sleep:
+        """No pause outlasts the claim, or its holder would learn of the loss late."""
+        return Sleep(min(max(RENEWAL_S_MIN, seconds), self.remaining_s))
 
 
 def lease_claim(granted: Granted, sent_at: float, clock: Callable[[], float]) -> HeldClaim:

@@ -107,6 +107,11 @@ class LiveCluster(Interceptor):
         return [f"https://{self.addresses[name]}" for name in self._tls] or list(self.addresses.values())
 
     @property
+    def now(self) -> float:
+        """The simulator's time."""
+        return self._world.now
+
+    @property
     def leaders(self) -> list[str | None]:
         return self._call(lambda: [self._leader_of(shard) for shard in self.map.shards])
 

@@ -7,32 +7,68 @@ from __future__ import annotations
 
 import asyncio
 import selectors
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import msgpack
 
-from kvstore.client import AsyncClient
+from kvstore.client import AsyncClient, clock
 from kvstore.client.transport.exchange import Failure, Fault, Open, Reply, Request, Send
-from tests.support.live_cluster import LiveCluster
+from tests.support.live_cluster import LiveCluster, Seen
+
+
+def in_virtual_time(test: Callable[[AsyncClient, LiveCluster], Awaitable[None]]) -> Callable[[], None]:
+    """Decorates `async def test(kv, cluster)`. Its loop, its client and the nodes share one virtual clock.
+    Requests pass the hook `cluster.before`, but cannot wait at a node."""
+
+    async def with_client(cluster: LiveCluster) -> None:
+        with claims_timed_by(asyncio.get_running_loop().time):
+            async with AsyncClient(*cluster.endpoints) as kv, asyncio.timeout(60):
+                VirtualConnections.of(kv, cluster, lambda: 0.001, lambda node, keys: False)
+                await test(kv, cluster)
+
+    def run() -> None:
+        with (
+            LiveCluster() as cluster,
+            asyncio.Runner(loop_factory=lambda: VirtualLoop(cluster.advance)) as runner,
+        ):
+            cluster.stop_clock()
+            runner.run(with_client(cluster))
+
+    return run
+
+
+def claims_timed_by(now: Callable[[], float]) -> AbstractContextManager[object]:
+    """Replace the clock by which clients renew leases, locks and jobs, and give them up."""
+    return patch.multiple(clock, _BOOT_CLOCK=None, time=SimpleNamespace(monotonic=now))
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """An event loop that jumps to the next timer when all tasks wait."""
+    """An event loop that jumps to the next timer when all tasks wait. `on_jump` gets the seconds."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_jump: Callable[[float], None] = lambda seconds: None) -> None:
         super().__init__(selectors.SelectSelector())
         self._now = 0.0
+        self._on_jump = on_jump
         select = self._selector.select
 
         def go_on(timeout: float | None = None) -> Any:
-            self._now += timeout or 0.0
+            if timeout:
+                self.jump(timeout)
             return select(0)
 
         self._selector.select = go_on
 
     def time(self) -> float:
         return self._now
+
+    def jump(self, seconds: float) -> None:
+        """Let time pass while no task runs, as a blocking call does."""
+        self._now += seconds
+        self._on_jump(seconds)
 
 
 class VirtualConnections:
@@ -84,7 +120,9 @@ class VirtualConnections:
         if self._hangs(node, _keys_of(request)):
             await asyncio.Event().wait()
         await asyncio.sleep(self._answer_s())
-        answer = self._cluster.exchange(node, request.method, request.target, request.headers, request.body)
+        asked = (node, request.method, request.target, request.headers, request.body)
+        scripted = self._cluster.before and self._cluster.before(Seen(*asked))
+        answer = scripted.response_to(Seen(*asked)) if scripted else self._cluster.exchange(*asked)
         return Reply(
             answer.status, {name.lower(): value for name, value in answer.headers.items()}, answer.body
         )

@@ -35,8 +35,7 @@ from kvstore.client import (
 )
 from kvstore.client.blocking import txn
 from kvstore.client.blocking.coordination import Held
-from tests.support.live_cluster import Answer, Drop, LiveCluster, Seen, problem
-from tests.support.processes import until
+from tests.support.live_cluster import Answer, Drop, LiveCluster, Seen
 
 
 @pytest.fixture
@@ -222,35 +221,6 @@ def test_a_long_poll_ends_with_the_next_change(kv: Client) -> None:
 # Leases.
 
 
-def test_keys_live_as_long_as_the_block_of_their_lease(kv: Client) -> None:
-    with kv.grant(1.5) as lease:
-        kv.put("worker", "here", lease=lease.id)
-        time.sleep(1.8)
-        item = kv.get("worker")
-        assert item is not None
-        assert item.lease == lease.id
-        assert lease.remaining > 0
-        assert kv.lease_info(lease.id).keys == (b"worker",)
-        assert [each.id for each in kv.leases()] == [lease.id]
-    assert kv.get("worker") is None
-    assert kv.revoke(lease.id) is False
-    with pytest.raises(LeaseNotFound):
-        kv.put("worker", "gone", lease=lease.id)
-
-
-@pytest.mark.slow
-async def test_a_lease_that_is_lost_is_noticed(cluster: LiveCluster) -> None:
-    async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
-        lease = await kv.grant(1.0)
-        with pytest.raises(LeaseNotFound):
-            async with lease:
-                await kv.revoke(lease.id)
-                async with asyncio.timeout(20.0):
-                    await lease.lost.wait()
-        with pytest.raises(LeaseNotFound):
-            await lease.keep_alive()
-
-
 def test_the_end_of_a_block_leaves_a_later_lease_of_the_same_id_alone(kv: Client) -> None:
     with pytest.raises(LeaseNotFound), kv.grant(0.3, "worker") as lease:
         kv.revoke("worker")
@@ -261,17 +231,6 @@ def test_the_end_of_a_block_leaves_a_later_lease_of_the_same_id_alone(kv: Client
         assert lease.revoke()
         kv.grant(40, "other")
     assert kv.lease_info("other").ttl_s == 40
-
-
-@pytest.mark.slow
-async def test_an_async_block_leaves_a_later_lease_of_the_same_id_alone(cluster: LiveCluster) -> None:
-    async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
-        with pytest.raises(LeaseNotFound):
-            async with await kv.grant(0.3, "worker") as lease:
-                await kv.revoke("worker")
-                await asyncio.wait_for(lease.lost.wait(), 10.0)
-                await kv.grant(30, "worker")
-        assert (await kv.lease_info("worker")).ttl_s == 30
 
 
 def test_a_lease_can_be_kept_by_hand(kv: Client) -> None:
@@ -313,26 +272,6 @@ def test_a_lock_that_is_held_elsewhere_is_not_taken(kv: Client) -> None:
     with kv.lock("jobs", wait=0) as held:
         held.check()
     assert kv.get("_locks/jobs") is None
-
-
-def test_a_lock_is_renewed_while_its_block_runs(kv: Client, cluster: LiveCluster) -> None:
-    with kv.lock("jobs", ttl=3) as held:
-        time.sleep(0.1)
-        remaining = held.remaining
-        until(lambda: held.remaining > remaining)
-        assert held.is_held
-        assert not held.lost.is_set()
-    assert cluster.requests("PUT", "/v1/locks/")
-
-
-@pytest.mark.slow
-def test_a_lock_whose_renewals_fail_is_lost_before_others_get_it(kv: Client, cluster: LiveCluster) -> None:
-    with pytest.raises(LockLost), kv.lock("jobs", ttl=1) as held:
-        cut_off(cluster)
-        assert held.lost.wait(20.0)
-        assert not held.is_held
-        with pytest.raises(LockLost):
-            held.check()
 
 
 async def cancel_at(moment: asyncio.Event, work: Coroutine[Any, Any, None]) -> None:
@@ -489,25 +428,6 @@ def test_a_lock_whose_first_renewal_fails_is_given_back(kv: Client, cluster: Liv
         assert cluster.requests("DELETE", "/v1/locks/jobs/"), "it was left to expire"
 
 
-@pytest.mark.slow
-async def test_a_lost_lock_does_not_hide_the_blocks_own_error(cluster: LiveCluster) -> None:
-    async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
-        with pytest.raises(ZeroDivisionError):
-            async with kv.lock("jobs", ttl=1) as held:
-                cut_off(cluster)
-                async with asyncio.timeout(20.0):
-                    await held.lost.wait()
-                raise ZeroDivisionError
-
-
-async def test_a_blocked_loop_cannot_hide_that_the_lock_is_lost(cluster: LiveCluster) -> None:
-    async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv:
-        with pytest.raises(LockLost):
-            async with kv.lock("jobs", ttl=1) as held:
-                time.sleep(1.0)  # noqa: ASYNC251 - this is the point
-                assert not held.is_held, "by the clock, before the task that renews has run"
-
-
 async def test_one_leads_and_all_can_see_the_leader(cluster: LiveCluster) -> None:
     async with AsyncClient(*cluster.endpoints, timeout=10.0) as kv, kv.observe("svc", timeout=10.0) as seen:
         assert await anext(seen) is None
@@ -611,14 +531,3 @@ def test_several_keys_are_read_at_one_moment(kv: Client) -> None:
         assert t.get("b").value == b"2"  # type: ignore[union-attr]
     assert t.committed is not None
     assert kv.get("b").value == b"2"  # type: ignore[union-attr]
-
-
-def test_a_refused_renewal_is_not_taken_for_a_loss(kv: Client, cluster: LiveCluster) -> None:
-    refusals = iter([problem(503, "no-leader")] * 2)
-    cluster.before = lambda seen: next(refusals, None) if "keepalive" in seen.target else None
-    with kv.lock("jobs", ttl=3) as held:
-        time.sleep(0.1)
-        remaining = held.remaining
-        until(lambda: held.remaining > remaining)
-        assert next(refusals, None) is None
-        assert held.is_held
