@@ -8,20 +8,10 @@ from typing import Final
 
 _PGO_OPTIONS: Final = ("--enable-optimizations", "-fprofile-use", "-fprofile-instr-use")
 
-SLOW_CHECKSUMS = "checksums run in pure Python, so writes cost 15 to 60 times as much"
-CHECKSUMS_REMEDY = "install google-crc32c with its C extension, or use a system with glibc, such as Debian"
-
 
 def describe() -> str:
     """The implementation and its version, such as `CPython 3.11.7`."""
     return f"{platform.python_implementation()} {platform.python_version()}"
-
-
-def has_slow_checksums() -> bool:
-    """Whether google-crc32c lacks its C extension, as on Alpine."""
-    import google_crc32c
-
-    return bool(google_crc32c.implementation != "c")
 
 
 def is_optimised() -> bool | None:

@@ -11,7 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from kvstore import __version__
-from kvstore.base import interpreter, windows
+from kvstore.base import checksums, windows
 from kvstore.base.config import AUTO, Config, ConfigError, parse_config
 from kvstore.base.config.conversion import convert_scalar
 from kvstore.base.config.extras import has_etcd_extra, has_redis_extra
@@ -113,8 +113,8 @@ def run(arguments: Sequence[str]) -> int:
         return FAILURE if problem else 0
     for warning in warnings:
         log.warning("%s", warning)
-    if interpreter.has_slow_checksums():
-        log.warning("%s: %s", interpreter.SLOW_CHECKSUMS, interpreter.CHECKSUMS_REMEDY)
+    if checksums.IS_SLOW:
+        log.warning("%s: %s", checksums.SLOW_WARNING, checksums.SLOW_REMEDY)
     if any(each.resp is not None for each in config.nodes) and not has_redis_extra():
         # Not an error: earlier releases start with such a file, and only scripts need the package.
         log.warning(

@@ -19,8 +19,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-import google_crc32c
-
+from kvstore.base.checksums import extend_crc
 from kvstore.core.raft.messages import Configuration
 from kvstore.store.deadlines import Deadlines, deadline_key
 from kvstore.store.engine.head_cache import RECORD_BYTES_MAX, HeadCache
@@ -63,7 +62,6 @@ is compared by identity."""
 _COUNTERS: Final = struct.Struct(">8Q")
 _REMOVED: Final = b"\x00removed"
 _NO_MEMBERS: Final = Configuration()
-_extend = google_crc32c.extend
 
 
 class WriteBatch:
@@ -414,7 +412,7 @@ class WriteBatch:
                 content = b"".join(values)  # type: ignore[arg-type]
             except TypeError:
                 content = b"".join([_REMOVED if value is None else value for value in values])
-            self.state_hash = _extend(
+            self.state_hash = extend_crc(
                 self._hash_before_values(index, term, b"".join(writes), len(content)), content
             )
         if self.pending:
@@ -443,7 +441,7 @@ class WriteBatch:
                 value = self.engine.get(key)
                 assert value is not None, "a record that was written ahead is gone"
                 del writes[key]
-            state_hash = _extend(state_hash, _REMOVED if value is None else value)
+            state_hash = extend_crc(state_hash, _REMOVED if value is None else value)
             if self.spend(1 + len(value or b"") // BYTES_PER_WORK):
                 yield
         self.state_hash, self._ahead_bytes = state_hash, {}
@@ -459,7 +457,7 @@ class WriteBatch:
             len(names),
             values_bytes,
         )
-        state_hash: int = _extend(_extend(self.state_hash, counters), names)
+        state_hash: int = extend_crc(extend_crc(self.state_hash, counters), names)
         return state_hash
 
     def close(self, applied: int, applied_term: int) -> None:

@@ -14,9 +14,9 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import IO, Any, Final, NamedTuple
 
-import google_crc32c
 import msgspec
 
+from kvstore.base.checksums import crc32c, extend_crc
 from kvstore.errors import Corrupt
 
 Row = list[Any]
@@ -36,8 +36,7 @@ def pack(rows: Sequence[Row]) -> bytes:
 
 
 def _checksum(content: bytes) -> int:
-    checksum: int = google_crc32c.extend(google_crc32c.value(len(content).to_bytes(4, "big")), content)
-    return checksum
+    return extend_crc(crc32c(len(content).to_bytes(4, "big")), content)
 
 
 class Block(NamedTuple):

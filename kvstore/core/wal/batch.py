@@ -18,9 +18,8 @@ import struct
 from collections.abc import Iterator
 
 import msgspec
-from google_crc32c import extend as _extend
-from google_crc32c import value as crc32c
 
+from kvstore.base.checksums import crc32c, extend_crc
 from kvstore.core.wal.record import ROW, Coded, Record, decode
 
 SECTOR_BYTES = 512
@@ -72,7 +71,7 @@ def encode(
     payload_bytes = sum(map(len, payloads))
     start = _START.pack(MAGIC, nonce)
     covered = _REST.pack(previous_checksum, len(rows), payload_bytes, sequence) + b"".join(rows)
-    checksum = _extend(crc32c(start), covered)
+    checksum = extend_crc(crc32c(start), covered)
     exact = _TABLE_AT + len(rows) * ROW.size + payload_bytes
     padding = _PADDING[: -exact % SECTOR_BYTES]
     return b"".join((start, _CHECKSUM.pack(checksum), covered, *payloads, padding)), checksum
@@ -93,7 +92,7 @@ def parse(content: bytes, offset: int, nonce: int | None) -> Batch | None:
     if exact_end > len(content):
         return None
     covered = content[offset + _REST_AT : payload_at]
-    if _extend(crc32c(content[offset : offset + _CHECKSUM_AT]), covered) != checksum:
+    if extend_crc(crc32c(content[offset : offset + _CHECKSUM_AT]), covered) != checksum:
         return None
     rows = (_unpack(content, table_at),) if count == 1 else tuple(ROW.iter_unpack(covered[_REST.size :]))
     end = exact_end + -exact_end % SECTOR_BYTES

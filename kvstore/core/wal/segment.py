@@ -20,8 +20,8 @@ import struct
 from typing import Final
 
 import msgspec
-from google_crc32c import value as crc32c
 
+from kvstore.base.checksums import crc32c
 from kvstore.core.wal.batch import SECTOR_BYTES, nonce_of, parse
 from kvstore.errors import Corrupt
 from kvstore.files import File

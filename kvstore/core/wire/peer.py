@@ -9,10 +9,10 @@ and bounds. Unknown messages from a later release are skipped.
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Annotated, Any, Final, get_args
 
-import google_crc32c
 import msgspec
 from msgspec import Meta
 
+from kvstore.base.checksums import crc32c
 from kvstore.core.placement.vitals import Penalty, Vitals
 from kvstore.core.raft.messages import Message
 from kvstore.core.wire.audit_messages import AuditReply, AuditRequest
@@ -680,7 +680,6 @@ PeerMessage = (
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[PeerMessage]).decode
-_crc: Callable[[bytes], int] = google_crc32c.value
 
 
 class _Envelope(msgspec.Struct, frozen=True, array_like=True, tag=RaftMessages.__struct_config__.tag):
@@ -707,7 +706,7 @@ def encode(messages: Sequence[PeerMessage]) -> bytes:
     body = _encode(messages)
     if len(body) > FRAME_BYTES_MAX - 4:
         raise PeerProtocolError(f"frame of {len(body) + 4} bytes exceeds {FRAME_BYTES_MAX}")
-    return _crc(body).to_bytes(4, "big") + body
+    return crc32c(body).to_bytes(4, "big") + body
 
 
 def decode(frame: bytes, on_unknown: Callable[[str], None] = lambda kind: None) -> list[PeerMessage]:
@@ -718,7 +717,7 @@ def decode(frame: bytes, on_unknown: Callable[[str], None] = lambda kind: None) 
     if not 5 <= len(frame) <= FRAME_BYTES_MAX:
         raise PeerProtocolError(f"frame of {len(frame)} bytes, expected 5 to {FRAME_BYTES_MAX}")
     body = frame[4:]
-    if _crc(body) != int.from_bytes(frame[:4], "big"):
+    if crc32c(body) != int.from_bytes(frame[:4], "big"):
         raise PeerProtocolError("checksum of the frame does not match")
     try:
         return _decode(body)

@@ -18,8 +18,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing
 from functools import partial
 
-import google_crc32c
-
+from kvstore.base.checksums import crc32c
 from kvstore.base.runtime.promises import warn_on_error
 from kvstore.base.runtime.protocols import Lane, Runtime, Timer, Transport
 from kvstore.base.runtime.turns import detach
@@ -286,7 +285,7 @@ class SnapshotReceiver:
                 other.progress_at = now
         if (
             len(chunk.content) != chunk_length(manifest, file, chunk.chunk)
-            or int(google_crc32c.value(chunk.content)) != file.chunk_crcs[chunk.chunk]
+            or crc32c(chunk.content) != file.chunk_crcs[chunk.chunk]
         ):
             self._on_damaged(fetch, chunk_id, file)
             return

@@ -15,8 +15,7 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 
-import google_crc32c
-
+from kvstore.base.checksums import crc32c
 from kvstore.base.runtime.promises import in_thread, sleep, warn_on_error
 from kvstore.base.runtime.protocols import Lane, Runtime, Transport
 from kvstore.base.runtime.turns import detach
@@ -293,7 +292,7 @@ def _describe(files: Files, path: str, name: str, chunk_bytes: int) -> SnapshotF
     count = files.byte_count(path)
     with closing(files.open(path)) as file:
         crcs = tuple(
-            int(google_crc32c.value(file.read_at(chunk * chunk_bytes, chunk_bytes)))
+            crc32c(file.read_at(chunk * chunk_bytes, chunk_bytes))
             for chunk in range(chunk_count(count, chunk_bytes))
         )
     return SnapshotFile(name, count, crcs)

@@ -11,6 +11,7 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from kvstore import levels
+from kvstore.base.checksums import SLOW_REMEDY, SLOW_WARNING
 from kvstore.base.encoding.cluster_status import (
     ClusterRow,
     NodeRow,
@@ -19,7 +20,6 @@ from kvstore.base.encoding.cluster_status import (
     Trouble,
     single_nodes,
 )
-from kvstore.base.interpreter import CHECKSUMS_REMEDY, SLOW_CHECKSUMS
 from kvstore.base.tls.dates import EXPIRED, NOT_YET_VALID
 from kvstore.core.wire.scrub_messages import DISPUTED, WRONG
 from kvstore.service.diagnosis import links
@@ -561,7 +561,7 @@ def _versions(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 def _interpreters(_before: ClusterSample, now: ClusterSample) -> Finding:
     if slow := [node for node, metrics in now.metrics() if metrics.total("kv_interpreter_slow_checksums")]:
-        return Finding("interpreter", WARNING, f"{SLOW_CHECKSUMS}: {_first_few(slow)}", CHECKSUMS_REMEDY)
+        return Finding("interpreter", WARNING, f"{SLOW_WARNING}: {_first_few(slow)}", SLOW_REMEDY)
     groups: dict[tuple[str, str], list[str]] = {}
     for node, metrics in now.metrics():
         labels = next((labels for labels, _ in metrics.of("kv_interpreter_info")), {})

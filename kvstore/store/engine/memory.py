@@ -11,10 +11,10 @@ import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import chain
 
-import google_crc32c
 import msgspec
 from sortedcontainers import SortedDict
 
+from kvstore.base.checksums import crc32c
 from kvstore.errors import Corrupt, DiskFailed, DiskFull
 from kvstore.files import Files, explained, is_full, join, read_atomic
 from kvstore.store.engine.change_index import ChangeIndexes
@@ -90,9 +90,7 @@ class MemoryEngine:
         body = msgspec.msgpack.encode(list(chain.from_iterable(pairs)))
         try:
             self._files.mkdirs(directory)
-            self._files.write_atomic(
-                join(directory, FILE), MAGIC + google_crc32c.value(body).to_bytes(4, "big") + body
-            )
+            self._files.write_atomic(join(directory, FILE), MAGIC + crc32c(body).to_bytes(4, "big") + body)
         except OSError as error:
             if is_full(error):
                 raise DiskFull(f"no space for tablet {directory}") from error
@@ -120,9 +118,7 @@ def load(files: Files, directory: str) -> dict[bytes, bytes]:
         raise DiskFailed(f"cannot read tablet {explained(error)}") from error
     head = len(MAGIC) + 4
     body = content[head:]
-    if content[: len(MAGIC)] != MAGIC or int.from_bytes(content[len(MAGIC) : head], "big") != (
-        google_crc32c.value(body)
-    ):
+    if content[: len(MAGIC)] != MAGIC or int.from_bytes(content[len(MAGIC) : head], "big") != (crc32c(body)):
         raise Corrupt(f"{path} is damaged or of another format")
     flat = msgspec.msgpack.decode(body, type=list[bytes])
     return dict(zip(flat[::2], flat[1::2], strict=True))

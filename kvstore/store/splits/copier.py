@@ -13,8 +13,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
-import google_crc32c
-
+from kvstore.base.checksums import crc32c, extend_crc
 from kvstore.core.placement.hashing import ShardMap
 from kvstore.core.raft import membership
 from kvstore.core.raft.messages import SnapshotMeta
@@ -44,7 +43,6 @@ whole history, and send a new replica no snapshot."""
 
 _END: Final = b"\xff"
 """Sorts after the key of every record."""
-_crc, _extend = google_crc32c.value, google_crc32c.extend
 
 
 class Copier:
@@ -214,7 +212,7 @@ class _Child:
         crc_sum = key_count = 0
         for key, value in pairs:
             if value is not None:
-                crc_sum += _extend(_crc(key), value)
+                crc_sum += extend_crc(crc32c(key), value)
                 kind = key[:1]
                 if kind == keys.HEAD:
                     key_count += 1
