@@ -2,7 +2,7 @@
 
     python -m tests.bench.keepalives
 
-Needs Go. The keepalives arrive at the leader one by one, evenly spaced.
+Needs Go. The keepalives arrive one by one, evenly spaced, at etcd's leader and at our first node.
 """
 
 import argparse
@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from chaos.targets.local import PROJECT
+from kvstore.core.placement.auto import auto_shards
 from tests.bench.etcd_compare import Running, etcd_cluster, our_cluster
 from tests.bench.load import Load
 
@@ -32,7 +33,7 @@ def main() -> None:
     load = Load(options.directory / "kvstore-bench", 0)
     systems = {
         "etcd": partial(etcd_cluster, str(load.etcd)),
-        "etcd port": partial(our_cluster, 1, PROJECT, etcd=True),
+        "etcd port": partial(our_cluster, auto_shards(3, 3), PROJECT, etcd=True),
     }
     for name, start in systems.items():
         with tempfile.TemporaryDirectory(dir=options.directory) as place, start(Path(place)) as running:

@@ -32,6 +32,7 @@ from pathlib import Path
 import kvstore
 from chaos.targets.local import LocalCluster
 from kvstore.client import Client
+from kvstore.core.placement.auto import auto_shards
 from kvstore.node.features import SUPPORTED
 from tests.bench.etcd_compare import filesystem_of, machine
 from tests.programs.redis.servers import real_redis
@@ -98,7 +99,7 @@ def synced_redis(directory: Path) -> Iterator[str]:
 @contextmanager
 def ours(directory: Path, workers: int) -> Iterator[Put]:
     code = str(Path(kvstore.__file__).parents[1])
-    with LocalCluster(directory, environment={"PYTHONPATH": code}) as cluster:
+    with LocalCluster(directory, shards=auto_shards(3, 3), environment={"PYTHONPATH": code}) as cluster:
         cluster.start()
         cluster.wait_until_served(60)
         endpoints = list(cluster.client.values())

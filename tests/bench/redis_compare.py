@@ -7,7 +7,7 @@
 
 Needs Go, redis-server and redis-benchmark. Redis is one process without a replica: once with `appendfsync
 always`, so that a write is on one disk before its answer, and once without any file. The store is three nodes
-with one shard and default settings, asked at the leader and at a follower. An older revision is asked at the
+with `shards: auto`, asked at the database's leader and at a follower. An older revision is asked at the
 leader. There are 2,000 keys with values of 64 bytes. Rounds are as in `etcd_compare.py`.
 
 Cases of `load.go`: `put` and `get` (SET and GET), `lpush`, `hset` and `zadd` (into 2,000 collections) and
@@ -29,7 +29,10 @@ from pathlib import Path
 
 from chaos.targets.local import PROJECT, LocalCluster
 from kvstore.base.config import split_address
+from kvstore.core.placement import ShardMap
+from kvstore.core.placement.auto import auto_shards
 from kvstore.ports.redis.engine.stored_scripts import sha_of
+from kvstore.store.redis.space import PREFIXES
 from tests.bench.etcd_compare import Running, System, filesystem_of, machine, measure, our_cluster, report
 from tests.bench.load import Load, Measured
 from tests.bench.processes import cpu_s
@@ -105,11 +108,12 @@ def redis_server(options: tuple[str, ...], directory: Path) -> Iterator[Running]
 def redis_port(
     at_leader: bool, source: Path, directory: Path, *, has_users: bool = False
 ) -> Iterator[Running]:
-    with LocalCluster(directory, shards=1, redis=True) as cluster:
+    with LocalCluster(directory, shards=auto_shards(3, 3), redis=True) as cluster:
         cluster.python_path = [source]
         cluster.start()
         cluster.wait_until_served(60)
-        leader = cluster.leader_of(0)
+        cluster.wait_for_cores()
+        leader = cluster.leader_of(ShardMap(cluster.shards).shard_of(PREFIXES[0]))
         address = next(address for name, address in cluster.redis.items() if (name == leader) == at_leader)
         eventually(lambda: RedisNodes.answers(address))
         running = RunningWithLua(address, tuple(map(cluster.pid, cluster.names)))
@@ -149,7 +153,7 @@ def compare(options: argparse.Namespace, scratch: Path) -> None:
     always = ("--appendonly", "yes", "--appendfsync", "always")
     synced = System("Redis, synced", "redis", partial(redis_server, always))
     in_memory = System("Redis, no disk", "redis", partial(redis_server, ()))
-    http = System("HTTP", "kvstore", partial(our_cluster, 1, PROJECT))
+    http = System("HTTP", "kvstore", partial(our_cluster, auto_shards(3, 3), PROJECT))
     older = [
         System(revision, "redis", partial(redis_port, True, checked_out(revision, scratch)), (synced,))
         for revision in options.revision

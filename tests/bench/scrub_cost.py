@@ -1,4 +1,4 @@
-"""Measures what background scrubs cost three nodes with a million keys in one shard.
+"""Measures what background scrubs cost three nodes with a million keys.
 
     python -m tests.bench.scrub_cost [--keys 1000000] [--rounds 40] [--seconds 2]
 
@@ -18,6 +18,7 @@ from pathlib import Path
 from statistics import mean, stdev
 
 from kvstore.client import Client
+from kvstore.core.placement.auto import auto_shards
 from tests.bench.follow_cost import KVCTL, environment, put
 from tests.support.local_cluster import LocalCluster
 
@@ -33,7 +34,8 @@ def main() -> None:
         clusters = []
         for scrub_s in (0, 0.1):
             settings = {"storage": {"scrub_s": scrub_s}, "placement": {"moves_max": 0}}
-            clusters.append(stack.enter_context(LocalCluster(Path(scratch, str(scrub_s)), 3, 1, settings)))
+            cluster = LocalCluster(Path(scratch, str(scrub_s)), 3, auto_shards(3, 3), settings)
+            clusters.append(stack.enter_context(cluster))
             fill(clusters[-1], options.keys)
         plain, scrubbing = clusters
         ratios = []

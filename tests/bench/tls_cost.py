@@ -1,8 +1,8 @@
-"""Measures what TLS and authentication add to single puts at the leader of a shard with three replicas.
+"""Measures what TLS and authentication add to single puts at three nodes.
 
     python -m tests.bench.tls_cost [--rounds 5] [--seconds 3] [--connections 32] [--kinds plain,token]
 
-On a shared machine compare the processor time of the leader for each put rather than the puts per second.
+On a shared machine compare the processor time of the nodes for each put rather than the puts per second.
 """
 
 import argparse
@@ -16,6 +16,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
+from kvstore.core.placement.auto import auto_shards
 from tests.bench.processes import cpu_s
 from tests.support.certificates import Certificates
 from tests.support.local_cluster import LocalCluster, kvctl
@@ -47,7 +48,9 @@ def main() -> None:
             directory = Path(scratch, kind)
             directory.mkdir()
             made = Certificates(directory / "certs", "target")
-            clusters[kind] = cluster = LocalCluster(directory, shards=1, settings={"tls": tls} if tls else {})
+            clusters[kind] = cluster = LocalCluster(
+                directory, shards=auto_shards(3, 3), settings={"tls": tls} if tls else {}
+            )
             until.enter_context(cluster)
             for name in cluster.names:
                 made.node(name)
@@ -59,7 +62,7 @@ def main() -> None:
             for kind, cluster in clusters.items():
                 samples[kind].append(measure(cluster, options.seconds, options.connections, kind != "plain"))
     plain = [median(column) for column in zip(*samples["plain"], strict=True)]
-    print(f"{'TLS':<8} {'puts/s':>16} {'leader us/put':>16} {'caller us/put':>16}")
+    print(f"{'TLS':<8} {'puts/s':>16} {'nodes us/put':>16} {'caller us/put':>16}")
     for kind, found in samples.items():
         figures = [median(column) for column in zip(*found, strict=True)]
         cells = (
@@ -78,11 +81,9 @@ def enable_authentication(cluster: LocalCluster) -> None:
 def measure(
     cluster: LocalCluster, seconds: float, connections: int, is_tls: bool
 ) -> tuple[float, float, float]:
-    """Puts per second, and the leader's and the caller's processor time per put in microseconds. Measured
+    """Puts per second, and the nodes' and the caller's processor time per put in microseconds. Measured
     after all connections are open."""
-    leader = cluster.leader_of(0)
-    assert leader is not None
-    endpoint = cluster.client[leader]
+    endpoint = cluster.client["n1"]
     command = [sys.executable, "-m", "kvstore.cli", "bench", "put", "-o", "json", "-d", f"{seconds + 2}s"]
     variables = {"KVCTL_ENDPOINTS": f"https://{endpoint}" if is_tls else endpoint}
     if is_tls:
@@ -94,18 +95,23 @@ def measure(
     )
 
     def now() -> tuple[float, float, float, float]:
-        done = cluster.metrics(leader)["kv_raft_proposals_committed_total"]
-        return time.monotonic(), done, cpu_s(cluster.pid(leader)), cpu_s(load.pid)
+        done = sum(cluster.metrics(name)["kv_raft_proposals_committed_total"] for name in cluster.names)
+        return (
+            time.monotonic(),
+            done,
+            sum(cpu_s(cluster.pid(name)) for name in cluster.names),
+            cpu_s(load.pid),
+        )
 
     idle = now()[1]
     while now()[1] < idle + 10 * connections:
         time.sleep(0.05)
     begun = now()
     time.sleep(seconds)
-    seconds, puts, leader_s, caller_s = (after - before for after, before in zip(now(), begun, strict=True))
+    seconds, puts, nodes_s, caller_s = (after - before for after, before in zip(now(), begun, strict=True))
     output, _ = load.communicate()
     assert json.loads(output)["errors"] == 0
-    return puts / seconds, leader_s / puts * 1e6, caller_s / puts * 1e6
+    return puts / seconds, nodes_s / puts * 1e6, caller_s / puts * 1e6
 
 
 if __name__ == "__main__":
