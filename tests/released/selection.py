@@ -66,7 +66,7 @@ def select(root: Path, later: Sequence[Path]) -> list[str]:
             needed = file.needed_by(test)
             code = [each for each in needed if not isinstance(each, ast.Import | ast.ImportFrom)]
             if name == PAGE_TESTS:
-                same = [page for page in pages_of(root) if _is_unchanged(page, root, later)]
+                same = [page for page in pages_of(root) if _is_kept(page, root, later)]
                 arguments += [f"--deselect={name}::{test.name}[{page}]" for page in same]
             elif (
                 (
@@ -86,6 +86,7 @@ def select(root: Path, later: Sequence[Path]) -> list[str]:
     return arguments
 
 
+@cache
 def pages_of(root: Path) -> list[str]:
     return ["README.md", *(str(each.relative_to(root)) for each in sorted(root.glob("docs/**/*.md")))]
 
@@ -103,11 +104,11 @@ def _unmarked(text: str) -> str:
 
 def _test_code(root: Path) -> list[Path]:
     """With the helpers, to which a statement may have moved."""
-    return [path for folder in FOLDERS for path in (root / folder).glob("*.py")]
+    return [path for folder in FOLDERS for path in (root / folder).rglob("*.py")]
 
 
 def _test_files(root: Path) -> list[Path]:
-    return [path for folder in FOLDERS for path in sorted((root / folder).glob("test_*.py"))]
+    return [path for folder in FOLDERS for path in sorted((root / folder).rglob("test_*.py"))]
 
 
 # --- what a test may use ---------------------------------------------------------------------------
@@ -169,15 +170,24 @@ def _pages_named(statements: list[ast.stmt], root: Path) -> Iterator[str]:
 
 def _is_unchanged(name: str, root: Path, later: Sequence[Path]) -> bool:
     """Whether a later tree has the same file, or a page with all the same examples in the same order."""
+    return any(_is_within(root / name, tree / name) for tree in later if (tree / name).exists())
 
-    def parts(tree: Path) -> list[object]:
-        if not name.endswith(".md"):
-            return [(tree / name).read_bytes()]
-        blocks = [each for each in blocks_of((tree / name).read_text()) if each.language]
-        return [(each.text, each.notes, each.follows) for each in blocks]
 
-    candidates = [iter(parts(tree)) for tree in later if (tree / name).exists()]
-    return any(all(part in theirs for part in parts(root)) for theirs in candidates)
+def _is_kept(page: str, root: Path, later: Sequence[Path]) -> bool:
+    """Like `_is_unchanged`, but the page may have been renamed."""
+    return any(_is_within(root / page, tree / other) for tree in later for other in pages_of(tree))
+
+
+def _is_within(ours: Path, theirs: Path) -> bool:
+    rest = iter(_parts_of(theirs))
+    return all(part in rest for part in _parts_of(ours))
+
+
+@cache
+def _parts_of(path: Path) -> list[object]:
+    if path.suffix != ".md":
+        return [path.read_bytes()]
+    return [(each.text, each.notes, each.follows) for each in blocks_of(path.read_text()) if each.language]
 
 
 # --- statements ------------------------------------------------------------------------------------

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import atexit
+import shutil
 import subprocess
+import tempfile
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -25,5 +29,14 @@ def check_out(revision: str, place: Path, *paths: str) -> Path:
 
 
 def released(revision: str, place: Path) -> Path:
-    """Write the package of a release into the directory `place`."""
-    return check_out(revision, place, "kvstore")
+    """Link the package of a release into the directory `place`. Tests share it, so it is compiled once."""
+    (place / "kvstore").unlink(missing_ok=True)
+    (place / "kvstore").symlink_to(_package_of(revision))
+    return place
+
+
+@cache
+def _package_of(revision: str) -> Path:
+    place = Path(tempfile.mkdtemp(prefix="kvstore-release-"))
+    atexit.register(shutil.rmtree, place, ignore_errors=True)
+    return check_out(revision, place, "kvstore") / "kvstore"
