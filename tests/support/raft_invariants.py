@@ -41,9 +41,10 @@ class View(NamedTuple):
     configuration: Configuration
 
 
-def _claim(holds: bool, core: Core, claim: str) -> None:
+def _claim(holds: bool, core: Core, claim: str, *details: object) -> None:
+    """`details` fill the braces of `claim`, but only on failure: a large entry is slow to format."""
     if not holds:
-        log = core.log
+        log, claim = core.log, claim.format(*details)
         raise InvariantViolated(
             f"{claim}: {core.me} {core.role.value} term={core.term} vote={core.vote} leader={core.leader} "
             f"base={log.base_index} applied={core.applied_index} emitted={core.emitted} commit={core.commit} "
@@ -122,8 +123,8 @@ def _check_log(core: Core, previous: View | None) -> None:
     _claim(term is not None, core, "the term at the base is known")
     for entry in log.between(start, log.last_index):
         index = LogIndex(index + 1)
-        _claim(entry.index == index, core, f"entry {entry.index} stands at its index")
-        _claim(term is None or entry.term >= term, core, f"terms do not fall at {entry.index}")
+        _claim(entry.index == index, core, "entry {} stands at its index", entry.index)
+        _claim(term is None or entry.term >= term, core, "terms do not fall at {}", entry.index)
         term = entry.term
     _claim(log.last_term <= core.term, core, "no entry is of a term that has not begun here")
     changes = log.unapplied_configurations
@@ -161,7 +162,7 @@ def _check_leader(core: Core) -> None:
         "the transferee is a voter",
     )
     uncommitted = sum(len(entry.payload) for entry in log.between(core.commit, log.last_index))
-    _claim(core.uncommitted_bytes == uncommitted, core, f"uncommitted bytes are {uncommitted}")
+    _claim(core.uncommitted_bytes == uncommitted, core, "uncommitted bytes are {}", uncommitted)
     _claim(not core.quiet or not core.reads, core, "a quiet leader keeps no read waiting")
     for peer in core.progress.values():
         _claim(
@@ -178,17 +179,18 @@ def _check_leader(core: Core) -> None:
 
 def _check_step(core: Core, previous: View) -> None:
     log = core.log
-    _claim(core.term >= previous.term, core, f"terms only grow, was {previous.term}")
-    _claim(core.commit >= previous.commit, core, f"commit only grows, was {previous.commit}")
-    _claim(core.applied_index >= previous.applied, core, f"applied only grows, was {previous.applied}")
-    _claim(log.base_index >= previous.base_index, core, f"the base only rises, was {previous.base_index}")
+    _claim(core.term >= previous.term, core, "terms only grow, was {}", previous.term)
+    _claim(core.commit >= previous.commit, core, "commit only grows, was {}", previous.commit)
+    _claim(core.applied_index >= previous.applied, core, "applied only grows, was {}", previous.applied)
+    _claim(log.base_index >= previous.base_index, core, "the base only rises, was {}", previous.base_index)
     if core.term != previous.term:
         return
-    _claim(previous.vote in (None, core.vote), core, f"one vote per term, was {previous.vote}")
+    _claim(previous.vote in (None, core.vote), core, "one vote per term, was {}", previous.vote)
     _claim(
         core.leader is None or previous.leader in (None, core.leader),
         core,
-        f"one leader per term, was {previous.leader}",
+        "one leader per term, was {}",
+        previous.leader,
     )
     if not core.is_leader or previous.role is not Role.LEADER:
         return
@@ -243,11 +245,11 @@ class ClusterHistory:
         for entry in log.between(start, log.last_index):
             here = (term_before, entry)
             known = self.entries.setdefault((entry.index, entry.term), here)
-            _claim(known == here, core, f"Log Matching at {entry.index}, known as {known}, here {here}")
+            _claim(known == here, core, "Log Matching at {}, known as {}, here {}", entry.index, known, here)
             term_before = entry.term
 
     def _check_election(self, core: Core) -> None:
-        _claim(core.term not in self.leaders, core, f"Election Safety, also {self.leaders.get(core.term)}")
+        _claim(core.term not in self.leaders, core, "Election Safety, also {}", self.leaders.get(core.term))
         self.leaders[core.term] = core.me
         log = core.log
         for index, (commit_term, known) in self.committed.items():
@@ -255,14 +257,14 @@ class ClusterHistory:
             # leader need only have the entries that were committed in terms below its own.
             if commit_term < core.term and index > log.base_index:
                 holds = index <= log.last_index and log.entry(index) == known
-                _claim(holds, core, f"Leader Completeness at {index}, committed in term {commit_term}")
+                _claim(holds, core, "Leader Completeness at {}, committed in term {}", index, commit_term)
 
     def _check_committed(self, core: Core, start: LogIndex) -> None:
         if core.commit <= start:
             return
         for entry in core.log.between(start, core.commit):
             _, known = self.committed.setdefault(entry.index, (core.term, entry))
-            _claim(known == entry, core, f"State Machine Safety at {entry.index}: {known} and {entry}")
+            _claim(known == entry, core, "State Machine Safety at {}: {} and {}", entry.index, known, entry)
 
 
 def check_cluster(cores: Iterable[Core], history: ClusterHistory | None = None) -> ClusterHistory:

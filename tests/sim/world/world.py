@@ -1,7 +1,7 @@
 """The world of a simulated cluster: virtual time, one heap of events, and seeded random numbers.
 
 This module knows nothing about nodes. A `SimRuntime` belongs to one process: when the process is killed, none
-of its scheduled callbacks run.
+of its scheduled callbacks run. The code that runs for every event avoids `max`, which is slow.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class World:
     def at(self, when: float, callback: Callable[..., None], *args: Any) -> Event:
         self._number += 1
         event = Event(callback, args)
-        heapq.heappush(self._heap, (max(when, self.now), self._number, event))
+        heapq.heappush(self._heap, (when if when > self.now else self.now, self._number, event))
         return event
 
     def after(self, delay_s: float, callback: Callable[..., None], *args: Any) -> Event:
@@ -102,7 +102,7 @@ class World:
         if event.is_over:
             return
         event.is_over = True
-        self.now = max(self.now, when)
+        self.now = when if when > self.now else self.now
         self.events_run += 1
         try:
             event.callback(*event.args)
@@ -157,7 +157,8 @@ class SimRuntime:
         self.in_progress: list[tuple[str, Callable[[], Any]]] = []
 
     def now(self) -> float:
-        return max(self.world.now, self.busy_until) * self.rate + self.offset
+        now, busy_until = self.world.now, self.busy_until
+        return (now if now > busy_until else busy_until) * self.rate + self.offset
 
     def wall_s(self) -> float:
         return EPOCH_S + self.world.now
