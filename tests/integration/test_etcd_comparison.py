@@ -8,7 +8,6 @@ test.
 import math
 import os
 import shutil
-import time
 from collections import Counter
 
 import pytest
@@ -27,6 +26,7 @@ from tests.support.etcd_requests import KEYS, Requests
 from tests.support.etcd_watches import WatchComparison
 from tests.support.key_index import tiny_blocks
 from tests.support.local_cluster import served_cluster
+from tests.support.processes import until
 from tests.support.real_etcd import GrpcPeer, real_etcd
 
 pytestmark = pytest.mark.skipif(not shutil.which("etcd"), reason="needs etcd (Debian: etcd-server)")
@@ -138,11 +138,9 @@ def test_many_random_requests_get_etcds_answers(seed, tmp_path, monkeypatch):
 def test_three_real_nodes_give_etcds_answers_by_grpc(tmp_path):
     with served_cluster(tmp_path, etcd=True) as cluster, real_etcd(tmp_path) as etcd:
         ports = [GrpcPeer(address) for address in cluster.etcd.values()]
-        deadline = time.monotonic() + 60
         # A new cluster raises its feature level a moment after it begins to serve.
-        while any(isinstance(answer_of(port, "Range", pb.RangeRequest(key=b"a")), tuple) for port in ports):
-            assert time.monotonic() < deadline
-            time.sleep(0.05)
+        request = pb.RangeRequest(key=b"a")
+        until(lambda: not any(isinstance(answer_of(port, "Range", request), tuple) for port in ports))
         comparison = Comparison(0, ports, etcd)
         for _ in range(400):
             comparison.both(*comparison.requests.next())

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +10,7 @@ import pytest
 
 from kvstore.client import Client
 from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
+from tests.support.processes import until
 
 NEEDLE = b"needle-in-the-log-0150"
 
@@ -42,10 +42,7 @@ def test_a_rotten_replica_comes_back_by_one_command(tmp_path: Path) -> None:
         cluster.kill("n1")
         rot(cluster.data["n1"])
         cluster.start("n1")
-        deadline = time.monotonic() + 30
-        while ["quarantined"] not in roles(cluster, "n1").values():
-            assert time.monotonic() < deadline, roles(cluster, "n1")
-            time.sleep(0.2)
+        until(lambda: ["quarantined"] in roles(cluster, "n1").values())
         (shard,) = [shard for shard, mine in roles(cluster, "n1").items() if mine == ["quarantined"]]
         done = kvctl(cluster, "shard", "rebuild", str(shard), "n1", "--timeout", "30s")
         assert done.returncode == 0, done.stderr
@@ -56,8 +53,5 @@ def test_a_rotten_replica_comes_back_by_one_command(tmp_path: Path) -> None:
                 found = client.get(f"key-{number}")
                 assert found is not None
                 assert found.value == f"needle-in-the-log-{number:04}".encode()
-        deadline = time.monotonic() + 15
-        while any((cluster.data["n1"] / "tablets").glob(f"{shard}-1-*")):
-            assert time.monotonic() < deadline, "the damaged tablet is still there"
-            time.sleep(0.2)
+        until(lambda: not any((cluster.data["n1"] / "tablets").glob(f"{shard}-1-*")))
         assert cluster.metrics("n1")["kv_quarantined_replicas"] == 0

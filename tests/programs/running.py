@@ -5,8 +5,9 @@ import queue
 import signal
 import subprocess
 import threading
-import time
 from contextlib import contextmanager, nullcontext, suppress
+
+from tests.support.processes import until
 
 WAIT_S = 120.0
 
@@ -87,13 +88,5 @@ class Failed(OSError):
 
 
 def eventually(find):
-    """Poll until `find` returns something true, and return that. An OSError counts as false."""
-    deadline = time.monotonic() + WAIT_S
-    while True:
-        try:
-            if found := find():
-                return found
-        except OSError as error:
-            found = error
-        assert time.monotonic() < deadline, f"still {found!r} after {WAIT_S} s"
-        time.sleep(0.1)
+    """Poll a program that may be slow to start, or to open its port."""
+    return until(find, WAIT_S, ignoring=(OSError,))

@@ -9,13 +9,21 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 
-def until(holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 20.0
-    while not holds():
-        assert time.monotonic() < deadline, "it never came"
-        time.sleep(0.005)
+def until(find: Callable[[], Any], limit_s: float = 60.0, ignoring: tuple[type[Exception], ...] = ()) -> Any:
+    """Poll until `find` returns something true, and return that. The pauses grow, to spare the processor."""
+    began = time.monotonic()
+    while True:
+        try:
+            if found := find():
+                return found
+        except ignoring as error:
+            found = error
+        waited_s = time.monotonic() - began
+        assert waited_s < limit_s, f"still {found!r} after {limit_s} s"
+        time.sleep(min(0.005 + waited_s / 50, 0.1))
 
 
 def state(process: int) -> str:

@@ -34,8 +34,11 @@ class ScriptedServer:
         self.script = script
         self.arrived: list[Arrived] = []
         self.address = ""
+        self.tasks = []
+        """Keeps the connections' tasks from the garbage collector, so that the loop ends them."""
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.tasks.append(asyncio.current_task())
         try:
             while True:
                 request = await _read(reader)

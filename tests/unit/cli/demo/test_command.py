@@ -8,7 +8,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,7 +17,7 @@ from click.testing import Result
 from kvstore.cli.demo import command as demo
 from kvstore.server import background
 from tests.support.kvctl import run_kvctl
-from tests.support.processes import Work, is_alive
+from tests.support.processes import Work, is_alive, until
 from tests.support.shares import few
 
 ROOT = Path(__file__).parents[4]
@@ -55,10 +54,7 @@ def running(scratch: Path) -> list[int]:
 
 def assert_gone(scratch: Path) -> None:
     """Polls, because the kernel signals the children a moment after their parent has died."""
-    deadline = time.monotonic() + 30
-    while running(scratch) and time.monotonic() < deadline:
-        time.sleep(0.01)
-    assert running(scratch) == []
+    until(lambda: not running(scratch))
 
 
 @pytest.mark.slow

@@ -4,7 +4,6 @@ import errno
 import os
 import resource
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -18,6 +17,7 @@ from kvstore.store import RocksEngines
 from kvstore.store.engine import rocks
 from kvstore.store.engine.rocks import _translated
 from tests.support.other_user import as_other_user, open_place
+from tests.support.processes import until
 from tests.support.shares import few
 
 
@@ -234,10 +234,7 @@ def test_what_was_deleted_leaves_the_disk_without_other_writes(engines: RocksEng
     assert file_bytes() > 100_000
     engine.write(dict.fromkeys(names))
     engine.flush()
-    deadline = time.monotonic() + 30
-    while file_bytes() > 10_000:
-        assert time.monotonic() < deadline, f"{file_bytes()} bytes are left"
-        time.sleep(0.01)
+    until(lambda: file_bytes() <= 10_000)
     engine.close()
 
 
