@@ -89,6 +89,18 @@ install_for_tests() {
   gate python -m tests.programs.installed
 }
 
+# A Python that was built without optimisation, as pyenv's are, needs a quarter longer for the tests. Takes the same
+# version from conda-forge instead, unless PYTHON names one. The lowest versions are tested with the machine's own.
+prefer_optimised_python() {
+  [[ -z ${PYTHON:-} && ! -e $venv ]] && command -v micromamba >/dev/null || return 0
+  "$python" -c 'from kvstore.base.interpreter import is_optimised; exit(is_optimised() is not False)' || return 0
+  local version home
+  version=$("$python" -c 'import sysconfig; print(sysconfig.get_python_version())') home=$(realpath -m "$venv-python")
+  gate micromamba create -qy -p "$home" -c conda-forge "python=$version" || return 0
+  "$home/bin/python" -m venv "$venv"
+}
+
+prefer_optimised_python
 install "$venv" -e '.[dev,docs]'
 PATH="$(cd "$venv" && pwd)/bin:$PATH"
 export PATH

@@ -16,6 +16,7 @@ import signal
 import sys
 from collections.abc import Generator
 from pathlib import Path
+from random import Random
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -41,9 +42,13 @@ WORKERS = 3
 """Chosen for a machine with two cores."""
 PROCESSES = "tests/integration/"
 """These tests run in sequence on one worker: there are too few cores for several clusters at once."""
-LAST = (PROCESSES + "test_redis_", PROCESSES + "test_upgrade.py")
-"""The slow tests of these files go to a worker that has finished the CPU-bound tests, and would be idle."""
-LONGEST = (PROCESSES, "tests/sim/runs/test_seeds.py", "tests/sim/")
+MORE_PROCESSES = (
+    "tests/programs/",
+    "tests/released/",
+    *(f"{PROCESSES}test_{name}" for name in ("backup", "histories", "mixed_copies", "redis_", "upgrade")),
+)
+"""In the slow set these are a second sequence, or the first would outlast all other tests."""
+LONGEST = (PROCESSES, "tests/sim/runs/", "more processes", "tests/sim/")
 """Started first, so that the run does not end with one worker still busy with them."""
 MARKS_OF_A_FILE = re.compile(r"^pytestmark = (.*)", re.MULTILINE)
 
@@ -59,6 +64,12 @@ def pytest_cmdline_main(config: pytest.Config) -> None:
     )
     if is_whole and not (is_asked or is_worker(config) or option.usepdb or option.capture == "no"):
         option.numprocesses = WORKERS
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """pytest rewrites the asserts of every package that has a plugin, and has no setting against it. Ours
+    should run as it ships, from the same bytecode as the nodes' processes."""
+    getattr(config.pluginmanager.rewrite_hook, "_must_rewrite", set()).discard("kvstore")
 
 
 def has_default_markers(config: pytest.Config) -> bool:
@@ -77,9 +88,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeSch
         """Keeps a file's tests on one worker, so that module-scoped fixtures are created once."""
 
         def _split_scope(self, nodeid: str) -> str:
-            if _runs_last(nodeid, config):
-                return "last"
-            return PROCESSES if nodeid.startswith(PROCESSES) else nodeid.partition("::")[0]
+            return _sequence_of(nodeid, config)
 
     config.option.loadscopereorder = False
     return ByFile(config, log)
@@ -107,9 +116,21 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     return None
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(
+    collector: pytest.Collector,
+) -> Generator[None, pytest.CollectReport, pytest.CollectReport]:
+    """Each worker imports the files in another order. In a fresh clone they then share the work of compiling,
+    instead of all doing the same at once."""
+    report = yield
+    if is_worker(collector.config) and isinstance(collector, pytest.Directory):
+        Random(os.environ["PYTEST_XDIST_WORKER"]).shuffle(report.result)
+    return report
+
+
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     if is_worker(config):
-        items.sort(key=lambda item: (_runs_last(item.nodeid, config), _turn(item.nodeid)))
+        items.sort(key=lambda item: (_turn(_sequence_of(item.nodeid, config)), str(item.path)))
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -120,12 +141,14 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         providers._get_local_constants = lambda: providers._local_constants
 
 
-def _runs_last(nodeid: str, config: pytest.Config) -> bool:
-    return config.option.markexpr == "slow" and nodeid.startswith(LAST)
+def _sequence_of(nodeid: str, config: pytest.Config) -> str:
+    if config.option.markexpr == "slow" and nodeid.startswith(MORE_PROCESSES):
+        return "more processes"
+    return PROCESSES if nodeid.startswith(PROCESSES) else nodeid.partition("::")[0]
 
 
-def _turn(nodeid: str) -> int:
-    return next((turn for turn, start in enumerate(LONGEST) if nodeid.startswith(start)), len(LONGEST))
+def _turn(sequence: str) -> int:
+    return next((turn for turn, start in enumerate(LONGEST) if sequence.startswith(start)), len(LONGEST))
 
 
 @pytest.hookimpl(wrapper=True)
