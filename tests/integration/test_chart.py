@@ -42,6 +42,7 @@ GATEWAY = {
 }
 
 
+@pytest.mark.slow
 def test_helm_finds_no_fault() -> None:
     more = {"enabled": True, "config": GATEWAY}
     for values in ([], [f"--set-json=gateway={json.dumps(more)}", "--set=store.antiAffinity=preferred"]):
@@ -66,6 +67,7 @@ def test_its_files_are_what_the_programs_read() -> None:
     assert (gateway.store, gateway.warnings()) == ((CLIENTS,), [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("maps", "shards"),
     [({"kvstore-nodes": "shards: 8"}, "8"), ({"kvstore-nodes": "shards: auto"}, "auto"),
@@ -115,6 +117,7 @@ def pod_of(kind: str, name: str, **values: object) -> dict:
     return made[kind, name]["spec"]["template"]["spec"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_open", [False, True])
 @pytest.mark.parametrize(("name", "field", "port"), [("etcd", "etcd", 2379), ("redis", "resp", 6379)])
 def test_a_port_is_open_everywhere_or_nowhere(
@@ -159,6 +162,7 @@ def test_a_node_is_told_its_machine_and_its_cores(
     assert {flag: words[words.index(flag) + 1] for flag in ("--host", "--cores") if flag in words} == options
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("cores", "variable"), [(None, "1"), (16, "16")])
 def test_the_ports_of_all_cores_are_open_with_any_number(cores: int | None, variable: str) -> None:
     made = rendered(store__cores=cores)
@@ -191,6 +195,7 @@ def test_affinity_of_the_values_adds_to_the_anti_affinity() -> None:
     assert made["nodeAffinity"] == nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("part", "kind", "name"),
     [("store", "StatefulSet", "kvstore"), ("gateway", "Deployment", "kvstore-gateway")],
@@ -220,6 +225,7 @@ def test_settings_of_the_gateway_that_the_chart_overrides_are_named() -> None:
     assert "gateway.config.listen has no effect" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value", "message"),
     [

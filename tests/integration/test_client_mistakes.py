@@ -12,6 +12,7 @@ from kvstore.rules.experiments.validation import likely_mistakes
 from tests.support.live_cluster import LiveCluster
 
 
+@pytest.mark.slow
 def test_a_lock_tells_whether_it_is_taken_and_warns_as_a_condition(kv_cluster):
     with Client(*kv_cluster.endpoints) as kv:
         for lock in (kv.lock("asked"), kv.elect("asked", "ann")):
@@ -22,6 +23,7 @@ def test_a_lock_tells_whether_it_is_taken_and_warns_as_a_condition(kv_cluster):
                 assert lock.locked()
 
 
+@pytest.mark.slow
 async def test_a_semaphore_is_locked_when_all_permits_are_taken(kv_cluster):
     async with AsyncClient(*kv_cluster.endpoints) as kv, kv.semaphore("pair", 2):
         pair = kv.semaphore("pair", 2)
@@ -49,6 +51,7 @@ def test_an_unknown_tier_is_logged_once(caplog):
     assert caplog.text.count("a rate for the tier") == 1
 
 
+@pytest.mark.slow
 def test_a_subclass_keeps_its_own_attributes(kv_cluster):
     class Own(Client):
         def __init__(self, *endpoints):

@@ -46,6 +46,7 @@ def test_environment_alone_serves_and_reports(tmp_path):
         assert "secret" not in running.out.read_text() + running.err.read_text()
 
 
+@pytest.mark.slow
 def test_changed_file_is_taken_over_and_a_bad_one_is_not(tmp_path):
     with service("old") as old, service("new") as new, gateway(tmp_path, to(old.url)) as running:
         assert running.ask("/") == (200, b"old")
@@ -63,6 +64,7 @@ def test_changed_file_is_taken_over_and_a_bad_one_is_not(tmp_path):
         assert running.readiness()["warnings"] == []
 
 
+@pytest.mark.slow
 def test_a_mistyped_url_of_keys_does_not_end_a_running_gateway(tmp_path):
     with service("a") as behind, gateway(tmp_path, to(behind.url)) as running:
         running.file.write_text(to(behind.url) + "jwt: {keys: 'htp://127.0.0.1/jwks'}")
@@ -72,6 +74,7 @@ def test_a_mistyped_url_of_keys_does_not_end_a_running_gateway(tmp_path):
         assert running.ask("/") == (200, b"a")
 
 
+@pytest.mark.slow
 def test_file_that_is_being_written_is_left_alone(tmp_path):
     with service("a") as behind, gateway(tmp_path, to(behind.url)) as running:
         with running.file.open("w") as file:
@@ -84,6 +87,7 @@ def test_file_that_is_being_written_is_left_alone(tmp_path):
         until(lambda: running.ask("/")[0] == 404)
 
 
+@pytest.mark.slow
 def test_reloads_fail_no_request_on_kept_connections(tmp_path):
     answers: list[tuple[int, bytes]] = []
     is_over = threading.Event()
@@ -125,6 +129,7 @@ def test_stop_is_announced_and_running_requests_end(tmp_path):
         assert running.process.wait(WAIT_S) == 0
 
 
+@pytest.mark.slow
 def test_keys_come_from_a_url(tmp_path):
     key = ec.generate_private_key(ec.SECP256R1())
     jwk = json.loads(ECAlgorithm.to_jwk(key.public_key())) | {"kid": "a"}
@@ -187,6 +192,7 @@ def test_ten_thousand_open_connections(tmp_path):
             resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@pytest.mark.slow
 def test_metrics_show_only_what_the_configuration_names(tmp_path):
     def config(name, url):
         backends = f"backends: {{{name}: {{urls: ['{url}']}}}}"

@@ -41,6 +41,7 @@ def bearer(signer="id", **claims):
     return {"Authorization": f"Bearer {jwt.encode(usual | claims, KEYS[signer], 'RS256')}"}
 
 
+@pytest.mark.slow
 def test_a_route_needs_all_its_scopes(running):
     status, body = running.ask("/orders", "POST", **bearer(scope="orders:read orders:writer"))
     assert (status, json.loads(body)["error"]) == (403, "insufficient_scope")

@@ -79,6 +79,7 @@ async def test_writes_end_as_unknown_or_refused_within_their_deadline(
         assert seconds < DEADLINE_S + GRACE_S
 
 
+@pytest.mark.slow
 async def test_stale_reads_are_served_and_report_their_age(alone: tuple[LocalCluster, str]) -> None:
     cluster, leader = alone
     reply, _ = await ask(cluster, leader, "GET", STALE)

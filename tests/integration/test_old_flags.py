@@ -66,6 +66,7 @@ def both(request, tmp_path_factory):
             program.kill()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("document", "off"),
     [
@@ -126,6 +127,7 @@ SUFFIX = {"app": {"ends_with": ".10"}}
 OLD, OFF = ("old", "old"), ("off", False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("both", ["0.2", "0.3"], indirect=True)
 @pytest.mark.parametrize(
     ("document", "off", "is_any_on"),

@@ -74,6 +74,7 @@ def test_every_command_that_writes_has_a_rule_for_its_events():
     assert {command.name for command in COMMANDS.values() if "write" in command.flags} == RULES.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(3))
 def test_commands_in_memory_send_the_events_that_redis_sends(real, seed):
     flags = Random(seed).choice([b"g$nK", b"lshE", b"ztKE"]) if seed % 3 == 2 else b"AnE"
@@ -91,6 +92,7 @@ def compare_scripts(real, sources):
         assert ours.exchange(commands) == real.exchange(commands), source
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(1))
 def test_the_libraries_of_scripts_answer_as_those_of_redis_do(real, seed):
     draw = Draw(seed)

@@ -252,6 +252,7 @@ async def test_backends_see_the_path_that_was_authorized(seen: Seen) -> None:
         compare(running, seen)
 
 
+@pytest.mark.slow
 async def test_callers_cannot_speak_for_the_gateway(seen: Seen) -> None:
     async with gateway(config(seen), environment={"KVGATEWAY_PASSPORT_KEYS": f"a:{'k' * 16}"}) as running:
         for name in FORGED:

@@ -101,6 +101,7 @@ def test_a_block_that_no_test_would_run_is_found(text: str) -> None:
     assert len(faults_of_blocks("docs/new.md", text)) == 1
 
 
+@pytest.mark.slow
 def test_every_page_that_the_code_names_exists() -> None:
     folders = ("kvstore", "chaos", "deploy")
     files = [path for name in folders for path in (ROOT / name).rglob("*") if path.is_file()]

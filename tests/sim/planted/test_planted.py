@@ -29,6 +29,7 @@ def test_every_pitfall_has_a_planted_bug() -> None:
     assert set(range(1, 26)) <= planted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_what_a_planted_bug_patches_is_there(name: str) -> None:
     with MUTATIONS[name].plant():

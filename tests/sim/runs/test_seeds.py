@@ -39,7 +39,7 @@ RARE_STATES = {"replica rebuilt": "rot", "joint configuration": "members", "disk
 """States that few seeds reach, each with the fault that leads to it. A change of the product may turn all
 `SEEDS` away from one. Then runs with only that fault reach it."""
 SEEDS = sorted({*range(1, 51), *CORPUS, *RARE})
-QUICK_SEEDS = (3,)
+QUICK_SEEDS = (7,)
 """The seeds of the default suite. They run again with `-m sim_long`."""
 
 LONG_SEEDS, SEEDS_PER_TEST = 2000, 50

@@ -152,6 +152,7 @@ def test_a_rate_or_a_cost_of_zero_does_what_it_does_in_memory(limiter_of, strate
         )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", STRATEGIES)
 @pytest.mark.parametrize("rate", [1, 10])
 @pytest.mark.parametrize("hours", [0, 0.5, 1.2])

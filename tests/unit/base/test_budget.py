@@ -124,6 +124,7 @@ def test_long_reads_of_shared_sockets_take_turns_and_reserve_nothing():
     assert (pauses, len(scene.turns), scene.budget.used_bytes) == ([False, True, True], 2, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(12))
 def test_under_any_load_the_bound_holds_no_request_starves_and_nothing_leaks(seed):
     dice, scene, largest = Random(seed), Scene(1000), 150

@@ -179,6 +179,7 @@ def test_completion_offers_commands() -> None:
     assert "cluster" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("command", "found"), [("put a 1", 0), ("get a", 3)])
 def test_one_shot_commands_load_little_and_nothing_heavy(
     cluster: LiveCluster, command: str, found: int

@@ -172,6 +172,7 @@ def test_a_count_goes_on_where_a_node_has_stopped(kv: Any, cluster: LiveCluster)
     assert cursors_of(cluster) == ["", *given]
 
 
+@pytest.mark.slow
 def test_a_count_takes_any_time_unless_it_has_a_deadline(kv: Any, cluster: LiveCluster) -> None:
     def endless(seen: Seen) -> Answer | None:
         if "count_only=1" not in seen.target:
@@ -334,6 +335,7 @@ def test_batches_whose_answers_are_lost_are_applied_once(kv: Any, cluster: LiveC
         assert {each.result().value for each in pending} == {expected}
 
 
+@pytest.mark.slow
 def test_a_write_that_is_never_answered_ends_unknown_within_its_deadline(
     kv: Any, cluster: LiveCluster
 ) -> None:
@@ -350,6 +352,7 @@ def test_a_write_that_is_never_answered_ends_unknown_within_its_deadline(
     assert cluster.keys[b"k"].value == b"1"
 
 
+@pytest.mark.slow
 def test_a_write_that_is_lost_with_a_kept_connection_may_have_happened(kv: Any, cluster: LiveCluster) -> None:
     """The outcome stays unknown, whatever the nodes answer to the retries."""
     kv.put("k", "1")
@@ -364,6 +367,7 @@ def test_a_write_that_is_lost_with_a_kept_connection_may_have_happened(kv: Any, 
     assert cluster.keys[b"k"].value == b"2"
 
 
+@pytest.mark.slow
 def test_a_node_that_hangs_costs_an_attempt(kv: Any, cluster: LiveCluster) -> None:
     release = threading.Event()
 

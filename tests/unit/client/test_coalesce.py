@@ -156,6 +156,7 @@ def test_request_that_is_refused_as_a_whole_is_taken_apart(kind: str, cluster: L
     assert len(cluster.requests("PUT", "/v1/kv/one")) == 6
 
 
+@pytest.mark.slow
 @BOTH
 def test_calls_whose_request_fails_all_fail_with_errors_of_their_own(kind: str, cluster: LiveCluster) -> None:
     def before(seen: Seen) -> Answer | None:

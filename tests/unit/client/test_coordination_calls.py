@@ -410,6 +410,7 @@ async def test_closing_an_async_client_gives_back_what_it_holds(cluster: LiveClu
     assert given_back(cluster) == 1
 
 
+@pytest.mark.slow
 def test_a_lock_whose_first_renewal_fails_is_given_back(kv: Client, cluster: LiveCluster) -> None:
     first = threading.Event()
 

@@ -52,6 +52,7 @@ async def done(result):
     return await result if inspect.isawaitable(result) else result
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direct", [True, False])
 async def test_a_refused_write_goes_on_to_the_new_site(two, connect, direct):
     kv = connect(direct=direct)

@@ -11,13 +11,14 @@ import pytest
 
 from kvstore.client import AsyncClient, KvError
 from tests.support.live_cluster import SHARDS, LiveCluster
+from tests.support.shares import few_rows
 from tests.support.virtual_client import VirtualConnections, VirtualLoop
 
 ANSWER_S = 0.001
 
 
 @pytest.mark.parametrize("outage", ["shard", "node"])
-@pytest.mark.parametrize(("callers", "pause_s"), [(2, 0.001), (8, 0.003)])
+@pytest.mark.parametrize(("callers", "pause_s"), few_rows([(2, 0.001), (8, 0.003)], 2))
 def test_calls_to_others_keep_their_times(outage: str, callers: int, pause_s: float) -> None:
     with LiveCluster(2) as cluster, asyncio.Runner(loop_factory=VirtualLoop) as runner:
         before, during = runner.run(times(cluster, outage, callers, pause_s))

@@ -22,6 +22,7 @@ def asked(cluster, ending):
     return sum(seen.target.endswith(ending) for seen in cluster.seen)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["none", "lost replies", "no route"])
 def test_each_job_runs_once_and_none_is_prefetched(kv, cluster, fault):
     queue, ran, held, numbers = kv.queue("q", ttl=600), [], [], count()

@@ -231,6 +231,7 @@ async def test_a_record_that_is_none_lets_nobody_through(cluster):
         assert status_of(await ask(running, "another-secret-key")) == 401
 
 
+@pytest.mark.slow
 async def test_in_an_outage_known_tokens_go_on_for_ten_minutes(cluster, monkeypatch):
     late = [0.0]
     real = near_caches.claim_s

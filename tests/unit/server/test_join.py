@@ -56,6 +56,7 @@ def wait_for_member(cluster: Process) -> dict[str, object]:
     raise AssertionError("n2 is not a member")
 
 
+@pytest.mark.slow
 def test_a_node_joins_without_a_file_and_goes_on_when_started_again(cluster: Process) -> None:
     client, peer = free_ports(2)
     with joined(cluster, "--client", f"127.0.0.1:{client}", "--host", "h2") as process:

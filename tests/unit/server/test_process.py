@@ -34,6 +34,7 @@ def test_it_serves_stops_cleanly_and_finds_its_data_again(tmp_path: Path) -> Non
     assert "is stopping" in node.log.read_text()
 
 
+@pytest.mark.slow
 def test_a_node_that_stops_says_so_first_and_serves_on_for_a_while(tmp_path: Path) -> None:
     node = Process(tmp_path, "timeouts: {drain_s: 60}")
     with node.running() as process:

@@ -43,6 +43,7 @@ def random_ops(rng):
     return [*ops, IndexKeys(20), commands.put(name(rng), b"")] if rng.random() < 0.2 else ops
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_the_index_follows_the_keys_however_entries_are_batched_and_sliced(tiny, seed):
     rng, tablet = random.Random(seed), new_tablet()
@@ -84,6 +85,7 @@ def test_an_overwrite_leaves_the_index_alone_and_a_count_reads_few_blocks():
         assert read.call_count <= 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_index", [False, True])
 def test_a_counting_txn_answers_as_the_op_before_it(tiny, has_index):
     rng, old, new = random.Random(1), new_tablet(), new_tablet()

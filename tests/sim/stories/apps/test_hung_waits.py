@@ -110,6 +110,7 @@ def test_a_standby_takes_over_although_a_balancer_hides_the_hung_node(waits: Wai
     waits.run_until(lambda: "standby" in waits.results, TTL_S + 10, "a standby leads")
 
 
+@pytest.mark.slow
 def test_waiters_keep_their_order_at_a_node_that_lives() -> None:
     for pause_s in (0.0, 3.5):
         with closing(Waits()) as waits:

@@ -126,6 +126,7 @@ def test_waits_end_when_the_site_is_told_and_not_before():
     assert [each.status for each in waits] == [503, 409, 503]
 
 
+@pytest.mark.slow
 def test_a_node_that_was_down_is_named_and_learns_it_later_for_good():
     sites = TwoSites(nodes=3)
     source = sites.source

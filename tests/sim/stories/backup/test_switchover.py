@@ -115,6 +115,7 @@ def test_the_last_writes_arrive_also_if_they_change_no_revision():
     assert sites.source.put(N1, "k", "v").status == 409
 
 
+@pytest.mark.slow
 def test_the_last_cut_waits_for_a_prepared_transaction():
     sites = TwoSites(nodes=3)
     source = sites.source
@@ -196,6 +197,7 @@ def test_late_steps_of_a_cancelled_switchover_do_nothing():
     assert sites.source.put(N1, "k", "v").status == 201
 
 
+@pytest.mark.slow
 def test_a_split_during_the_wait_does_not_hide_the_last_cut():
     sites = TwoSites()
     sites.is_loaded = True

@@ -20,6 +20,7 @@ from tests.support.sim_files import Crashed
 EXTRA = NodeId("n1+2")
 
 
+@pytest.mark.slow
 def test_cores_are_added_and_removed_and_no_id_is_used_twice() -> None:
     story = Machines(1, 1, 1, shards=4)
     for cores, nodes in ((3, ["n1", "n1+2", "n1+3"]), (1, ["n1"]), (2, ["n1", "n1+4"])):

@@ -19,6 +19,7 @@ def wait_until_n4_is_removed(story: Machines) -> None:
     assert story.rest().members() == [N1, N2, N3]
 
 
+@pytest.mark.slow
 def test_a_machine_is_drained_refilled_and_removed_with_all_its_cores() -> None:
     story = Machines(1, 1, 1, 2).rest()
     assert story.order("POST", "/v1/nodes/n4/drain")[0] == 202

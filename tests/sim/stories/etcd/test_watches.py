@@ -110,6 +110,7 @@ def test_watches_and_leases_go_on_across_a_split() -> None:
     cluster.check()
 
 
+@pytest.mark.slow
 def test_a_stream_that_requires_a_leader_outlasts_a_delete_that_takes_long() -> None:
     cluster = Cluster()
     keys = {"key": b"a", "range_end": b"b"}
@@ -127,6 +128,7 @@ def test_a_stream_that_requires_a_leader_outlasts_a_delete_that_takes_long() -> 
     cluster.check()
 
 
+@pytest.mark.slow
 def test_a_stream_that_requires_a_leader_ends_only_on_nodes_that_are_cut_off() -> None:
     cluster = Cluster()
     cut_off = {cluster.leader(), cluster.outsider}
@@ -187,6 +189,7 @@ def test_a_large_delete_and_a_range_stream_outlast_a_crash_and_a_split() -> None
     cluster.check()
 
 
+@pytest.mark.slow
 def test_a_stream_that_requires_a_leader_ends_at_a_node_whose_links_lose_data() -> None:
     cluster = Cluster()
     sick = cluster.leader()

@@ -124,7 +124,7 @@ def strike(script: Script, change: Change, victim: str) -> NodeId:
 
 @pytest.mark.parametrize("does_return", few([True, False], 1), ids=["comes back", "is gone"])
 @pytest.mark.parametrize("victim", few(["the node", "the leader of the meta shard", "another"], 1))
-@pytest.mark.parametrize(("name", "step"), few_rows(STEPS, 7))
+@pytest.mark.parametrize(("name", "step"), few_rows(STEPS, len(STEPS)))
 def test_a_change_comes_to_its_end_though(name: str, step: str, victim: str, does_return: bool) -> None:
     change = CHANGES[name]
     script = Script(seed=sum(map(ord, name + step + victim)), shards=4, edit=quick)

@@ -4,7 +4,8 @@ import pytest
 
 from tests.sim.stages.move_story import MoveStory
 from tests.sim.stages.rebuild_story import cut_logs
-from tests.support.shares import few
+
+pytestmark = pytest.mark.slow
 
 DISK_S = 0.003
 """Just below the time that a chunk has at the configured rate."""
@@ -43,6 +44,6 @@ def idle_s():
     return copy_time_s()
 
 
-@pytest.mark.parametrize("method", few(["GET", "PUT"], 1))
+@pytest.mark.parametrize("method", ["GET", "PUT"])
 def test_a_move_is_slower_beside_callers_and_still_ends(idle_s, method):
     assert copy_time_s(method) > 2 * idle_s

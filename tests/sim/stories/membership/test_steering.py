@@ -90,6 +90,7 @@ def test_nothing_moves_if_all_nodes_are_slow_and_far() -> None:
     assert terms(script) == before
 
 
+@pytest.mark.slow
 def test_a_short_hiccup_moves_nothing() -> None:
     script = begin()
     keep_writing(script)

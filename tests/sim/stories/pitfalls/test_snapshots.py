@@ -91,6 +91,7 @@ def _drop_the_old_tablet_first(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SnapshotHost, "_install", discard_and_install)
 
 
+@pytest.mark.slow
 def test_pitfall_36_a_node_recovers_by_itself_from_a_crash_at_every_step_of_an_install() -> None:
     node_crashes_at_every_step_of_an_install()
 

@@ -54,6 +54,7 @@ def test_each_group_gets_an_entry_once_and_idle_readers_cost_nothing(script) -> 
     assert (pending(script), asked) == ([2], [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "reply"),
     [
@@ -148,6 +149,7 @@ def test_an_idle_time_does_not_jump_at_a_change_of_leader(script) -> None:
     assert ids([script.say(N2, f"XCLAIM s g b {idle_ms + 500} 1")]) == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wait", "push"),
     [("BLPOP l 0", "RPUSH l"), ("BZPOPMIN z 0", "ZADD z 1"), (read("a"), "XADD s 1 f")],
@@ -167,6 +169,7 @@ def test_a_large_element_passes_a_client_that_is_just_leaving(script, wait, push
     assert script.replies(leaving) == [NO_ARRAY]
 
 
+@pytest.mark.slow
 def test_nothing_is_popped_for_the_other_clients_of_a_silent_node(script) -> None:
     for _ in range(5):
         script.block(N2, "BLPOP l 0")

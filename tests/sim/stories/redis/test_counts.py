@@ -88,6 +88,7 @@ def test_a_subscription_begins_while_earlier_ones_wait_for_a_dead_node():
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["unsubscribes", "closes", "dies", "is cut off", "restarts"])
 def test_a_subscriber_stops_being_counted(end):
     script = RedisScript()

@@ -124,6 +124,7 @@ def test_the_setting_survives_a_flush(key_count):
     assert listener.messages() == [event("del", "a")]
 
 
+@pytest.mark.slow
 def test_the_channels_of_a_database_need_its_grant():
     script, _ = listening("AKE")
 

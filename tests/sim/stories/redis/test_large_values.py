@@ -80,6 +80,7 @@ def test_commands_on_names_read_no_large_value():
     assert not [call for call in get.call_args_list if call.args[0].startswith(keys.VALUE)]
 
 
+@pytest.mark.slow
 def test_values_move_only_while_all_disks_have_room_and_their_old_copies_are_dropped():
     script = RedisScript()
     files, engine = script.cluster.machines[N2].files, script.machine().engine
@@ -95,6 +96,7 @@ def test_values_move_only_while_all_disks_have_room_and_their_old_copies_are_dro
     assert not script.machine().needs_separation()
 
 
+@pytest.mark.slow
 def test_the_leader_shows_whether_a_conversion_is_paused_running_or_done(caplog):
     def shown(name):
         fill_conversions(metrics := NodeMetrics(), script.process(name).node)

@@ -81,6 +81,7 @@ def test_clients_behind_a_long_script_are_answered_late_and_the_log_warns_once(s
     assert "timeouts.request_s" in call.args[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("script", "count", "each_s", "expected"),
     [

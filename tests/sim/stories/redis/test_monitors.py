@@ -86,6 +86,7 @@ def test_without_a_leader_info_shows_the_last_counts_and_says_so(script):
     assert str(client("INFO", "keyspace")).startswith("-TRYAGAIN"), "an exact count is never an old one"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("was_empty", "page_s"), [(False, 1.0), (True, 1.0), (False, 0.3), (True, 0.3)])
 def test_a_monitor_never_sees_a_full_database_as_empty(script, monkeypatch, was_empty, page_s):
     client, runtime = client_of(script), script.process(N2).api.service.backend.runtime

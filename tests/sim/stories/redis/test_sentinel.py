@@ -62,6 +62,7 @@ def test_the_others_announce_one_successor_and_nothing_switches_back(fail, mark_
     assert named_by(script, *ALL) == {N2}
 
 
+@pytest.mark.slow
 def test_a_node_that_is_cut_off_names_another_and_sends_its_clients_away(caplog):
     script = with_master_n1()
     reader, worker = subscriber(script, N1, "SUBSCRIBE news"), Client(script, N1)

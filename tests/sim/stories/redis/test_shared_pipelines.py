@@ -66,6 +66,7 @@ def test_a_full_quota_refuses_only_the_commands_that_add_to_it(script, clients):
     assert [reply.split()[0] for reply in replies] == ["OK", "OOM"] * 4
 
 
+@pytest.mark.slow
 def test_commands_outwait_a_long_flush_unless_their_client_has_left(script, clients):
     def leave_and_wait():
         script.run(1.0)

@@ -27,6 +27,7 @@ def move_to_a_new_node(script: Rotting, source: NodeId) -> None:
     script.run(20.0)
 
 
+@pytest.mark.slow
 def test_a_damaged_snapshot_is_refused_and_its_sender_is_rebuilt() -> None:
     with rotting() as script:
         script.rot(N1)

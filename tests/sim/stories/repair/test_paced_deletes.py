@@ -42,6 +42,7 @@ class SmallDisks(Standby):
         self.run(1.2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("free_bytes", [FREE_BYTES_MIN - 1, FREE_BYTES_MIN * 3 // 2])
 @values_in_heads
 def test_flushdb_deletes_more_than_the_disk_has_free(free_bytes: int) -> None:

@@ -77,6 +77,7 @@ def test_pitfall_29_happens_without_the_quarantine(story: Story, monkeypatch: py
     assert story.failures, "the invariants see it too"
 
 
+@pytest.mark.slow
 def test_a_replica_that_its_leader_proves_wrong_is_quarantined(
     story: Story, monkeypatch: pytest.MonkeyPatch
 ) -> None:

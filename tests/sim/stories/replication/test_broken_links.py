@@ -52,6 +52,7 @@ def is_ready(script, name):
     return script.ask(name, "GET", "/readyz").status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", BREAKS)
 def test_calls_in_flight_go_around_a_broken_link(how):
     script = led_by_n1()
@@ -76,6 +77,7 @@ def test_calls_in_flight_go_around_a_broken_link(how):
     script.check()
 
 
+@pytest.mark.slow
 def test_a_mended_link_is_used_again_and_then_left_alone():
     script = led_by_n1()
     script.part(N1, N2)
@@ -90,6 +92,7 @@ def test_a_mended_link_is_used_again_and_then_left_alone():
     assert not relayed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("link", [(N2, N1), (N1, N2)], ids=["the call", "the reply"])
 def test_what_a_relay_has_dropped_is_sent_again_once_the_link_works(link):
     script = led_by_n1()
@@ -108,6 +111,7 @@ def test_a_write_without_an_identity_is_not_sent_again():
     assert script.replica(N1).machine.revision == before + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("sender", "origin", "message", "is_taken"),
     [
@@ -125,6 +129,7 @@ def test_only_the_calls_of_members_are_relayed_and_only_once(sender, origin, mes
     assert (script.leader(), script.exits) == (N2 if is_taken else N1, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("lanes", [[Lane.CONTROL], [Lane.APPEND], list(Lane)], ids=str)
 def test_silent_connections_are_dialled_again(lanes):
     script = led_by_n1()
@@ -157,6 +162,7 @@ def test_small_replies_overtake_the_entries_on_a_thin_link():
     assert write.status == 201
 
 
+@pytest.mark.slow
 def test_a_silent_peer_is_dialled_ever_more_rarely():
     script = led_by_n1()
     script.part(N2)
@@ -199,6 +205,7 @@ def test_a_stuck_leader_stays_if_the_others_are_no_majority():
     assert script.value(N1, "k") == "0"
 
 
+@pytest.mark.slow
 def test_after_two_stalls_a_node_tests_its_idle_links_too():
     script = Script(nodes=5)
     script.start()

@@ -49,6 +49,7 @@ def check_is_sent_once(mib: int, mbit_s: float, shards: int, *, needs_snapshots:
     script.check()
 
 
+@pytest.mark.slow
 def test_entries_are_sent_once() -> None:
     check_is_sent_once(1, 1, 2, needs_snapshots=False)
 
@@ -65,6 +66,7 @@ def test_many_shards_share_the_link(mbit_s: float, needs_snapshots: bool) -> Non
     check_is_sent_once(16, mbit_s, 8, needs_snapshots=needs_snapshots)
 
 
+@pytest.mark.slow
 def test_a_node_that_catches_up_is_not_ready_but_serves_through_the_leader() -> None:
     script = returning(4, 2)
     for number in range(4):
@@ -82,6 +84,7 @@ def test_a_node_that_catches_up_is_not_ready_but_serves_through_the_leader() -> 
     script.check()
 
 
+@pytest.mark.slow
 def test_a_node_that_lags_is_given_no_leadership() -> None:
     script = returning(1, 1)
     script.run(2.0)
@@ -115,6 +118,7 @@ def test_a_shard_that_has_lost_its_leader_does_not_keep_a_node_unready() -> None
     assert is_ready(script)
 
 
+@pytest.mark.slow
 def test_the_next_node_can_stop_only_when_the_last_has_caught_up() -> None:
     script = returning(1, 1)
 

@@ -69,6 +69,7 @@ def test_the_time_precedes_a_slow_act() -> None:
     assert line["outcome"] == audit.UNKNOWN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("commands", "last", "lines"),
     [

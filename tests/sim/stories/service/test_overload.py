@@ -41,6 +41,7 @@ def put(script, number, timeout="1s"):
     return script.send(N1, "PUT", f"/v1/kv/{number}", VALUE, {"KV-Timeout": timeout})
 
 
+@pytest.mark.slow
 @small_window
 def test_at_five_times_the_capacity_most_of_it_is_used_and_refused_writes_are_absent():
     script, puts = started(), []
@@ -57,6 +58,7 @@ def test_at_five_times_the_capacity_most_of_it_is_used_and_refused_writes_are_ab
     script.check()
 
 
+@pytest.mark.slow
 @small_window
 def test_writes_that_cannot_finish_in_time_are_refused_long_before_their_deadline():
     script, puts = started(), []
@@ -67,6 +69,7 @@ def test_writes_that_cannot_finish_in_time_are_refused_long_before_their_deadlin
     assert all(each.is_done for each in older_than_half_a_second)
 
 
+@pytest.mark.slow
 @small_window
 def test_a_put_is_refused_unread_only_behind_more_of_its_like_than_can_finish():
     script, verdicts = started(), []
@@ -118,6 +121,7 @@ def test_a_long_wait_is_predicted_only_from_lasting_slowness(run_times_s, wait_s
     assert control.wait_s(SHARD, 0) == pytest.approx(wait_s)
 
 
+@pytest.mark.slow
 @small_window
 def test_a_burst_that_fits_into_its_deadline_is_served_whole_and_in_order():
     script = started()
@@ -126,6 +130,7 @@ def test_a_burst_that_fits_into_its_deadline_is_served_whole_and_in_order():
     assert [json.loads(each.response.body).get("revision") for each in puts] == [*range(1, len(puts) + 1)]
 
 
+@pytest.mark.slow
 @small_window
 def test_redis_connections_wait_without_an_error_and_keep_their_order():
     script, replies = started(), [[] for _ in range(CAPACITY)]
@@ -189,6 +194,7 @@ def test_writes_of_redis_clients_that_have_left_are_dropped_only_beyond_the_boun
     assert counts == [5 + 9]
 
 
+@pytest.mark.slow
 @small_window
 @small_bound
 @pytest.mark.parametrize(("gone_count", "codes"), [(1, {"OK"}), (10, {"OK", "TRYAGAIN"})])
@@ -283,6 +289,7 @@ def test_writes_of_redis_clients_that_have_left_give_way_to_unread_commands():
     assert not control.waiting_bytes
 
 
+@pytest.mark.slow
 @small_window
 @pytest.mark.parametrize("via", [N1, N3], ids=["at the leader", "forwarded"])
 def test_writes_that_wait_for_a_lock_do_not_hold_up_others(via):

@@ -231,6 +231,7 @@ def test_a_new_node_waits_for_the_splits_unless_they_have_stalled() -> None:
 # ---- replication ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_a_voter_that_dies_while_the_replication_is_lowered_is_dropped() -> None:
     script = begin(nodes=5, shards=2, replication=5)
     script.lead(N1, META_SHARD)

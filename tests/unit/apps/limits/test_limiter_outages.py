@@ -90,6 +90,7 @@ def test_the_cluster_overrules_an_old_file(cluster, process, tmp_path):
         assert not check(user="ann").allowed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("choice", ["open", "closed"])
 def test_without_policies_the_choice_holds_until_the_cluster_answers(cluster, process, choice):
     cluster.put_policy("api", {"by": "user", "rate": "3/hour"})

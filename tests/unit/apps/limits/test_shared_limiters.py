@@ -384,6 +384,7 @@ def test_when_the_policies_can_be_followed_no_more_the_cluster_evaluates(cluster
     until(lambda: not shared().allowed)
 
 
+@pytest.mark.slow
 async def test_what_passed_in_an_outage_counts_for_allowances_too(cluster, outage):
     cluster.put_policy("all", {"by": "all", "rate": 100, "period": "hour", "prefetch": 1})
     async with AsyncClient(*cluster.endpoints) as kv, AsyncLimiter(kv) as limiter:
@@ -400,6 +401,7 @@ async def test_what_passed_in_an_outage_counts_for_allowances_too(cluster, outag
     assert admitted == 10
 
 
+@pytest.mark.slow
 def test_never_reaching_the_cluster_is_reported(cluster, shared):
     cluster.before = lambda seen: problem(503, "unavailable")
     with pytest.raises(Unavailable, match="the policies are not known"):

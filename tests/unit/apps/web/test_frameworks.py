@@ -158,6 +158,7 @@ SERVED_BY_SOME = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("framework", FRAMEWORKS)
 @pytest.mark.parametrize("line", SERVED_BY_ALL + SERVED_BY_SOME)
 async def test_no_spelling_reaches_a_handler_uncounted(framework, line):

@@ -43,6 +43,7 @@ def test_a_move_waits_until_the_new_replica_votes_and_the_old_is_out(run: Run, c
     assert len(cluster.requests("GET", "/v1/shards/1")) > 1
 
 
+@pytest.mark.slow
 @cluster_of(4, replication=3)
 def test_a_move_that_takes_longer_exits_6_and_says_that_it_goes_on(run: Run, cluster: LiveCluster) -> None:
     source, target = source_and_target(cluster, "1")

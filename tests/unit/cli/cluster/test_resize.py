@@ -42,6 +42,7 @@ def test_both_numbers_change_and_the_change_is_audited(run: Run, caplog: pytest.
     )
 
 
+@pytest.mark.slow
 @WITH_THREE_COPIES
 def test_status_and_doctor_name_the_node_that_a_split_waits_for(
     run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch

@@ -44,6 +44,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[SlowNames]:
     made.may_answer.set()
 
 
+@pytest.mark.slow
 def test_a_call_ends_in_time_while_a_name_is_looked_up_and_surely_did_nothing(names: SlowNames) -> None:
     with Client("node.test:7401", timeout=0.5, direct=False) as kv:
         for _ in range(2):

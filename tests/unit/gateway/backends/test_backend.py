@@ -90,6 +90,7 @@ async def test_changed_address_of_a_name_is_followed_under_steady_traffic(monkey
 # --- the breaker ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("answer", "route", "failures"),
     [

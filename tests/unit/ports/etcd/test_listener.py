@@ -83,6 +83,7 @@ def test_one_port_serves_both_encodings(cluster):
     assert b"kv_etcd_connections " in ask(cluster.client["n1"], "/metrics")[1]
 
 
+@pytest.mark.slow
 def test_a_flood_is_told_why_it_is_closed(cluster):
     with connect(cluster.etcd["n1"]) as connection:
         connection.sendall(wire.opening() + wire.frame(wire.SETTINGS) * 5000)

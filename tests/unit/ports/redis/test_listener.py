@@ -83,6 +83,7 @@ def test_a_half_closed_connection_gets_its_replies(address):
         assert peer.rest() == b":1\r\n*2\r\n$4\r\nhalf\r\n$1\r\nx\r\n+PONG\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_reset", [False, True])
 def test_a_closed_connection_takes_no_element(address, is_reset):
     with Peer(address) as other:

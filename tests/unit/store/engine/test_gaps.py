@@ -13,6 +13,7 @@ from kvstore.store.engine.interface import TooManyDeleted
 from tests.support.tablets import make_engines
 
 
+@pytest.mark.slow
 def test_rocksdb_agrees_with_an_engine_without_tombstones():
     for seed in range(6):
         with TemporaryDirectory() as folder, patch.multiple(gaps, TOMBSTONES_MIN=2, GAPS_MAX=2 + seed * 3):

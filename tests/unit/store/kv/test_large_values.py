@@ -60,6 +60,7 @@ def all_reads(tablet):
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_no_answer_shows_the_layout_and_no_value_is_left_behind(tmp_path, seed):
     rng, limits = Random(seed), StoreLimits(history_revisions=10)
