@@ -2,6 +2,7 @@
 python=${PYTHON:-python3}
 venv=${KVSTORE_CI_VENV:-.venv-ci}
 "$python" -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "ci: needs Python 3.11 or newer" >&2; exit 2; }
+python=$("$python" -c 'import sys; print(sys.executable)')
 
 # Programs that tests need, each with its Debian package.
 programs=(
@@ -73,11 +74,13 @@ gate() {
   "$@"
 }
 
+install_lowest() {
+  python .ci/lowest.py >"$venv/lowest.txt" && install "$venv-lowest" --no-compile --requirement "$venv/lowest.txt" -e .
+}
+
 # test_lowest PATH...: runs tests with the lowest allowed version of each dependency.
 test_lowest() {
-  python .ci/lowest.py >"$venv/lowest.txt" &&
-    install "$venv-lowest" --requirement "$venv/lowest.txt" -e . &&
-    gate "$venv-lowest/bin/python" -m pytest -n 2 "$@"
+  gate "$venv-lowest/bin/python" -m pytest -n 2 "$@"
 }
 
 install_for_tests() {

@@ -141,6 +141,12 @@ def pytest_collection_finish(session: pytest.Session) -> None:
         providers._get_local_constants = lambda: providers._local_constants
 
 
+def pytest_sessionfinish() -> None:
+    """A worker is interrupted if it takes five seconds to exit, as the last garbage collections can."""
+    gc.collect()
+    gc.freeze()
+
+
 def _sequence_of(nodeid: str, config: pytest.Config) -> str:
     if config.option.markexpr == "slow" and nodeid.startswith(MORE_PROCESSES):
         return "more processes"

@@ -4,7 +4,8 @@ import warnings
 from collections.abc import Callable
 
 # The library warns if it lacks its C extension. The node and `kvctl doctor` say so, with the remedy.
-with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
+# Its version 1.5 also warns of its own use of pkg_resources.
+with warnings.catch_warnings(action="ignore"):
     import google_crc32c
 
 crc32c: Callable[[bytes], int] = google_crc32c.value
