@@ -13,5 +13,7 @@ extend_crc: Callable[[int, bytes], int] = google_crc32c.extend
 
 IS_SLOW: bool = google_crc32c.implementation != "c"
 """True on Alpine, for example, for which the library has no wheel."""
-SLOW_WARNING = "checksums run in pure Python, so writes cost 15 to 60 times as much"
+SLOW_WARNING = (
+    "checksums run in pure Python, so writes cost 15 to 60 times as much, and large ones can time out"
+)
 SLOW_REMEDY = "install google-crc32c with its C extension, or use a system with glibc, such as Debian"

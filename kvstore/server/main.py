@@ -238,7 +238,7 @@ def _require_text_path(data: str) -> None:
         data.encode()
     except UnicodeEncodeError:
         raise ConfigError(
-            "--data", "", f"expected a path in UTF-8, found {data!a}; try PYTHONUTF8=1"
+            "--data", "", f"expected a path in UTF-8, found {data!a}; rename it, or try PYTHONUTF8=1"
         ) from None
 
 

@@ -75,7 +75,7 @@ def demo(
 ) -> None:
     """Start a cluster of real node processes, print its endpoints and run until Ctrl-C. The data is deleted
     on exit. The nodes listen on 127.0.0.1:7401 and up, or on other free ports if those are taken. They serve
-    Redis' clients on 6379 and up, and REDIS_URL is set. If hpack and protobuf are installed, they also serve
+    Redis' clients on 6379 and up, and REDIS_URL is set. With hpack and protobuf 5 or newer, they also serve
     etcd's clients on 2379 and up, and ETCDCTL_ENDPOINTS is set.
 
     With --exec, CMD runs in a shell with KVCTL_ENDPOINTS set, and kvctl exits with CMD's exit code. --gateway
