@@ -92,7 +92,7 @@ install_for_tests() {
   gate python -m tests.programs.installed
 }
 
-# A Python that was built without optimisation, as pyenv's are, needs a quarter longer for the tests. Takes the same
+# A Python that was built without optimisation, as pyenv's are, runs the simulator more slowly. Takes the same
 # version from conda-forge instead, unless PYTHON names one. The lowest versions are tested with the machine's own.
 prefer_optimised_python() {
   [[ -z ${PYTHON:-} && ! -e $venv ]] && command -v micromamba >/dev/null || return 0
