@@ -221,6 +221,11 @@ LEVELS: Final = (
         meta_keys=(SUCCESSOR_KEY,),
         settings=("redis.command_bytes_max", "redis.sentinel", "limits.requests_bytes_max"),
     ),
+    Level(
+        release="0.7.0",
+        ops=commands.parts_of_level(6),
+        queries=queries.names_of_level(6),
+    ),
 )
 SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""

@@ -12,7 +12,14 @@ from pathlib import Path
 import pytest
 
 PROJECT = Path(__file__).resolve().parents[2]
-RELEASES = {"0.1": "2f8004d", "0.2": "e2f4ddf", "0.3": "097fbee5", "0.4": "6fe02347", "0.5": "da47dc07"}
+RELEASES = {
+    "0.1": "2f8004d",
+    "0.2": "e2f4ddf",
+    "0.3": "097fbee5",
+    "0.4": "6fe02347",
+    "0.5": "da47dc07",
+    "0.6": "7fd086c3",
+}
 """The commit of each release, oldest first."""
 FIRST_RELEASE, SECOND_RELEASE = RELEASES["0.1"], RELEASES["0.2"]
 
