@@ -81,3 +81,6 @@ SUCCESSOR: Final = 5
 """A cluster records that a switchover has replaced it, and then stops serving (`node/meta/old_site.py`)."""
 LARGE_COMMANDS: Final = 5
 """A Redis command's writes and reply may be staged in several log entries."""
+
+ZONES_FIRST: Final = 6
+"""The cluster's settings may have `zones_first`. Earlier releases would drop it, and undo its placement."""

@@ -200,7 +200,7 @@ GROWN: list[peer.PeerMessage] = [
     ),
     replace(_by_kind[ScrubRequest], differs=True, is_wrong=True),
     replace(_by_kind[ScrubReply], is_disputed=True),
-    replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1)),
+    replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1, zones_first=True)),
     peer.RaftMessages(
         SHARD, (SnapshotOffer(A, B, TERM, INDEX, GROWN_META), TimeoutNow(A, B, TERM, INDEX, TERM)), True, 167
     ),

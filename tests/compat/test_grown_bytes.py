@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from kvstore.core.wire.peer import decode, encode
 from kvstore.node.boot.identity import decode_identity, encode_identity
+from kvstore.node.meta import cluster_map
 from tests.compat.peer_samples import GROWN, IDENTITY, PROPOSAL
 
 GOLDEN = Path(__file__).with_name("grown_frames.txt")
@@ -34,6 +35,32 @@ def test_new_fields_are_written_as_the_golden_bytes_and_read_from_them(sample: o
 def test_so_is_the_identity_file() -> None:
     assert golden()["Identity"] == current()["Identity"]
     assert decode_identity(bytes.fromhex(golden()["Identity"]), "identity") == WITH_MIN_LEVEL
+
+
+def test_a_proposal_of_the_sixth_release_does_not_put_zones_first() -> None:
+    frame = (
+        "d59900a691990ca26e31c410000102030405060708090a0b0c0d0e0f0181a6736861726473a231369202c4106e6e6e6e"
+        "6e6e6e6e6e6e6e6e6e6e6e6e969202c4106e6e6e6e6e6e6e6e6e6e6e6e6e6e6e6ec410000102030405060708090a0b0c"
+        "0d0e0fc4046861736891920792a46e312f31a46e322f339292a26e31c410000102030405060708090a0b0c0d0e0f92a2"
+        "6e32c410000102030405060708090a0b0c0d0e0f01c202"
+    )
+    identity = (
+        "4b5649448fc9c9e09a02a464656d6fa26e31c410000102030405060708090a0b0c0d0e0f029202c4106e6e6e6e6e6e6e"
+        "6e6e6e6e6e6e6e6e6e969202c4106e6e6e6e6e6e6e6e6e6e6e6e6e6e6e6ec410000102030405060708090a0b0c0d0e0f"
+        "c4046861736891920792a46e312f31a46e322f339292a26e31c410000102030405060708090a0b0c0d0e0f92a26e32c4"
+        "10000102030405060708090a0b0c0d0e0f019194a26e3104ad31302e302e302e313a37353031ad31302e302e302e313a"
+        "3734303181a6736861726473a138cd03e8"
+    )
+    [state] = decode(bytes.fromhex(frame))
+    assert state.accepted == replace(PROPOSAL, level=1, zones_first=False)
+    assert decode_identity(bytes.fromhex(identity), "identity") == WITH_MIN_LEVEL
+
+
+@pytest.mark.parametrize(("zones_first", "more"), [(False, b""), (True, b',"zones_first":true')])
+def test_the_settings_name_zones_first_only_if_it_is_on(zones_first: bool, more: bytes) -> None:
+    settings = cluster_map.ClusterSettings(3, 64, zones_first)
+    stored = b'{"replication":3,"virtual_nodes":64%s}' % more
+    assert (cluster_map.encode(settings), cluster_map.decode_settings(stored)) == (stored, settings)
 
 
 def test_a_heartbeat_of_the_second_release_has_no_state_hashes() -> None:

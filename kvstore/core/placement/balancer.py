@@ -8,9 +8,11 @@ observation, so any node can continue where another has stopped.
 from collections import Counter
 from collections.abc import Collection, Container, Iterator, Mapping, Sequence, Set
 from fractions import Fraction
+from functools import partial
 
 import msgspec
 
+from kvstore.core.placement.domains import Domains, excess, failure_domains
 from kvstore.core.placement.planner import Placement
 from kvstore.core.placement.ring import Member
 from kvstore.types import META_SHARD, NodeId, ShardId, is_extra, machine_of
@@ -101,10 +103,15 @@ def next_steps(
     replication: int,
     moves_max: int,
     held: Container[ShardId] = (),
+    zones_first: bool = False,
 ) -> BalancerSteps:
     """Choose the replicas to move, add or drop now. Repairs go first, and among them the shards with the
     fewest live voters. A *repair* takes a replica off a leaving node or changes the number of replicas; any
-    other move only improves the balance. The shards in `held` get only repairs."""
+    other move only improves the spread or the balance. The shards in `held` get only repairs.
+
+    With `zones_first`, the shards that depend on one failure domain come next. A step that would make a shard
+    depend on one waits, unless it replaces a voter that is lost for good."""
+    domains = failure_domains(observed.members, replication) if zones_first else {}
     start, staying = starting_map(observed), _staying(observed)
     hosts = {each.node: each.host for each in observed.members}
     loads = Counter(node for nodes in plan.values() for node in nodes)
@@ -113,7 +120,7 @@ def next_steps(
         *_without_successor(observed.members, plan, replication),
         *_too_few(observed.members, plan, replication),
     ]
-    ready: list[tuple[bool, int, ShardId, tuple[NodeId, ...]]] = []
+    ready: list[tuple[bool, int, int, ShardId, tuple[NodeId, ...]]] = []
     for shard, desired in start.items():
         group, name, planned = observed.groups.get(shard), shard_name(shard), plan[shard]
         is_repair = len(desired) != len(planned) or not staying.union(planned).issuperset(desired)
@@ -137,35 +144,41 @@ def next_steps(
             else:
                 under_way += 1
         elif surplus:
-            changed = _without_one(desired, planned, group, staying, observed.slow)
+            changed = _without_one(desired, planned, group, staying, observed.slow, domains)
         elif coming:
-            able = [node for node in coming if node not in observed.silent]
-            if not able and not staying.issuperset(desired):
-                able = _substitutes(observed, staying.intersection(desired), coming[0], loads)[:1]
-                loads.update(able)
             leaving = [node for node in desired if node not in planned]
             sources = [node for node in leaving if node in group.lost]
             is_short = len(desired) < len(planned)
-            if group.lost and not sources and not is_short:
+            guarded = domains if staying.issuperset(sources) else {}
+            lacks_replica = group.lost and not sources and not is_short
+            if not sources and not is_short:
+                sources = [node for node in leaving if node not in staying] or leaving
+            options = partial(_exchanges, desired, sources, guarded, replication)
+            able = [node for node in coming if node not in observed.silent and options([node])]
+            if not able and not staying.issuperset(desired):
+                substitutes = _substitutes(observed, staying.intersection(desired), coming[0], loads)
+                able = [node for node in substitutes if options([node])][:1]
+                loads.update(able)
+            if lacks_replica:
                 waiting.append(f"{name} lacks its replica on {', '.join(group.lost)}")
             elif not able:
-                waiting.append(f"{name} cannot move to {', '.join(coming)}, which does not answer")
+                absent = [node for node in coming if node in observed.silent]
+                waiting.append(f"{name} cannot move to {', '.join(absent)}, which does not answer")
             elif not is_repair and observed.full.issuperset(able):
                 waiting.append(f"{name} cannot move to {', '.join(able)}, whose disk is nearly full")
             else:
                 with_room = [node for node in able if node not in observed.full]
                 with_room.sort(key=observed.slow.__contains__)
-                if not sources and not is_short:
-                    sources = [node for node in leaving if node not in staying] or leaving
-                changed = _exchange(desired, sources, with_room, hosts)
-                changed = changed or _exchange(desired, sources, able if is_repair else (), hosts)
+                changed = _best_spread(desired, options(with_room), hosts, domains)
+                changed = changed or _best_spread(desired, options(able if is_repair else ()), hosts, domains)
                 if changed is None:
                     blocked = ", ".join(node for node in coming if node not in with_room)
                     waiting.append(f"{name} cannot move to {blocked}, which does not answer or has no room")
+        rank = len(group.live), -excess(desired, domains, replication)
         if changed is not None:
-            ready.append((not is_repair, len(group.live), shard, _led_by(planned[0], changed)))
+            ready.append((not is_repair, *rank, shard, _led_by(planned[0], changed)))
         elif desired != observed.desired[shard]:
-            ready.append((False, len(group.live), shard, desired))
+            ready.append((False, *rank, shard, desired))
     chosen = sorted(ready)[: max(0, moves_max - under_way)]
     return BalancerSteps(
         {shard: desired for *_, shard, desired in chosen}, under_way, to_come, tuple(waiting)
@@ -241,23 +254,38 @@ def _substitutes(
     return [node for *_, node in sorted(options)]
 
 
-def _exchange(
+def _exchanges(
     desired: tuple[NodeId, ...],
     sources: Sequence[NodeId],
+    domains: Domains,
+    replication: int,
     targets: Sequence[NodeId],
-    hosts: Mapping[NodeId, str],
-) -> tuple[NodeId, ...] | None:
-    """Replace one of `sources` by one of `targets`, choosing the pair that spreads the shard over the most
-    machines. If `sources` is empty, add a target. Returns None if every choice would put two replicas on the
-    cores of one machine."""
+) -> list[tuple[NodeId, ...]]:
+    """Return the ways to replace one of `sources` by one of `targets` that overfill no domain further. If
+    `sources` is empty, a target is added."""
     options = [
         tuple(target if node == source else node for node in desired)
         for source in sources
         for target in targets
     ]
     options = options or [(*desired, target) for target in targets]
-    options = [each for each in options if _doubled_count(each) <= _doubled_count(desired)]
-    return max(options, key=lambda each: len({hosts.get(node, node) for node in each}), default=None)
+    before = excess(desired, domains, replication)
+    return [each for each in options if excess(each, domains, replication) <= before]
+
+
+def _best_spread(
+    desired: tuple[NodeId, ...],
+    options: Sequence[tuple[NodeId, ...]],
+    hosts: Mapping[NodeId, str],
+    domains: Domains,
+) -> tuple[NodeId, ...] | None:
+    """Choose the option that is spread best over domains, and then over machines. Returns None if each would
+    put two replicas on the cores of one machine."""
+    return max(
+        (each for each in options if _doubled_count(each) <= _doubled_count(desired)),
+        key=lambda each: (-excess(each, domains, len(each)), len({hosts.get(node, node) for node in each})),
+        default=None,
+    )
 
 
 def _doubled_count(nodes: Sequence[NodeId]) -> int:
@@ -270,13 +298,16 @@ def _without_one(
     group: ObservedShard,
     staying: Set[NodeId],
     slow: Set[NodeId],
+    domains: Domains,
 ) -> tuple[NodeId, ...]:
     """Drop one node. A voter that is not live goes first, even if the plan keeps it: otherwise the remaining
-    voters could lack a live majority. A slow one is next, or every write might have to wait for it."""
+    voters could lack a live majority. One in an overfilled domain is next, and then a slow one, or every
+    write might have to wait for it."""
     dropped = min(
         desired,
         key=lambda node: (
             node in group.live,
+            excess({*desired} - {node}, domains, len(desired) - 1),
             node not in slow,
             node in planned,
             node in staying,

@@ -3,7 +3,8 @@
 The rules, strongest first:
 
 1. A node holds at most one replica of a shard.
-2. So does a machine (`Member.host`), if there are at least `replication` machines.
+2. So does a machine (`Member.host`), if there are at least `replication` machines. With `zones_first`, each
+   failure domain (`domains.py`) also holds only a minority of a shard's replicas.
 3. A node holds at most 1.25 times its fair share (by weight, rounded up) and at least its fair share rounded
    down. When an existing placement is changed, a node is filled up only if it is empty, or short by more than
    a quarter of its share and more than one replica.
@@ -19,8 +20,8 @@ are equally wide again when a round of splits ends.
 Last, the balancer has every node brought to its share, rounded up or down, by moves that keep rule 5 and
 leave manual moves alone.
 
-A move required by rules 1 to 3 also improves the spread over zones if it can, but a bad spread alone causes
-no move. A leaving node gets no new replicas, and keeps a replica only if no other node can accept it.
+A move required by rules 1 to 3 also improves the spread over zones if it can, but rule 5 alone causes no
+move. A leaving node gets no new replicas, and keeps a replica only if no other node can accept it.
 
 A node and the extra nodes on its other cores count as one node in all these rules. `cores.py` then chooses
 among them.
@@ -34,11 +35,12 @@ from math import ceil, floor
 from sortedcontainers import SortedList
 
 from kvstore.core.placement.cores import Machines
+from kvstore.core.placement.domains import Domains, failure_domains, host_rule_binds, minority
 from kvstore.core.placement.hashing import ShardMap
 from kvstore.core.placement.leaders import spread_leaders
 from kvstore.core.placement.paths import Move, shortest_chain
 from kvstore.core.placement.ring import Member, Ring
-from kvstore.core.placement.shares import fair_shares, host_rule_binds
+from kvstore.core.placement.shares import fair_shares
 from kvstore.core.placement.vacancies import FULL, Cost, Crowding, Site, Vacancies
 from kvstore.types import META_SHARD, NodeId, ShardId, is_extra
 
@@ -54,6 +56,7 @@ def plan_placement(
     virtual_nodes: int,
     current: Mapping[ShardId, Sequence[NodeId]] | None = None,
     movable: Set[ShardId] = frozenset(),
+    zones_first: bool = False,
 ) -> Placement:
     """Return the nodes of every data shard and of the meta shard, each shard's preferred leader first.
 
@@ -69,8 +72,11 @@ def plan_placement(
     if any(is_extra(member.node) for member in members):
         machines = Machines(members, present)
         plan = partial(plan_placement, shard_map, replication=replication, virtual_nodes=virtual_nodes)
-        return machines.on_cores(plan(machines.members(), current=machines.current(), movable=movable))
-    draft = _Draft(shard_map, staying, replication, virtual_nodes, is_change=bool(present))
+        return machines.on_cores(
+            plan(machines.members(), current=machines.current(), movable=movable, zones_first=zones_first)
+        )
+    domains = failure_domains(staying, replication) if zones_first else {}
+    draft = _Draft(shard_map, staying, replication, virtual_nodes, domains, is_change=bool(present))
     draft.keep(present)
     draft.fill()
     draft.redirect()
@@ -95,11 +101,13 @@ class _Draft:
         members: Sequence[Member],
         replication: int,
         virtual_nodes: int,
+        domains: Domains,
         *,
         is_change: bool,
     ) -> None:
         members = sorted(members, key=lambda each: each.node)
         self.count = min(replication, len(members))
+        self.domains = domains
         is_host_bound = host_rule_binds(members, replication)
         self.sites = {
             each.node: Site(each.host, "", each.zone)
@@ -111,7 +119,7 @@ class _Draft:
         shards = (*shard_map.shards, META_SHARD)
         self.holders: dict[ShardId, list[NodeId]] = {shard: [] for shard in shards}
         self.held: dict[NodeId, set[ShardId]] = {node: set() for node in self.sites}
-        share = fair_shares(members, len(shards), self.count)
+        share = fair_shares(members, len(shards), self.count, domains)
         self.share = {node: float(share[node]) for node in share}
         self.fewest = {node: floor(share[node]) for node in self.sites}
         self.usual = {node: ceil(share[node]) for node in self.sites}
@@ -213,11 +221,14 @@ class _Draft:
 
     def allows(self, shard: ShardId, node: NodeId, leaving: NodeId | None = None) -> bool:
         """Whether rules 1 and 2 let `node` hold the shard, once the node `leaving` no longer holds it."""
-        apart = self.sites[node].apart
+        apart, domains = self.sites[node].apart, self.domains
+        in_domain = 0
         for each in self.holders[shard]:
             if each == node or (each != leaving and self.sites[each].apart == apart):
                 return False
-        return True
+            if domains and each != leaving:
+                in_domain += domains[each] == domains[node]
+        return not in_domain or in_domain < minority(self.count)
 
     def _best_for(self, shard: ShardId) -> NodeId:
         """Return the node where a new replica costs least. The order on the ring breaks ties."""
@@ -231,7 +242,7 @@ class _Draft:
                     best = cost, node
                 if cost <= lowest:
                     break
-        assert best is not None, "there are as many hosts or nodes as replicas"
+        assert best is not None, "rules 1 and 2 apply only if they leave room for all replicas"
         return best[1]
 
     def _crowding(self, shard: ShardId, node: NodeId, leaving: NodeId | None) -> Crowding:

@@ -4,33 +4,36 @@ from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from typing import TypeVar
 
+from kvstore.core.placement.domains import Domains, minority, units_of
 from kvstore.core.placement.ring import Member
-from kvstore.types import NodeId, machine_of
+from kvstore.types import NodeId
 
 Owner = TypeVar("Owner", str, NodeId)
 
 
-def fair_shares(members: Sequence[Member], shard_count: int, replication: int) -> dict[NodeId, Fraction]:
-    """Divide `shard_count x replication` replicas among the nodes by weight. A node and its extra nodes get
-    at most one replica per shard, and so does a host if `host_rule_binds`. The excess goes to the others."""
-    total = Fraction(shard_count * replication)
-    limit = Fraction(shard_count)
-    weights = {member.node: Fraction(member.weight) for member in members}
-    is_host_bound = host_rule_binds(members, replication)
-    shares: dict[NodeId, Fraction] = {}
-    hosts: dict[str, dict[NodeId, Fraction]] = {}
+def fair_shares(
+    members: Sequence[Member], shard_count: int, replication: int, domains: Domains | None = None
+) -> dict[NodeId, Fraction]:
+    """Divide `shard_count x replication` replicas among the nodes by weight. A unit (`units_of`) gets at most
+    one replica per shard, and each of the `domains` a minority. The excess goes to the others."""
+    total, limit = Fraction(shard_count * replication), Fraction(shard_count)
+    unit_of = units_of(members, replication)
+    units: dict[str, dict[NodeId, Fraction]] = {}
+    groups: dict[str, set[str]] = {}
     for member in members:
-        apart = member.host if is_host_bound else machine_of(member.node)
-        hosts.setdefault(apart, {})[member.node] = weights[member.node]
-    by_host = _split(total, {host: sum(nodes.values(), Fraction(0)) for host, nodes in hosts.items()}, limit)
-    for host, share in by_host.items():
-        shares |= _split(share, hosts[host], limit)
+        units.setdefault(unit_of[member.node], {})[member.node] = Fraction(member.weight)
+        if domains:
+            groups.setdefault(domains[member.node], set()).add(unit_of[member.node])
+    weights = {unit: sum(nodes.values(), Fraction(0)) for unit, nodes in units.items()}
+    by_unit, group_limit = _split(total, weights, limit), limit * minority(replication)
+    while over := [group for group in groups.values() if sum(by_unit[unit] for unit in group) > group_limit]:
+        total -= group_limit
+        by_unit |= _split(group_limit, {unit: weights.pop(unit) for unit in over[0]}, limit)
+        by_unit |= _split(total, weights, limit)
+    shares: dict[NodeId, Fraction] = {}
+    for unit, share in by_unit.items():
+        shares |= _split(share, units[unit], limit)
     return shares
-
-
-def host_rule_binds(members: Sequence[Member], replication: int) -> bool:
-    """Whether there are enough machines to put each replica of a shard on a different one."""
-    return len({member.host for member in members}) >= replication
 
 
 def _split(total: Fraction, weights: Mapping[Owner, Fraction], limit: Fraction) -> dict[Owner, Fraction]:

@@ -60,6 +60,8 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True):
     level: Annotated[int, Meta(ge=0)] = 0
     """The feature level that the cluster is founded at. A node that is already a member keeps this field up
     to date with the cluster's current level."""
+    zones_first: bool = False
+    """The first value of `ClusterSettings.zones_first`."""
 
     def directory_of(self, node: NodeId) -> bytes | None:
         return next((each.id for each in self.directories if each.node == node), None)

@@ -35,6 +35,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.base.config import as_text
 from kvstore.core.wire.boot_messages import (
     EMPTY,
@@ -73,9 +74,9 @@ class Boot:
     """One seed's state machine in the agreement. It does no I/O.
 
     `facts` are the settings that must match on all seeds, and `config_hash` is their hash. `make_plan`
-    computes every shard's first voters, and `mint_id` returns 16 random bytes. `knows(node)` is whether the
-    cluster has ever had that node id (default: the seeds). `link_problem(node)` explains why a node is
-    unreachable. `listen_ticks` is the delay before the first ballot."""
+    computes every shard's first voters, given `Proposal.zones_first`. `mint_id` returns 16 random bytes.
+    `knows(node)` is whether the cluster has ever had that node id (default: the seeds). `link_problem(node)`
+    explains why a node is unreachable. `listen_ticks` is the delay before the first ballot."""
 
     def __init__(
         self,
@@ -83,7 +84,7 @@ class Boot:
         seeds: Sequence[NodeId],
         facts: Mapping[str, Any],
         config_hash: bytes,
-        make_plan: Callable[[], tuple[ShardPlan, ...]],
+        make_plan: Callable[[bool], tuple[ShardPlan, ...]],
         mint_id: Callable[[], bytes],
         knows: Callable[[NodeId], bool] | None = None,
         link_problem: Callable[[NodeId], str | None] = lambda node: None,
@@ -301,6 +302,8 @@ class Boot:
         found = [Directory(node, self._heard[node].directory) for node in others]
         found.append(Directory(self._me, self.identity.directory))
         directories = tuple(sorted(found, key=lambda each: each.node))
+        level = min([self._supported, *(self._heard[node].supported for node in others)])
+        zones_first = level >= levels.ZONES_FIRST
         if (
             newest is not None
             and newest.config_hash == self._config_hash
@@ -310,9 +313,8 @@ class Boot:
         else:
             # There is no earlier proposal, or it was for other settings or directories. Its cluster may have
             # been founded and may still run without these seeds, so its id must not be reused.
-            cluster_id, plan = self._mint_id(), self._make_plan()
-        level = min([self._supported, *(self._heard[node].supported for node in others)])
-        proposal = Proposal(ballot, cluster_id, self._config_hash, plan, directories, level)
+            cluster_id, plan = self._mint_id(), self._make_plan(zones_first)
+        proposal = Proposal(ballot, cluster_id, self._config_hash, plan, directories, level, zones_first)
         self._want(self._accept(replace(self.identity, stage=PROPOSED), proposal))
 
     def _accept(self, mine: DirectoryIdentity, proposal: Proposal) -> DirectoryIdentity:

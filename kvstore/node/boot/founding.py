@@ -80,14 +80,18 @@ def _path(node: NodeId | str) -> str:
     return f"nodes.{node}"
 
 
-def founding_plan(config: Config) -> tuple[ShardPlan, ...]:
+def founding_plan(config: Config, zones_first: bool) -> tuple[ShardPlan, ...]:
     """Choose the first voters of each shard of a new cluster."""
     members = [
         Member(node=NodeId(each.id), host=each.host, zone=each.zone, weight=each.weight)
         for each in config.nodes
     ]
     placement = plan_placement(
-        ShardMap(config.shards), members, replication=config.replication, virtual_nodes=config.virtual_nodes
+        ShardMap(config.shards),
+        members,
+        replication=config.replication,
+        virtual_nodes=config.virtual_nodes,
+        zones_first=zones_first,
     )
     return tuple(
         ShardPlan(shard, tuple(replica_id(node, Incarnation(1)) for node in nodes))

@@ -38,6 +38,7 @@ from kvstore.node.meta.cluster_map import (
     DRAINING,
     MEMBER,
     ClusterMap,
+    ClusterSettings,
     DesiredPlacement,
     decode_placement,
     encode,
@@ -63,7 +64,7 @@ was suspended, not that the other node failed."""
 WRITE_S: Final = 5.0
 WAITING_SHOWN: Final = 3
 
-_Inputs = tuple[tuple[Member, ...], Placement, int, int, set[ShardId]]
+_Inputs = tuple[tuple[Member, ...], Placement, ClusterSettings, set[ShardId]]
 
 
 class Balancer:
@@ -125,11 +126,11 @@ class Balancer:
         more = f"; {len(waiting) - WAITING_SHOWN} more" if len(waiting) > WAITING_SHOWN else ""
         return "; ".join(waiting[:WAITING_SHOWN]) + more
 
-    def _present_goals(self) -> tuple[int, int, bool]:
-        return self._map.settings.replication, self._map.splits.wanted, self._map.splits.is_auto
+    def _present_goals(self) -> tuple[ClusterSettings, int, bool]:
+        return self._map.settings, self._map.splits.wanted, self._map.splits.is_auto
 
     def _on_map(self) -> None:
-        """Begin at once when an operator has changed the number of shards or replicas."""
+        """Begin at once when an operator has changed the number of shards, or the settings."""
         before, self._goals = self._goals, self._present_goals()
         if self._goals != before and self._timer is not None:
             self._timer.cancel()
@@ -184,13 +185,18 @@ class Balancer:
         return is_busy
 
     async def _move(self, term: Term, shard_map: ShardMap, observed: Observation, auto_shards: int) -> bool:
-        desired_placements, replication = dict(self._map.desired_placements), self._map.settings.replication
+        desired_placements, settings = dict(self._map.desired_placements), self._map.settings
         held = self._held(shard_map, observed, auto_shards)
         plan = await self._plan(shard_map, observed)
         if not self._leads(term):
             return False
         steps = next_steps(
-            observed, plan, replication=replication, moves_max=self._settings.moves_max, held=held
+            observed,
+            plan,
+            replication=settings.replication,
+            moves_max=self._settings.moves_max,
+            held=held,
+            zones_first=settings.zones_first,
         )
         self._log_steps(steps)
         for shard, desired in steps.desired.items():
@@ -280,22 +286,17 @@ class Balancer:
         # Small imbalances can wait until all nodes answer.
         shards = () if observed.silent else observed.desired
         movable = {shard for shard in shards if self._map.is_placed_automatically(shard, shard_map)}
-        inputs = (
-            observed.members,
-            starting_map(observed),
-            settings.replication,
-            settings.virtual_nodes,
-            movable,
-        )
+        start = starting_map(observed)
+        inputs = observed.members, start, settings, movable
         if self._planned is not None and self._planned[0] == inputs:
             return self._planned[1]
-        members, start, replication, virtual_nodes, _ = inputs
         work = partial(
             plan_placement,
             shard_map,
-            members,
-            replication=replication,
-            virtual_nodes=virtual_nodes,
+            observed.members,
+            replication=settings.replication,
+            virtual_nodes=settings.virtual_nodes,
+            zones_first=settings.zones_first,
             current=start,
             movable=movable,
         )

@@ -108,11 +108,13 @@ class DesiredPlacement(msgspec.Struct, frozen=True, omit_defaults=True):
     that."""
 
 
-class ClusterSettings(msgspec.Struct, frozen=True):
+class ClusterSettings(msgspec.Struct, frozen=True, omit_defaults=True):
     """The cluster-wide settings on which placement depends."""
 
     replication: int
     virtual_nodes: int
+    zones_first: bool = False
+    """Whether surviving the loss of a zone ranks above even load (`core/placement/domains.py`)."""
 
 
 class Successor(msgspec.Struct, frozen=True):

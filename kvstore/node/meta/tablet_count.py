@@ -6,6 +6,7 @@ from __future__ import annotations
 import math
 
 from kvstore.core.placement import Member, ShardMap
+from kvstore.core.placement.domains import failure_domains
 from kvstore.core.placement.planner import LOAD_FACTOR_MAX
 from kvstore.core.placement.shares import fair_shares
 from kvstore.core.wal import Recovered
@@ -16,13 +17,12 @@ from kvstore.node.replication.host import Host
 def tablets_max(host: Host, cluster_map: ClusterMap, shard_map: ShardMap, recovered: Recovered) -> int:
     """The most replica databases that this node is expected to have open with the present shards. Once
     the node hosts its replicas, this includes the halves of those that it should copy for a split."""
-    splits, nodes = cluster_map.splits, cluster_map.nodes
+    splits, settings = cluster_map.splits, cluster_map.settings
     shard_count = shard_map.count + 1 + max(0, shard_map.sealed - splits.retired_below)
-    members = [
-        Member(node=node, host=nodes[node].host, zone=nodes[node].zone, weight=nodes[node].weight)
-        for node in cluster_map.present()
-    ]
-    shares = fair_shares(members, shard_count, cluster_map.settings.replication)
+    records = {node: cluster_map.effective(node) for node in cluster_map.present()}
+    members = [Member(node, each.host, each.zone, each.weight) for node, each in records.items()]
+    domains = failure_domains(members, settings.replication) if settings.zones_first else {}
+    shares = fair_shares(members, shard_count, settings.replication, domains)
     planned = min(shard_count, math.ceil(shares.get(host.me, 0) * LOAD_FACTOR_MAX))
     logged = sum(not each.destroyed for each in recovered.replicas.values())
     copied = sum(shard_map.sealed <= shard < splits.copy_below for shard in host.replicas)

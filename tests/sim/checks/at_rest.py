@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from math import ceil
 
 from kvstore.core.placement import Member, Placement, plan_placement
+from kvstore.core.placement.domains import failure_domains
 from kvstore.core.placement.planner import LOAD_FACTOR_MAX
 from kvstore.core.placement.shares import fair_shares
 from kvstore.node.meta.cluster_map import MEMBER, ClusterMap
@@ -64,6 +65,7 @@ def _of_plan(cluster: SimCluster, cluster_map: ClusterMap, desired: Placement) -
         members,
         replication=settings.replication,
         virtual_nodes=settings.virtual_nodes,
+        zones_first=settings.zones_first,
         current=desired,
         movable={each for each in desired if cluster_map.is_placed_automatically(each, cluster.shard_map)},
     )
@@ -103,8 +105,10 @@ def _of_shares(
     leaders: Mapping[ShardId, NodeId],
 ) -> Iterator[str]:
     """Check that no node exceeds its share of replicas or leaders by more than a quarter, or by one."""
-    replication = min(cluster_map.settings.replication, len(members))
-    shares = fair_shares(members, len(desired), replication)
+    settings = cluster_map.settings
+    replication = min(settings.replication, len(members))
+    domains = failure_domains(members, settings.replication) if settings.zones_first else {}
+    shares = fair_shares(members, len(desired), replication, domains)
     held, led = Counter(node for nodes in desired.values() for node in nodes), Counter(leaders.values())
     for node, share in shares.items():
         for what, count, due in (("holds", held[node], share), ("leads", led[node], share / replication)):

@@ -11,10 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from kvstore.core.placement.domains import host_rule_binds
 from kvstore.core.placement.hashing import ShardMap
 from kvstore.core.placement.planner import Placement, plan_placement
 from kvstore.core.placement.ring import Member
-from kvstore.core.placement.shares import fair_shares, host_rule_binds
+from kvstore.core.placement.shares import fair_shares
 from kvstore.types import META_SHARD, NodeId, ShardId
 
 SHARDS = ShardMap(16)

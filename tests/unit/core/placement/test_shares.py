@@ -4,8 +4,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from kvstore.core.placement.domains import host_rule_binds
 from kvstore.core.placement.ring import Member
-from kvstore.core.placement.shares import fair_shares, host_rule_binds
+from kvstore.core.placement.shares import fair_shares
 from kvstore.types import NodeId
 
 

@@ -66,7 +66,7 @@ class Seeds:
             SEEDS,
             facts,
             repr(sorted(facts.items())).encode(),
-            lambda: PLAN,
+            lambda _: PLAN,
             self.mint,
             supported=supported,
         )
@@ -367,7 +367,7 @@ def test_the_lowest_seed_listens_before_its_first_ballot() -> None:
         [N1],
         FACTS,
         b"h",
-        lambda: PLAN,
+        lambda _: PLAN,
         lambda: b"i" * 16,
         listen_ticks=5,
     )
@@ -527,7 +527,7 @@ def test_a_seed_that_goes_back_before_the_end_has_the_cluster_begin_at_its_level
 
 def test_a_single_seed_boots_alone() -> None:
     identity = DirectoryIdentity(VERSION, "demo", N1, b"d" * 16)
-    boot = Boot(identity, [N1], FACTS, b"h", lambda: PLAN, lambda: b"i" * 16)
+    boot = Boot(identity, [N1], FACTS, b"h", lambda _: PLAN, lambda: b"i" * 16)
     boot.tick()
     written = []
     while boot.has_ready():
