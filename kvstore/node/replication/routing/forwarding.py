@@ -78,6 +78,7 @@ class Forward(msgspec.Struct):
     due: float
     """The time at which the request or its reply counts as lost."""
     doubt_at: float
+    sent_at: float
 
 
 class Forwarder:
@@ -130,7 +131,7 @@ class Forwarder:
         else:
             query = msgpack.packb(call.payload)
             message = peer.ForwardRead(number, call.shard, query, call.consistency or "", timeout_ms)
-        self._forwards[number] = Forward(call, call.shard, node, due, doubt_at)
+        self._forwards[number] = Forward(call, call.shard, node, due, doubt_at, now)
         self._host.post(node, Lane.APPEND, message)
 
     def _on_reply(self, node: NodeId, reply: peer.ForwardReply) -> None:
@@ -141,7 +142,7 @@ class Forwarder:
         if reply.error is None:
             if call.consistency != "stale":
                 self._leaders.set_hint(call.shard, forward.node)
-            self._finish(call, reply.payload)
+            self._finish(call, reply.payload, forward.sent_at)
         elif reply.error == WrongRoute.code:
             call.stage = Stage.WAITING
             self._leaders.on_not_leader(call.shard, forward.node)
@@ -156,7 +157,7 @@ class Forwarder:
             unknown = OutcomeUnknown if call.is_write else Unavailable
             call.fail(BY_CODE.get(reply.error, unknown)(detail, **fields))
 
-    def _finish(self, call: Call, payload: bytes) -> None:
+    def _finish(self, call: Call, payload: bytes, sent_at: float) -> None:
         """Answer the call from a reply. A malformed reply fails the call and raises `PeerProtocolError`."""
         try:
             is_command = call.is_write and not call.is_unlogged
@@ -172,14 +173,22 @@ class Forwarder:
             else:
                 call.finish(Answer(call.shard, reply.result, reply.clock_ms))
             return
-        wait_until = None if call.is_unlogged else call.wait_until
-        has_time = wait_until is not None and self._now() < wait_until - WAIT_SLACK_S
-        if has_time and call.done is not None and not queries.waiting(call.payload).is_met(reply.value):
+        is_too_old = reply.staleness_s is not None and not call.accept_age(reply.staleness_s)
+        if call.done is not None and (is_too_old or self._waits_on(call, reply, sent_at)):
             self._dispatch(call)
         else:
             call.finish(
                 ReadAnswer(call.shard, reply.value, reply.clock_ms, reply.staleness_s, is_remote=True)
             )
+
+    def _waits_on(self, call: Call, reply: ReadReply, sent_at: float) -> bool:
+        """Whether the call is a long poll that has found nothing new, and has time left."""
+        if call.wait_until is None or call.is_unlogged:
+            return False
+        # The other node ends the last slice by its own clock, which may run faster.
+        slack_s = WAIT_SLACK_S if call.wait_until <= sent_at + WAIT_SLICE_S else 0.0
+        has_time = self._now() < call.wait_until - slack_s
+        return has_time and not queries.waiting(call.payload).is_met(reply.value)
 
     def _on_sealed(self, call: Call) -> None:
         # Shards are sealed in the order of their ids.

@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.core.raft import Core
 from kvstore.core.wire import peer
+from kvstore.core.wire.scrub_messages import WRONG
 from kvstore.errors import (
     DiskFull,
     InvalidArgument,
@@ -555,6 +556,32 @@ class TestStaleReads:
         read = group.read(NodeId("n4"), b"a", "stale")
         assert value_of(read.wait()) == b"1"
         assert read.answer.staleness_s is not None
+
+    def test_a_forwarded_stale_read_keeps_its_bound(self) -> None:
+        group, outsider = HostGroup(nodes=4, holders=3), NodeId("n4")
+        group.lead(N1)
+        group.run(0.5)
+        group.network.cut.update({(N1, N2), (N2, N1)})
+        group.write(N1, commands.put(b"a", b"1")).wait()
+        group.run(0.6)
+        group[outsider].router.hear_leader(SHARD, N2)
+        assert value_of(group.read(outsider, b"a", "stale", max_staleness_s=9.0).wait()) is None
+        assert value_of(group.read(outsider, b"a", "stale", max_staleness_s=0.5).wait()) == b"1"
+
+    @pytest.mark.parametrize("flaw", [None, "damaged", "wrong", "disputed", "behind its log"])
+    def test_without_a_leader_only_a_sound_replica_of_unknown_age_answers(
+        self, group: HostGroup, flaw: str | None
+    ) -> None:
+        group.part(N2)
+        group.run(3.0)
+        replica = group[N2].replica()
+        replica.heard_at = -1.0
+        replica.restore_damage({"damaged": "a bad block", "wrong": WRONG}.get(flaw))
+        replica.note_dispute(is_disputed=flaw == "disputed")
+        replica.core.commit += flaw == "behind its log"
+        assert not group.read(N2, b"a", "stale", max_staleness_s=86_400).is_done
+        read = group.read(N2, b"a", "stale")
+        assert not read.is_done if flaw else read.answer.staleness_s == 1e9
 
 
 class TestSweeping:

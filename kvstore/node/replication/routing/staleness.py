@@ -1,0 +1,37 @@
+"""The age of a stale read: at most how long ago the replica's answer was the current one."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from kvstore.node.replication.replica import Replica
+
+UNKNOWN_AGE_S: Final = 1e9
+"""The age of a replica that has not been up to date since its node started. It is longer than any cluster has
+run. A closer bound would have to trust the wall clock across a power cut."""
+
+
+def age_s(replica: Replica, query: list[Any], now: float) -> float:
+    if replica.has_applied_all and replica.holds_lease(now):
+        age = 0.0
+    elif replica.heard_at < 0:
+        return UNKNOWN_AGE_S
+    else:
+        age = now - replica.heard_at
+    intents = replica.machine.intents
+    if intents.exclusive_count and intents.writers_met(query):
+        # The transaction may have committed at any time since it was prepared here.
+        return max(age, intents.oldest_s(replica.stamp_ms(now) + 1))
+    return age
+
+
+def may_answer(replica: Replica, age: float) -> bool:
+    """A state of unknown age is the last resort: the replica has replayed its log, no other contradicts it,
+    and an election timeout has brought no leader."""
+    core = replica.core
+    return age < UNKNOWN_AGE_S or (
+        core.leader is None
+        and core.ticks >= core.settings.election_ticks_max
+        and replica.machine.applied >= core.commit
+        and not replica.is_disputed
+    )
