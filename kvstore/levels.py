@@ -84,3 +84,6 @@ LARGE_COMMANDS: Final = 5
 
 ZONES_FIRST: Final = 6
 """The cluster's settings may have `zones_first`. Earlier releases would drop it, and undo its placement."""
+BORROWED_ROOM: Final = 6
+"""The results kept for retries are charged to a user and an address, which may exceed their share while the
+shard has room (`store/sessions.py`)."""

@@ -37,12 +37,12 @@ from kvstore.store.kv.ops import (
     SetLimits,
 )
 from kvstore.store.ops import COPYING_CODES, OPS, Op, Packed, Runs, checked
-from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, RequestIdentity, check_identity
+from kvstore.store.request_identity import RequestIdentity, check_identity
 from kvstore.store.splits.ops import SEAL
 from kvstore.store.txn.ops import GET, Get, transaction_of
 
 # Re-exported, so that code which only builds commands needs no other import.
-__all__ = ["DELETE", "DELETE_RANGE", "EXPIRE", "INCR", "LIMITS", "PRINCIPAL_BYTES_MAX", "PUT"]
+__all__ = ["DELETE", "DELETE_RANGE", "EXPIRE", "INCR", "LIMITS", "PUT"]
 __all__ += ["Op", "Packed", "RequestIdentity"]
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import lru_cache
+from hashlib import blake2b
 from itertools import pairwise
 from typing import Annotated, Any, Final
 
@@ -16,6 +18,9 @@ SESSION_BYTES_MAX: Final = 80
 PRINCIPAL_BYTES_MAX: Final = 64
 REDIS_PRINCIPAL: Final = b"the Redis port"
 """Its results are stored whatever the caps say, so they do not count against the cap of the others."""
+BORROWER: Final = b"+"
+"""Begins a principal that may exceed its share (feature level 6). The rule travels in the command, so that
+all replicas apply an entry alike, whenever they learn of the level."""
 
 
 class RequestIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -35,8 +40,7 @@ class RequestIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     """
     body_hash: bytes | None = None
     principal: Annotated[bytes, Meta(max_length=PRINCIPAL_BYTES_MAX)] = b""
-    """The user, or the client's address if there is no user. The stored results count against its share of
-    the session storage."""
+    """The caller against whose share of the session storage the stored results count."""
 
     def numbered(self, indexes: Sequence[int]) -> RequestIdentity:
         """Returns the identity for a command whose ops have these indexes, which must ascend."""
@@ -69,6 +73,12 @@ class TxnIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
             identity.body_hash,
             identity.principal,
         )
+
+
+@lru_cache(1024)
+def borrower(user: str, address: str) -> bytes:
+    """The principal of a verified user, or of "", at an address. It is a hash, so that long names fit."""
+    return BORROWER + blake2b(f"{user}@{address}".encode(errors="replace"), digest_size=8).digest()
 
 
 def check_identity(parts: Any, op_count: int) -> None:

@@ -1,7 +1,7 @@
 """Applies retried writes exactly once, by storing their results in the tablet.
 
-A tablet is the database of one replica. A principal is the user, or else the client address, whose storage
-quota a session counts against.
+A tablet is the database of one replica. A principal is the caller, a user at an address, against whose
+share of the storage a session counts.
 
 A session is one client's series of numbered requests. One record per request holds the results by op index,
 so a request that is split over several entries resumes where it stopped. The record is deleted when the
@@ -25,7 +25,7 @@ import msgspec
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import SessionHeader
-from kvstore.store.request_identity import REDIS_PRINCIPAL, RequestIdentity, TxnIdentity
+from kvstore.store.request_identity import BORROWER, REDIS_PRINCIPAL, RequestIdentity, TxnIdentity
 from kvstore.store.results import IDENTITY_MISMATCH, SESSION_UNKNOWN, Result
 from kvstore.store.write_batch import WriteBatch
 
@@ -173,10 +173,15 @@ class Sessions:
         return body_hash, {first + offset: result for first, run in runs for offset, result in enumerate(run)}
 
     def has_room(self, batch: WriteBatch, session: Session) -> bool:
-        """Whether a new session fits under the caps of the tablet and of its principal."""
+        """Whether a new session fits under the caps of the tablet and of its principal. A borrower may
+        exceed its share for as long as a whole share stays free for the others."""
         limits, usage = batch.limits, self._usage()
-        if batch.session_bytes - usage.get(REDIS_PRINCIPAL, 0) + SESSION_BYTES > limits.sessions_bytes_max:
+        used_bytes = batch.session_bytes - usage.get(REDIS_PRINCIPAL, 0)
+        free_bytes = limits.sessions_bytes_max - used_bytes - SESSION_BYTES
+        if free_bytes < 0:
             return False
+        if free_bytes >= limits.session_share_bytes_max and session.principal.startswith(BORROWER):
+            return True
         return usage.get(session.principal, 0) + SESSION_BYTES <= limits.session_share_bytes_max
 
     def open(self, batch: WriteBatch, session: Session) -> None:

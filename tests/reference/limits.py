@@ -84,7 +84,11 @@ GROUPS = {
         ("history of a shard, in time", "history.minutes", "410 `compacted`"),
         ("history of a shard, in bytes (0: no bound)", "history.bytes", "410 `compacted`"),
         ("the time in which a write can be retried", "sessions.lifetime_s", "its result is forgotten"),
-        ("results kept for retries, per shard", "sessions.bytes_max", "new sessions get 429"),
+        (
+            "results kept for retries, per shard",
+            "sessions.bytes_max",
+            "new sessions get 429; [those of one caller](http.md#writes-that-happen-once) sooner",
+        ),
         (
             "sequence numbers that a session has outstanding",
             "sessions.window",

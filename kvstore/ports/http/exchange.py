@@ -10,6 +10,7 @@ from typing import Any, Final, Protocol, TypeVar
 import msgspec
 from multidict import istr
 
+from kvstore import levels
 from kvstore.base.encoding import api, bodies
 from kvstore.base.http.messages import JSON, MSGPACK, BodyStream, Request, Response
 from kvstore.base.runtime.promises import then
@@ -24,8 +25,8 @@ from kvstore.service.answer_budget import SMALL_BYTES
 from kvstore.service.backend import Redirect
 from kvstore.service.service import Service
 from kvstore.service.view.cluster_state import short_id
-from kvstore.store.commands import PRINCIPAL_BYTES_MAX, RequestIdentity
 from kvstore.store.queues.layout import Layout
+from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, RequestIdentity, borrower
 from kvstore.types import ShardId
 
 log = logging.getLogger(__name__)
@@ -132,7 +133,10 @@ class Exchange:
         # authentication is turned on.
         if user := self.caller.name or claimed_user(request.headers.get(AUTHORIZATION), request.client_name):
             session = b"u" + api.digest(16, user.encode("utf-8", "surrogateescape"), session)
-        principal = request.address.encode()[:PRINCIPAL_BYTES_MAX]
+        if self.service.backend.view.feature_level() >= levels.BORROWED_ROOM:
+            principal = borrower(self.caller.name, request.address)
+        else:
+            principal = request.address.encode()[:PRINCIPAL_BYTES_MAX]
         return RequestIdentity(
             session, given.sequence, 0, given.acked_below, given.since_ms, given.body_hash, principal
         )
@@ -261,4 +265,6 @@ class NamingExchange(Exchange):
         view, head = self.service.backend.view, super().head(clock_ms)
         if cluster := short_id(view.cluster_id().hex()):
             head += b"KV-Cluster: %b\r\n" % cluster.encode()
-        return head + b"KV-Read-Only: 1\r\n" if view.standby() or view.switches_to() else head
+        if view.standby():
+            return head + b"KV-Read-Only: 1\r\nKV-Standby: 1\r\n"
+        return head + b"KV-Read-Only: 1\r\n" if view.switches_to() else head

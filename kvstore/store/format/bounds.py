@@ -26,6 +26,6 @@ class StoreLimits(msgspec.Struct, frozen=True, array_like=True):
     sessions_bytes_max: Count = 64 << 20
     """A tablet accepts no new session once its stored results reach this size."""
     session_share_bytes_max: Count = 16 << 20
-    """Like `sessions_bytes_max`, for the sessions of one user or client address."""
+    """Like `sessions_bytes_max`, for the sessions of one principal (`Sessions.has_room`)."""
     result_bytes_max: Annotated[int, msgspec.Meta(ge=1024, le=1 << 30)] = 16 << 10
     """Larger results are stored without the values that they contain."""

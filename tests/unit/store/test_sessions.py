@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from kvstore.errors import InvalidArgument
 from kvstore.store import CommandResult, StoreLimits, commands, sessions
 from kvstore.store.commands import RequestIdentity
+from kvstore.store.request_identity import borrower
 from kvstore.store.results import IDENTITY_MISMATCH, SESSION_CAP, SESSION_UNKNOWN
 from tests.support.tablets import MakeTablet, Tablet, make_engines
 
@@ -244,6 +245,20 @@ def test_one_principal_can_not_take_the_room_of_others(make_tablet: MakeTablet) 
     tablet.reopen()
     assert codes(incr_as(tablet, 1, b"g9", principal=b"greedy")) == [SESSION_CAP]
     assert codes(incr_as(tablet, 1, b"m2", principal=b"modest")) == [0]
+
+
+@pytest.mark.parametrize("greedy", [["ann"], ["ann", "bob"]])
+def test_free_room_is_lent_and_a_share_stays_for_the_others(make_tablet: MakeTablet, greedy) -> None:
+    tablet = make_tablet(limits=StoreLimits(sessions_bytes_max=16_000, session_share_bytes_max=4_000))
+
+    def accepted(users):
+        callers = [(f"{user}{each}", borrower(user, "10.0.0.1")) for each in range(100) for user in users]
+        return sum(codes(incr_as(tablet, 1, name.encode(), principal=who)) == [0] for name, who in callers)
+
+    first = accepted(greedy)
+    tablet.reopen()
+    assert first / accepted(["eve"]) == pytest.approx(3, abs=0.2)
+    assert accepted(["joe"]) == 0
 
 
 def test_a_result_too_large_to_keep_loses_its_previous_value_only(make_tablet: MakeTablet) -> None:
