@@ -269,8 +269,9 @@ class _WatchLoop:
             yield from self.on_silence(address, what)
             return
         assert event.reply is not None
-        self.routes.note_answer(address)
-        self.core.learn_cluster(event.reply.headers.get("kv-cluster"), address, self.now)
+        if event.reply.status != 421:
+            self.routes.note_answer(address)
+        self.core.learn_site(event.reply.headers, address, self.now)
         if event.reply.status != 200:
             yield from self.on_rejection(address, codec.problem(event.reply, is_write=False, address=address))
             return

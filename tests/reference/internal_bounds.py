@@ -58,6 +58,7 @@ client.transport.http1: HEAD_BYTES_MAX CHUNK_HEAD_BYTES_MAX
 client.transport.plan: BACKOFF_S_MIN BACKOFF_S_MAX ATTEMPT_S_MIN LAST_ATTEMPT_S_MIN SERVED_S_MAX CONTACT_S_MIN
 client.transport.plan: REFRESH_S_MAX WRONG_ROUTES_MAX RESTARTS_MAX
 client.transport.probes: SILENCE_S_MAX
+client.transport.reachability: GAP_S_MIN GAP_S_MAX CONCURRENT_MAX
 client.transport.resolver: AGE_S_MAX
 client.transport.routes: ROUTES_AGE_S_MAX FETCH_GAP_S_MIN PROBE_GAP_S_MIN SUSPECT_S_MIN SUSPECT_S_MAX
 client.transport.routes: CLOCK_AGE_S_MAX

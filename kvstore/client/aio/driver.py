@@ -51,7 +51,7 @@ class Driver(BaseDriver):
         """The leases, locks and leaderships to release when the client is closed."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._background = set[asyncio.Task[Any]]()
-        self._survey: asyncio.Task[None] | None = None
+        self._surveys = set[asyncio.Task[None]]()
         self._closing: asyncio.Task[None] | None = None
         self._claimants: dict[asyncio.Future[None], asyncio.Timeout] = {}
         """For each running `claim`: a future that is done at its end, and the scope that interrupts it."""
@@ -61,7 +61,7 @@ class Driver(BaseDriver):
         parents = self.connections
         # Keep the parent's objects alive. Their finalizers would remove sockets from the selector that this
         # child shares with its parent.
-        self._inherited += (parents, self._loop, self._background, self._survey)
+        self._inherited += (parents, self._loop, self._background, self._surveys)
         self._reset()
         self.connections.is_closed = self.is_closing = parents.is_closed
 
@@ -110,8 +110,8 @@ class Driver(BaseDriver):
             await self.drive(end_session(self.core))
         finally:
             self._has_closed.set()
-            if self._survey is not None:
-                self._survey.cancel()
+            for survey in self._surveys:
+                survey.cancel()
             await self.connections.close()
 
     async def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None]) -> T:
@@ -151,7 +151,9 @@ class Driver(BaseDriver):
 
     def begin_survey(self, survey: Plan[None]) -> None:
         if not self.is_closing:
-            self._survey = asyncio.get_running_loop().create_task(self._try(survey), name="kvstore-survey")
+            task = asyncio.get_running_loop().create_task(self._try(survey), name="kvstore-survey")
+            self._surveys.add(task)
+            task.add_done_callback(self._surveys.discard)
 
     def in_task(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task, for which closing the client waits briefly."""

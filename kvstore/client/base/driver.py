@@ -72,13 +72,17 @@ class BaseDriver(forks.PerProcess):
         """Create the state of this process. A forked child must not keep its parent's session: the store
         would take the writes of one process for retries of the other's."""
         sessions = Sessions(lambda: os.urandom(16).hex())
+        # A cycle would keep the sockets of a dropped client open until the garbage collector runs.
+        driver = weakref.proxy(self)
+
+        def spawn(survey: Plan[None]) -> None:
+            driver.begin_survey(survey)
+
         self._core = ClientCore(
-            Routes(self._endpoints), sessions, is_routing=self._is_routing, is_patient=self._is_patient
+            Routes(self._endpoints, spawn), sessions, is_routing=self._is_routing, is_patient=self._is_patient
         )
         if self._follows_endpoints:
-            # A cycle would keep the sockets of a dropped client open until the garbage collector runs.
-            driver = weakref.proxy(self)
-            self._core.spawn_survey = lambda survey: driver.begin_survey(survey)
+            self._core.spawn_survey = spawn
 
     def begin_survey(self, survey: Plan[None]) -> None:
         """Run a plan in the background. Unlike with `in_background`, `close` does not wait for it."""

@@ -8,7 +8,8 @@ clients drive the same plans, and tests drive them by hand.
 
 The rules:
 
-1. The shard's leader is tried first, then the other nodes. Nodes that failed recently come last.
+1. The shard's leader is tried first, then the other nodes. Nodes that failed recently come last, before
+   only the addresses that have never answered (`reachability.py`).
 2. A failed request is repeated at another node at once, even if it may have arrived: reads change
    nothing, and a write carries an identity (`session.py`) by which it is applied only once.
 3. Errors like `no-leader` and `overloaded` are retried with backoff and full jitter until the deadline.
@@ -199,6 +200,7 @@ class ClientCore:
         """Runs a survey in the background. Without it, the client knows nothing of cluster ids."""
         self.visited: set[str] = set()
         """The ids of the present cluster and of all earlier ones."""
+        self.has_used_standby = False
         self.is_routing = is_routing
         """If False, routes are never fetched and nodes forward the requests. For clients that make a call or
         two."""
@@ -223,6 +225,13 @@ class ClientCore:
             self.routes.cluster, self.routes.entrances = found, {address}
             self.routes.note_survey(now)
             self.visited.add(found)
+
+    def learn_site(self, headers: Mapping[str, str], address: str, now: float) -> None:
+        """Take note of an answer that may name its cluster."""
+        self.learn_cluster(cluster := headers.get("kv-cluster"), address, now)
+        if cluster is not None and cluster == self.routes.cluster:
+            self.routes.is_standby = "kv-standby" in headers
+            self.has_used_standby |= self.routes.is_standby
 
     @cached_property
     def sites(self) -> Sites:
@@ -262,7 +271,8 @@ def _fetch_routes(core: ClientCore, deadline: float, start: Event) -> Plan[_Fetc
         limit_s = min(REFRESH_S_MAX, (deadline - event.now) / 4)
         if limit_s < LAST_ATTEMPT_S_MIN:
             break
-        event = yield Send(address, Request("GET", "/v1/routes", {}, b""), limit_s)
+        headers = {"KV-Cluster": ANY} if core.spawn_survey else {}
+        event = yield Send(address, Request("GET", "/v1/routes", headers, b""), limit_s)
         if event.reply is None:
             routes.note_failure(address, event.now)
             if event.failure is not None:
@@ -272,6 +282,7 @@ def _fetch_routes(core: ClientCore, deadline: float, start: Event) -> Plan[_Fetc
             if event.reply.status == 200:
                 routes.learn(found := codec.document(event.reply), event.now)
                 core.learn_cluster(found.get("cluster"), address, event.now)
+                core.learn_site(event.reply.headers, address, event.now)
                 routes.note_answer(address)
                 break
         except Garbled as error:
@@ -511,7 +522,7 @@ class _Execution(Generic[T]):
             self.note_failure(address, Failure(Fault.NOT_SENT, "it leads to another cluster"))
             raise _Again(None)
         if self.routes.cluster is None:
-            self.core.learn_cluster(reply.headers.get("kv-cluster"), address, self.now)
+            self.core.learn_site(reply.headers, address, self.now)
         self.routes.note_answer(address)
         self.refusal_count = 0
         self.learn_from(reply.headers)

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from kvstore.client import arguments
 from kvstore.client.transport.codec import Garbled
+from kvstore.client.transport.reachability import Probes, Reachability
 from kvstore.errors import InvalidArgument, KvError
 
 ROUTES_AGE_S_MAX = 60.0
@@ -119,12 +120,12 @@ def is_misdirected(error: KvError) -> bool:
 
 
 class Routes:
-    def __init__(self, endpoints: Sequence[str]) -> None:
+    def __init__(self, endpoints: Sequence[str], spawn: Callable[[Probes], None] | None = None) -> None:
         self.seeds, self.is_tls = addresses_of(endpoints)
         """`is_tls`: if True, the client uses only those discovered nodes that advertise TLS."""
         if not self.seeds:
             raise InvalidArgument("at least one endpoint is needed")
-        self._addresses = self.seeds
+        self._reachability = Reachability(self.seeds, spawn)
         self.cluster: str | None = None
         """The cluster's id, once it is known. It never changes: a move makes new routes (`sites.py`)."""
         self.entrances: set[str] = set()
@@ -132,6 +133,8 @@ class Routes:
         self.surveyed_at = self.survey_due_at = math.inf
         self.is_left = False
         """Whether the client has moved to another cluster."""
+        self.is_standby = False
+        """Whether the cluster was a standby when it last named itself."""
         self.are_seeds_nodes = False
         """Whether each endpoint is the IP address of a node, with no DNS or load balancer in between."""
         self._nodes: dict[str, str] = {}
@@ -160,7 +163,8 @@ class Routes:
 
     @property
     def addresses(self) -> tuple[str, ...]:
-        return self._addresses
+        """All that calls may use."""
+        return self._reachability.preferred + self._reachability.fallbacks
 
     @property
     def node_addresses(self) -> set[str]:
@@ -202,9 +206,10 @@ class Routes:
         return token_of
 
     def leader_of(self, shard: int) -> str | None:
-        """Return the address of the shard's leader, or None."""
+        """Return the address of the shard's leader, or None if it is unknown or has never answered."""
         node = self._leaders.get(shard)
-        return None if node is None else self._nodes.get(node)
+        address = None if node is None else self._nodes.get(node)
+        return None if address in self._reachability.unreached else address
 
     def clock_of(self, shard: int, now: float) -> int | None:
         """Return a recent value of the shard clock, or None."""
@@ -217,12 +222,14 @@ class Routes:
         return self._leader_epochs.get(shard, 0)
 
     def order(self, shard: int | None, now: float) -> list[str]:
-        """Return all addresses, best first: the shard's leader, the others round-robin, and last those that
-        failed recently."""
+        """Return all addresses, best first: the shard's leader, the others round-robin, those that failed
+        recently, and last those that have never answered."""
+        self._reachability.tick(now)
+        preferred, fallbacks = self._reachability.preferred, self._reachability.fallbacks
         leader = None if shard is None else self.leader_of(shard)
         self._turn += 1
-        at = self._turn % len(self._addresses)
-        ranked = [*self._addresses[at:], *self._addresses[:at]]
+        at = self._turn % len(preferred)
+        ranked = [*preferred[at:], *preferred[:at]]
         if self._suspects:
             # If a machine is down, trying its other cores (`n1+2`, `n1+3`) would cost a timeout each.
             machines = self._machines
@@ -232,6 +239,8 @@ class Routes:
             ranked.sort(key=lambda address: address != leader)
         if self._suspects:
             ranked.sort(key=lambda address: self._suspect_until(address, now))
+        if fallbacks:
+            ranked += sorted(fallbacks, key=lambda address: self._suspect_until(address, now))
         return ranked
 
     def has_failed(self, address: str) -> bool:
@@ -253,7 +262,8 @@ class Routes:
     def leave(self, first: str) -> Routes:
         """Return routes that know only the endpoints, and try `first` first."""
         self.is_left = True
-        return Routes([f"https://{each}" if self.is_tls else each for each in (first, *self.seeds)])
+        endpoints = [f"https://{each}" if self.is_tls else each for each in (first, *self.seeds)]
+        return Routes(endpoints, self._reachability.spawn)
 
     def invalidate(self) -> None:
         """Have the routes fetched again. Until then requests carry no epoch, so that nodes serve them instead
@@ -267,10 +277,13 @@ class Routes:
         suspect_s = min(SUSPECT_S_MAX, SUSPECT_S_MIN * (1 << min(failure_count - 1, 10)))
         self._suspects[address] = _Suspect(now + suspect_s, failure_count)
         self._is_stale = True
+        self._reachability.hurry()
 
     def note_answer(self, address: str) -> None:
         self.has_answer = True
         self._suspects.pop(address, None)
+        if address in self._reachability.unreached:
+            self._reachability.note_answer(address)
 
     def learn_clock(self, shard: int, clock_ms: int, now: float) -> None:
         known = self._clocks.get(shard)
@@ -288,6 +301,7 @@ class Routes:
         """Record a shard's leader as a node reported it. Raises InvalidArgument for a malformed address."""
         if not self.is_tls or node in self._nodes:
             self._nodes[node] = address_of(address)
+            self._reachability.announce(self._nodes.values())
         self._leaders[shard] = node
 
     def forget_leader(self, shard: int) -> None:
@@ -315,15 +329,17 @@ class Routes:
         self.are_seeds_nodes = all(each in nodes.values() and _NUMERIC.fullmatch(each) for each in self.seeds)
         self._shards, self._starts = shards, [shard.start for shard in shards]
         self._ids = {shard.id for shard in shards}
+        self._reachability.cluster = routes.get("cluster")
+        self._reachability.announce(nodes.values())
         self._nodes = nodes
         self._machines = {address: node.partition("+")[0] for node, address in nodes.items()}
         self._leaders = {shard.id: node for shard in shards if (node := shard.leader or self._guess(shard))}
-        self._addresses = tuple(dict.fromkeys([*nodes.values(), *self.seeds]))
         self.epoch, self.level = str(epoch), level
         self._fetched_at, self._is_stale = now, False
         for each in routes["shards"]:
             if isinstance(clock_ms := each.get("clock_ms"), int):
                 self.learn_clock(int(each["id"]), clock_ms, now)
+        self._reachability.tick(now)
 
     def _guess(self, shard: Shard) -> str | None:
         """Pick any node with a replica. If that is not the leader, it corrects the route with a 421."""

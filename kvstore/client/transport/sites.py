@@ -14,8 +14,9 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.client.transport import codec
-from kvstore.client.transport.exchange import Event, Fault, Request, Send, Sleep
-from kvstore.client.transport.routes import ANY, cluster_id_of, is_misdirected
+from kvstore.client.transport.exchange import Event, Fault, Send, Sleep
+from kvstore.client.transport.reachability import WHICH
+from kvstore.client.transport.routes import cluster_id_of, is_misdirected
 from kvstore.errors import KvError, ReadOnly
 
 if TYPE_CHECKING:
@@ -29,9 +30,7 @@ ANSWER_S = 1.0
 TICK_S = 0.5
 """How often watches, long polls and the holders of locks call `tick`."""
 
-_HEADERS = {"KV-Cluster": ANY, "KV-Timeout": "900ms", "Connection": "close"}
-_WHICH = Request("GET", "/livez", _HEADERS, b"")
-_IS_WRITABLE = Request("GET", "/v1/routes?writable=1", _HEADERS, b"")
+_IS_WRITABLE = WHICH._replace(target="/v1/routes?writable=1")
 
 
 class _Sighting(NamedTuple):
@@ -41,6 +40,7 @@ class _Sighting(NamedTuple):
     is_read_only: bool = False
     is_dead: bool = False
     """No node is there: connections fail, or a load balancer has no server."""
+    is_standby: bool = False
 
 
 class Sites:
@@ -56,8 +56,10 @@ class Sites:
 
     @property
     def is_watchful(self) -> bool:
-        """Whether the endpoints can come to lead elsewhere without a request noticing it."""
-        return self._core.routes.cluster is not None and not self._core.routes.are_seeds_nodes
+        """Whether the endpoints can come to lead elsewhere without a request noticing it. Nor does a read
+        notice that a standby was promoted."""
+        core = self._core
+        return core.routes.cluster is not None and (core.has_used_standby or not core.routes.are_seeds_nodes)
 
     def tick(self, now: float) -> bool:
         """Begin a survey if one is due. Returns whether a call should wait for it."""
@@ -106,8 +108,10 @@ class Sites:
         present, was_refused = self._core.routes.cluster, now - self._refused_at < TRUST_S
         seen: dict[str, _Sighting] = {}
         for address in list(self._endpoints):
-            found = seen[address] = _sighting((yield Send(address, _WHICH, ANSWER_S)))
-            if found.cluster == present:
+            event = yield Send(address, WHICH, ANSWER_S)
+            found = seen[address] = _sighting(event)
+            if event.reply is not None and found.cluster == present:
+                self._core.learn_site(event.reply.headers, address, event.now)
                 self._core.routes.entrances.add(address)
                 self._endpoints.sort(key=address.__ne__)
                 if not (found.is_read_only or was_refused):
@@ -120,7 +124,8 @@ class Sites:
         self._core.routes.note_survey(ended_at)
 
     def _consider(self, present: str | None, seen: dict[str, _Sighting], was_refused: bool) -> Plan[None]:
-        """Move to a writable cluster, if the present one refuses writes or no endpoint leads to it."""
+        """Move to a writable cluster, if the present one refuses writes or no endpoint leads to it. Failing
+        that, the client of a standby moves to the standby that has replaced it."""
         here = next((address for address, each in seen.items() if each.cluster == present), None)
         others = {each.cluster: address for address, each in seen.items() if not each.is_read_only}
         for cluster, address in others.items():
@@ -139,6 +144,17 @@ class Sites:
             if may_move and self._core.routes.cluster == present:
                 self._move(offer, address, event.now)
                 return
+        if here is None and self._core.routes.is_standby:
+            yield from self._follow_standby(present, seen)
+
+    def _follow_standby(self, present: str | None, seen: dict[str, _Sighting]) -> Plan[None]:
+        for address, each in seen.items():
+            if each.is_standby and self._is_abandoned(seen, {"cluster": each.cluster}):
+                event = yield Send(address, _IS_WRITABLE, ANSWER_S)
+                if (offer := _routes_in(event, each.cluster)) and self._core.routes.cluster == present:
+                    self._move(offer, address, event.now)
+                    self._core.routes.is_standby = True
+                    return
 
     def _is_abandoned(self, seen: dict[str, _Sighting], offer: Mapping[str, Any]) -> bool:
         """Whether the endpoints that name no cluster can be disregarded. A silent one cannot. A dead one may
@@ -174,7 +190,8 @@ def _sighting(event: Event) -> _Sighting:
             None, is_dead=event.failure is not None and event.failure.fault in (Fault.NOT_SENT, Fault.LOST)
         )
     is_dead = reply.status in (502, 503) and "kv-request-id" not in reply.headers
-    return _Sighting(cluster_id_of(reply.headers.get("kv-cluster")), "kv-read-only" in reply.headers, is_dead)
+    cluster = cluster_id_of(reply.headers.get("kv-cluster"))
+    return _Sighting(cluster, "kv-read-only" in reply.headers, is_dead, "kv-standby" in reply.headers)
 
 
 def _routes_in(event: Event, cluster: str | None) -> Mapping[str, Any]:

@@ -31,7 +31,12 @@ def answer(state):
         return WITHOUT_ID[state]
     cluster, _, how = state.partition(" ")
     headers = {"kv-cluster": cluster} | ({"kv-read-only": "1"} if how in ("closed", "lagging") else {})
-    facts = {"writable": how not in ("closed", "restoring"), "source": "old" if how == "promoted" else ""}
+    if how == "standby":
+        headers |= {"kv-read-only": "1", "kv-standby": "1"}
+    facts = {
+        "writable": how not in ("closed", "restoring", "standby"),
+        "source": "old" if how == "promoted" else "",
+    }
     return Reply(200, headers, json.dumps(routes_of(cluster) | facts).encode())
 
 
@@ -84,6 +89,28 @@ def test_what_the_endpoints_answer_decides_the_cluster(states, cluster, after_re
     for stage, expected in ((quiet, cluster), (refused, after_refusal)):
         stage.survey(3.0)
         assert (stage.core.routes.cluster, stage.core.routes.node_addresses) == (expected, {NODES[expected]})
+
+
+@pytest.mark.parametrize(
+    ("steps", "cluster"),
+    [
+        (["old standby", "new standby"], "new"),
+        (["old standby", "dead", "new", "new standby", "old standby"], "old"),
+        (["old standby", "new closed"], "old"),
+        (["old", "new standby"], "old"),
+        (["old closed", "new standby"], "old"),
+        (["old standby", "old promoted", "new standby"], "old"),
+        (["old standby, dead", "dead, new standby"], "old"),
+        (["old standby, dead", "new standby, dead"], "new"),
+    ],
+)
+def test_only_the_client_of_a_standby_follows_it_when_it_is_built_anew(steps, cluster):
+    stage = Stage(*steps[0].split(", "))
+    for number, step in enumerate(steps, 1):
+        stage.states = dict(zip(stage.states, step.split(", "), strict=True))
+        stage.core.sites.tick(3.0 * number)
+        stage.survey(3.0 * number)
+    assert stage.core.routes.cluster == cluster
 
 
 def test_after_five_idle_seconds_no_call_goes_to_the_old_site():
