@@ -223,6 +223,7 @@ LEVELS: Final = (
     ),
     Level(
         release="0.7.0",
+        messages=(peer.ShardReports,),
         ops=commands.parts_of_level(6),
         queries=queries.names_of_level(6),
     ),

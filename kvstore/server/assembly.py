@@ -23,6 +23,7 @@ PROTOCOLS: Final = (EtcdProtocol, RedisProtocol)
 def install(node: Node, config: Config) -> tuple[Api, list[ClientProtocol]]:
     view = NodeView(node)
     backend = Backend(config, node.runtime, node.router, view, node.access, node.watches)
+    backend.outage_of = view.outage_of
     node.siblings.own_metrics = backend.own_exposition
     backend.old_site.learn(node.cluster_map.successor.name)
     node.cluster_map.on_change.append(lambda: backend.old_site.learn(node.cluster_map.successor.name))

@@ -11,7 +11,6 @@ from kvstore.node.disk.layouts import Conversion
 from kvstore.node.node import Node
 from kvstore.node.peers.links import PeerLinks
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.status import last_cut
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.node.telemetry.queues import fill_queues
 from kvstore.server.certificates import NodeCertificates
@@ -91,8 +90,8 @@ def _fill_shards(metrics: NodeMetrics, node: Node) -> None:
     metrics.shards_wanted.of().value = splits.goal_of(record, shard_map)
     metrics.shards_splitting.of().value = len(splits.under_way(record, shard_map))
     metrics.replication.of().value = node.cluster_map.settings.replication
-    metrics.write_barrier.of().value = bool(node.health.switches_to())
-    cut = last_cut(node.host.replicas.values())
+    metrics.write_barrier.of().value = bool(node.shard_facts.switches_to())
+    cut = node.shard_facts.last_cut()
     metrics.standby.of().value = cut is not None
     metrics.standby_cut_timestamp_seconds.of().value = cut[1] / 1000 if cut else 0
 

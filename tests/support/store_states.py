@@ -109,6 +109,7 @@ def standby(cluster):
         patch("kvstore.service.backup.standby._check_target"),
     ):
         claim = send({"step": "claim", "source_id": SOURCE_ID, "source": "paris", "mirror": "one"})
+        cluster.advance(NOTICE_S)  # Followers apply it later, and need the patch too.
     cut = Cut(1_800_000_000_000, 1_800_000_000_000, Position(SOURCE_ID, (ShardPosition(0, 1, 1),)))
     for step in Feeder(claim["id"], claim["epoch"], is_full=False).steps(cut):
         send(step)

@@ -28,7 +28,7 @@ from kvstore.core.wire.snapshot_messages import (
     SnapshotManifest,
     SnapshotManifestRequest,
 )
-from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
+from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
 
 PROTOCOL: Final = 1
 """Incremented when frames change in a way that older nodes cannot read."""
@@ -608,6 +608,32 @@ class PublishedReply(msgspec.Struct, frozen=True, array_like=True, tag=152):
     """For each proposal of messages: its database, its age in microseconds, and its revision."""
 
 
+class ShardReport(msgspec.Struct, frozen=True, array_like=True):
+    """A shard as one of its replicas sees it."""
+
+    shard: ShardId
+    term: Term
+    is_leader: bool
+    nodes: tuple[NodeId, ...]
+    """The nodes of its voters and learners."""
+    voter_count: int
+    """During a change of members, the smaller of the old and the new number."""
+    is_closed: bool
+    """It is being restored or recovered."""
+    source: Text | None
+    """On a standby, the name of the mirrored cluster."""
+    cut_ms: int
+    """The Unix time of the newest mirrored cut, or 0. It stays after a promotion."""
+    switches_to: Text
+    """The cluster for which a switchover has closed it to writes, if any."""
+
+
+class ShardReports(msgspec.Struct, frozen=True, array_like=True, tag=160):
+    """The shards that the sender leads, or knows no leader of (`node/replication/shard_facts.py`)."""
+
+    reports: tuple[ShardReport, ...]
+
+
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=18):
     """Rejects a Hello and gives the reason. The sender then closes the link."""
 
@@ -676,6 +702,7 @@ PeerMessage = (
     | MasterChoice
     | PublishedRequest
     | PublishedReply
+    | ShardReports
 )
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 
 from kvstore import levels
 from kvstore.base.runtime.promises import Promise
@@ -137,12 +137,12 @@ class Status:
         )
 
     def ask_all(
-        self, min_level: int = 0, *, with_measures: bool = False
+        self, min_level: int = 0, *, with_measures: bool = False, but: Container[NodeId] = ()
     ) -> Promise[dict[NodeId, StatusReply]]:
         """Collect the status of this node and of all reachable peers. With `min_level`, each peer first
         raises the minimum feature level of its data directory to that level."""
         answers = {self._host.me: self.mine(with_measures=with_measures)}
-        wanted = {node for node in self._host.peers if self._host.frames.reaches(node)}
+        wanted = {node for node in self._host.peers if self._host.frames.reaches(node) and node not in but}
         number, promise = self._questions.collect(wanted, answers)
         farthest_s = max(self.round_trips_s().values(), default=0.0)
         timer = self._host.runtime.call_later(ASK_S + min(farthest_s, ASK_S), promise.resolve, answers)

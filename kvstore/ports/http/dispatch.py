@@ -145,11 +145,10 @@ class Api:
         else:
             exchange = NamingExchange(self, request, self._id_of(request.headers), started_s)
             own = self._cluster = short_id(self.service.backend.view.cluster_id().hex())
-            if expected == "unknown" and self.service.backend.view.is_recent_copy():
-                detail = "the write may have happened in the cluster of which this one is a copy"
-                exchange.fail(OutcomeUnknown(detail, reason="session-unknown"))
+            if expected == "unknown":
+                exchange.answer_by(self._screen_retry(exchange))
                 return
-            if expected not in ("any", "unknown", own):
+            if expected not in ("any", own):
                 detail = f"KV-Cluster names another cluster than this node's, which is {own or 'not founded'}"
                 exchange.fail(WrongRoute(detail, reason="other-cluster"))
                 return
@@ -192,6 +191,14 @@ class Api:
             return given.encode()
         self._id_count += 1
         return b"%b-%x" % (self._id_prefix, self._id_count)
+
+    async def _screen_retry(self, exchange: Exchange) -> None:
+        """Go on with the retry of a write that an unknown cluster may have applied, unless that may be the
+        source of this one."""
+        if await self.service.backend.view.is_recent_copy(exchange.deadline):
+            detail = "the write may have happened in the cluster of which this one is a copy"
+            raise OutcomeUnknown(detail, reason="session-unknown")
+        await self._authenticate(exchange)
 
     async def _authenticate(self, exchange: Exchange) -> None:
         """Authenticate credentials that are not cached, then dispatch the request. Authentication may have to

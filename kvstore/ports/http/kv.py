@@ -207,6 +207,11 @@ def consistency_of(query: api.Query) -> tuple[str, float | None]:
     return consistency, units.duration_ms(bound, "query parameter 'max_staleness'", 0, 86_400_000) / 1000
 
 
+def age_head(staleness_s: float | None) -> bytes:
+    """The header of every answer that rests on a stale read, also of a refusal."""
+    return b"" if staleness_s is None else b"KV-Staleness: %.3f\r\n" % staleness_s
+
+
 def ttl_ms_of(exchange: Exchange, text: str, where: str) -> int:
     """Parse a TTL and check its bounds. The service checks them too, but only here can the error message
     quote the TTL as the caller wrote it."""
@@ -261,7 +266,7 @@ def _on_read(exchange: Exchange, read: Read | None, error: BaseException | None)
         return
     head = exchange.head(read.clock_ms)
     if read.staleness_s is not None:
-        head += b"KV-Staleness: %.3f\r\n" % read.staleness_s
+        head += age_head(read.staleness_s)
     if read.value is None:
         absent = KeyNotFound("the key does not exist")
         absent.request_id = exchange.id.decode()
@@ -271,7 +276,7 @@ def _on_read(exchange: Exchange, read: Read | None, error: BaseException | None)
     try:
         _answer_item(exchange, read.value, head, read.clock_ms)
     except (InvalidArgument, Conflict) as refusal:
-        exchange.fail(refusal)
+        exchange.fail(refusal, age_head(read.staleness_s))
 
 
 def _answer_item(exchange: Exchange, item: Item, head: bytes, clock_ms: int) -> None:

@@ -10,8 +10,9 @@ import msgspec
 from kvstore import units
 from kvstore.base.encoding import api
 from kvstore.base.encoding.bodies import Duration, Text, bytes_of, named_bytes
+from kvstore.errors import KeyNotFound
 from kvstore.ports.http.exchange import Exchange
-from kvstore.ports.http.kv import FRESHNESS, consistency_of
+from kvstore.ports.http.kv import FRESHNESS, age_head, consistency_of
 from kvstore.ports.http.routes import IDENTITY, Routes
 from kvstore.service.coordination.locks import CurrentHolder, Queue, Terms
 from kvstore.store.locks.ops import TTL_MS_MAX, TTL_MS_MIN, WAIT_MS_MAX
@@ -156,9 +157,11 @@ async def _take(exchange: Exchange, queue: Queue, body: _Request, permits: int =
 
 async def _show_holder(exchange: Exchange, queue: Queue) -> None:
     state = await queue.holder(*consistency_of(exchange.query))
-    head = b"KV-Revision: %d\r\n" % state.holders[0].fence
-    if state.staleness_s is not None:
-        head += b"KV-Staleness: %.3f\r\n" % state.staleness_s
+    head = age_head(state.staleness_s)
+    if not state.holders:
+        exchange.fail(KeyNotFound("there is no holder"), head)
+        return
+    head += b"KV-Revision: %d\r\n" % state.holders[0].fence
     fields = _holder_fields(exchange, state.holders[0], waiting=state.waiting_count)
     if state.permits > 1:
         fields["permits"] = state.permits

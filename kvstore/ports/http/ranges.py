@@ -11,7 +11,7 @@ from kvstore.errors import InvalidArgument, KvError
 from kvstore.ports.http.answers import drained
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import Item, item_fields
-from kvstore.ports.http.kv import FRESHNESS, consistency_of
+from kvstore.ports.http.kv import FRESHNESS, age_head, consistency_of
 from kvstore.ports.http.routes import IDENTITY, Parameter, Routes
 from kvstore.service.answer_budget import AnswerBytes
 from kvstore.service.keys.scans import Cursor, Freshness, KeyRange, Scan
@@ -67,8 +67,9 @@ async def scan(exchange: Exchange) -> None:
     start = _start_of(exchange, is_count)
     limit = api.integer_of(query, "limit", 1, api.INT64_MAX)
     if is_count:
-        total, cursor, position = await ranges.count(exchange, start, freshness, is_sliced="cursor" in query)
-        exchange.reply(Page(items=[], next=_sealed(cursor), count=total, pos=position))
+        counted = await ranges.count(exchange, start, freshness, is_sliced="cursor" in query)
+        page = Page(items=[], next=_sealed(counted.cursor), count=counted.total, pos=counted.position)
+        exchange.reply(page, head=age_head(counted.staleness_s))
         return
     with_ttl = api.flag_of(query, "with_ttl")
     reader = ranges.scan(exchange, start, freshness, api.flag_of(query, "keys_only"))
@@ -78,7 +79,7 @@ async def scan(exchange: Exchange) -> None:
     is_msgpack = exchange.wants_msgpack
     items = [_item_of(reader, row, is_msgpack, with_ttl) for row in await reader.page(limit)]
     page = Page(items=items, next=_sealed(reader.cursor()), count=len(items), pos=reader.position())
-    exchange.reply(page, head=_staleness(reader))
+    exchange.reply(page, head=age_head(reader.staleness_s))
 
 
 @routes.add(
@@ -131,7 +132,7 @@ async def _stream(exchange: Exchange, reader: Scan, limit: int | None, with_ttl:
     held = AnswerBytes(exchange.service.backend.answers)
     if (refusal := held.refusal(reader.held_bytes(rows))) is not None:
         raise refusal
-    head = b"Content-Type: application/x-ndjson\r\n" + exchange.head() + _staleness(reader)
+    head = b"Content-Type: application/x-ndjson\r\n" + exchange.head() + age_head(reader.staleness_s)
     stream, count = exchange.respond_stream(head), len(rows)
     try:
         while True:
@@ -164,7 +165,3 @@ def _item_of(reader: Scan, row: Row, is_msgpack: bool, with_ttl: bool) -> Item:
 
 def _sealed(cursor: Cursor | None) -> str | None:
     return None if cursor is None else cursor.sealed()
-
-
-def _staleness(reader: Scan) -> bytes:
-    return b"" if reader.staleness_s is None else b"KV-Staleness: %.3f\r\n" % reader.staleness_s

@@ -18,7 +18,7 @@ from msgspec.structs import asdict
 
 from kvstore.base.encoding import api
 from kvstore.base.runtime.promises import Promise
-from kvstore.errors import InvalidArgument, KeyNotFound, KvError, Locked, LockLost, NotApplied, Unavailable
+from kvstore.errors import InvalidArgument, KvError, Locked, LockLost, NotApplied, Unavailable
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.reserved import ELECTIONS, LOCKS
 from kvstore.service.backend import Backend
@@ -139,13 +139,13 @@ class Queue:
     async def holder(
         self, consistency: str = "linearizable", max_staleness_s: float | None = None
     ) -> QueueState:
-        """Return the current holders. Raises: KeyNotFound, if the lock is free."""
+        """Return the current holders, which are none if the lock is free."""
         self.backend.route(self.context, self.shard)
         answer = await self.backend.router.read(
             self.shard, FindHolder(self.key), consistency, self.context.deadline, max_staleness_s, self.key
         )
         if (found := answer.value) is None:
-            raise KeyNotFound("there is no holder")
+            return QueueState([], 0, 0, answer.clock_ms, answer.staleness_s)
         holders = [
             CurrentHolder(value, fence, max(0, due_ms - answer.clock_ms))
             for value, fence, due_ms in ((found.value, found.fence, found.due_ms), *(found.others or ()))

@@ -24,6 +24,7 @@ class Counted(NamedTuple):
     total: int
     cursor: Cursor | None
     position: str
+    staleness_s: float | None
 
 
 class RangeDeleted(NamedTuple):
@@ -48,7 +49,7 @@ class Ranges:
             cursor = await count.run_until(now + min(COUNT_SLICE_S, (context.deadline - now) / 2))
         else:
             cursor = await count.run_until()
-        return Counted(count.total(), cursor, count.position())
+        return Counted(count.total(), cursor, count.position(), count.staleness_s)
 
     async def delete(
         self, context: Context, keys: KeyRange, confirm: int | Literal["*"] | None

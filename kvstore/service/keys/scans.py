@@ -20,7 +20,7 @@ import msgspec
 
 from kvstore import levels
 from kvstore.base.encoding import api
-from kvstore.base.runtime.promises import Promise, gather, spawn
+from kvstore.base.runtime.promises import gather, spawn
 from kvstore.errors import InvalidArgument, ShardSealed
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.watch import positions
@@ -129,6 +129,8 @@ class _RangeReader:
         self._context = context
         self._deadline = context.deadline
         self._freshness = freshness
+        self.staleness_s: float | None = None
+        """The highest age among the stale answers of the shards."""
         self._hidden = hidden
         """Prefixes of the keys that the caller must not see."""
         self._parts: list[_ShardProgress] = []
@@ -168,16 +170,21 @@ class _RangeReader:
 
         return list(chain.from_iterable(await gather([spawn(run(part)) for part in parts])))
 
-    def _query(
+    async def _query(
         self, kind: type[queries.RangeQuery[A]], part: _ShardProgress, end: bytes | None, options: ScanOptions
-    ) -> Promise[ReadAnswer[A]]:
+    ) -> ReadAnswer[A]:
         if part.revision is not None:
             options["revision"] = part.revision
         if part.after is not None:
             options["after"] = part.after
         consistency, max_staleness_s = self._freshness
         query = kind(self.keys.start, end, options)
-        return self._backend.router.read(part.shard, query, consistency, self._deadline, max_staleness_s)
+        answer = await self._backend.router.read(
+            part.shard, query, consistency, self._deadline, max_staleness_s
+        )
+        if answer.staleness_s is not None:
+            self.staleness_s = max(self.staleness_s or 0.0, answer.staleness_s)
+        return answer
 
     def _last_key_with(self, prefix: bytes) -> bytes:
         return prefix + b"\xff" * self._backend.limits.key_bytes_max
@@ -194,7 +201,6 @@ class Scan(_RangeReader):
             self._flags["keys_only"] = True
         self._timeout_s = self._deadline - self._context.started_s
         self._clocks: dict[ShardId, int] = {}
-        self.staleness_s: float | None = None
         self.has_more = True
 
     async def page(self, limit: int | None = None) -> list[Row]:
@@ -276,8 +282,6 @@ class Scan(_RangeReader):
         if self._hidden:
             part.rows = [row for row in part.rows if not row.key.startswith(self._hidden)]
             self._skip_hidden(part)
-        if answer.staleness_s is not None:
-            self.staleness_s = max(self.staleness_s or 0.0, answer.staleness_s)
 
     def _skip_hidden(self, part: _ShardProgress) -> None:
         """If a shard's page ended at a hidden key, jump over all other keys with that prefix."""

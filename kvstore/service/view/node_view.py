@@ -8,6 +8,7 @@ from zlib import crc32
 
 from msgspec import UNSET
 
+from kvstore import levels
 from kvstore.base.encoding.cluster_status import (
     ClusterRow,
     Move,
@@ -20,6 +21,7 @@ from kvstore.base.encoding.cluster_status import (
 )
 from kvstore.base.runtime.promises import Promise, in_thread, sleep
 from kvstore.core.wire.peer import LedShard, Measures, SnapshotFetch, StatusReply
+from kvstore.errors import KvError, NotReady
 from kvstore.node.features import LEVELS
 from kvstore.node.health import PUT_ASIDE, Check
 from kvstore.node.meta.cluster_map import (
@@ -29,13 +31,17 @@ from kvstore.node.meta.cluster_map import (
 )
 from kvstore.node.moves.progress import moves_of
 from kvstore.node.node import Node
-from kvstore.node.replication.status import last_cut, newest_leaders
+from kvstore.node.replication.status import newest_leaders
 from kvstore.service.view.cluster_state import RouteNode, RouteRow, Routes, short_id
 from kvstore.service.view.machines import DOWN, core_down, machine_row
 from kvstore.service.view.route_epoch import epoch_of
+from kvstore.store.standby.queries import FindStandby
+from kvstore.store.standby.state import HOME_KEY, standby_of
 from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, by_machine, machine_of, node_of
 
 BIRTH_POLL_S: Final = 0.05
+ELECTION_S: Final = 3.0
+"""An election may take this long even with short timeouts."""
 TERMS_S: Final = 5.0
 """For how long the terms of other nodes' shards are trusted while the leader stays the same."""
 
@@ -63,6 +69,7 @@ class NodeView:
         self._host = node.host
         self._config = node.config
         self._map = node.cluster_map
+        self._facts = node.shard_facts
         self._first_epoch = crc32(node.me.encode()) if node.config.is_supervised else 0
         """An offset for the epoch (the version number) of this node's routing table. It differs between the
         nodes of one machine, which share a port but know the leaders of different shards. With equal epochs,
@@ -77,14 +84,32 @@ class NodeView:
     def epoch(self) -> int:
         """The version of the routing table. It grows with every split and election that this node learns of,
         and with every change in the meta shard, such as a new node or a new desired placement."""
-        terms = sum(replica.core.term for replica in self._host.replicas.values())
+        terms = (
+            sum(replica.core.term for replica in self._host.replicas.values()) + self._facts.remote_terms()
+        )
         return epoch_of(self._node.shard_map, self._first_epoch + self._map.revision + terms)
 
     def feature_level(self) -> int:
         return self._node.features.level
 
     def leader_of(self, shard: ShardId) -> NodeId | None:
-        return self._node.router.leader_node(shard)
+        leader = self._node.router.leader_node(shard)
+        # Only a voter notices by itself that its leader is gone.
+        return leader if leader is None or self._node.router.local(shard) or self.is_up(leader) else None
+
+    def outage_of(self, shard: ShardId) -> str:
+        """Why the shard cannot serve through this node, or "". An election is no outage."""
+        report = self._facts.of(shard)
+        if report is not None and report.is_closed:
+            return "it is being restored or recovered"
+        if self.loses_data:
+            return "the links of this node lose data"
+        if report is None and self.feature_level() < levels.SHARD_REPORTS:
+            nodes = self.nodes_of(shard)
+            return "" if 2 * sum(map(self.is_up, nodes)) > len(nodes) else "it has no majority"
+        election_s = max(ELECTION_S, 2 * self._config.timeouts.election_ms_max / 1000)
+        is_led = self.leader_of(shard) or self._facts.leaderless_s(shard) < election_s
+        return "" if is_led else "it has no leader"
 
     @property
     def loses_data(self) -> bool:
@@ -97,13 +122,8 @@ class NodeView:
         return newest_leaders(await self._node.status.ask_all())
 
     def voter_count(self, shard: ShardId) -> int:
-        """The number of the shard's voters, or 0 without a replica here. During a change it is the smaller of
-        the old and the new number."""
-        replica = self._host.replicas.get(shard)
-        if replica is None or replica.is_left_out:
-            return 0
-        configuration = replica.core.configuration
-        return min(len(configuration.voters), len(configuration.outgoing or configuration.voters))
+        """The number of the shard's voters, or 0 if it is unknown."""
+        return report.voter_count if (report := self._facts.of(shard)) else 0
 
     async def reaches_leader(self, shard: ShardId) -> bool:
         """Whether some node that this node can reach claims to lead the shard. A leader that has lost its
@@ -122,11 +142,13 @@ class NodeView:
         return node_of(led.leader)
 
     def term_of(self, shard: ShardId) -> int:
-        """The shard's newest term that this node knows of, or 0. Without a replica of the shard, this asks
-        the other nodes now and then, and later calls get their answer."""
+        """The shard's newest term that this node knows of, or 0. With neither a replica nor a report of the
+        shard, this asks the other nodes in the background."""
         replica = self._host.replicas.get(shard)
         if replica is not None and not replica.is_left_out:
             return replica.core.term
+        if report := self._facts.of(shard):
+            return max(report.term, self._terms.get(shard, 0))
         runtime, leader = self._host.runtime, self.leader_of(shard)
         if runtime.now() >= self._terms_stale_s or leader != self._terms_leader:
             self._terms_stale_s, self._terms_leader = runtime.now() + TERMS_S, leader
@@ -151,21 +173,16 @@ class NodeView:
         neither is there."""
         if (replica := self._host.replicas.get(shard)) is not None:
             return replica.machine.applied, replica.machine.byte_count()
-        statuses = await self._node.status.ask_all()
+        silent = {*filter(self._node.router.is_silent, self._host.peers)}
+        statuses = await self._node.status.ask_all(but=silent)
         if (led := newest_leaders(statuses).get(shard)) is None:
             return 0, 0
         return led.applied, dict(statuses[node_of(led.leader)].sizes).get(shard, 0)
 
     def nodes_of(self, shard: ShardId) -> list[NodeId]:
-        """The nodes with a replica of the shard, according to the local replica. Without a usable local
-        replica, the nodes that the shard should be on."""
-        replica = self._host.replicas.get(shard)
-        if replica is not None and not replica.is_left_out:
-            # Drop duplicates: a node has two replicas during a rebuild. A new replica lists no members.
-            nodes = {node_of(member): None for member in replica.core.configuration.members()}
-            if nodes:
-                return list(nodes)
-        return list(self._node.router.desired_nodes.get(shard, ()))
+        """The nodes with a replica of the shard or, if these are unknown, those that it should be on."""
+        report = self._facts.of(shard)
+        return list((report and report.nodes) or self._node.router.desired_nodes.get(shard, ()))
 
     def routes(self) -> Routes:
         rows = []
@@ -321,20 +338,27 @@ class NodeView:
         )
 
     def standby(self) -> StandbyRow | None:
-        """Return the cluster's standby state as this node's own replicas know it."""
-        return self._standby(last_cut(self._host.replicas.values()))
+        return self._standby(self._facts.last_cut())
 
-    def is_recent_copy(self) -> bool:
-        """Whether this node has mirrored writes so recent that their clients may still retry them."""
+    async def is_recent_copy(self, deadline: float) -> bool:
+        """Whether this cluster has mirrored writes so recent that their clients may still retry them.
+
+        Raises: NotReady, if this node does not know it and cannot find out."""
+        cut_ms, router = self._facts.mirrored_until_ms(), self._node.router
+        if cut_ms is None and router.may_ask(FindStandby):
+            shard = router.shard_of(HOME_KEY)
+            try:
+                found = await router.read(shard, FindStandby(), "linearizable", deadline, key=HOME_KEY)
+            except KvError as error:
+                detail = f"this node cannot tell whether its cluster was a standby: ask another ({error})"
+                raise NotReady(detail, retry_after=1) from error
+            cut_ms = standby_of(found.value.standby).cut_ms
         oldest_s = self._host.runtime.wall_s() - self._config.sessions.lifetime_s
-        return any(
-            each.machine.standby.cut_ms > max(0, oldest_s * 1000) for each in self._host.replicas.values()
-        )
+        return (cut_ms or 0) > max(0, oldest_s * 1000)
 
     def switches_to(self) -> str:
-        """If a switchover has closed this node's replicas to writes, return the name of the standby that
-        takes over. Otherwise return an empty string."""
-        return self._map.successor.name or self._node.health.switches_to()
+        """The standby that takes over if a switchover has closed this cluster to writes, or ""."""
+        return self._map.successor.name or self._facts.switches_to()
 
     def _standby(self, found: tuple[str, int] | None) -> StandbyRow | None:
         if found is None:

@@ -10,7 +10,13 @@ class PortCaller:
     answer. That gives None, or the outcome and the content."""
 
     def __init__(self, cluster, name):
-        self.name, self._cluster, self._process = name, cluster, cluster._sim.processes["n1"]
+        self.name, self._cluster = name, cluster
+        self.node, self.options = "n1", {}
+        """Where a request goes, and what is added to it. Both are read when it is sent."""
+
+    @property
+    def _process(self):
+        return self._cluster._sim.processes[self.node]
 
     def do(self, /, *arguments, **keywords):
         """Sends a request that prepares the row, and returns its content."""

@@ -62,10 +62,11 @@ EXEMPT = {
 
 class Caller(PortCaller):
     def __call__(self, name, /, **fields):
-        method, process = METHODS[name], self._process
-        port = process.etcd_port = process.etcd_port or EtcdPort(process.etcd.service)
-
         def send():
+            method, process = METHODS[name], self._process
+            port = process.etcd_port = process.etcd_port or EtcdPort(process.etcd.service)
+            for field, value in self.options.items():
+                fields.get("create_request", fields).setdefault(field, value)
             request = None if method.streams_requests else method.request(**fields)
             call = LocalCall(port, name, request)
             if method.streams_requests:

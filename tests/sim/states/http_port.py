@@ -120,13 +120,17 @@ EXEMPT = {
 
 class Caller(PortCaller):
     def __call__(self, name, *arguments, body=None, **query):
-        api, rest, reply = self._process.api, iter(arguments), Reply()
-        [route] = [each for each in api.routes if each.name == name]
-        target = re.sub(r"\{\w+\}", lambda _: str(next(rest)), route.path) + f"?{urlencode(query)}"
+        rest = iter(arguments)
+        [route] = [each for each in self._process.api.routes if each.name == name]
+        path = re.sub(r"\{\w+\}", lambda _: str(next(rest)), route.path)
 
         def send():
             sent = b"" if body is None else json.dumps(body).encode()
-            self._process.runtime.call_soon(api.handle, ApiNode.request(route.method, target, reply, sent))
+            headers = {name: value for name, value in self.options.items() if name[0].isupper()}
+            more = {name: value for name, value in self.options.items() if name not in headers}
+            reply = self.reply = Reply()
+            request = ApiNode.request(route.method, f"{path}?{urlencode(more | query)}", reply, sent, headers)
+            self._process.runtime.call_soon(self._process.api.handle, request)
             return lambda: _answer(reply) if reply.is_there else None
 
         return send

@@ -126,18 +126,19 @@ class Caller(PortCaller):
 
     def __call__(self, commands):
         """One pipeline on a new connection. Its outcome is that of the first error."""
-        process, replies = self._process, []
+        replies = []
         named = re.sub(r"\b([A-Z]|NEW)\b", rf"{self.name}\1", commands).replace("|", " ").split("; ")
 
         def poll(client):
             replies.extend(client.read())
             return (
-                (_outcome(replies), None)
+                (_outcome(replies), replies)
                 if replies and (len(replies) >= len(named) or client.ending)
                 else None
             )
 
         def send():
+            process = self._process
             client = PortClient(RedisPort(process.api.service.backend, process.redis.service))
             process.runtime.call_soon(
                 client.connection.receive, b"".join(packed(each.split()) for each in named)

@@ -94,6 +94,7 @@ class Forwarder:
         dispatch: Callable[[Call], None],
         park: Callable[[Call], None],
         hear_sealed: Callable[[object], None],
+        is_silent: Callable[[NodeId], bool],
     ) -> None:
         self._host = host
         self._clocks = clocks
@@ -101,6 +102,7 @@ class Forwarder:
         self._dispatch = dispatch
         self._park = park
         self._hear_sealed = hear_sealed
+        self._is_silent = is_silent
         self._now = host.runtime.now
         self._forwards: dict[int, Forward] = {}
         self._last_id = host.runtime.rng.getrandbits(48)
@@ -236,6 +238,8 @@ class Forwarder:
                 self._leaders.drop_hint(call.shard, node)
                 if now < call.deadline:
                     silent[call.shard] = node
+                if call.consistency == "stale" and self._is_silent(node):
+                    forward.due = now  # Any other replica can answer.
             if call.deadline <= now or call.done is None:
                 del self._forwards[number]
                 call.expire()

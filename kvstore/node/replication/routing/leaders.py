@@ -1,7 +1,8 @@
 """Which node leads each shard, as far as this node knows.
 
-A local replica is the best source. For other shards there are hints, taken from the replies of other nodes.
-Hints also name a leader that the local replica cannot hear, because the link between them is broken.
+A local replica is the best source. For other shards there are hints, taken from the replies of other nodes
+and from their reports (`shard_facts.py`). Hints also name a leader that the local replica cannot hear,
+because the link between them is broken.
 """
 
 from __future__ import annotations

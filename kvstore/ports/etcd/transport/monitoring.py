@@ -11,7 +11,7 @@ from urllib.parse import parse_qs
 from kvstore.base.http.messages import Request, Response
 from kvstore.base.runtime.metrics import CONTENT_TYPE
 from kvstore.errors import KvError, Unauthenticated
-from kvstore.ports.etcd.handlers.health import level_problem, problems_of
+from kvstore.ports.etcd.handlers.health import health_problems, level_problem, problems_of
 from kvstore.ports.etcd.probe_paths import CHECKS
 from kvstore.ports.etcd.service.service import Etcd
 from kvstore.ports.etcd.transport.metadata import credentials_of
@@ -44,7 +44,7 @@ def health(service: Etcd, target: str) -> Response:
     """Answer `/health`. With `serializable=true` it checks only that this member is alive, even without a
     majority."""
     is_local = parse_qs(target.partition("?")[2]).get("serializable") == ["true"]
-    if problem := _liveness(service) if is_local else "; ".join(problems_of(service.backend)):
+    if problem := _liveness(service) if is_local else "; ".join(health_problems(service)):
         return Response.json(503, {"health": "false", "reason": problem})
     return Response.json(200, {"health": "true"})
 

@@ -369,6 +369,9 @@ def put_meets_a_held_key() -> None:
         assert pending.response is not None
         assert msgspec.json.decode(pending.response.body)["retryable"] is True
     assert script.value(N1, bank.accounts[0], "stale") == str(OPENING)
+    for at in NODES:
+        age_s = float(script.get(at, bank.accounts[0], "stale").headers["KV-Staleness"])
+        assert age_s > 0.4, "for all that this shard knows, the transaction committed long ago"
     waiting = script.send(N2, "PUT", path, b"7", who | {"KV-Timeout": "6s"})
     script.run(0.2)
     assert not waiting.is_done
