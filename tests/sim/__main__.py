@@ -93,7 +93,7 @@ def main() -> int:
     if options.parts:
         if not options.together:
             parser.error("--parts needs --together")
-        kind = partial(Together, aim=Aim(faults=tuple(options.parts)))
+        kind = partial(Together, aim=Aim(faults=tuple(options.parts), draws_shape=True))
         flags += f" --parts {' '.join(options.parts)}"
     if options.seed is not None:
         if options.aside or options.jobs != 1 or options.minutes is not None:

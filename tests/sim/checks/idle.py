@@ -54,7 +54,8 @@ class Idle:
             if leader is not None:
                 core = leader.node.host.replicas[shard].core
                 heirs = [node_of(voter) for voter in core.configuration.voters if voter != core.me]
-                leader.node.transfers.ask(shard, self.rng.choice(heirs))
+                if heirs:
+                    leader.node.transfers.ask(shard, self.rng.choice(heirs))
 
     def _is_there(self, shard: ShardId) -> bool:
         """Whether any replica of the shard still has the key."""

@@ -95,7 +95,14 @@ class Caller:
     def finished(self) -> None:
         """Schedule the next operation. Clients speed up after a fault, when wrong answers are likeliest."""
         think_s = HURRY_S if self.world.now < self.cluster.hurry_until else self.cluster.think_s
-        self.world.after(self.rng.uniform(0, think_s), self._next)
+
+        def wake() -> None:
+            if wake in self.cluster.thinking:
+                del self.cluster.thinking[wake]
+                self._next()
+
+        self.cluster.thinking[wake] = None
+        self.world.after(self.rng.uniform(0, think_s), wake)
 
     # ---- choice of node --------------------------------------------------------------------------
 
@@ -105,6 +112,8 @@ class Caller:
         return self.home
 
     def _new_home(self) -> NodeId:
+        if self.cluster.is_behind_balancer:
+            return self.cluster.behind_balancer(self.rng)
         if self.wants_leader_of is not None:
             leader = self.cluster.leader_of(self.cluster.shard_of(self.wants_leader_of))
             if leader is not None:
@@ -182,7 +191,8 @@ class Attempt:
         headers = ask.headers | {"KV-Timeout": f"{int(self.timeout_s * 1000)}ms"}
         if "KV-Session" in headers and number + self.copies > 1:
             headers["KV-Attempt"] = str(number + self.copies)
-        request = caller.cluster.request(node, ask.method, ask.target, headers, ask.body, answered)
+        source = f"10.0.2.{0 if caller.cluster.is_behind_balancer else caller.number}"
+        request = caller.cluster.request(node, ask.method, ask.target, headers, ask.body, answered, source)
         if number == self.number:
             self._request = request
 

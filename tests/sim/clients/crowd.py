@@ -25,6 +25,7 @@ from tests.sim.clients.lock_clients import LockClient
 from tests.sim.clients.payment_clients import PaymentClient
 from tests.sim.clients.probers import Prober
 from tests.sim.clients.queue_clients import QueueClient
+from tests.sim.clients.stale_clients import StaleClient
 from tests.sim.clients.tally_clients import TallyClient
 from tests.sim.clients.txn_clients import Accounts, TxnClient
 from tests.sim.clients.watch_clients import Truth, WatchClient
@@ -76,6 +77,13 @@ def registers(stage: Stage) -> Sequence[Caller]:
             client.loyalty = rng.choice((0.0, 0.5, 0.9))
         clients.append(client)
     return clients
+
+
+def stale_readers(stage: Stage) -> Sequence[Caller]:
+    """Clients that read with and without `max_staleness`."""
+    return [
+        StaleClient(stage.cluster, each, stage.history, stage.rng_of(f"stale/{each}")) for each in (26, 27)
+    ]
 
 
 def groups(stage: Stage) -> Sequence[Caller]:
@@ -256,6 +264,7 @@ KINDS: tuple[Callable[[Stage], Sequence[Caller]], ...] = (
     caches,
     tallies,
     queues,
+    stale_readers,
 )
 
 

@@ -66,6 +66,7 @@ PROFILES: dict[str, tuple[str, ...]] = {
 }
 _OF_PROFILES = {kind for kinds in PROFILES.values() for kind in kinds}
 ALL_FAULTS = tuple(sorted({*EVERYWHERE, *ALL_STAGED, *_OF_PROFILES} - {"fail_disk"})) + (
+    "lose_domain",
     "fail_write",
     "fail_datasync",
 )
@@ -97,6 +98,8 @@ class Faults:
         self.is_healing = False
         self._demoted: set[tuple[ShardId, ReplicaId]] = set()
         self.profile = rng.choice(tuple(PROFILES))
+        if self.profile == "rot" and cluster.config.replication == 1:
+            self.profile = "plain"
         self.weights = self._swarm()
         self.gap_s = rng.choice(GAPS_S)
         self.favourite = ""
@@ -197,6 +200,9 @@ class Faults:
             weights |= {kind: later.choice((3, 6)) for kind in more}
         if len(self.cluster.machines) > self.cluster.config.replication and self.profile != "members":
             weights |= dict.fromkeys(STAGED_MOVES, Random(f"{self.world.seed}/moves").choice((0, 4, 8)))
+        nodes = self.cluster.config.nodes
+        if len({each.zone or each.host for each in nodes}) < len(nodes):
+            weights["lose_domain"] = 6
         return weights
 
     def count(self, fired: str) -> None:
@@ -280,6 +286,17 @@ class Faults:
         for name in sorted(self.cluster.processes):
             self.end(self.cluster.processes[name], power_loss=True)
         return "power_loss_all"
+
+    def _lose_domain(self) -> str:
+        """A whole zone or host loses power, or its network."""
+        lost = self.cluster.some_domain(self.rng)
+        if self.rng.random() < 0.5:
+            self.cut_both_ways({(a, b) for a in lost for b in self.cluster.machines if b not in lost})
+        else:
+            for name in lost:
+                self._end_named(name, power_loss=True)
+        self.hurry()
+        return "lose_domain"
 
     def _pause(self) -> str:
         process = self._any_process()

@@ -20,6 +20,8 @@ class Aim(NamedTuple):
     nodes: int | None = None
     keeps_little: bool = False
     """Whether logs, history and unused snapshots are always kept as briefly as any seed keeps them."""
+    draws_shape: bool = False
+    """Whether the seed draws the cluster's shape (`world/shape.py`). Otherwise the nodes are equal."""
 
     def has(self, fault: str, *, by_seed: bool) -> bool:
         """Whether the run has this fault. `by_seed` is what the seed has drawn."""
@@ -29,7 +31,7 @@ class Aim(NamedTuple):
         return self.clients is None or kind in self.clients
 
 
-ANYTHING = Aim()
+ANYTHING = Aim(draws_shape=True)
 
 
 def sick(*faults: str, keeps_little: bool = False) -> Aim:

@@ -29,11 +29,13 @@ def splits_shards(seed: int) -> bool:
 
 
 def draw_goals(faults: Faults, rng: Random) -> Goals:
-    """The goals of one run. In the end each shard has at least three replicas again."""
+    """The goals of one run. A change of replication ends with at least three replicas."""
     config = faults.cluster.config
     counts = rng.choice(([4], [8], [4, 8])) if config.shards < 4 else [8]
     # A single copy does not survive rot, and demoting voters by hand would undo the balancer's work.
     if faults.profile != "plain" or not config.placement.moves_max or rng.random() >= REPLICATION_SHARE:
+        return {"shards": counts}
+    if len(config.nodes) < 3:
         return {"shards": counts}
     factors = rng.choice(([1, 3], [5], [5, 3], [1, 5])) if len(config.nodes) >= 5 else [1, 3]
     return {"shards": counts, "replication": factors}

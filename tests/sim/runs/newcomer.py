@@ -13,7 +13,7 @@ from tests.sim.world.cluster import SimCluster
 
 SHARE = 0.3
 """Share of the runs in which a node joins."""
-NAME = NodeId("n9")
+NAME = NodeId("n10")
 RETRY_S = 3.0
 """Timeout after which a command is retried from the start."""
 SHARE_S = (0.5, 6.0)
@@ -33,6 +33,8 @@ class Newcomer:
         self.is_on = rng.random() < SHARE
         self._next = rng.choice(("it stays", "it is removed", "another is drained"))
         self._drained = rng.choice(cluster.config.node_ids())
+        zone = cluster.config.nodes[-1].zone
+        self._zone = zone and rng.choice((zone, "c"))
 
     def begin(self, fault_s: float) -> None:
         if self.is_on:
@@ -44,7 +46,7 @@ class Newcomer:
             return
         self._cluster.world.after(RETRY_S, self._join)
         if self._cluster.processes:
-            self._cluster.join(NAME, self._someone(), self._on_answer)
+            self._cluster.join(NAME, self._someone(), self._on_answer, self._zone)
 
     def _someone(self) -> NodeId:
         return self._rng.choice(sorted(self._cluster.processes))

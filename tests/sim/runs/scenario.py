@@ -35,6 +35,7 @@ from tests.sim.checks.invariants import ClusterInvariants
 from tests.sim.checks.membership import unmet_placements
 from tests.sim.checks.pace import DRIFT_MAX
 from tests.sim.checks.promises import watch_promises
+from tests.sim.checks.zones import exposed_shards
 from tests.sim.clients.backup_clients import SHORT_PIN_MS
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.crowd import FAVOURITE, Stage, gather
@@ -47,6 +48,7 @@ from tests.sim.runs.rolling_upgrade import ReleaseWatch, RollingUpgrade
 from tests.sim.world.cluster import Machine, Process, SimCluster
 from tests.sim.world.large_values import large_values_of_seed, values_in_heads
 from tests.sim.world.real_tablets import put_on_rocksdb
+from tests.sim.world.shape import Shape
 from tests.sim.world.slices import slices_of_seed
 from tests.sim.world.world import World
 from tests.support.key_index import blocks_of_seed
@@ -182,17 +184,22 @@ class Scenario:
             self.invariants.on_change = self.states.on_change
 
     def _make_cluster(self) -> SimCluster:
-        nodes = self.aim.nodes or self.rng.choice((3, 3, 3, 4, 5))
+        shape = self._shape((3, 3, 3, 4, 5))
         # Often keep so little history that a slow watcher finds it compacted.
         history = Random(f"{self.seed}/history").choice((100_000, 100_000, SHORT_HISTORY))
         if self.aim.keeps_little:
             history = SHORT_HISTORY
-        cluster = SimCluster(self.world, nodes, self.rng.choice((2, 4)), min(nodes, 3), history)
+        cluster = shape.build(self.world, self.rng.choice((2, 4)), history)
         cluster.config = _config(cluster.config, Random(f"{self.seed}/config"), self.aim)
         if self._splits:
             # These runs last longer and have more clients.
             cluster.think_s *= 2
         return cluster
+
+    def _shape(self, plain_counts: tuple[int, ...]) -> Shape:
+        if self.aim.draws_shape:
+            return Shape.drawn(self.rng, self.aim.nodes)
+        return Shape.plain(self.aim.nodes or self.rng.choice(plain_counts))
 
     def _make_stage(self) -> Stage:
         return Stage(
@@ -264,6 +271,8 @@ class Scenario:
         if not self.world.run_while(lambda: not self.cluster.has_all_leaders(), START_S, LOOK_S):
             self.failures.append("the cluster did not start")
             return
+        if not self.upgrade.is_on:
+            self.failures += exposed_shards(self.cluster)
         self._run_with_faults()
         self._heal()
         self._limp()
@@ -275,6 +284,8 @@ class Scenario:
             idle.begin()
         self.world.run_until(self.world.now + REST_S)
         self.failures += self.newcomer.check()
+        if not self.upgrade.is_on:
+            self._check_zones()
         self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S)
         self.failures += [*idle.check(), *self.upgrade.check()]
         self._check_outcome()
@@ -391,7 +402,7 @@ class Scenario:
         rng = Random(f"{self.seed}/limp")
         by_seed = rng.random() < LIMP_SHARE
         manners = [each for each in MANNERS if self.aim.has(f"limp: {each}", by_seed=by_seed)]
-        if self.failures or self.errors or not manners:
+        if self.failures or self.errors or not manners or self.cluster.config.replication == 1:
             return
         limp = Limp(self.faults, rng, manners)
         limp.begin()
@@ -401,6 +412,13 @@ class Scenario:
             self.failures.append(failure)
         limp.end()
         self._heal()
+
+    def _check_zones(self) -> None:
+        """Only for a new cluster, because an upgraded one keeps its placement."""
+        if self.cluster.config.placement.moves_max and exposed_shards(self.cluster):
+            self._wait_for_members(lambda: not exposed_shards(self.cluster))
+            self.failures += exposed_shards(self.cluster)
+            self._heal()
 
     def _check_history(self) -> None:
         verdict = check(self.history.operations, SEARCH_MAX)

@@ -294,6 +294,10 @@ class SimCluster:
         """Transaction clients read single keys instead of snapshots until this time."""
         self.hurry_until = 0.0
         """Clients send requests faster until this time, because a fault has just occurred."""
+        self.thinking: dict[Callable[[], None], None] = {}
+        """For each client that pauses between two operations, the function that ends the pause."""
+        self.is_behind_balancer = False
+        """Whether clients reach only the nodes that are ready, and all from one address."""
         self.lua_delay_s: Callable[[], float | None] = lambda: 0.0
         """See `SimInterpreter`."""
         self.probed = Probed()
@@ -305,6 +309,12 @@ class SimCluster:
     def count(self, what: str, by: int = 1) -> None:
         self.counts[what] = self.counts.get(what, 0) + by
 
+    def hurry(self, seconds: float) -> None:
+        """End the clients' pauses, and shorten those of the next `seconds`."""
+        self.hurry_until = max(self.hurry_until, self.world.now + seconds)
+        for wake in self.thinking:
+            self.world.after(0.0, wake)
+
     def probe(self, shard: ShardId, seconds: float) -> None:
         """Have the probers query a shard for the next `seconds`."""
         self.probed.shard = shard
@@ -314,7 +324,7 @@ class SimCluster:
 
     # ---- processes -------------------------------------------------------------------------------
 
-    def join(self, name: NodeId, via: NodeId, done: Callable[[int], None]) -> None:
+    def join(self, name: NodeId, via: NodeId, done: Callable[[int], None], zone: str = "") -> None:
         """Ask a member to admit a new machine, then start its node, like `kvstored --join`. `done` gets the
         status of the answer, or 0 if there was none."""
         machine = self.machines.get(name) or self.joining.get(name)
@@ -328,7 +338,7 @@ class SimCluster:
         machine.lives += 1
         self.joining[name], life = machine, machine.lives
         ip = f"10.0.1.{name.removeprefix('n')}"
-        mine = NodeConfig(id=name, client=f"{ip}:7400", peer=f"{ip}:7500", host=f"host-of-{name}")
+        mine = NodeConfig(id=name, client=f"{ip}:7400", peer=f"{ip}:7500", host=f"host-of-{name}", zone=zone)
         directory = DataDirectory.open(machine.files, DATA, self.config.cluster, name, machine.supported)
         features = Features(machine.supported)
         said = {
@@ -337,6 +347,7 @@ class SimCluster:
             "client": mine.client,
             "peer": mine.peer,
             "host": mine.host,
+            "zone": zone,
             "release": features.release,
             "feature_level": features.supported,
         }
@@ -438,6 +449,7 @@ class SimCluster:
         headers: dict[str, str],
         body: bytes,
         done: Callable[[Response | None], None],
+        source: str = "10.0.0.9",
     ) -> Request | None:
         """Send a request to one node. Calls `done(None)` if the node is down."""
         process = self.processes.get(name)
@@ -446,7 +458,7 @@ class SimCluster:
             return None
         sink = Sink(lambda response: process.runtime.when_done(done, response))
         headers = self.headers | headers
-        request = Request(method, target, CIMultiDictProxy(CIMultiDict(headers)), body, "10.0.0.9", sink)
+        request = Request(method, target, CIMultiDictProxy(CIMultiDict(headers)), body, source, sink)
         process.runtime.call_soon(process.api.handle, request)
         return request
 
@@ -458,6 +470,13 @@ class SimCluster:
         request = Request(method, target, CIMultiDictProxy(CIMultiDict(headers)), b"", "10.0.0.9", sink)
         process.runtime.call_soon(process.api.handle, request)
         return request
+
+    def behind_balancer(self, rng: Random) -> NodeId:
+        """The node that a load balancer picks: a ready one, if there is any."""
+        names = rng.sample(self.node_ids(), len(self.node_ids()))
+        running = (self.processes[name] for name in names if name in self.processes)
+        ready = (each.name for each in running if all(check.is_ok for check in each.node.health.readiness()))
+        return next(ready, names[0])
 
     def hang_up(self, name: NodeId, request: Request | None) -> None:
         """The caller closes its connection."""
@@ -476,6 +495,14 @@ class SimCluster:
     def node_ids(self) -> tuple[NodeId, ...]:
         """The nodes that clients use and faults hit."""
         return (*self.config.node_ids(), *self.more_nodes)
+
+    def some_domain(self, rng: Random) -> list[NodeId]:
+        """The nodes of a random zone or host, which fail together."""
+        nodes = [(each.config or self.config).node(name) for name, each in self.machines.items()]
+        chosen = rng.choice(nodes)
+        if chosen.zone and rng.random() < 0.7:
+            return [each.id for each in nodes if each.zone == chosen.zone]
+        return [each.id for each in nodes if each.host == chosen.host]
 
     @property
     def shard_map(self) -> ShardMap:

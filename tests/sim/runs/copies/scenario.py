@@ -43,6 +43,7 @@ from tests.sim.stages.splits import request_change
 from tests.sim.world.cluster import Process, SimCluster
 from tests.sim.world.kvctl import Kvctl, Link, endpoints, exchange, virtual_kvctl
 from tests.sim.world.large_commands import small_parts
+from tests.sim.world.shape import Shape
 from tests.sim.world.threads import Program, sleep
 from tests.support.sim_files import SimFiles
 
@@ -177,7 +178,7 @@ class Copies(Scenario):
 
     def _standby(self) -> None:
         """The standby has faults and a split of its own. Then it is promoted at a witnessed cut."""
-        standby, witness = self._found(self.aim.nodes or self.rng.choice((1, 3))), self._witness(FULL, STREAM)
+        standby, witness = self._found(self._shape((1, 3))), self._witness(FULL, STREAM)
         ports, until = Ports(standby, self.rng), self.world.now + self.rng.uniform(-0.2, 0.8) * self.fault_s
         mirror = partial(
             self._run_a_while, witness, RUN_S_MAX, "mirror", "--recopy", "--to", endpoints(standby)
@@ -213,7 +214,7 @@ class Copies(Scenario):
         return faults
 
     def _restore(self, cut: Sighting, *arguments: object) -> None:
-        target, since = self._found(nodes=1), self.world.now
+        target, since = self._found(Shape.plain(1)), self.world.now
         self._must(target, "backup", "restore", *arguments)
         self._compare(cut, target, since, is_standby=False)
 
@@ -236,8 +237,8 @@ class Copies(Scenario):
 
     # ---- the operator ----------------------------------------------------------------------------
 
-    def _found(self, nodes: int) -> SimCluster:
-        return found(self._clusters, self.rng, nodes, self.rng.choice((1, 2, 4)), self.errors.append)
+    def _found(self, shape: Shape) -> SimCluster:
+        return found(self._clusters, self.rng, shape, self.rng.choice((1, 2, 4)), self.errors.append)
 
     def _witness(self, *routes: str) -> Witness:
         return Witness(self.workload, self._clusters, self.rng, *routes)
@@ -282,10 +283,10 @@ class Copies(Scenario):
 
 
 def found(
-    clusters: list[SimCluster], rng: Random, nodes: int, shards: int, fail: Callable[[str], None]
+    clusters: list[SimCluster], rng: Random, shape: Shape, shards: int, fail: Callable[[str], None]
 ) -> SimCluster:
     """Adds an empty cluster in the same world, with its own addresses, id and clocks."""
-    cluster, site = SimCluster(clusters[0].world, nodes, shards, nodes), len(clusters)
+    cluster, site = shape.build(clusters[0].world, shards), len(clusters)
     moved = (replace(each, client=f"10.{site}.0.{each.id[1:]}:7400") for each in cluster.config.nodes)
     cluster.config = replace(cluster.config, nodes=tuple(moved))
     cluster.headers = clusters[0].headers

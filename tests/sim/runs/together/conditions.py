@@ -33,10 +33,24 @@ class Condition(Part):
 
 class Down(Condition):
     def run(self) -> None:
-        if (name := self.site.some_node()) in self.cluster.processes:
-            self.cluster.kill(name, power_loss=self.rng.random() < 0.5)
-            self._last_a_while(f"{name} is down")
-            self.cluster.start(name)
+        if names := [name for name in self._victims() if name in self.cluster.processes]:
+            for name in names:
+                self.cluster.kill(name, power_loss=self.rng.random() < 0.5)
+            self._last_a_while(f"down: {', '.join(names)}")
+            for name in names:
+                self.cluster.start(name)
+
+    def _victims(self) -> list[NodeId]:
+        return [self.site.some_node()]
+
+
+class DomainDown(Down):
+    """A whole zone or host."""
+
+    share = 0.25
+
+    def _victims(self) -> list[NodeId]:
+        return self.cluster.some_domain(self.rng)
 
 
 class Full(Condition):
@@ -60,6 +74,8 @@ class Slow(Condition):
 
 class BrokenLink(Condition):
     def run(self) -> None:
+        if len(self.cluster.machines) == 1:
+            return
         fault = BrokenPair(self.cluster, self.rng, self.site.some_node())
         spawn(fault.run())
         self._last_a_while(f"a link of {fault.sick} is broken", fault.sick)

@@ -1,4 +1,4 @@
-"""A few slow clients of each port, and an operator who trusts `can-stop` and `doctor`."""
+"""A few clients of each port, and an operator who trusts `can-stop` and `doctor`."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from tests.sim.clients.key_clients import Client
 from tests.sim.clients.payment_clients import PaymentClient
 from tests.sim.clients.queue_clients import QueueClient
 from tests.sim.clients.redis_clients import RegisterClient
+from tests.sim.clients.stale_clients import StaleClient
 from tests.sim.runs.together.part import Part
 from tests.sim.runs.together.work import verify
 
@@ -28,8 +29,13 @@ class Clients(Part):
 
 
 class Http(Clients):
+    share = 1.0
+
     def gather(self, history: History) -> list[Caller]:
-        return [Client(self.cluster, each, history, self.rng, ["k0", "k1", "count-a"]) for each in (0, 1)]
+        clients = [
+            Client(self.cluster, each, history, self.rng, ["k0", "k1", "count-a"]) for each in range(4)
+        ]
+        return [*clients, *(StaleClient(self.cluster, each, history, self.rng) for each in (4, 5))]
 
 
 class Etcd(Clients):

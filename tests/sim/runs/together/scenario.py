@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from kvstore import levels
 from kvstore.base.config.settings import PlacementSettings
 from kvstore.node.features import SUPPORTED
+from kvstore.node.replication.replica import Replica
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.crowd import Stage
 from tests.sim.runs.aim import ANYTHING, Aim
@@ -38,10 +39,12 @@ from tests.sim.runs.together.large_commands import LargeCommands
 from tests.sim.runs.together.mending import MEND_S, Mending
 from tests.sim.runs.together.part import Part
 from tests.sim.runs.together.site import Site
+from tests.sim.runs.together.tunnel import Tunnel
 from tests.sim.world.bad_blocks import RIGHT, WRONG, BlockEngines, mark_of
 from tests.sim.world.cluster import Process, SimCluster
 from tests.sim.world.kvctl import virtual_kvctl
 from tests.sim.world.large_values import large_above
+from tests.sim.world.shape import Shape
 from tests.sim.world.threads import sleep
 
 PARTS: dict[str, type[Part]] = {
@@ -56,6 +59,7 @@ PARTS: dict[str, type[Part]] = {
     "level": work.Level,
     "backup": work.Backup,
     "down": conditions.Down,
+    "domain_down": conditions.DomainDown,
     "full": conditions.Full,
     "slow": conditions.Slow,
     "broken_link": conditions.BrokenLink,
@@ -65,6 +69,7 @@ PARTS: dict[str, type[Part]] = {
     "etcd": people.Etcd,
     "redis": people.Redis,
     "queues": people.Queues,
+    "tunnel": Tunnel,
     "stop": people.Stop,
     "advice": people.Advice,
     "staging": LargeCommands,
@@ -74,6 +79,9 @@ PARTS: dict[str, type[Part]] = {
 }
 LOOK_S = 0.25
 """Two parts overlap if both are at work within one such interval."""
+OPERATIONS_PER_S = 25
+HURRY_S, BRIEF_HURRY_S = 0.8, 0.06
+"""Clients hurry at each change, but only briefly while they are ahead of `OPERATIONS_PER_S`."""
 
 
 class Together(Scenario):
@@ -94,6 +102,9 @@ class Together(Scenario):
         self.append_bytes_max = 1 << 20
         self.faults.is_healing = True  # so that no start fails
         self.site = Site(self.cluster, Random(f"{seed}/site"))
+        if aim.draws_shape:
+            self.site.standby_shape = Shape.drawn(self.rng)
+        self._seen: set[object] = set()
         self.harm = NoHarm(self.site, self.failures)
         self.parts = {
             name: part(self.site, self.harm, Random(f"{seed}/{name}")) for name, part in PARTS.items()
@@ -106,9 +117,9 @@ class Together(Scenario):
 
     def _make_cluster(self) -> SimCluster:
         rng = self.rng
-        nodes = self.aim.nodes or rng.choice((4, 4, 5) if "move" in self.drawn else (3, 3, 3, 5))
+        shape = self._shape((4, 4, 5) if "move" in self.drawn else (3, 3, 3, 5))
         history = SHORT_HISTORY if "compaction" in self.drawn else 100_000
-        cluster = SimCluster(self.world, nodes, rng.choice((1, 1, 2)), 3, history)
+        cluster = shape.build(self.world, rng.choice((1, 1, 2)), history)
         scrub_s = rng.choice((0.0, 8.0)) if "scrub" in self.drawn else 0.0
         cluster.config = replace(
             cluster.config,
@@ -120,7 +131,7 @@ class Together(Scenario):
             ),
             placement=PlacementSettings(down_s=2.0, replace_s=rng.choice((8.0, 600.0)), transfer_s=5.0),
         )
-        cluster.think_s = 3.0
+        cluster.think_s = 1.0
         level = rng.randrange(levels.STANDBY, SUPPORTED) if "level" in self.drawn else SUPPORTED
         for machine in cluster.machines.values():
             machine.engines, machine.supported = partial(BlockEngines, machine.files), level
@@ -134,6 +145,20 @@ class Together(Scenario):
         self.harm.watch(process)
         scrub = process.node.scrubber.scrub
         process.node.scrubber.scrub = lambda *what, **how: self.cluster.count("scrubs") or scrub(*what, **how)
+        advance = process.node.host.advance
+        process.node.host.advance = lambda replica: advance(replica) or self._on_advance(process, replica)
+
+    def _on_advance(self, process: Process, replica: Replica) -> None:
+        """Wrong answers are likeliest in the short windows around a change of leader, voters or map."""
+        core, node = replica.core, process.node
+        facts = {
+            (replica.shard, core.term, core.configuration),
+            (node.cluster_map.revision, node.shard_map.count),
+        }
+        if not facts <= self._seen:
+            self._seen |= facts
+            is_ahead = len(self.history.operations) > OPERATIONS_PER_S * self.world.now
+            self.cluster.hurry(BRIEF_HURRY_S if is_ahead else HURRY_S)
 
     def outcome(self) -> Outcome:
         return replace(super().outcome(), overlaps=self._overlaps)
@@ -215,6 +240,8 @@ class Together(Scenario):
 
     def _rest(self) -> None:
         self._heal()
+        if "level" not in self.drawn:
+            self._check_zones()
         self.world.run_until(self.world.now + 6.0)
         self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S / 10)
         self._check_outcome()

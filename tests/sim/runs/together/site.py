@@ -19,6 +19,7 @@ from kvstore.types import NodeId, ShardId, node_of
 from tests.sim.world.bad_blocks import mark_of
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.kvctl import Kvctl, endpoints, exchange
+from tests.sim.world.shape import Shape
 from tests.sim.world.threads import Event, Future, Program
 
 ANSWER_S = 3.0
@@ -30,6 +31,7 @@ class Site:
         self.clusters = [cluster]
         """Also the standby, and those that backups are restored into."""
         self.standby: Site | None = None
+        self.standby_shape = Shape.plain(1)
         self.around_switchover: Callable[[], AbstractContextManager[None]] = nullcontext
         self.program = Program(self.world)
         self.cleanup = ExitStack()

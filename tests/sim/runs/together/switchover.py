@@ -114,16 +114,16 @@ class Switchover(Part):
 
     def _link(self, send: Send) -> Reply | Failure:
         """The balancer has the standby as its backup. The source's answers about `doubtful` get lost."""
-        backup = endpoints(self._standby.cluster)
+        backups = endpoints(self._standby.cluster).split(",")
         if send.address == BALANCER:
             ready = [
                 self.cluster.config.node(name).client
                 for name, process in sorted(self.cluster.processes.items())
                 if all(check.is_ok for check in process.node.health.readiness())
             ]
-            send = send._replace(address=self.rng.choice(ready or [backup]))
+            send = send._replace(address=self.rng.choice(ready or backups))
         outcome = exchange(self.site.clusters, send)
-        return LOST if "doubtful" in send.request.target and send.address != backup else outcome
+        return LOST if "doubtful" in send.request.target and send.address not in backups else outcome
 
     def _begin(self, call: Any, timeout_s: float = FOLLOW_S) -> Future:
         def run() -> None:

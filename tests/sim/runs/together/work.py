@@ -11,6 +11,7 @@ from tests.sim.runs.together.harm import COLD, CONVERSIONS, NEWS_S, NoHarm
 from tests.sim.runs.together.part import Part
 from tests.sim.runs.together.site import Site
 from tests.sim.world.kvctl import Kvctl, endpoints
+from tests.sim.world.shape import Shape
 from tests.sim.world.threads import sleep
 
 LARGE_BYTES = 400
@@ -138,11 +139,11 @@ class Split(Resize):
 
 class Replication(Resize):
     def run(self) -> None:
-        self._set(
-            replication=self.rng.choice((1, 5, 5)) if len(self.cluster.machines) == 5 else 1, force=True
-        )
-        if self.site.goes_on(self.rng.uniform(5, 20)):
-            self._set(replication=3)
+        before, node_count = self.cluster.config.replication, len(self.cluster.machines)
+        if others := [each for each in (1, 3, 3, 5, 5) if before != each <= node_count]:
+            self._set(replication=self.rng.choice(others), force=True)
+            if self.site.goes_on(self.rng.uniform(5, 20)):
+                self._set(replication=before, force=before == 1)
 
     def is_active(self) -> bool:
         return self.site.is_resizing()
@@ -175,8 +176,10 @@ class Copying(Part):
     def is_active(self) -> bool:
         return self._command is not None and not self._command.is_killed
 
-    def _found(self) -> Site:
-        return self.site.beside(found(self.site.clusters, self.rng, 1, 1, self.harm.fail))
+    def _found(self, shape: Shape | None = None) -> Site:
+        return self.site.beside(
+            found(self.site.clusters, self.rng, shape or Shape.plain(1), 1, self.harm.fail)
+        )
 
     def _check_exit(self, command: Kvctl, *allowed: int) -> None:
         if command.exit_code not in (exit_codes.OK, *allowed):
@@ -225,7 +228,7 @@ class Mirror(Copying):
     """Ends with a switchover, at which the standby may be full."""
 
     def run(self) -> None:
-        self._standby, self._began_at = self._found(), self.world.now
+        self._standby, self._began_at = self._found(self.site.standby_shape), self.world.now
         self.site.standby = self._standby
         while self.site.goes_on(0.5):
             self._start()
@@ -241,9 +244,8 @@ class Mirror(Copying):
         self._start()
         sleep(NEWS_S)
         if is_full:
-            standby.cluster.machines[
-                "n1"
-            ].files.capacity_bytes = standby.cluster.config.storage.free_bytes_min
+            for machine in standby.cluster.machines.values():
+                machine.files.capacity_bytes = standby.cluster.config.storage.free_bytes_min
             sleep(NEWS_S)
         with self.site.around_switchover():
             switch = self.site.kvctl(
