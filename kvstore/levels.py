@@ -89,3 +89,5 @@ BORROWED_ROOM: Final = 6
 shard has room (`store/sessions.py`)."""
 SHARD_REPORTS: Final = 6
 """Leaders tell all nodes of their shards (`node/replication/shard_facts.py`)."""
+DATED_MESSAGES: Final = 6
+"""Leaders say when they sent a message (`node/replication/peer_clocks.py`)."""

@@ -266,6 +266,7 @@ class Features:
         self.barred_meta_keys = tuple(each for level in above for each in level.meta_keys)
         self.bars_some = bool(above)
         self.has_short_promises = self.level >= levels.SHORT_PROMISES
+        self.has_dated_messages = self.level >= levels.DATED_MESSAGES
 
     def has(self, level: int) -> bool:
         """Whether a feature of `kvstore.levels` may be used."""

@@ -171,7 +171,11 @@ _COPY = _by_kind[peer.CopiesReply].copies[0]
 GROWN: list[peer.PeerMessage] = [
     replace(_by_kind[peer.Hello], level=1, supported=2, release="0.3.0", speaks_tls=True, member_at=9),
     replace(
-        _by_kind[peer.NodeHeartbeat], level=1, hashes=(peer.ReplicaHashes(SHARD, A, ((128, 0xC0FFEE),)),)
+        _by_kind[peer.NodeHeartbeat],
+        level=1,
+        hashes=(peer.ReplicaHashes(SHARD, A, ((128, 0xC0FFEE),)),),
+        clock_s=7.5,
+        sent_at=2.25,
     ),
     replace(_by_kind[peer.StatusRequest], min_level=2, wants_measures=True),
     replace(_by_kind[peer.NodeHeartbeatReply], held_us=25),
@@ -203,7 +207,11 @@ GROWN: list[peer.PeerMessage] = [
     replace(_by_kind[ScrubReply], is_disputed=True),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1, zones_first=True)),
     peer.RaftMessages(
-        SHARD, (SnapshotOffer(A, B, TERM, INDEX, GROWN_META), TimeoutNow(A, B, TERM, INDEX, TERM)), True, 167
+        SHARD,
+        (SnapshotOffer(A, B, TERM, INDEX, GROWN_META), TimeoutNow(A, B, TERM, INDEX, TERM)),
+        True,
+        167,
+        2.25,
     ),
     peer.IndexRequest(11, SHARD, A, TERM),
     peer.IndexReply(11, LogIndex(0), "wrong-route", B, TERM),

@@ -86,6 +86,17 @@ def test_raft_messages_of_the_third_release_name_no_promise() -> None:
     assert (envelope.defers_apply, envelope.promise_ms) == (True, None)
 
 
+def test_messages_of_the_sixth_release_are_not_dated() -> None:
+    heartbeat = (
+        "998e3c1a91980203cd03e8919307a46e312f3105919207ce00015f90910501919307a46e312f319192cc80ce00c0ffee"
+    )
+    envelope = (
+        "9f535f1691950407929607a46e312f31a46e322f3305cd012c93cd012c059592a46e312f31a4"
+        "6e322f3391a46e312f3191a46e322f3390099608a46e312f31a46e322f3305cd012c05c3cca7"
+    )
+    assert [decode(bytes.fromhex(each))[0].sent_at for each in (heartbeat, envelope)] == [None, None]
+
+
 def test_a_status_of_the_fourth_release_names_no_damaged_tablets() -> None:
     frame = (
         "79fd572591dc0012140c91980705a46e312f3192a46e312f31a46e322f33909192a46e322f33cd012ccd012c29919207"

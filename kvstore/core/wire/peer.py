@@ -105,6 +105,10 @@ class NodeHeartbeat(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The cluster's feature level, as far as the sender knows. Heartbeats spread it to every node."""
     hashes: tuple[ReplicaHashes, ...] = ()
     """State hashes for the shards that both nodes host. Only some heartbeats carry them."""
+    clock_s: float | None = None
+    """The sender's monotonic clock."""
+    sent_at: float | None = None
+    """As in `RaftMessages`."""
 
 
 class NodeHeartbeatReply(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -128,6 +132,9 @@ class RaftMessages(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Sent with an AppendRequest or a Heartbeat. For this long the receiver must not help elect another
     leader, even if its link to the sender breaks, because the sender's read lease may rely on that. None
     means a whole election timeout."""
+    sent_at: float | None = None
+    """From a leader: the receiver's clock was at least this when the message was sent, or -1
+    (`node/replication/peer_clocks.py`)."""
 
 
 class ForwardWrite(msgspec.Struct, frozen=True, array_like=True, tag=5):

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 from kvstore.client.transport.reachability import Reachability
 from kvstore.node.replication.calls import Call
+from kvstore.node.replication.peer_clocks import PeerClocks
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
@@ -30,6 +31,17 @@ def failure_domains_ignored() -> Iterator[None]:
 )
 def any_age_accepted() -> Iterator[None]:
     with patch.object(Call, "accept_age", lambda *_: True):
+        yield
+
+
+@planted(
+    0,
+    "the age of a stale read leaves out the time on the link",
+    aim=Aim(faults=("slow_link",), clients=("stale_readers",), nodes=3),
+    sign="misses a write",
+)
+def messages_not_dated() -> Iterator[None]:
+    with patch.object(PeerClocks, "date_for", lambda *_: None):
         yield
 
 

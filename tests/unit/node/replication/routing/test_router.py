@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from kvstore import levels
 from kvstore.core.raft import Core
 from kvstore.core.wire import peer
 from kvstore.core.wire.scrub_messages import WRONG
@@ -512,6 +513,19 @@ class TestStaleReads:
         group.network.cut.clear()
         group.run(1.0)
         assert group.read(N2, b"a", "stale").answer.staleness_s < 0.15
+
+    @pytest.mark.parametrize("is_busy", [False, True])
+    def test_the_age_includes_the_time_on_a_slow_link(self, group: HostGroup, is_busy: bool) -> None:
+        for name in (N1, N2):
+            group[name].host.features.rise(levels.DATED_MESSAGES)
+        group.run(1.0)
+        assert group.read(N2, b"a", "stale").answer.staleness_s < 0.25
+        group.network.delays[N1, N2] = 0.5
+        for _ in range(20):
+            if is_busy:
+                group.write(N1, commands.put(b"a", b"1")).wait()
+            group.run(0.05)
+        assert 0.5 <= group.read(N2, b"a", "stale").answer.staleness_s < 1.3
 
     def test_what_is_too_old_is_read_from_the_leader(self, group: HostGroup) -> None:
         group.run(0.5)
