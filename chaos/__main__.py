@@ -23,6 +23,7 @@ from chaos import etcd_caller, redis_caller
 from chaos.catalogue import TARGETS, Target, all_faults_of, describe, faults_of, missing_for, misuse
 from chaos.checkers.explain import core_of, explanation
 from chaos.checkers.linearizability import check
+from chaos.faults.zones import KillZone
 from chaos.history import load
 from chaos.report import write_report
 from chaos.run import INCONCLUSIVE, OK, VIOLATION, Outcome, Plan, run
@@ -63,6 +64,8 @@ def _parser() -> argparse.ArgumentParser:
     runs.add_argument("--minutes", type=float, default=1.0, help="of faults")
     runs.add_argument("--target", type=_targets, default=("local",), help="separated by commas, or all")
     runs.add_argument("--nodes", type=int, default=3)
+    runs.add_argument("--zones", type=_zones, default=(), metavar="A,B,C", help="given to the nodes in turn")
+    runs.add_argument("--replication", type=int, choices=(1, 3, 5), help="3 by default, or 1 with one node")
     runs.add_argument(
         "--cores", type=int, choices=range(1, CORES_MAX + 1), metavar="N", help="of each of the --nodes"
     )
@@ -98,10 +101,16 @@ def _targets(text: str) -> tuple[str, ...]:
     return targets
 
 
-def _names(nemesis: str, target: str, cores: int | None) -> tuple[str, ...]:
-    if nemesis == "all":
-        return all_faults_of(target, cores)
-    return tuple(name for name in nemesis.split(",") if name and name != "none")
+def _zones(text: str) -> tuple[str, ...]:
+    if not all(zones := tuple(text.split(","))):
+        raise argparse.ArgumentTypeError(f"expected names separated by commas, found {text!r}")
+    return zones
+
+
+def _names(options: argparse.Namespace, target: str) -> tuple[str, ...]:
+    if options.nemesis == "all":
+        return all_faults_of(target, options.cores, options.zones)
+    return tuple(name for name in options.nemesis.split(",") if name and name != "none")
 
 
 def _span(text: str) -> tuple[float, float]:
@@ -111,8 +120,9 @@ def _span(text: str) -> tuple[float, float]:
 
 def _run(options: argparse.Namespace) -> int:
     (target_name,) = options.target
-    names = _names(options.nemesis, target_name, options.cores)
-    if complaint := misuse(names, target_name, options.cores) or _misuse_of_port(options):
+    names = _names(options, target_name)
+    complaint = misuse(names, target_name, options.cores)
+    if complaint := complaint or _misuse_of_port(options) or _misuse_of_shape(options, names):
         print(complaint, file=sys.stderr)
         return USAGE
     if missing := missing_for(names, target_name):
@@ -178,11 +188,28 @@ def _misuse_of_port(options: argparse.Namespace) -> str | None:
     return None
 
 
+def _misuse_of_shape(options: argparse.Namespace, names: Sequence[str]) -> str | None:
+    if "compose" in options.target and (options.zones or options.replication):
+        return "the target compose cannot have --zones or --replication; use --target local or hosts"
+    if (needed := max(options.replication or 1, len(options.zones))) > options.nodes:
+        return f"--replication and --zones need --nodes {needed} or more, found {options.nodes}"
+    return f"--zones is needed for {KillZone.kind}" if KillZone.kind in names and not options.zones else None
+
+
 def _carry_out(
     options: argparse.Namespace, target_name: str, names: tuple[str, ...], plan: Plan, directory: Path
 ) -> Outcome:
     with Target(
-        target_name, directory, names, options.nodes, options.shards, options.mutant, plan.port, options.cores
+        target_name,
+        directory,
+        names,
+        options.nodes,
+        options.shards,
+        options.mutant,
+        plan.port,
+        options.cores,
+        options.zones,
+        options.replication,
     ) as target:
         target.cluster.start()
         target.cluster.wait_until_served(START_S)
@@ -197,7 +224,7 @@ def _run_in_turn(options: argparse.Namespace, arguments: list[str]) -> int:
     directory = options.directory or Path(tempfile.mkdtemp(prefix="chaos-"))
     codes = {}
     for target in options.target:
-        own = [name for name in _names(options.nemesis, target, options.cores) if name in faults_of(target)]
+        own = [name for name in _names(options, target) if name in faults_of(target)]
         command = [sys.executable, "-m", "chaos", *arguments, "--target", target]
         command += ["--nemesis", ",".join(own) or "none", "--directory", str(directory / target)]
         print(f"== {target}", flush=True)

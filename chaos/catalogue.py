@@ -19,6 +19,7 @@ from chaos.faults.network import NETWORK_NEMESES
 from chaos.faults.processes import NEMESES
 from chaos.faults.rot import SETTINGS as ROT_SETTINGS
 from chaos.faults.rot import FlipBits
+from chaos.faults.zones import KillZone
 from chaos.targets.cluster import Cluster
 from chaos.targets.compose import ComposeCluster, can_compose
 from chaos.targets.local import LocalCluster, plant
@@ -42,6 +43,7 @@ _OF_LOCAL_NODES: dict[str, Callable[[LocalCluster, random.Random], Nemesis]] = {
     Resize.kind: Resize,
     Grow.kind: Grow,
     FlipBits.kind: FlipBits,
+    KillZone.kind: KillZone,
 }
 
 
@@ -58,10 +60,14 @@ class Target:
         mutant: str = "",
         port: str = "http",
         cores: int | None = None,
+        zones: Sequence[str] = (),
+        replication: int | None = None,
     ) -> None:
         self.cluster: Cluster
         options: dict[str, Any] = {
             "shards": shards,
+            "zones": zones,
+            "replication": replication,
             "etcd": port == "etcd",
             "redis": port in ("redis", "sentinel"),
         }
@@ -106,7 +112,7 @@ class Target:
             if isinstance(made[-1], Power | FullDisk):
                 assert self._disks is not None, "the target was made for other nemeses"
                 made[-1].disks = self._disks
-            if isinstance(made[-1], FullDisk):
+            if isinstance(made[-1], FullDisk | KillZone):
                 made[-1].is_alone = len(names) == 1
             if isinstance(made[-1], ClockJump):
                 assert self._clocks is not None, "the target was made for other nemeses"
@@ -128,18 +134,17 @@ def faults_of(target: str) -> dict[str, Callable[..., Nemesis]]:
     """The nemeses that this target supports, by name."""
     if target == "compose":
         return {**_EVERYWHERE, **COMPOSE_NEMESES}
-    own = {**_EVERYWHERE, **MACHINE_NEMESES, **CORE_NEMESES, Grow.kind: Grow}
+    own = {**_EVERYWHERE, **MACHINE_NEMESES, **CORE_NEMESES, Grow.kind: Grow, KillZone.kind: KillZone}
     return {
         **own,
         **(NETWORK_NEMESES if target in NETWORKS else {Resize.kind: Resize, FlipBits.kind: FlipBits}),
     }
 
 
-def all_faults_of(target: str, cores: int | None = None) -> tuple[str, ...]:
+def all_faults_of(target: str, cores: int | None = None, zones: Sequence[str] = ()) -> tuple[str, ...]:
     """The nemeses of `--nemesis all`. `grow` and `flip-bits` are for runs of their own."""
-    return tuple(
-        name for name in faults_of(target) if name not in (Grow.kind, FlipBits.kind) and _suits(name, cores)
-    )
+    left_out = {Grow.kind, FlipBits.kind, *(() if zones else [KillZone.kind])}
+    return tuple(name for name in faults_of(target) if name not in left_out and _suits(name, cores))
 
 
 def _suits(name: str, cores: int | None) -> bool:
@@ -190,6 +195,7 @@ def describe() -> str:
         ("on every target", _EVERYWHERE),
         ("of the machine (root; strace, loop devices, time namespaces, libfaketime)", MACHINE_NEMESES),
         ("of machines with several cores (--cores)", CORE_NEMESES),
+        ("of zones (--zones)", {KillZone.kind: KillZone}),
         ("of the cluster's members (--target local)", {Resize.kind: Resize}),
         ("of the nodes' files (--target local)", {FlipBits.kind: FlipBits}),
         ("of the cluster's size (--target local, hosts or netns)", {Grow.kind: Grow}),

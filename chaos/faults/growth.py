@@ -96,7 +96,7 @@ class Grow(Reshaping):
         steps = [{"shards": 2}, {"nodes": 3}, {"replication": 3}, {"shards": 4}, {"nodes": self.NODES}]
         begun = {
             "nodes": len(cluster.names),
-            "replication": min(3, len(cluster.names)),
+            "replication": cluster.replication,
             "shards": cluster.shards,
         }
         self._steps = [

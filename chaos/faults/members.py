@@ -17,7 +17,7 @@ ANSWER_S = 10.0
 
 
 class Resize(Nemesis):
-    """Nodes join in pairs up to 7; then all but the newest 3 are removed."""
+    """Nodes join in pairs up to 7; then all but the newest 3 (or --replication) are removed."""
 
     kind = "resize"
 
@@ -30,7 +30,7 @@ class Resize(Nemesis):
             return None
         if len(self.cluster.names) < MOST:
             return self._fault(now_s, *(self._nodes.join() for _ in range(AT_ONCE)))
-        going = self.cluster.names[:-FEWEST]
+        going = self.cluster.names[: -max(FEWEST, self._nodes.replication)]
         for name in going:
             self._remove(name)
         fault = self._fault(now_s, *going)

@@ -63,6 +63,8 @@ class LocalCluster(Cluster):
         etcd: bool = False,
         redis: bool = False,
         cores: int | None = None,
+        zones: Sequence[str] = (),
+        replication: int | None = None,
     ) -> None:
         names = [f"n{number + 1}" for number in range(nodes)]
         addresses = list(hosts or ["127.0.0.1"] * nodes)
@@ -72,6 +74,10 @@ class LocalCluster(Cluster):
         self.peer = {name: f"{addresses[i]}:{ports[2 * i + 1]}" for i, name in enumerate(names)}
         self.etcd = {name: f"{addresses[i]}:{ports[2 * nodes + i]}" for i, name in enumerate(names) if etcd}
         self.redis = {name: f"{addresses[i]}:{ports[-1 - i]}" for i, name in enumerate(names) if redis}
+        self.zones = zones
+        """The zones of n1, n2 and so on. Further nodes begin with the first again."""
+        self.replication = replication or min(3, nodes)
+        """The replication at the founding."""
         self._first_cores = cores
         self.cores = dict.fromkeys(names, cores) if cores else {}
         """Each machine's `--cores`, up to `CORES_MAX`. A change takes effect at the machine's next start."""
@@ -99,6 +105,7 @@ class LocalCluster(Cluster):
     def _document(self, settings: Settings) -> dict[str, Any]:
         seeds = [
             {"id": name, "client": self.client[name], "peer": self.peer[name], "host": f"host-{name}"}
+            | ({"zone": self.zone_of(name)} if self.zones else {})
             | ({"etcd": self.etcd[name]} if self.etcd else {})
             | ({"resp": self.redis[name]} if self.redis else {})
             | ({"core_ports": self.core_ports[name]} if self.core_ports else {})
@@ -106,11 +113,14 @@ class LocalCluster(Cluster):
         ]
         return {
             "cluster": "target",
-            "replication": min(3, len(self.names)),
+            "replication": self.replication,
             "shards": self.shards,
             "nodes": seeds,
             **settings,
         }
+
+    def zone_of(self, name: str) -> str:
+        return self.zones[(int(name.removeprefix("n")) - 1) % len(self.zones)]
 
     def close(self) -> None:
         for name in list(self._processes):
@@ -148,6 +158,7 @@ class LocalCluster(Cluster):
         if name in self._joined_at:
             addresses = ["--client", self.client[name], "--peer", self.peer[name], "--host", f"host-{name}"]
             own += ["--join", self._joined_at[name], *addresses]
+            own += ["--zone", self.zone_of(name)] if self.zones else []
             own += ["--etcd", self.etcd[name]] if self.etcd else []
             own += ["--resp", self.redis[name]] if self.redis else []
             own += ["--core-ports", str(self.core_ports[name])] if self.core_ports else []

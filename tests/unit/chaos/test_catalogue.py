@@ -84,6 +84,19 @@ def test_a_run_that_its_port_cannot_have_is_refused(flags, complaint, capsys) ->
     assert complaint in capsys.readouterr().err
 
 
+@pytest.mark.parametrize(
+    ("flags", "complaint"),
+    [
+        ("--nemesis kill-zone", "--zones is needed for kill-zone"),
+        ("--replication 5", "need --nodes 5 or more, found 3"),
+        ("--zones a,b --target compose", "compose cannot have --zones"),
+    ],
+)
+def test_a_shape_that_the_run_cannot_have_is_refused(flags, complaint, capsys) -> None:
+    assert main(["run", *flags.split()]) == USAGE
+    assert complaint in capsys.readouterr().err
+
+
 def test_all_faults_of_a_target_are_faults_that_it_can_have() -> None:
     for target in catalogue.TARGETS:
         assert catalogue.misuse(catalogue.all_faults_of(target), target) is None
