@@ -39,6 +39,13 @@ groups:
         annotations:
           summary: "{{ $value }} shards run without some of their voters: `kvctl doctor` says why"
 
+      - alert: KvstoreShardsAtRisk
+        expr: sum by (job, namespace, kind, domain) (kv_shards_at_risk) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "the loss of {{ $labels.kind }} '{{ $labels.domain }}' would stop {{ $value }} shards: `kvctl doctor` has the remedy"
+
       - alert: KvstoreLeadersAvoidNode
         expr: max by (job, namespace, nodes, reason) (kv_raft_leaders_avoid{reason=~"slow_disk|flapping"}) == 1
         for: 5m

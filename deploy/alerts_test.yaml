@@ -260,6 +260,20 @@ tests:
           - {labels: '{alertname="KvstoreQueueStuck", queue="mail"}', value: 1}
           - {labels: '{alertname="KvstoreQueueDeadLetters", queue="bills"}', value: 1}
 
+  - name: a zone that keeps the majority of shards is named once
+    interval: 1m
+    input_series:
+      - {series: 'kv_shards_at_risk{job="kvstore", instance="n1", kind="zone", domain="a"}', values: "2x20"}
+      - {series: 'kv_shards_at_risk{job="kvstore", instance="n2", kind="zone", domain="a"}', values: "1x20"}
+      - {series: 'kv_shards_at_risk{job="kvstore", instance="n2", kind="zone", domain="b"}', values: "_x10 1x10"}
+    alert_rule_test:
+      - alertname: KvstoreShardsAtRisk
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: kvstore, kind: zone, domain: a}
+            exp_annotations:
+              summary: "the loss of zone 'a' would stop 3 shards: `kvctl doctor` has the remedy"
+
   - name: the other nodes tell a node without a target from a broken link
     interval: 1m
     input_series:

@@ -7,7 +7,9 @@ from collections.abc import Callable
 from kvstore.base.http.server import HttpServer
 from kvstore.base.runtime.gc_pauses import GcPauses
 from kvstore.core.placement import splits
+from kvstore.core.placement.risks import risks
 from kvstore.node.disk.layouts import Conversion
+from kvstore.node.meta.observation import members_of
 from kvstore.node.node import Node
 from kvstore.node.peers.links import PeerLinks
 from kvstore.node.replication.replica import Replica
@@ -66,6 +68,7 @@ def scraper(
             family.cells.clear()
             for name, lag_s in node.change_readers.lags_s().items():
                 family.of(name).value = lag_s
+        fill_risks(metrics, node)
         fill_quotas(metrics, node)
         fill_conversions(metrics, node)
         findings = node.scrubber.findings
@@ -117,6 +120,17 @@ def fill_peers(metrics: NodeMetrics, node: Node) -> None:
             followers = [each for each in voters if node_of(each) in linked and core.progress[each].match]
             metrics.raft_voters.of(str(shard)).value = len(voters)
             metrics.raft_live_voters.of(str(shard)).value = len(followers) + (replica.me in voters)
+
+
+def fill_risks(metrics: NodeMetrics, node: Node) -> None:
+    voters = {
+        shard: [*map(node_of, replica.core.configuration.voters)]
+        for shard, replica in node.host.replicas.items()
+        if replica.core.is_leader and replica.machine.seal is None
+    }
+    metrics.shards_at_risk.cells.clear()
+    for risk in risks(members_of(node.cluster_map), voters, node.cluster_map.settings.replication):
+        metrics.shards_at_risk.of(risk.kind, risk.name).value = len(risk.shards)
 
 
 def fill_quotas(metrics: NodeMetrics, node: Node) -> None:

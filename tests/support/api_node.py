@@ -21,7 +21,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 from kvstore.base.budget import Budget
 from kvstore.base.config import Config, NodeConfig
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
-from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ReplicaRow, ShardRow
+from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, PlanRow, ReplicaRow, ShardRow
 from kvstore.base.http.messages import Headers, Request, Response
 from kvstore.base.runtime.promises import Promise
 from kvstore.core.placement import ShardMap
@@ -484,6 +484,9 @@ class StubCluster:
     def add_node(self, body: NewNode, deadline: float) -> Promise[AddedNodeRow]:
         self.changes.append(("add", body.id))
         return _known(AddedNodeRow(NodeId(body.id), "joining", f"kvstored --join a:1 --node {body.id}"))
+
+    def plan(self, without: NodeId | None, *, zones_first: bool) -> Promise[PlanRow]:
+        return _known(PlanRow([], [], [], []))
 
     def can_stop(self, node: NodeId, deadline: float) -> Promise[CanStopRow]:
         return _known(CanStopRow(node, True, False, []))

@@ -66,7 +66,9 @@ def nginx(nodes: list[str], directory: Path) -> Iterator[int]:
 def haproxy(nodes: list[str], directory: Path, backup: str = "") -> Iterator[int]:
     if shutil.which("haproxy") is None:
         pytest.skip("haproxy is not installed")
-    path, port = configured("haproxy.cfg", "127.0.0.1:8081", nodes, directory)
+    path, port = configured("haproxy.cfg", "127.0.0.1:8081", nodes[: len(NODES)], directory)
+    for number, node in enumerate(nodes[len(NODES) :], len(NODES) + 1):
+        path.write_text(f"{path.read_text()}  server n{number} {node}\n")
     if backup:
         path.write_text(f"{path.read_text()}  server standby {backup} backup\n")
     with balancing(["haproxy", "-db", "-f", str(path)], port, directory / "haproxy.log"):

@@ -30,7 +30,7 @@ class NewNode(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class Resize(msgspec.Struct, forbid_unknown_fields=True):
-    """A change of the number of shards, of the replication, or of both. A missing field stays as it is."""
+    """A change of the number of shards, the replication or the placement. A missing field stays as it is."""
 
     shards: int | Literal["auto"] | None = None
     """A power of two, not below the present number. With `auto`, the number grows with nodes and data."""
@@ -38,6 +38,8 @@ class Resize(msgspec.Struct, forbid_unknown_fields=True):
     """An odd number, at most that of the members."""
     force: bool = False
     """Allows lowering the replication to 1."""
+    zones_first: bool | None = None
+    """Whether surviving the loss of a zone ranks above even load."""
 
 
 class Recover(msgspec.Struct, forbid_unknown_fields=True):

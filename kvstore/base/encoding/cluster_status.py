@@ -143,6 +143,33 @@ class ClusterRow(msgspec.Struct, frozen=True):
     """The shards that have no leader, or whose number of voters differs from `replication`."""
     standby: StandbyRow | msgspec.UnsetType = msgspec.UNSET
     """Present while the cluster is a standby, which refuses writes."""
+    zones_first: bool = False
+    """Surviving the loss of a zone ranks above even load."""
+
+
+class PlannedMove(msgspec.Struct, frozen=True):
+    shard: ShardId
+    sources: list[NodeId] = msgspec.field(name="from")
+    to: list[NodeId]
+
+
+class PlannedNode(msgspec.Struct, frozen=True):
+    id: NodeId
+    zone: str
+    replicas: int
+    planned: int
+    """The number of its replicas after the moves."""
+
+
+class PlanRow(msgspec.Struct, frozen=True):
+    """The moves that have not begun yet. The balancer plans again after each, and may then choose others."""
+
+    moves: list[PlannedMove]
+    nodes: list[PlannedNode]
+    risks: list[str]
+    """A message for each zone or machine whose loss would stop a shard after the moves."""
+    new_risks: list[str]
+    """The same, only for the shards that survive this loss now."""
 
 
 def decode_status(answer: object, shape: type[T]) -> T:

@@ -19,6 +19,10 @@ _RECLAIM = ("kvstore.cli.cluster.reclaim:reclaim", "Free the disk space of delet
 _PROMOTE = ("kvstore.cli.cluster.promote:promote", "Make a standby writable.")
 _SWITCHOVER = ("kvstore.cli.cluster.switchover:switchover", "Switch to the standby without losing a write.")
 _VERIFY = ("kvstore.cli.cluster.verify:verify", "Check all replicas for damage, and compare them.")
+_ZONES_FIRST = (
+    "kvstore.cli.cluster.zones_first:zones_first",
+    "Place replicas to survive the loss of a zone.",
+)
 _SET = ("kvstore.cli.cluster.resize:set_", "Change the number of shards, or the replication.")
 
 
@@ -33,6 +37,7 @@ _SET = ("kvstore.cli.cluster.resize:set_", "Change the number of shards, or the 
         "set": _SET,
         "switchover": _SWITCHOVER,
         "verify": _VERIFY,
+        "zones-first": _ZONES_FIRST,
     },
 )
 def cluster() -> None:

@@ -4,18 +4,21 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from urllib.parse import quote
 
 import click
 
-from kvstore.base.encoding.cluster_status import NodeRow, decode_status, single_nodes
+from kvstore.base.encoding.cluster_status import NodeRow, PlanRow, decode_status, single_nodes
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.can_stop import can_stop
 from kvstore.cli.cluster.responses import as_object, cores_up, rows_of
+from kvstore.cli.cluster.zones_first import PLAN_PATH, show_plan
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.security.access import new_token
+from kvstore.errors import KvError
 from kvstore.rules.access import tokens
 
 POLL_S = 0.5
@@ -111,7 +114,8 @@ def drain(settings: Settings, node_id: str, undo: bool, no_wait: bool) -> None:
 @click.argument("node_id", metavar="NODE")
 @click.option("--dead", is_flag=True, help="NODE is lost for good: replace its replicas.")
 @click.option("--no-wait", is_flag=True, help="Do not wait until NODE is removed.")
-def rm(settings: Settings, node_id: str, dead: bool, no_wait: bool) -> None:
+@click.option("--dry-run", is_flag=True, help="Only show the moves, and the risks that they leave.")
+def rm(settings: Settings, node_id: str, dead: bool, no_wait: bool, dry_run: bool) -> None:
     """Drain NODE, then remove it from the cluster. Its process exits, and its id cannot be used again.
 
     Refused if too few nodes would remain for its replicas, or if a shard would lose its majority. The removal
@@ -122,6 +126,9 @@ def rm(settings: Settings, node_id: str, dead: bool, no_wait: bool) -> None:
       kvctl node rm n3
       kvctl node rm --dead n3
     """
+    if dry_run:
+        show_plan(settings, _without(node_id))
+        return
     path, wait_s = _path(node_id) + ("?dead=1" if dead else ""), settings.timeout_if_given() if dead else None
     _drain_or_remove(settings, "DELETE", path, node_id, no_wait=no_wait, wait_s=wait_s)
 
@@ -130,12 +137,21 @@ def _path(node_id: str) -> str:
     return f"/v1/nodes/{quote(node_id, safe='')}"
 
 
+def _without(node_id: str) -> str:
+    return f"without={quote(node_id, safe='')}"
+
+
 def _drain_or_remove(
     settings: Settings, method: str, path: str, node_id: str, *, no_wait: bool, wait_s: float | None = None
 ) -> None:
     began = advanced_at = time.monotonic()
     is_drained = path.endswith("/drain")
     with settings.client() as client:
+        # Earlier releases have no preview. The next request reports any other error.
+        with suppress(KvError):
+            plan = decode_status(client.fetch("GET", f"{PLAN_PATH}?{_without(node_id)}"), PlanRow)
+            for risk in plan.new_risks:
+                output.warn(f"without {node_id}, {risk}; to cancel: kvctl node drain --undo {node_id}")
         left = as_object(client.fetch(method, path, timeout=settings.timeout(REQUEST_S)), path).get("moves")
         reported = explained = None
         while not no_wait:

@@ -77,6 +77,8 @@ def move(settings: Settings, shard_id: str, source: str, target: str, no_wait: b
     path = f"/v1/shards/{quote(shard_id, safe='')}"
     with settings.client() as client:
         started = as_object(client.fetch("POST", f"{path}/move", {"from": source, "to": target}), "move")
+        for warning in started.get("warnings", ()):
+            output.warn(warning)
         is_done = bool(started.get("done"))
         if not no_wait and not is_done:
             is_done = any(_has_moved(state, source, target) for state in _poll(client, path, deadline))

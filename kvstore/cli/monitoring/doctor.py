@@ -39,8 +39,8 @@ _COLORS = {OK: "green", WARNING: "yellow", FAILED: "red"}
 def doctor(settings: Settings, backups: Path | None, age_s: float, shows_links: bool) -> None:
     """Observe the cluster for a second and print one line per check, with a remedy for each problem. Checks
     nodes, links, leaders and what they avoid, whether the store is serving, replicas and their number,
-    splits, lag, transactions, disk space, sync times, processor, open files, clocks, versions, interpreter
-    and settings. Changes nothing.
+    splits, lag, transactions, disk space, sync times, processor, open files, clocks, versions, interpreter,
+    settings, and whether a shard depends on one zone or machine. Changes nothing.
 
     Exits 7 if a check fails. Warnings do not affect the exit code.
 

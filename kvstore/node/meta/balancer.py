@@ -31,6 +31,7 @@ from kvstore.core.placement.balancer import (
     next_transfer,
     starting_map,
 )
+from kvstore.core.placement.domains import excess, failure_domains
 from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.errors import KvError
 from kvstore.node.meta.cluster_map import (
@@ -107,6 +108,7 @@ class Balancer:
         self._handed_over: dict[ShardId, float] = {}
         self._last_leaders: dict[ShardId, NodeId] = {}
         """The last observed leader of each shard, kept because a shard has no leader during a transfer."""
+        self._crowded_by_hand: set[ShardId] = set()
         self._planned: tuple[_Inputs, Placement] | None = None
         self._steps = BalancerSteps({}, 0, 0, ())
         self._splits_seen = self._map.splits, self._observed_at
@@ -186,7 +188,7 @@ class Balancer:
 
     async def _move(self, term: Term, shard_map: ShardMap, observed: Observation, auto_shards: int) -> bool:
         desired_placements, settings = dict(self._map.desired_placements), self._map.settings
-        held = self._held(shard_map, observed, auto_shards)
+        held = {*self._held(shard_map, observed, auto_shards), *self._just_crowded(shard_map, observed)}
         plan = await self._plan(shard_map, observed)
         if not self._leads(term):
             return False
@@ -275,6 +277,20 @@ class Balancer:
         if not self._is_splitting() and auto_shards <= shard_map.count:
             return ()
         return splits.under_way(record, shard_map) if self._have_splits_stalled() else observed.desired.keys()
+
+    def _just_crowded(self, shard_map: ShardMap, observed: Observation) -> set[ShardId]:
+        """Return the shards whose manual move into one failure domain has just ended. They stay for one more
+        check, or a caller that polls for the end of its move could miss it."""
+        before, settings = self._crowded_by_hand, self._map.settings
+        domains = failure_domains(observed.members, settings.replication) if settings.zones_first else {}
+        self._crowded_by_hand = {
+            shard
+            for shard, group in observed.groups.items()
+            if not self._map.is_placed_automatically(shard, shard_map)
+            and not is_moving(shard, observed)
+            and excess(group.voters, domains, settings.replication)
+        }
+        return self._crowded_by_hand - before
 
     def _have_splits_stalled(self) -> bool:
         record, since = self._splits_seen

@@ -27,11 +27,6 @@ def observe(
 ) -> Observation:
     """Describe the living shards of the router's present map. The members in `to_replace` count as
     leaving."""
-    members = tuple(
-        Member(node, record.host, record.zone, record.weight, record.state != MEMBER or node in to_replace)
-        for node in cluster_map.present()
-        if (record := cluster_map.effective(node)).state in (MEMBER, DRAINING, DEAD)
-    )
     shards = living_shards(router)
     hosted = {node: frozenset(status.hosted or ()) for node, status in statuses.items()}
     sizes = {(node, shard): size for node, status in statuses.items() for shard, size in status.sizes}
@@ -54,12 +49,20 @@ def observe(
 
     vitals = {node: each.vitals for node, each in statuses.items() if each.vitals}
     return Observation(
-        members,
+        members_of(cluster_map, to_replace),
         frozenset(silent),
         {shard: router.desired_nodes.get(shard, ()) for shard in shards},
         {shard: group(led[shard]) for shard in shards if shard in led},
         frozenset(node for node, status in statuses.items() if "disk_space" in dict(status.troubles)),
         frozenset(nodes[0] for kind, nodes in scores.symptoms(vitals, {*vitals}) if kind == scores.SLOW_DISK),
+    )
+
+
+def members_of(cluster_map: ClusterMap, leaving: Collection[NodeId] = ()) -> tuple[Member, ...]:
+    return tuple(
+        Member(node, record.host, record.zone, record.weight, record.state != MEMBER or node in leaving)
+        for node in cluster_map.present()
+        if (record := cluster_map.effective(node)).state in (MEMBER, DRAINING, DEAD)
     )
 
 

@@ -77,22 +77,29 @@ class Resizing:
         *,
         shards: int | Literal["auto"] | None = None,
         replication: int | None = None,
+        zones_first: bool | None = None,
         force: bool = False,
     ) -> None:
-        """Record the new numbers; None leaves one as it is. If either is refused, neither is recorded.
+        """Record the new values; None leaves one as it is. If one is refused, none is recorded.
         `force` allows lowering the replication to 1. A retry is safe.
 
         Raises: InvalidArgument; Unsupported, if the feature level is too low; NodeRefused, if there are too
             few members, or the replication is lowered while a voter is not live; NoLeader, OutcomeUnknown."""
-        if shards is None and replication is None:
-            raise InvalidArgument("nothing to change: expected shards, replication or both")
+        if shards is None and replication is None and zones_first is None:
+            raise InvalidArgument("nothing to change: expected shards, replication or both, or zones_first")
+        if zones_first is not None:
+            self._features.require(levels.ZONES_FIRST, "changing zones_first")
+        if zones_first and not self._settings.moves_max:
+            raise InvalidArgument("zones_first would move nothing, because placement.moves_max is 0")
         self._features.require(levels.SPLITS, f"changing {'replication' if shards is None else 'shards'}")
         revision = 0
         if shards is not None and shards != "auto":
             await self._check_shards(shards, deadline)
         if replication is not None:
             await self._check_replication(replication, deadline, force=force)
-            revision = await self._write_replication(replication, deadline)
+            revision = await self._write_settings(deadline, replication=replication)
+        if zones_first is not None:
+            revision = await self._write_settings(deadline, zones_first=zones_first)
         if shards is not None:
             revision = max(revision, await self._write_shards(shards, deadline))
         # Let this node's next report of progress include the change.
@@ -194,10 +201,10 @@ class Resizing:
                 )
             await sleep(self._runtime, POLL_S)
 
-    async def _write_replication(self, replication: int, deadline: float) -> int:
+    async def _write_settings(self, deadline: float, **changes: int) -> int:
         def wanted(stored: bytes | None) -> bytes | None:
             settings = self._map.settings if stored is None else decode_settings(stored)
-            return encode(replace(settings, replication=replication))
+            return encode(replace(settings, **changes))
 
         return await self._records.replace(SETTINGS_KEY, wanted, deadline)
 

@@ -6,7 +6,7 @@ from typing import Final, TypedDict
 
 from kvstore.base.encoding import api
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
-from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow
+from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, PlanRow
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, Parameter, Routes
 from kvstore.service.cluster.overview import Overview
@@ -53,11 +53,31 @@ async def overview(exchange: Exchange) -> None:
     audit="cluster set",
 )
 async def cluster_set(exchange: Exchange) -> None:
-    """Change the number of shards or the replication. The change continues in the background."""
+    """Change the number of shards, the replication or `zones_first`. The change continues in the
+    background."""
     change = exchange.body(Resize, 'an object with "shards", a number or "auto", or with "replication"')
     exchange.act.note(shards=change.shards, replication=change.replication)
+    if change.zones_first is not None:
+        exchange.act.note(zones_first=change.zones_first)
     row = await exchange.service.admin.resize(exchange, change)
     exchange.reply(row, 202 if row.resizing else 200)
+
+
+@routes.add(
+    "GET",
+    "/v1/cluster/plan",
+    parameters=(
+        Parameter("zones_first", "boolean", "Assume that `zones_first` is on."),
+        Parameter("without", "string", "Assume that this node is drained."),
+    ),
+    answers={200: ("", PlanRow)},
+    errors=(404, 503),
+)
+async def cluster_plan(exchange: Exchange) -> None:
+    """Show which replicas would move, and the zones and machines whose loss would then stop a shard."""
+    without, zones_first = exchange.query.get("without"), api.flag_of(exchange.query, "zones_first")
+    node = None if without is None else NodeId(without.decode(errors="replace"))
+    exchange.reply(await exchange.service.admin.plan(exchange, node, zones_first=zones_first))
 
 
 @routes.add(

@@ -7,7 +7,7 @@ the changes.
 from __future__ import annotations
 
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize, check_fields
-from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ShardRow
+from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, PlanRow, ShardRow
 from kvstore.core.placement import ShardMap
 from kvstore.errors import NotFound
 from kvstore.rules.access.caller import joiner_name
@@ -48,6 +48,10 @@ class Admin:
         check_fields(change)
         await self._control.resize(change, context.deadline)
         return await self._view.cluster()
+
+    async def plan(self, context: Context, without: NodeId | None, *, zones_first: bool) -> PlanRow:
+        context.caller.use(ADMIN)
+        return await self._control.plan(without, zones_first=zones_first)
 
     async def upgrade(self, context: Context) -> UpgradeRow:
         context.caller.use(ADMIN)

@@ -7,6 +7,7 @@ from typing import Final
 
 from kvstore import levels
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
+from kvstore.base.encoding.cluster_status import PlanRow
 from kvstore.base.runtime.promises import sleep
 from kvstore.core.raft.quorum import majority
 from kvstore.core.wire.peer import LedShard, StatusReply
@@ -39,6 +40,7 @@ from kvstore.node.node import Node
 from kvstore.node.replication.lag import LAG_S
 from kvstore.node.replication.status import newest_leaders
 from kvstore.node.scrub.comparison import compare
+from kvstore.service.cluster.preview import move_warnings, preview
 from kvstore.service.view.cluster_state import (
     AddedNodeRow,
     CanStopRow,
@@ -88,8 +90,18 @@ class ClusterControl:
         """Record the new numbers. The balancer then splits shards, or adds and removes replicas."""
         self._require_member()
         await self._node.resizing.set(
-            deadline, shards=change.shards, replication=change.replication, force=change.force
+            deadline,
+            shards=change.shards,
+            replication=change.replication,
+            zones_first=change.zones_first,
+            force=change.force,
         )
+
+    async def plan(self, without: NodeId | None, *, zones_first: bool) -> PlanRow:
+        self._require_member()
+        if without is not None:
+            self._require_present(without)
+        return await preview(self._node, without, zones_first=zones_first)
 
     async def reclaim(self, deadline: float, *, keeps_history: bool, is_forced: bool) -> ReclaimRow:
         self._require_member()
@@ -115,6 +127,10 @@ class ClusterControl:
     def _require_member(self) -> None:
         if not self._node.is_ready:
             raise NotReady("this node is not a member of the cluster yet", retry_after=1)
+
+    def _require_present(self, node: NodeId) -> None:
+        if node not in (present := self._node.cluster_map.present()):
+            raise NotFound(f"there is no node {node}; the members are: {', '.join(present)}", node=node)
 
     # ---- nodes -----------------------------------------------------------------------------------
 
@@ -155,8 +171,7 @@ class ClusterControl:
         several cores, assume that all nodes of that machine stop."""
         self._require_member()
         cluster_map, router = self._node.cluster_map, self._node.router
-        if node not in (present := cluster_map.present()):
-            raise NotFound(f"there is no node {node}; the members are: {', '.join(present)}", node=node)
+        self._require_present(node)
         before = await self._node.status.ask_all()
         until = min(self._runtime.now() + LAG_S, deadline - LAG_S)
         while True:
@@ -234,7 +249,8 @@ class ClusterControl:
             return encode(DesiredPlacement(desired))
 
         await self._node.meta_records.replace(placement_key(shard), update, deadline)
-        return MoveRow(shard, source, target, list(desired), {*desired} == {*actual})
+        warnings = move_warnings(self._node, shard, actual, desired)
+        return MoveRow(shard, source, target, list(desired), {*desired} == {*actual}, warnings)
 
     def _check_majority(self, led: LedShard) -> None:
         live = [voter for voter in led.voters if self._view.is_up(node_of(voter))]

@@ -21,6 +21,9 @@ from kvstore.base.encoding.cluster_status import (
     single_nodes,
 )
 from kvstore.base.tls.dates import EXPIRED, NOT_YET_VALID
+from kvstore.core.placement import Member
+from kvstore.core.placement.domains import can_spread
+from kvstore.core.placement.risks import Kind, risks, watched_domains
 from kvstore.core.wire.scrub_messages import DISPUTED, WRONG
 from kvstore.service.diagnosis import links
 from kvstore.service.diagnosis.samples import ClusterSample, quantile
@@ -99,7 +102,37 @@ def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
             found = f"not checked on {_first_few(lacking)}"
             finding = Finding(finding.check, WARNING, found, "run doctor again when all nodes answer")
         findings.append(finding)
-    return findings + _quotas(now) + _change_readers(now) + _redis_limits(now)
+    return findings + _domains(now) + _quotas(now) + _change_readers(now) + _redis_limits(now)
+
+
+def _domains(now: ClusterSample) -> list[Finding]:
+    """Names each zone and machine whose loss would stop a shard."""
+    members = [
+        Member(each.id, each.host, each.zone, is_leaving=each.state not in ("member", "joining"))
+        for each in single_nodes(now.nodes)
+        if not _is_reserved(each)
+    ]
+    voters = {
+        row.id: {each.node for each in row.replicas if each.role != "learner"} for row in _all_shards(now)
+    }
+    found, findings = risks(members, voters, now.cluster.replication), []
+    for kind, domains in watched_domains(members, now.cluster.replication).items():
+        if named := "; ".join(str(risk) for risk in found if risk.kind == kind):
+            step = _spreading_step(now, kind, has_room=can_spread(members, domains, now.cluster.replication))
+            findings.append(Finding(f"{kind}s", WARNING, named, step))
+        elif kind == "zone":
+            findings.append(Finding("zones", OK, "no zone holds a majority of a shard's voters"))
+    return findings
+
+
+def _spreading_step(now: ClusterSample, kind: Kind, *, has_room: bool) -> str:
+    if not has_room:
+        first = "start the nodes that are down, or " if _down(now) else ""
+        return f"{first}add nodes to other {kind}s: docs/operations/placement.md#survive-the-loss-of-a-zone"
+    if now.cluster.zones_first:
+        return "wait for the balancer; if placement.moves_max is 0: kvctl shard move"
+    first = "" if now.cluster.feature_level >= levels.ZONES_FIRST else f"{levels.ADVICE}, then: "
+    return f"{first}kvctl cluster zones-first"
 
 
 def _quotas(now: ClusterSample) -> list[Finding]:

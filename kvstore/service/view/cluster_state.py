@@ -18,7 +18,7 @@ class Transferred(msgspec.Struct, frozen=True):
     leader: NodeId | None
 
 
-class MoveRow(msgspec.Struct, frozen=True):
+class MoveRow(msgspec.Struct, frozen=True, omit_defaults=True):
     shard: ShardId
     source: NodeId = msgspec.field(name="from")
     to: NodeId
@@ -26,6 +26,8 @@ class MoveRow(msgspec.Struct, frozen=True):
     """The shard's desired nodes."""
     is_done: bool = msgspec.field(name="done")
     """The shard's voters are on exactly the desired nodes."""
+    warnings: list[str] = []
+    """Present if the move makes the shard depend on one zone or machine."""
 
 
 class RebuildRow(msgspec.Struct, frozen=True):

@@ -330,6 +330,7 @@ class NodeView:
             ],
             resizing=not progress.is_done,
             shards_wanted=progress.shards_wanted,
+            zones_first=self._map.settings.zones_first,
             shards_auto=progress.is_auto,
             splitting=progress.splitting,
             waiting=progress.waiting,

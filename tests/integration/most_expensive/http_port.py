@@ -42,6 +42,7 @@ CASES = Cases()
 EXEMPT = {
     "node_add node_remove node_drain shard_move rebuild": "needs another node or a damaged replica; the data "
     "then moves as files, in chunks of `snapshot.chunk_bytes`",
+    "cluster_plan": "reads only the cluster map",
     "node_can_stop": "reads only the status reports, as `nodes` does",
     "recover": "needs a lost majority",
     "switchover_source switchover_target step_source step_target": "they need a standby, and read or write "

@@ -13,6 +13,7 @@ from tests.sim.runs.aim import sick
 
 TESTS = "tests/sim/stories/membership/test_steering.py"
 MOVES = "tests/sim/stories/membership/test_balancer.py"
+ZONES = "tests/sim/stories/membership/test_zones.py"
 
 
 @planted(0, "a node is penalized at its first symptom", aim=sick("hiccup"), sign="have moved")
@@ -87,4 +88,15 @@ def no_substitute_for_a_dead_target() -> Iterator[None]:
 )
 def not_evened_out() -> Iterator[None]:
     with patch.object(planner._Draft, "even_out", lambda *_: None):
+        yield
+
+
+@planted(
+    0,
+    "the planner ranks even load above zones",
+    shown_by=f"{ZONES}::test_a_new_cluster_in_uneven_zones_survives_the_loss_of_each",
+    sign="holds a majority",
+)
+def load_ranks_above_zones() -> Iterator[None]:
+    with patch.object(planner, "failure_domains", lambda *_: {}):
         yield

@@ -73,7 +73,7 @@ def replicas_by_node(cluster: LiveCluster) -> dict[str, int]:
 def test_a_node_is_drained_when_it_holds_nothing(run: Run, cluster: LiveCluster) -> None:
     assert replicas_by_node(cluster)["n3"] > 0
     assert json.loads(run("node", "drain", "n3", "-o", "json").stdout) == {"node": "n3", "moves": 0}
-    assert [(seen.method, seen.target) for seen in cluster.seen][0] == ("POST", "/v1/nodes/n3/drain")
+    assert [(seen.method, seen.target) for seen in cluster.seen][1] == ("POST", "/v1/nodes/n3/drain")
     assert replicas_by_node(cluster)["n3"] == 0
 
 
@@ -84,7 +84,7 @@ def test_a_node_is_removed_when_it_is_listed_no_more(run: Run, cluster: LiveClus
     cluster.stop("n3")
     cluster.advance(5)
     assert run("node", "rm", "--dead", "n3").exit_code == 0
-    assert cluster.seen[0].target == "/v1/nodes/n3?dead=1"
+    assert cluster.seen[1].target == "/v1/nodes/n3?dead=1"
     is_listed = [b'"n3"' in seen.response.body for seen in cluster.requests("GET", "/v1/nodes")]
     assert is_listed == [True] * (len(is_listed) - 1) + [False]
 

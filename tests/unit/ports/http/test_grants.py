@@ -56,6 +56,7 @@ ADMIN_ROUTES = {
     "nodes": ("/v1/nodes", None),
     "node_add": ("/v1/nodes", {"id": "n9"}),
     "node_remove": ("/v1/nodes/n3", None),
+    "cluster_plan": ("/v1/cluster/plan", None),
     "node_can_stop": ("/v1/nodes/n3/can-stop", None),
     "node_drain": ("/v1/nodes/n3/drain", None),
     "shards": ("/v1/shards", None),
