@@ -91,3 +91,7 @@ SHARD_REPORTS: Final = 6
 """Leaders tell all nodes of their shards (`node/replication/shard_facts.py`)."""
 DATED_MESSAGES: Final = 6
 """Leaders say when they sent a message (`node/replication/peer_clocks.py`)."""
+FILL_TOKENS: Final = 6
+"""A cache's miss has a token, and a put with that token fails if the entry has been deleted since."""
+STRICT_LIMITS: Final = 6
+"""A rate limit policy may have `on_full: closed`."""

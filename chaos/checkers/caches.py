@@ -2,7 +2,7 @@
 
 | kind | argument | result |
 |---|---|---|
-| cached-put | `{"value"}`, no value twice for a key | |
+| cached-put | `{"value"}`, no value twice for a key. A fill also has `"loaded"`, when its load began | |
 | cached-get | | `{"value"}`; None: a miss |
 | cached-delete | | |
 
@@ -74,11 +74,14 @@ def _faults(operations: Sequence[Operation]) -> list[str]:
             what = "a miss" if operation.kind == "cached-get" else "a delete"
             zones.append(Zone(_returned(operation), operation.invoked, what))
     faults = [f"{value} was never put" for value in seen if value not in written]
+    deletes = [each for each in operations if each.kind == "cached-delete" and each.outcome == "ok"]
     for value, put in written.items():
         gets = seen.get(value, [])
         first = min((_returned(get) for get in gets), default=float("inf"))
         if gets and put.outcome == "refused":
             faults.append(f"{value} was there, though its put was refused")
+        if "loaded" in put.argument and any(_is_outdated(put, gets, delete) for delete in deletes):
+            faults.append(f"{value} was there after a delete, though it was loaded before")
         if first < put.invoked:
             faults.append(f"{value} was there before it was put")
         if put.outcome == "ok":
@@ -87,6 +90,10 @@ def _faults(operations: Sequence[Operation]) -> list[str]:
             last = max([put.invoked, *(get.invoked for get in gets)])
             zones.append(Zone(first, last, value))
     return faults + _clashes(zones)
+
+
+def _is_outdated(fill: Operation, gets: list[Operation], delete: Operation) -> bool:
+    return fill.argument["loaded"] < delete.invoked and any(_returned(delete) < get.invoked for get in gets)
 
 
 def _clashes(zones: list[Zone]) -> list[str]:

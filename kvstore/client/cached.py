@@ -39,7 +39,7 @@ class CachedOperation(Operation[T]):
         return ApiCall(
             Kind.WRITE if self.is_write else Kind.READ,
             self.name.upper(),
-            codec.query(path, ttl=self.fields.get("ttl")),
+            codec.query(path, ttl=self.fields.get("ttl"), fill_token=self.fields.get("fill_token")),
             self.decode,
             self.fields.get("value", b""),
             self._headers(),
@@ -51,7 +51,11 @@ class CachedOperation(Operation[T]):
     def decode(self, reply: Reply) -> Any:
         if self.is_write:
             return super().decode(reply)
-        return None if reply.status == 404 else reply.body
+        return self._missed(codec.document(reply)) if reply.status == 404 else reply.body
+
+    def _missed(self, fields: dict[str, Any]) -> str | None:
+        token = fields.get("fill_token")
+        return token if isinstance(token, str) else None
 
     def result(self, fields: dict[str, Any], *, replayed: bool = False) -> Any:
         if self.name == "get":
@@ -61,21 +65,30 @@ class CachedOperation(Operation[T]):
         return codec.integer(fields, "deleted") > 0
 
 
-def get(cache: str, key: str | bytes) -> Operation[bytes | None]:
-    """Build a get, whose result is the entry's value, or None if there is no entry."""
+def get(cache: str, key: str | bytes) -> Operation[bytes | str | None]:
+    """Build a get, whose result is the entry's value. That of a miss is its fill token, as text, or None
+    below feature level 6."""
     return CachedOperation(cache, "get", key, {})
 
 
 def put(
-    cache: str, key: str | bytes, value: str | bytes, ttl: Duration | None = None, *, if_absent: bool = False
+    cache: str,
+    key: str | bytes,
+    value: str | bytes,
+    ttl: Duration | None = None,
+    *,
+    if_absent: bool = False,
+    fill_token: str | None = None,
 ) -> Operation[bool]:
     """Build a put, whose result is False if the value was too large to keep. With `if_absent`, the put raises
-    Conflict if the entry exists."""
+    Conflict if the entry exists; with `fill_token`, also if it may have been deleted since that miss."""
     fields: dict[str, Any] = {"value": codec.value_bytes(value)}
     if ttl is not None:
         fields["ttl"] = codec.milliseconds(arguments.seconds(ttl, "ttl"))
     if if_absent:
         fields["if_absent"] = True
+    if fill_token is not None:
+        fields["fill_token"] = fill_token
     return CachedOperation(cache, "put", key, fields)
 
 

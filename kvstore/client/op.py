@@ -144,8 +144,12 @@ class Operation(Generic[T]):
         if status < 400:
             return self.result(fields, replayed=replayed)
         if status == 404 and not self.is_write:
-            return None
+            return self._missed(fields)
         return codec.from_fields(fields, status, is_write=self.is_write)
+
+    def _missed(self, fields: dict[str, Any]) -> Any:
+        """Return the result of a read that found nothing."""
+        return None
 
     def result(self, fields: dict[str, Any], *, replayed: bool = False) -> Any:
         if not self.is_write:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import lru_cache, wraps
 from sys import modules
 from typing import Any, TypeVar
@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 T = TypeVar("T", bound=type)
 
 _TRACING = "opentelemetry.trace"
+_NO_SPAN = nullcontext()
 
 
 def debug(message: str, *values: object) -> None:
@@ -37,6 +38,11 @@ def with_spans(commands: type, **others: str) -> Callable[[T], T]:
         return kind
 
     return decorate
+
+
+def span(operation: str) -> AbstractContextManager[None]:
+    """Make a span for a block."""
+    return _span(operation) if _TRACING in modules else _NO_SPAN
 
 
 def _traced(method: Callable[..., Any], operation: str) -> Callable[..., Any]:
@@ -79,10 +85,10 @@ def _span(operation: str) -> Iterator[None]:
         # Do not record errors, because their text may quote a key or a value.
         record_exception=False,
         set_status_on_exception=False,
-    ) as span:
+    ) as made:
         try:
             yield
         except Exception as error:
-            span.set_attribute("error.type", type(error).__name__)
-            span.set_status(trace.StatusCode.ERROR)
+            made.set_attribute("error.type", type(error).__name__)
+            made.set_status(trace.StatusCode.ERROR)
             raise

@@ -5,7 +5,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.wire.peer import decode, encode
+from kvstore.core.wire.cache_messages import CachedFill, CacheRequest
+from kvstore.core.wire.peer import ForwardCached, decode, encode
 from kvstore.node.boot.identity import decode_identity, encode_identity
 from kvstore.node.meta import cluster_map
 from tests.compat.peer_samples import GROWN, IDENTITY, PROPOSAL
@@ -30,6 +31,15 @@ def test_new_fields_are_written_as_the_golden_bytes_and_read_from_them(sample: o
     name = type(sample).__name__
     assert golden()[name] == current()[name]
     assert decode(bytes.fromhex(golden()[name])) == [sample]
+
+
+def test_so_is_the_fill_of_a_cache() -> None:
+    fill = CachedFill(b"b", b"1", None, 5000, True, b"token")
+    sample = ForwardCached(15, 7, CacheRequest("pages", 40, (fill,)), 750)
+    frame = bytes.fromhex(
+        "c1e70cd59195210f0794a5706167657328919705c40162c40131c0cd1388c3c405746f6b656ec0cd02ee"
+    )
+    assert (encode([sample]), decode(frame)) == (frame, [sample])
 
 
 def test_so_is_the_identity_file() -> None:

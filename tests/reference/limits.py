@@ -372,6 +372,16 @@ GROUPS = {
     "Caches, experiments and documents": (
         ("shared caches", "limits.caches_max", TOO_LARGE),
         ("entries of all shared caches, per node", "limits.cache_bytes_max", "entries are evicted"),
+        (
+            "cache keys that a node deletes during one load",
+            "extensions.caches.pools:DELETES_MAX",
+            "the loaded value is not stored",
+        ),
+        (
+            "one load of a replicated cache, unless its `ttl` is longer",
+            "apps.caches.entries:MARKER_TTL_S_MIN",
+            "the loaded value is not stored",
+        ),
         ("experiments", "limits.experiments_max", TOO_LARGE),
         ("variants of an experiment", "rules.experiments.document:VARIANTS_MAX", INVALID),
         ("conditions in all rules of an experiment", "rules.experiments.document:CONDITIONS_MAX", INVALID),

@@ -19,7 +19,7 @@ from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleT
 from typing import Any, Final, NamedTuple, TypeVar
 from uuid import UUID
 
-from kvstore.apps.caches.serializers import tagged
+from kvstore.apps.caches.serializers import SCRIPT, SPAWNED_SCRIPT, module_of, tagged
 
 K = TypeVar("K")
 
@@ -56,6 +56,8 @@ class Keys(NamedTuple):
     key: Callable[..., Any] | None = None
     is_own: bool = True
     """False if another function has the same name, and so the same keys."""
+    former_names: tuple[str, ...] = ()
+    """The names that programs of earlier releases give to the function."""
 
     def mark(self, made: Callable[..., Any]) -> Callable[..., Any]:
         """Store these keys on the function's wrapper, where `forget` finds them, and return the wrapper."""
@@ -74,6 +76,8 @@ class Keys(NamedTuple):
         for call in () if self.key else spellings(FunctionCall(self.function, args, keywords)):
             with suppress(TypeError):  # no result is stored for a default that JSON cannot hold
                 keys.append(self.of(call.args, call.keywords))
+        for name in self.former_names:
+            keys += Keys(self.function, name, self.key).to_forget(args, keywords)
         return list(dict.fromkeys(keys))
 
 
@@ -147,7 +151,7 @@ def qualified_name(function: Any) -> str:
     while isinstance(function, partial):
         function = function.func
     named = function if hasattr(function, "__qualname__") else type(function)
-    return f"{getattr(named, '__module__', None)}.{named.__qualname__}"
+    return f"{module_of(named)}.{named.__qualname__}"
 
 
 def not_cached(function: Any) -> TypeError:
@@ -246,7 +250,7 @@ class FunctionNames:
         first = self._first.setdefault(qualified, captured)
         is_other = first.code != captured.code or (name == qualified and first.text != captured.text)
         is_own = not is_other and self._owns(name, captured.objects, warns=not is_global)
-        return Keys(function, name, is_own=is_own)
+        return _derived_keys(function, name, [] if is_global else captured.functions)._replace(is_own=is_own)
 
     def _owns(self, name: str, objects: list[Any], *, warns: bool) -> bool:
         """Register the objects that a function has captured under `name`. Returns False if a function with
@@ -274,10 +278,35 @@ class FunctionNames:
         if qualified_name(function) in self._keyed:
             raise not_cached(function)
         if _is_global(function):
-            return Keys(function, qualified_name(function)).to_forget(args, keywords)
+            return _derived_keys(function, qualified_name(function), []).to_forget(args, keywords)
         if qualified_name(function) in self._first:
             return self._derive(function).to_forget(args, keywords)
         raise not_cached(function)
+
+
+def _derived_keys(function: Any, name: str, captured: list[FunctionType]) -> Keys:
+    """Every script is the module `__main__`, so the name of a script's function also says which script."""
+    *_, innermost = (call.function for call in unwrapped(FunctionCall(function, (), {})))
+    named = innermost if hasattr(innermost, "__qualname__") else type(innermost)
+    own = (each for each in (named, *map(inspect.unwrap, captured)) if module_of(each) == SCRIPT)
+    origins = sorted({_origin_of(getattr(each, "__code__", each)) for each in own})
+    if not origins:
+        return Keys(function, name)
+    digest = hashlib.sha256(ascii(origins).encode()).hexdigest()[:32]
+    return Keys(function, f"{name}#{digest}", former_names=(name, name.replace(SCRIPT, SPAWNED_SCRIPT, 1)))
+
+
+@lru_cache(CLOSURES_MAX)
+def _origin_of(defined: CodeType | type) -> tuple[str, str]:
+    """Return the name of the file that defines a function or class, and its source. The directory does not
+    count: copies of one script are in different ones, and different scripts are `/app/main.py`."""
+    file = ""
+    try:
+        path = PurePath(inspect.getfile(defined))
+        file = path.parent.name if path.stem == SCRIPT else path.name
+        return file, inspect.getsource(defined)
+    except (OSError, TypeError):  # as with `python -c`
+        return file, _Captured(defined).text
 
 
 def _is_global(function: Any) -> bool:
@@ -303,7 +332,9 @@ def _plain(value: Any) -> str | None:
 class _Captured:
     """A description of the values that a function has captured: its closure, defaults and bound arguments."""
 
-    def __init__(self, function: Callable[..., Any]) -> None:
+    def __init__(self, function: Any) -> None:
+        self.functions: list[FunctionType] = []
+        """The function itself, and those that it has captured."""
         self.objects: list[Any] = []
         """The opaque objects, which `text` describes only by their type."""
         self._seen: set[int] = set()
@@ -350,6 +381,7 @@ class _Captured:
         if id(function) in self._seen:
             return []
         self._seen.add(id(function))
+        self.functions.append(function)
         parts: list[Any] = [qualified_name(function), *(function.__defaults__ or ())]
         parts += sorted((function.__kwdefaults__ or {}).items())
         if code.co_name == "<lambda>":

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 TYPED: Final = b"typed:"
 """No JSON begins like this, so a plain result is never taken for a typed one."""
+SCRIPT: Final = "__main__"
+SPAWNED_SCRIPT: Final = "__mp_main__"
+"""The module of the parent's script in a process that `multiprocessing` has spawned."""
 
 _COLLECTIONS: Final[dict[str, Any]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 _FROM_TEXT: Final[dict[str, Callable[[str], Any]]] = {
@@ -202,8 +205,14 @@ def _record(kind: type, names: list[str], values: list[Any]) -> Any:
     return record
 
 
+def module_of(named: Any) -> str | None:
+    """Return the name of the module of a function or class, which is the same in spawned processes."""
+    module = getattr(named, "__module__", None)
+    return SCRIPT if module == SPAWNED_SCRIPT else module
+
+
 def _name_of(kind: type) -> str:
-    name = f"{kind.__module__}:{kind.__qualname__}"
+    name = f"{module_of(kind)}:{kind.__qualname__}"
     _written[name] = kind
     return name
 

@@ -6,20 +6,22 @@ import functools
 import inspect
 from collections.abc import Awaitable, Callable, Hashable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypedDict, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unpack, overload
 
+from kvstore.apps.caches.entries import MemoryEntries, ReplicatedEntries
 from kvstore.apps.caches.functions import FunctionCall, FunctionNames, Keys, check_keys, qualified_name
+from kvstore.apps.caches.loads import ABSENT
 from kvstore.apps.caches.outage import CacheOutage
 from kvstore.apps.caches.serializers import Outdated, Serializer, TypedJson, check_serializer
 from kvstore.apps.caches.store_loads import loads_of
-from kvstore.client import Item, api_calls, arguments, cached, op
+from kvstore.client import Item, arguments
 from kvstore.client.aio.awaited import awaited
 from kvstore.client.following import check_client
 from kvstore.client.op import Operation
 from kvstore.client.steps import ASYNC, BLOCKING, Runner, Steps, stepwise
-from kvstore.client.transport.plan import ApiCall, is_session_unknown
+from kvstore.client.telemetry import span
+from kvstore.client.transport.plan import is_session_unknown
 from kvstore.errors import Conflict, KvError, OutcomeUnknown
-from kvstore.reserved import CACHED, CACHES
 from kvstore.rules.documents import check_name
 
 if TYPE_CHECKING:
@@ -31,8 +33,6 @@ D = TypeVar("D")
 K = TypeVar("K", bound=str | bytes)
 F = TypeVar("F", bound=Callable[..., Any])
 
-REPLICATED_TTL: Final = "10m"
-
 
 class CachedOptions(TypedDict, total=False):
     key: Callable[..., Any] | None
@@ -41,59 +41,59 @@ class CachedOptions(TypedDict, total=False):
     serializer: Serializer | None
 
 
-class _Entries:
-    """Builds the operations of one cache: on the nodes' memory, or on ordinary keys if it is replicated."""
+class _Lookup:
+    """One read of an entry, and after a miss the fill that belongs to it."""
 
-    def __init__(self, name: str, replicated: bool, ttl: Duration | None) -> None:
-        check_name(name)
-        self._name, self.is_replicated = name, replicated
-        self._path = f"/v1/caches/{name}"
-        self.prefix = CACHED + f"{name}/".encode()
-        default_ttl = REPLICATED_TTL if replicated else None
-        self._ttl = default_ttl if ttl is None else arguments.seconds(ttl, "ttl")
+    __slots__ = ("_cache", "_key", "_runner", "_token", "_ttl_s")
 
-    def get(self, key: str | bytes) -> Operation[Any]:
-        return op.get(self._key(key)) if self.is_replicated else cached.get(self._name, key)
+    def __init__(self, cache: _Shared[Any], key: str | bytes, ttl_s: float | None = None) -> None:
+        self._cache, self._key, self._ttl_s, self._runner = cache, key, ttl_s, cache._runner
+        self._token: Any = ABSENT
+        """What the fill must present. ABSENT forbids the fill, which could not notice a delete."""
 
-    def put(
-        self, key: str | bytes, value: str | bytes, ttl: Duration | None, *, if_absent: bool = False
-    ) -> Operation[Any]:
-        ttl = self._ttl if ttl is None else ttl
-        if self.is_replicated:
-            return op.put(self._key(key), value, ttl=ttl, if_absent=if_absent)
-        return cached.put(self._name, key, value, ttl, if_absent=if_absent)
+    def find(self) -> Any:
+        return self._runner.run(self._find())
 
-    def delete(self, key: str | bytes) -> Operation[Any]:
-        return op.delete(self._key(key)) if self.is_replicated else cached.delete(self._name, key)
+    def _find(self) -> Steps[bytes | None]:
+        cache = self._cache
+        read = cache._entries.get(self._key)
+        if cache._outage.may_read():
+            with cache._outage.asking() as timeout, span("cache.get"):
+                found = yield cache._kv._call(read, timeout)
+                if (value := _value_of(found)) is not None:
+                    return value
+                self._token = found
+        return None
 
-    def describe(self) -> ApiCall[tuple[Any, int]]:
-        """Build the call that reads the settings and statistics. To answer it, every leader first loads the
-        latest settings. So after `redefine`, this call makes all leaders drop their entries."""
-        return self._on_settings(api_calls.get_document(self._path))
+    @stepwise
+    def begin_load(self) -> Steps[Any]:
+        entries, outage = self._cache._entries, self._cache._outage
+        if isinstance(entries, ReplicatedEntries):
+            self._token = ABSENT
+            if outage.may_fill():
+                with outage.filling() as timeout, span("cache.mark"):
+                    self._token = yield from entries.mark(self._key, self._ttl_s, timeout)
 
-    def redefine(self, described: dict[str, Any], revision: int) -> ApiCall[Any]:
-        """Write the settings unchanged, which empties the cache. The call raises Conflict if they were
-        written or deleted since `describe`, which has emptied the cache too."""
-        settings = {field: described[field] for field in ("capacity", "policy", "ttl") if field in described}
-        return self._on_settings(api_calls.put_document(self._path, settings, revision))
+    @stepwise
+    def fill(self, value: bytes) -> Steps[Any]:
+        cache = self._cache
+        if self._token is not ABSENT and cache._outage.may_fill():
+            # The caller gets the loaded value even if caching it fails.
+            with cache._outage.filling() as timeout, span("cache.fill"), suppress(Conflict):
+                yield cache._kv._call(
+                    cache._entries.fill(self._key, value, self._ttl_s, self._token), timeout
+                )
 
-    def _on_settings(self, call: ApiCall[D]) -> ApiCall[D]:
-        """Route a call on the cache's settings. All such calls have the same routing key, so they reach the
-        same node, which therefore has the latest settings."""
-        return call._replace(key=CACHES + self._name.encode())
 
-    def values(self, reads: dict[K, Operation[Any]]) -> dict[K, bytes]:
-        found = ((key, self.value(read.pending.result())) for key, read in reads.items())
-        return {key: value for key, value in found if value is not None}
+def _value_of(found: Item | bytes | str | None) -> bytes | None:
+    if isinstance(found, bytes):
+        return found
+    return found.value if isinstance(found, Item) else None
 
-    def value(self, found: Item | bytes | None) -> bytes | None:
-        return found.value if isinstance(found, Item) else found
 
-    def was_there(self, result: Any) -> bool:
-        return bool(result.deleted if self.is_replicated else result)
-
-    def _key(self, key: str | bytes) -> bytes:
-        return self.prefix + arguments.octets(key, "key")
+def _values_of(reads: dict[K, Operation[Any]]) -> dict[K, bytes]:
+    found = ((key, _value_of(read.pending.result())) for key, read in reads.items())
+    return {key: value for key, value in found if value is not None}
 
 
 class _Shared(Generic[C]):
@@ -113,7 +113,9 @@ class _Shared(Generic[C]):
     ) -> None:
         check_client(kv, is_blocking=self._runner is BLOCKING)
         self._kv: C = kv
-        self._entries = _Entries(name, replicated, ttl)
+        name, ttl_s = check_name(name), None if ttl is None else arguments.seconds(ttl, "ttl")
+        self._entries: MemoryEntries | ReplicatedEntries
+        self._entries = (ReplicatedEntries if replicated else MemoryEntries)(kv, name, ttl_s)
         self._outage = CacheOutage(kv, name, on_outage)
         self._serializer = TypedJson() if serializer is None else check_serializer(serializer)
         self._cache = (name, replicated)
@@ -164,34 +166,9 @@ class _Shared(Generic[C]):
     def _load_key(self, key: str | bytes) -> Hashable:
         return self._cache, arguments.octets(key, "key")
 
-    @stepwise
-    def _get(self, key: str | bytes, default: object) -> Steps[Any]:
-        read, found = self._entries.get(key), None
-        if self._outage.may_read():
-            with self._outage.asking() as timeout:
-                found = self._entries.value((yield self._kv._call(read, timeout)))
-        return default if found is None else found
-
-    def _write(self, key: str | bytes, build: Callable[[], Operation[Any]]) -> Steps[Any]:
-        return self._loads.write(self._runner, [self._load_key(key)], lambda: self._kv._call(build(), None))
-
-    @stepwise
-    def _fill(self, key: str | bytes, ttl: Duration | None, value: bytes) -> Steps[Any]:
-        if self._outage.may_fill():
-            # The caller gets the loaded value even if caching it fails.
-            with self._outage.filling() as timeout:
-                yield self._kv._call(self._entries.put(key, value, ttl, if_absent=True), timeout)
-
-    @stepwise
-    def _remove_all(self) -> Steps[None]:
-        entries, call = self._entries, self._kv._driver.call
-        if entries.is_replicated:
-            yield self._kv.delete_range(entries.prefix)
-            return
-        with suppress(Conflict):
-            settings, revision = yield call(entries.describe(), None)
-            yield call(entries.redefine(settings, revision), None)
-        yield call(entries.describe(), None)
+    def _write(self, operation: str, keys: list[Hashable], call: Callable[[], object]) -> Steps[Any]:
+        with span(operation):
+            return (yield from self._loads.write(self._runner, keys, call))
 
 
 class SharedCache(_Shared["Client"]):
@@ -221,25 +198,27 @@ class SharedCache(_Shared["Client"]):
 
     def get(self, key: str | bytes, default: object = None) -> object:
         """Return the entry's value, or `default` on a miss."""
-        return self._get(key, default)
+        found = _Lookup(self, key).find()
+        return default if found is None else found
 
     def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
         """Return the values of those keys that are cached, with one request to each node. The reads are
         independent: they do not form a snapshot."""
         reads = {key: self._entries.get(key) for key in check_keys(keys)}
         if reads and self._outage.may_read():
-            with self._outage.asking() as timeout:
+            with self._outage.asking() as timeout, span("cache.get_many"):
                 with self._kv.batch(timeout=timeout) as batch:
                     for read in reads.values():
                         batch.add(read)
-                return self._entries.values(reads)
+                return _values_of(reads)
         return {}
 
     @stepwise
     def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> Steps[None]:
         """Store a value. `ttl` overrides the cache's TTL."""
+        keys, put = [self._load_key(key)], self._entries.put(key, value, ttl)
         try:
-            yield from self._write(key, lambda: self._entries.put(key, value, ttl))
+            yield from self._write("cache.put", keys, lambda: self._kv._call(put, None))
         except OutcomeUnknown as error:
             if not is_session_unknown(error):
                 raise
@@ -248,8 +227,10 @@ class SharedCache(_Shared["Client"]):
 
     @stepwise
     def delete(self, key: str | bytes) -> Steps[bool]:
-        """Remove an entry, and return whether it existed."""
-        return self._entries.was_there((yield from self._write(key, lambda: self._entries.delete(key))))
+        """Remove an entry, and return whether it existed. A load that is running, in any program, will not
+        store its value."""
+        keys, steps = [self._load_key(key)], self._entries.delete(key)
+        return bool((yield from self._write("cache.delete", keys, lambda: self._runner.run(steps))))
 
     @stepwise
     def clear(self) -> Steps[None]:
@@ -257,7 +238,7 @@ class SharedCache(_Shared["Client"]):
         again, which needs the grant `admin`."""
         keys = self._loads.keys_in_progress()
         own: list[Hashable] = [key for key in keys if isinstance(key, tuple) and key[0] == self._cache]
-        yield from self._loads.write(self._runner, own, self._remove_all)
+        yield from self._write("cache.clear", own, lambda: self._runner.run(self._entries.clear()))
 
     def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
         """Return the cached value. If there is none, return `load(key)` and cache it, unless another process
@@ -265,14 +246,15 @@ class SharedCache(_Shared["Client"]):
         return self._get_or_load(key, load, None)
 
     def _get_or_load(
-        self, key: str | bytes, load: Callable[[str | bytes], str | bytes], ttl: Duration | None
+        self, key: str | bytes, load: Callable[[str | bytes], str | bytes], ttl_s: float | None
     ) -> bytes:
         def loaded() -> bytes:
+            lookup.begin_load()
             value = arguments.synchronous(load(key), "load", "use an AsyncSharedCache")
             return arguments.octets(value, "what was loaded")
 
-        put = functools.partial(self._fill, key, ttl)
-        return self._loads.load_and_put(self._load_key(key), lambda: self.get(key), loaded, put)
+        lookup = _Lookup(self, key, ttl_s)
+        return self._loads.load_and_put(self._load_key(key), lookup.find, loaded, lookup.fill)
 
     def _wrap(self, function: Any, keys: Keys, codec: Serializer, ttl_s: float | None) -> Callable[..., Any]:
         @functools.wraps(function)
@@ -321,17 +303,18 @@ class AsyncSharedCache(_Shared["AsyncClient"]):
 
     async def get(self, key: str | bytes, default: object = None) -> object:
         """Return the entry's value, or `default` on a miss."""
-        return await self._get(key, default)
+        found = await _Lookup(self, key).find()
+        return default if found is None else found
 
     async def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
         """Like `SharedCache.get_many`."""
         reads = {key: self._entries.get(key) for key in check_keys(keys)}
         if reads and self._outage.may_read():
-            with self._outage.asking() as timeout:
+            with self._outage.asking() as timeout, span("cache.get_many"):
                 async with self._kv.batch(timeout=timeout) as batch:
                     for read in reads.values():
                         batch.add(read)
-                return self._entries.values(reads)
+                return _values_of(reads)
         return {}
 
     async def get_or_load(
@@ -341,13 +324,14 @@ class AsyncSharedCache(_Shared["AsyncClient"]):
         return await self._get_or_load(key, load, None)
 
     async def _get_or_load(
-        self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]], ttl: Duration | None
+        self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]], ttl_s: float | None
     ) -> bytes:
         async def loaded() -> bytes:
+            await lookup.begin_load()
             return arguments.octets(await load(key), "what was loaded")
 
-        put = functools.partial(self._fill, key, ttl)
-        return await self._loads.load_and_put_async(self._load_key(key), lambda: self.get(key), loaded, put)
+        lookup = _Lookup(self, key, ttl_s)
+        return await self._loads.load_and_put_async(self._load_key(key), lookup.find, loaded, lookup.fill)
 
     def _wrap(self, function: Any, keys: Keys, codec: Serializer, ttl_s: float | None) -> Callable[..., Any]:
         @functools.wraps(function)

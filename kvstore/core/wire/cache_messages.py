@@ -21,6 +21,13 @@ class CachedPut(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     if_absent: bool = False
 
 
+class CachedFill(CachedPut, frozen=True, tag=5, gc=False):
+    """A put that fails if the entry may have been deleted since a miss. It needs `levels.FILL_TOKENS`."""
+
+    token: bytes = b""
+    """The fill token of that miss."""
+
+
 class CachedDelete(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     key: bytes
 
@@ -29,7 +36,7 @@ class CacheCounts(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False)
     """Asks for the cache's size and statistics on the receiving node."""
 
 
-EntryOp = CachedGet | CachedPut | CachedDelete
+EntryOp = CachedGet | CachedPut | CachedFill | CachedDelete
 CacheOp = EntryOp | CacheCounts
 
 
@@ -59,4 +66,4 @@ class CacheRequest(msgspec.Struct, frozen=True, array_like=True):
     def is_repeatable(self) -> bool:
         """Whether applying a duplicate is harmless. A repeated delete can only cause a miss."""
         has_epoch = self.identity is not None and self.identity.since is not None
-        return has_epoch or not any(type(op) is CachedPut for op in self.ops)
+        return has_epoch or not any(isinstance(op, CachedPut) for op in self.ops)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from functools import partial
+from itertools import repeat
 from typing import Any
 
 import msgspec
@@ -87,7 +88,7 @@ class BatchRun:
             return
         found = LeaderAnswer(*answer.value)
         result.epoch, result.replayed = found.epoch, result.replayed is not False and found.is_repeated
-        outcomes: dict[int, Outcome] = dict(zip(positions, map(outcome_of, found.results), strict=True))
+        outcomes = dict(zip(positions, map(outcome_of, found.results, repeat(found.fill_token)), strict=True))
         byte_count = sum([len(each.value) for each in outcomes.values() if type(each) is Hit])
         refusal = result.held.refusal(byte_count)
         if refusal is None:
@@ -100,7 +101,7 @@ class BatchRun:
             op: Any = self._request.ops[position]
             if type(op) is not CachedGet:
                 changed.add(op.key)
-            elif refusal is not None and outcomes[position] is not None:
+            elif refusal is not None and not isinstance(outcomes[position], bytes | None):
                 outcomes[position] = refusal
             elif isinstance(outcomes[position], KvError) and op.key not in changed:
                 again.append(position)

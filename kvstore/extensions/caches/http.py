@@ -1,5 +1,6 @@
 """The routes of caches and of their entries."""
 
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Any, Final, Required, TypedDict
 
@@ -9,10 +10,10 @@ from msgspec import Meta
 from kvstore.base.encoding import api
 from kvstore.base.encoding.bodies import Duration, Text, bytes_of, named_bytes
 from kvstore.base.http.messages import Response
-from kvstore.core.wire.cache_messages import CachedDelete, CachedGet, CachedPut, EntryOp
+from kvstore.core.wire.cache_messages import CachedDelete, CachedFill, CachedGet, CachedPut, EntryOp
 from kvstore.errors import InvalidArgument, KeyNotFound
 from kvstore.extensions.caches.batch import BatchOutcomes
-from kvstore.extensions.caches.pools import Hit, Outcome
+from kvstore.extensions.caches.pools import FILL_TOKEN, Hit, Outcome
 from kvstore.extensions.caches.service import Caches, EntryOutcome
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.documents import revision_head
@@ -73,6 +74,7 @@ class CachedPutOp(_EntryOp, tag="put"):
     content_type: str | None = None
     ttl: Duration = None
     if_absent: bool = False
+    fill_token: str | None = None
 
 
 class CachedBatch(msgspec.Struct, forbid_unknown_fields=True):
@@ -86,6 +88,7 @@ class CachedResult(TypedDict, total=False):
     content_type: str
     kept: bool
     deleted: int
+    fill_token: str
     code: str
     detail: str
     retryable: bool
@@ -121,7 +124,14 @@ def cached_get(caches: Caches, exchange: Exchange, name: str, key: str) -> None:
     "PUT",
     _ENTRY,
     grant="cache",
-    parameters=(Parameter("ttl", "duration", "Time to live, like 30s. It overrides the cache's ttl."),),
+    parameters=(
+        Parameter("ttl", "duration", "Time to live, like 30s. It overrides the cache's ttl."),
+        Parameter(
+            "fill_token",
+            "string",
+            "From a miss. Put only if the entry is still absent, and was not deleted since.",
+        ),
+    ),
     headers=("If-None-Match", *IDENTITY),
     body=VALUE,
     body_limit="value_bytes_max",
@@ -140,6 +150,8 @@ def cached_put(caches: Caches, exchange: Exchange, name: str, key: str) -> None:
     ttl = api.text_of(exchange.query, "ttl")
     ttl_ms = None if ttl is None else ttl_ms_of(exchange, ttl, "query parameter 'ttl'")
     op = CachedPut(decoded, exchange.request.body, content_type, ttl_ms, if_absent)
+    if (token := api.text_of(exchange.query, "fill_token")) is not None:
+        op = _fill_of(op, token, "query parameter 'fill_token'")
     caches.run_then(exchange, _decoded(name), op, partial(_on_entry, exchange, op))
 
 
@@ -198,7 +210,15 @@ def _op_of(exchange: Exchange, op: _EntryOp, where: str) -> EntryOp:
         return CachedGet(key) if type(op) is CachedGetOp else CachedDelete(key)
     value = bytes_of(op.value, op.value_b64, "value", where)
     ttl_ms = None if op.ttl is None else ttl_ms_of(exchange, str(op.ttl), f"{where}.ttl")
-    return CachedPut(key, value, op.content_type, ttl_ms, op.if_absent)
+    put = CachedPut(key, value, op.content_type, ttl_ms, op.if_absent)
+    return put if op.fill_token is None else _fill_of(put, op.fill_token, f"{where}.fill_token")
+
+
+def _fill_of(put: CachedPut, token: str, where: str) -> CachedFill:
+    with suppress(ValueError):
+        if len(packed := bytes.fromhex(token)) == FILL_TOKEN.size:
+            return CachedFill(put.key, put.value, put.content_type, put.ttl_ms, True, packed)
+    raise InvalidArgument(f"{where}: expected the fill_token of a miss, got {token!r:.80}")
 
 
 def _on_entry(
@@ -215,10 +235,10 @@ def _on_entry(
     elif isinstance(outcome, bool):
         exchange.reply(_changed(op, outcome), 200, REPLAYED if done.replayed else b"", done.epoch)
     else:
-        error = (
-            outcome if isinstance(outcome, BaseException) else KeyNotFound("the cache does not have this key")
-        )
-        exchange.fail(error, b"KV-Clock: %d\r\n" % done.epoch)
+        if not isinstance(outcome, BaseException):
+            fields = {"fill_token": outcome.hex()} if isinstance(outcome, bytes) else {}
+            outcome = KeyNotFound("the cache does not have this key", **fields)
+        exchange.fail(outcome, b"KV-Clock: %d\r\n" % done.epoch)
 
 
 def _on_batch(
@@ -233,13 +253,15 @@ def _on_batch(
 
 
 def _changed(op: EntryOp, outcome: bool) -> Cached | CachedDeleted:
-    return Cached(kept=outcome) if type(op) is CachedPut else CachedDeleted(deleted=int(outcome))
+    return Cached(kept=outcome) if isinstance(op, CachedPut) else CachedDeleted(deleted=int(outcome))
 
 
 def _result_of(is_msgpack: bool, op: EntryOp, outcome: Outcome) -> dict[str, Any]:
     """Return the `CachedResult` of one operation in a batch."""
     if outcome is None:
         return {"status": 404}
+    if isinstance(outcome, bytes):
+        return {"status": 404, "fill_token": outcome.hex()}
     if isinstance(outcome, BaseException):
         return failure_fields(outcome)
     if isinstance(outcome, bool):

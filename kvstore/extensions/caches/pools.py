@@ -9,19 +9,29 @@ put has no effect (`kvstore.rules.caches.dedup`).
 from __future__ import annotations
 
 import logging
+import struct
 from typing import Any, Final, NamedTuple
 
+from kvstore import levels
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.turns import detach
 from kvstore.core.wire import peer
-from kvstore.core.wire.cache_messages import CacheCounts, CachedGet, CachedPut, CacheRequest, EntryOp
+from kvstore.core.wire.cache_messages import (
+    CacheCounts,
+    CachedFill,
+    CachedGet,
+    CachedPut,
+    CacheRequest,
+    EntryOp,
+)
 from kvstore.errors import Conflict, KvError, NotFound, OutcomeUnknown
 from kvstore.node.replication.calls import Call, Done, Shortcut
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
 from kvstore.rules.caches.dedup import PutStatus, RecentPuts
 from kvstore.rules.caches.definition import CacheDefinition
+from kvstore.rules.caches.deletes import RecentDeletes
 from kvstore.rules.caches.entries import Entries
 from kvstore.service.documents.copy import DocumentCopy
 from kvstore.store.answer_size import SHARD_ANSWER_BYTES_MAX, too_large
@@ -44,6 +54,8 @@ ENTRY_BYTES: Final = 900
 REMEMBERED_PUTS: Final = 65_536
 """How many puts a node remembers per epoch (see `kvstore.rules.caches.dedup`), to detect duplicates. Each
 shard gets a share by the width of its range."""
+DELETES_MAX: Final = 65_536
+"""How many deleted keys a node remembers. A load during which more are deleted stores nothing."""
 SWEEP_S: Final = 1.0
 SWEPT_AT_ONCE: Final = 1000
 """The sweep pauses after visiting this many entries, so that it does not block the event loop."""
@@ -51,6 +63,8 @@ CATCH_UP_S: Final = 1.0
 """How long a forwarded request waits if this node has not yet received the cache's latest definition."""
 POLL_S: Final = 0.01
 TERM_PREFIX_BYTES: Final = 12
+FILL_TOKEN: Final = struct.Struct(f">{TERM_PREFIX_BYTES}sQQ")
+"""The state at a miss: the `term_prefix`, the revision of the definition, and the count of deletes."""
 
 
 class LeaderAnswer(Fields):
@@ -61,10 +75,13 @@ class LeaderAnswer(Fields):
 
     - get: `[OK, value, content type]`, None for a miss, or `[READS_TOO_LARGE]` if the answer is full
     - put: `[OK, whether the value is in the cache]`, or `[PRECONDITION_FAILED]` with `if_absent`
+    - fill: like a put, or `[PRECONDITION_FAILED, True]` if its token is outdated
     - delete: `[OK, whether the entry existed]`
     - put or delete: `[SESSION_UNKNOWN]` if the request is too old to detect duplicates; nothing was changed
     - counts: `[node, *Counts]`
     """
+    fill_token: bytes | None = None
+    """For the misses, from `levels.FILL_TOKENS`."""
 
 
 class Hit(Ok):
@@ -72,9 +89,9 @@ class Hit(Ok):
     content_type: str | None
 
 
-Outcome = Hit | bool | BaseException | None
-"""A get gives a `Hit`, or None for a miss. A put gives whether the value is now in the cache, and a delete
-whether the entry existed."""
+Outcome = Hit | bytes | bool | BaseException | None
+"""A get gives a `Hit`, or for a miss its fill token or None. A put gives whether the value is now in the
+cache, and a delete whether the entry existed."""
 
 
 class Counts(NamedTuple):
@@ -112,6 +129,7 @@ class Pools:
         self._bytes_max = bytes_max
         self._recent_puts: dict[ShardId, RecentPuts] = {}
         """The recent puts of each shard that this node leads or led. The sweep drops those of ended terms."""
+        self._deletes = RecentDeletes(DELETES_MAX)
         self._ended_terms: set[bytes] = set()
         """The key prefixes of the entries that the next sweep removes."""
         self._is_sweeping = False
@@ -196,7 +214,7 @@ class Pools:
             status = recent.record(identity.session, identity.sequence, identity.since)
         prefix = term_prefix(replica.shard, recent.term)
         results: list[Result | None] = []
-        byte_count = 0
+        byte_count, delete_count = 0, self._deletes.count
         for op in request.ops:
             if isinstance(op, CacheCounts):
                 results.append([node_of(replica.me), *pool.counts()])
@@ -204,10 +222,40 @@ class Pools:
                 found = pool.entries.peek(prefix + op.key)
                 is_first, byte_count = not byte_count, byte_count + (len(found[0]) if found else 0)
                 fits = is_first or byte_count <= SHARD_ANSWER_BYTES_MAX
-                results.append(_apply(pool, prefix, op, status) if fits else [READS_TOO_LARGE])
+                results.append(_get(pool, prefix + op.key) if fits else [READS_TOO_LARGE])
             else:
-                results.append(_apply(pool, prefix, op, status))
-        return [recent.epoch, status is PutStatus.REPEATED, results]
+                results.append(self._change(request.cache, prefix, op, status))
+        answer: list[Any] = [recent.epoch, status is PutStatus.REPEATED, results]
+        if None in results and self._router.level >= levels.FILL_TOKENS:
+            answer.append(FILL_TOKEN.pack(prefix, pool.revision, delete_count))
+        return answer
+
+    def _change(self, cache: str, prefix: bytes, op: EntryOp, status: PutStatus) -> Result:
+        pool = self.by_name[cache]
+        entries, key = pool.entries, prefix + op.key
+        if status is PutStatus.TOO_OLD:
+            return [SESSION_UNKNOWN]
+        if not isinstance(op, CachedPut):
+            self._deletes.record(cache, op.key)
+            return [OK, entries.delete(key)]
+        if status is PutStatus.REPEATED:
+            return [OK, entries.peek(key) == (op.value, op.content_type)]
+        if op.if_absent and entries.peek(key) is not None:
+            return [PRECONDITION_FAILED]
+        if type(op) is CachedFill and not self._is_current(cache, prefix, op.key, op.token):
+            return [PRECONDITION_FAILED, True]
+        ttl_ms = op.ttl_ms or pool.definition.ttl_ms
+        weight = weight_of(op.key, op.value)
+        entries.put(key, (op.value, op.content_type), weight, None if ttl_ms is None else ttl_ms / 1000)
+        return [OK, weight <= entries.capacity]
+
+    def _is_current(self, cache: str, prefix: bytes, key: bytes, token: bytes) -> bool:
+        """A token of another term is not, because another leader may have served a delete."""
+        if len(token) != FILL_TOKEN.size:
+            return False
+        missed_under, revision, delete_count = FILL_TOKEN.unpack(token)
+        is_same_pool = missed_under == prefix and revision == self.by_name[cache].revision
+        return is_same_pool and self._deletes.has_spared(cache, key, delete_count)
 
     def _recent_puts_of(self, replica: Replica) -> RecentPuts:
         assert replica.led_term is not None, "only a leader has entries"
@@ -244,13 +292,15 @@ class Pools:
                 await sleep(self._runtime, POLL_S)
 
 
-def outcome_of(result: Result | None) -> Outcome:
+def outcome_of(result: Result | None, fill_token: bytes | None = None) -> Outcome:
     """Convert one of `LeaderAnswer.results`."""
     if result is None:
-        return None
+        return fill_token
     code = code_of(result)
     if code == OK:
         return Hit(*result) if len(result) > 2 else bool(result[1])
+    if code == PRECONDITION_FAILED and len(result) > 1:
+        return Conflict("the entry may have been deleted since the miss that gave this fill_token")
     if code == PRECONDITION_FAILED:
         return Conflict("the cache has this key already")
     if code == READS_TOO_LARGE:
@@ -271,20 +321,6 @@ def weight_of(key: bytes, value: bytes) -> int:
     return len(key) + len(value) + ENTRY_BYTES
 
 
-def _apply(pool: Pool, prefix: bytes, op: EntryOp, status: PutStatus) -> Result | None:
-    entries, key = pool.entries, prefix + op.key
-    if type(op) is CachedGet:
-        found = entries.get(key)
-        return None if found is None else [OK, *found]
-    if status is PutStatus.TOO_OLD:
-        return [SESSION_UNKNOWN]
-    if type(op) is not CachedPut:
-        return [OK, entries.delete(key)]
-    if status is PutStatus.REPEATED:
-        return [OK, entries.peek(key) == (op.value, op.content_type)]
-    if op.if_absent and entries.peek(key) is not None:
-        return [PRECONDITION_FAILED]
-    ttl_ms = op.ttl_ms or pool.definition.ttl_ms
-    weight = weight_of(op.key, op.value)
-    entries.put(key, (op.value, op.content_type), weight, None if ttl_ms is None else ttl_ms / 1000)
-    return [OK, weight <= entries.capacity]
+def _get(pool: Pool, key: bytes) -> Result | None:
+    found = pool.entries.get(key)
+    return None if found is None else [OK, *found]

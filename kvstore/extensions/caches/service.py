@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
+from kvstore import levels
 from kvstore.base.runtime.promises import Promise, then
-from kvstore.core.wire.cache_messages import CacheCounts, CachedPut, CacheIdentity, CacheRequest, EntryOp
+from kvstore.core.wire.cache_messages import (
+    CacheCounts,
+    CachedFill,
+    CachedPut,
+    CacheIdentity,
+    CacheRequest,
+    EntryOp,
+)
 from kvstore.errors import InvalidArgument, NotFound, TooLarge
 from kvstore.extensions.caches.batch import BatchOutcomes, BatchRun
 from kvstore.extensions.caches.pools import Counts, LeaderAnswer, Outcome, Pool, Pools, outcome_of, weight_of
@@ -21,6 +29,8 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.service.documents.operations import Documents
 from kvstore.types import ShardId
+
+_PUTS: Final = frozenset({CachedPut, CachedFill})
 
 
 class EntryOutcome(msgspec.Struct, frozen=True):
@@ -60,7 +70,7 @@ class Caches:
 
     def run_then(self, context: Context, name: str, op: EntryOp, done: Done[EntryOutcome]) -> None:
         """Get, put or delete one entry."""
-        if type(op) is CachedPut or not 0 < len(op.key) <= self._key_bytes_max:
+        if type(op) in _PUTS or not 0 < len(op.key) <= self._key_bytes_max:
             self._check_op(op, "the ")
         if pool := self._known_pool(context, name):
             self._run(context, name, op, done, pool)
@@ -75,9 +85,9 @@ class Caches:
         byte_count, refused = 0, {}
         for position, op in enumerate(ops):
             try:
-                if type(op) is CachedPut or not 0 < len(op.key) <= self._key_bytes_max:
+                if type(op) in _PUTS or not 0 < len(op.key) <= self._key_bytes_max:
                     self._check_op(op, f"$.ops[{position}].")
-                byte_count += len(op.key) + (len(op.value) if type(op) is CachedPut else 0)
+                byte_count += len(op.key) + (len(op.value) if isinstance(op, CachedPut) else 0)
             except TooLarge as error:
                 refused[position] = error
         self._guard.check_bytes("the batch", "batch_bytes_max", byte_count)
@@ -92,7 +102,7 @@ class Caches:
         self._guard.check_count("the batch", "batch_ops_max", count, "operations")
 
     def _run(self, context: Context, name: str, op: EntryOp, done: Done[EntryOutcome], pool: Pool) -> None:
-        is_put = type(op) is CachedPut
+        is_put = type(op) in _PUTS
         if is_put and (error := _too_heavy(pool, op, "the entry")):
             raise error
         home = _home_of(name, op)
@@ -110,9 +120,7 @@ class Caches:
         done: Done[BatchOutcomes],
         pool: Pool,
     ) -> None:
-        puts = [
-            position for position, op in enumerate(ops) if type(op) is CachedPut and position not in refused
-        ]
+        puts = [position for position, op in enumerate(ops) if type(op) in _PUTS and position not in refused]
         for position in puts:
             if error := _too_heavy(pool, ops[position], f"$.ops[{position}]"):
                 refused[position] = error
@@ -128,7 +136,9 @@ class Caches:
 
     def _check_op(self, op: EntryOp, where: str) -> None:
         self._guard.check_key(op.key, f"{where}key")
-        if type(op) is CachedPut:
+        if type(op) is CachedFill:
+            self._guard.check_level(levels.FILL_TOKENS, "fill_token")
+        if isinstance(op, CachedPut):
             self._guard.check_bytes(f"{where}value", "value_bytes_max", len(op.value))
             if op.content_type is not None:
                 self._guard.check_options({"content_type": op.content_type}, where)
@@ -203,4 +213,6 @@ def _on_answer(
         found = LeaderAnswer(*answer.value)
         # The client keeps the epoch under this shard's id, which is a child's if the shard has just split.
         context.shard = answer.shard
-        done(EntryOutcome(outcome_of(found.results[0]), found.epoch, found.is_repeated), None)
+        done(
+            EntryOutcome(outcome_of(found.results[0], found.fill_token), found.epoch, found.is_repeated), None
+        )

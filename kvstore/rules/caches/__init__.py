@@ -4,5 +4,6 @@
 - expiry: finds expired entries
 - eviction: the interface of the eviction policies, which are lru, lfu, fifo and sieve
 - dedup: detects retried puts at a shard's leader
+- deletes: detects loaded values that a delete has outdated
 - definition: parses the document of a cache that the nodes serve
 """

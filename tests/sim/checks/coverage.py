@@ -131,6 +131,7 @@ STATES = (
     "check refused",
     "cache hit",
     "cache missed",
+    "cache fill outdated",
     "change watched",
     "watch told of compaction",
     "leader changed under a snapshot",

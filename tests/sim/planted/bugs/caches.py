@@ -11,6 +11,7 @@ from kvstore.extensions.caches.pools import Pools
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
 from kvstore.rules.caches.dedup import PutStatus, RecentPuts
+from kvstore.rules.caches.deletes import RecentDeletes
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
@@ -59,4 +60,31 @@ def cached_without_lease() -> Iterator[None]:
             at_leader(self, replica, call)
 
     with patch.object(Router, "_at_leader", serve):
+        yield
+
+
+@planted(
+    0,
+    "a value that was loaded before a delete is cached after it",
+    aim=Aim(faults=(), clients=("caches",), nodes=3),
+    sign="though it was loaded before",
+)
+def fill_undoes_a_delete() -> Iterator[None]:
+    with patch.object(RecentDeletes, "record", lambda *_: None):
+        yield
+
+
+@planted(
+    6,
+    "a fill token survives a change of term",
+    shown_by=CACHES + "test_a_fill_does_not_undo_a_delete_that_another_leader_served",
+    sign="an outdated value is stored",
+)
+def fill_token_survives_the_term() -> Iterator[None]:
+    is_current = Pools._is_current
+
+    def in_any_term(self: Pools, cache: str, prefix: bytes, key: bytes, token: bytes) -> bool:
+        return is_current(self, cache, token[: len(prefix)], key, token)
+
+    with patch.object(Pools, "_is_current", in_any_term):
         yield

@@ -8,9 +8,10 @@ from random import Random
 import pytest
 
 from chaos.checkers.caches import check_hits
+from kvstore import levels
 from tests.sim.clients.cache_clients import CACHE, CacheAttempt, CacheClient, is_too_old
-from tests.sim.clients.caller import Ask
-from tests.sim.stages.script import N1, N2, Script
+from tests.sim.clients.caller import Ask, parse
+from tests.sim.stages.script import N1, N2, N3, Script
 
 ROUNDS = 5
 
@@ -102,3 +103,31 @@ def test_a_put_that_finds_no_cache_is_in_doubt_while_a_copy_of_it_is_under_way()
     CacheAttempt(client, ask, lambda outcome, response: outcomes.append((outcome, response.status))).send()
     script.run_until(lambda: bool(outcomes), 10.0, "the put ends")
     assert outcomes == [("unknown", 404)]
+
+
+def test_a_fill_does_not_undo_a_delete_that_another_leader_served() -> None:
+    script, target = Script(), f"{CACHE}/k"
+    script.start()
+    assert script.ask(N1, "PUT", CACHE, b'{"capacity":"64KiB"}').status == 200
+
+    def miss() -> str:
+        return f"{target}?fill_token={parse(script.ask(N3, 'GET', target).body)['fill_token']}"
+
+    script.lead(N1)
+    fill = miss()
+    script.lead(N2)
+    assert script.ask(N3, "DELETE", target).status == 200
+    script.lead(N1)
+    assert script.ask(N3, "PUT", fill, b"old").status == 412, "an outdated value is stored"
+    assert script.ask(N3, "PUT", miss(), b"new").status == 200
+
+
+def test_there_are_no_fill_tokens_while_a_node_may_not_know_them() -> None:
+    script, target = Script(), f"{CACHE}/k"
+    script.cluster.machines[N3].supported = levels.FILL_TOKENS - 1
+    script.start()
+    script.lead(N1)
+    assert script.ask(N1, "PUT", CACHE, b'{"capacity":"64KiB"}').status == 200
+    missed = parse(script.ask(N2, "GET", target).body)
+    assert (missed["code"], missed.get("fill_token")) == ("key-not-found", None)
+    assert script.ask(N2, "PUT", f"{target}?fill_token={'00' * 28}", b"v").status == 501

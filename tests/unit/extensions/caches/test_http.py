@@ -151,6 +151,7 @@ def test_a_batch_answers_each_operation(node: ApiNode) -> None:
     ops += [{"op": "get", "key": "k1"}, {"op": "put", "key": "k1", "value": "", "if_absent": True}]
     results = node.ask_json("POST", "/v1/caches/pages", {"ops": ops}).content["results"]
     assert results[:8] == [{"status": 200, "kept": True}] * 8
+    assert results[9].pop("fill_token")
     assert results[8:11] == [
         {"status": 200, "value": "v"},
         {"status": 404},
@@ -237,3 +238,9 @@ def test_a_put_that_the_parent_may_have_applied_is_not_called_refused(node: ApiN
     else:
         problem = put(node, **headers).content
     assert (problem["code"], problem.get("reason")) == ("outcome-unknown", None)
+
+
+@pytest.mark.parametrize("token", ["zz", "00"])
+def test_a_malformed_fill_token_is_refused(node: ApiNode, token: str) -> None:
+    reply = put(node, target=f"{HOME}?fill_token={token}")
+    assert "expected the fill_token of a miss" in node.problem(reply, 400, "invalid-argument")["detail"]

@@ -1,0 +1,178 @@
+"""A value that one program has loaded is not stored after another program has removed the entry."""
+
+import asyncio
+from itertools import count
+
+import pytest
+
+from kvstore.apps import AsyncSharedCache, SharedCache
+from kvstore.client import AsyncClient, Client
+from tests.support.live_cluster import LiveCluster, problem
+
+either_kind = pytest.mark.parametrize("replicated", [False, True], ids=["memory", "replicated"])
+
+
+def role_of(user): ...
+
+
+KEY = f'{__name__}.role_of[["ann"],{{}}]'
+REMOVALS = {
+    "delete": lambda cache: cache.delete(KEY),
+    "forget": lambda cache: cache.forget(role_of, user="ann"),
+    "clear": lambda cache: cache.clear(),
+}
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    with LiveCluster(2) as made:
+        made.ask("PUT", "/v1/caches/roles", {"capacity": "1MiB"})
+        yield made
+
+
+@pytest.fixture
+def caches(cluster, replicated):
+    """One empty cache, as two programs see it."""
+    with Client(*cluster.endpoints, timeout=60) as one, Client(*cluster.endpoints, timeout=60) as other:
+        made = [SharedCache(kv, "roles", replicated=replicated) for kv in (one, other)]
+        made[0].clear()
+        yield made
+    cluster.before = None
+
+
+@either_kind
+@pytest.mark.parametrize("removal", REMOVALS)
+def test_a_load_that_a_removal_overtakes_is_not_stored_and_the_next_is(caches, removal):
+    mine, theirs = caches
+    assert mine.get_or_load(KEY, lambda _: (REMOVALS[removal](theirs), "admin")[1]) == b"admin"
+    assert theirs.get(KEY) is None
+    mine.get_or_load(KEY, lambda _: "guest")
+    assert theirs.get(KEY) == b"guest"
+
+
+@either_kind
+@pytest.mark.parametrize("removal", REMOVALS)
+async def test_a_load_that_ends_between_two_requests_of_a_removal_leaves_nothing(
+    cluster, caches, replicated, removal
+):
+    loop = asyncio.get_running_loop()
+
+    async def is_reached(mine, position):
+        has_begun, may_end, requests = asyncio.Event(), asyncio.Event(), count()
+
+        async def load(_):
+            has_begun.set()
+            await may_end.wait()
+            return "admin"
+
+        async def finish():
+            may_end.set()
+            await loading
+
+        def before(_):
+            if next(requests) == position:
+                asyncio.run_coroutine_threadsafe(finish(), loop).result()
+
+        loading = asyncio.create_task(mine.get_or_load(KEY, load))
+        await has_begun.wait()
+        cluster.before = before
+        await asyncio.to_thread(REMOVALS[removal], caches[1])
+        cluster.before, was_reached = None, may_end.is_set()
+        await finish()
+        assert await mine.get(KEY) is None, position
+        return was_reached
+
+    async with AsyncClient(*cluster.endpoints, timeout=60) as kv:
+        position = 0
+        while await is_reached(AsyncSharedCache(kv, "roles", replicated=replicated), position):
+            position += 1
+        assert position
+
+
+@either_kind
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_later_load_neither_outdates_an_earlier_one_nor_makes_it_current(caches, is_deleted):
+    mine, theirs = caches
+
+    def load(key):
+        theirs.delete(key if is_deleted else "another")
+        with pytest.raises(ZeroDivisionError):
+            theirs.get_or_load(key, lambda _: 1 / 0)
+        return "admin"
+
+    mine.get_or_load(KEY, load)
+    assert theirs.get(KEY) == (None if is_deleted else b"admin")
+
+
+@either_kind
+async def test_loads_that_share_requests_are_judged_singly(cluster, caches, replicated):
+    keys = [f"k{number}" for number in range(24)]
+
+    async def load(key):
+        if key in keys[::2]:
+            caches[1].delete(key)
+        return key
+
+    async with AsyncClient(*cluster.endpoints, timeout=60) as kv:
+        mine = AsyncSharedCache(kv, "roles", replicated=replicated)
+        await mine.get("routes")
+        await asyncio.gather(*(mine.get_or_load(key, load) for key in keys))
+        assert list(await mine.get_many(keys)) == keys[1::2]
+
+
+@either_kind
+def test_a_hit_is_one_read(cluster, caches):
+    caches[0].get_or_load("k", str)
+    cluster.seen.clear()
+    assert caches[0].get_or_load("k", pytest.fail) == b"k"
+    assert [each.method for each in cluster.seen if "roles" in each.target] == ["GET"]
+
+
+@pytest.mark.parametrize("replicated", [False])
+def test_a_miss_without_a_token_is_filled_by_a_plain_put(cluster, caches):
+    cluster.before = lambda seen: (
+        problem(404, "key-not-found") if (seen.method, seen.target) == ("GET", "/v1/caches/roles/k") else None
+    )
+    caches[0].get_or_load("k", str)
+    cluster.before = None
+    assert (cluster.requests("PUT", "/v1/caches")[-1].target, caches[1].get("k")) == (
+        "/v1/caches/roles/k",
+        b"k",
+    )
+
+
+@pytest.mark.parametrize("replicated", [True])
+def test_a_marker_has_a_fixed_key_in_its_entrys_shard_and_ends_with_the_load(cluster, caches):
+    def stored():
+        return [key for key in cluster.keys if key.startswith(b"_cached/")]
+
+    for key in (KEY, "{tag}k", "}{", "k"):
+        marker = caches[0].get_or_load(key, lambda _: stored()[0])
+        assert cluster.map.shard_of(marker) == cluster.map.shard_of(b"_cached/roles/" + key.encode())
+        assert marker not in stored()
+    assert marker == b"_cached/roles/\x00loading/{85}f3620042dbbbe746f7175e8ba6ba4c55"
+
+
+@either_kind
+@pytest.mark.slow
+async def test_each_request_is_in_a_span(cluster, caches, replicated, monkeypatch):
+    from opentelemetry import trace
+    from opentelemetry.sdk.trace import TracerProvider
+    from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+    from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+    provider, exporter = TracerProvider(shutdown_on_exit=False), InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    monkeypatch.setattr(trace, "get_tracer_provider", lambda: provider)
+    calls = [("put", "k", "v"), ("get", "k"), ("get_many", ["k"]), ("delete", "k"), ("clear",)]
+    caches[0].get_or_load("k", str)
+    for name, *given in calls:
+        getattr(caches[0], name)(*given)
+    async with AsyncClient(*cluster.endpoints, timeout=60) as kv:
+        cache = AsyncSharedCache(kv, "roles", replicated=replicated)
+        await cache.get_or_load("k", lambda key: asyncio.sleep(0, key))
+        for name, *given in calls:
+            await getattr(cache, name)(*given)
+    expected = ["get", *["mark"] * replicated, "fill", *(name for name, *_ in calls)] * 2
+    names = [each.name for each in exporter.get_finished_spans() if each.parent is None]
+    assert names == [f"kvstore cache.{name}" for name in expected]
