@@ -197,6 +197,13 @@ groups:
         annotations:
           summary: "quota {{ $labels.quota }} has used over 90 % of its {{ $labels.unit }}: see `kvctl quota ls`"
 
+      - alert: KvstoreRateLimitFull
+        expr: sum by (job, namespace, policy) (kv_limit_overflows) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "policy {{ $labels.policy }} has no room to count new callers: raise limits.policy_bytes_max"
+
       - alert: KvstoreQueueStuck
         expr: max by (job, namespace, queue) (kv_queue_oldest_seconds) > 900
         for: 5m

@@ -244,6 +244,17 @@ tests:
         exp_samples:
           - {labels: '{quota="logs"}', value: 1}
 
+  - name: a policy without room for counters, but not one that has room again
+    interval: 1m
+    input_series:
+      - {series: 'kv_limit_overflows{job="kvstore", instance="n1", policy="sms"}', values: "1x10"}
+      - {series: 'kv_limit_overflows{job="kvstore", instance="n2", policy="api"}', values: "9x3 stale"}
+    promql_expr_test:
+      - expr: 'count by (policy) (ALERTS{alertname="KvstoreRateLimitFull", alertstate="firing"})'
+        eval_time: 8m
+        exp_samples:
+          - {labels: '{policy="sms"}', value: 1}
+
   - name: stuck queues and dead letters, also across a change of leader, but no delayed item
     interval: 1m
     input_series:

@@ -70,6 +70,7 @@ def scraper(
                 family.of(name).value = lag_s
         fill_risks(metrics, node)
         fill_quotas(metrics, node)
+        fill_overflows(metrics, node)
         fill_conversions(metrics, node)
         findings = node.scrubber.findings
         metrics.damage_found.of().value = host.tally.damage_found
@@ -143,6 +144,12 @@ def fill_quotas(metrics: NodeMetrics, node: Node) -> None:
             metrics.quota_used.of(name, unit).value = used
             if limit is not None:
                 metrics.quota_limit.of(name, unit).value = limit
+
+
+def fill_overflows(metrics: NodeMetrics, node: Node) -> None:
+    metrics.limit_overflows.cells.clear()
+    for policy, count in node.overflows.counts().items():
+        metrics.limit_overflows.of(policy).value = count
 
 
 def fill_conversions(metrics: NodeMetrics, node: Node) -> None:

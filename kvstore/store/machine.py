@@ -142,6 +142,8 @@ class Machine:
         self.on_write: Callable[[Mapping[bytes, bytes | None]], None] | None = None
         """Called after each write to the engine, with a mapping from each record's key to its new content, or
         to None if the record was deleted."""
+        self.on_overflow: Callable[[str], None] | None = None
+        """Called with a policy that has no room for a new counter, but only where results are wanted."""
 
     @property
     def engine(self) -> Engine:
@@ -308,6 +310,7 @@ class Machine:
         batch.configuration, batch.seal = self.configuration, self.seal
         batch.compaction, batch.fleeting = self._compaction, self.fleeting
         batch.history_size = self._history_size
+        batch.on_overflow = self.on_overflow if wants_results else None
         results: list[list[CommandResult]] = []
         return _Run(entries, batch, self._apply_entries(batch, entries, results, wants_results), results)
 

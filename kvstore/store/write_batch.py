@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import heapq
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
@@ -97,6 +97,7 @@ class WriteBatch:
         "large_heads",
         "limits",
         "meta",
+        "on_overflow",
         "others",
         "others_bytes",
         "pause_at",
@@ -117,7 +118,8 @@ class WriteBatch:
     compaction: Compaction
     fleeting: FleetingKeys
     history_size: HistorySize | None
-    """`Machine` sets `compaction`, `fleeting` and `history_size` after it has created the batch."""
+    on_overflow: Callable[[str], None] | None
+    """`Machine` sets these four after it has created the batch."""
 
     def __init__(
         self,

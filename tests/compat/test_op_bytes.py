@@ -8,6 +8,7 @@ import msgspec
 import pytest
 
 from kvstore.store import MemoryEngines, commands, ops
+from kvstore.store.counters.ops import StrictCharge
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdAdvance, EtcdCountingShrink, EtcdCountingTxn
 from kvstore.store.key_index.ops import IndexKeys
@@ -98,6 +99,12 @@ EXCUSE_OPS: dict[str, commands.Op] = {
     "excuse-barrier": switchover.SetBarrier(7, "5f", "lyon", []),
     "excuse-holds": queues.ExcuseHolds(),
 }
+STRICT_OPS: dict[str, commands.Op] = {
+    "strict-charge": StrictCharge(1, 300, (op_samples.ANN,), strict=(b"p",)),
+    "strict-no-room": StrictCharge(
+        1, 300, tuple((group, b"bob", op_samples.BUCKET) for group in (b"o", b"p")), strict=(b"p",)
+    ),
+}
 COUNT = tree.Range(b"a", b"z", limit=1)
 INDEX_OPS: dict[str, commands.Op] = {
     "index-absent": EtcdCountingTxn(tree.Txn([], [*(tree.Put(b"k%d" % n) for n in range(40)), COUNT], [])),
@@ -123,6 +130,7 @@ def current() -> dict[str, str]:
         SWITCHOVER_OPS,
         ADVANCE_OPS,
         INDEX_OPS,
+        STRICT_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

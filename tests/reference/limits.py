@@ -346,7 +346,11 @@ GROUPS = {
         ("endpoints of a policy", "rules.limits.policy:ENDPOINTS_MAX", INVALID),
         ("characters of an endpoint's pattern", "rules.patterns:PATTERN_CHARS_MAX", INVALID),
         ("rates by caller in a policy", "rules.limits.policy:RATES_MAX", INVALID),
-        ("the counters of a policy", "limits.policy_bytes_max", "the least charged are evicted"),
+        (
+            "the counters of a policy",
+            "limits.policy_bytes_max",
+            "the least charged are evicted; see `on_full`",
+        ),
         ("limits that a check brings itself", "extensions.limits.policies:OWN_LIMITS_MAX", INVALID),
         ("checks of one request", "limits.checks_max", TOO_LARGE),
         ("the body of `check`, `peek`, `reset` and `allowances`", "limits.check_bytes_max", TOO_LARGE),

@@ -17,9 +17,11 @@ from kvstore.apps.limits.check_coalescer import CheckCoalescer
 from kvstore.apps.limits.shared_limits import Identities, Own, RequestKind, WithoutPolicies, check_cost
 from kvstore.apps.limits.waiting import AsyncQueues
 from kvstore.apps.verdict import Verdict
+from kvstore.base.forks import process
 from kvstore.client.aio.client import AsyncClient
 from kvstore.client.following import AsyncBackgroundWatch
-from kvstore.client.steps import run_async
+from kvstore.client.steps import ASYNC, run_async
+from kvstore.client.transport.session import BACKGROUND_S_MAX
 from kvstore.errors import KvError
 from kvstore.reserved import LIMITS
 
@@ -56,6 +58,7 @@ class AsyncLimiter(BaseLimiter):
         if not isinstance(kv, AsyncClient):
             raise TypeError(f"expected an AsyncClient, not {type(kv).__name__}")
         self._coalescer = CheckCoalescer(kv._driver)
+        self._in_task = kv._driver.in_task
         super().__init__(kv._driver, file, without_policies)
         self._following = AsyncBackgroundWatch(kv, self._callbacks, prefix=LIMITS, snapshot=True)
 
@@ -65,7 +68,7 @@ class AsyncLimiter(BaseLimiter):
         self._has_policies: asyncio.Event = asyncio.Event()
         self._queues = AsyncQueues()
         self._tasks = set[asyncio.Task[None]]()
-        """The tasks that fetch allowances in the background."""
+        """The tasks that fetch and refund allowances in the background."""
 
     async def __aenter__(self) -> AsyncLimiter:
         return self
@@ -88,9 +91,12 @@ class AsyncLimiter(BaseLimiter):
         self._following.start()
 
     async def close(self) -> None:
-        """Stop the background tasks. The client stays open."""
+        """Give back unspent prefetch, and stop the background tasks. The client stays open."""
         self._following.close()
         self._limits.stop_following()
+        self._is_closed = True
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=BACKGROUND_S_MAX)
         for task in self._tasks:
             task.cancel()
         if self._tasks:
@@ -229,8 +235,12 @@ class AsyncLimiter(BaseLimiter):
 
     def _prefetch_soon(self, kind: RequestKind) -> None:
         for held, call in self._limits.prefetch_calls(kind):
-            task = asyncio.get_running_loop().create_task(
-                run_async(self._prefetch(held, call)), name="kvstore-allowance"
-            )
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
+            fetching = run_async(self._prefetch(held, call))
+            self._keep(asyncio.get_running_loop().create_task(fetching, name="kvstore-allowance"))
+
+    def _start_refunds(self) -> None:
+        self._keep(self._in_task(run_async(self._refund(ASYNC, process()))))
+
+    def _keep(self, task: asyncio.Task[None]) -> None:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)

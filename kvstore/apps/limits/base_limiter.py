@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.apps.contact import SILENCE_S
+from kvstore.apps.contact import ELECTION_S, SILENCE_S
 from kvstore.apps.limits.asking import ask
 from kvstore.apps.limits.shared_limits import (
     Prefetch,
@@ -15,6 +15,7 @@ from kvstore.apps.limits.shared_limits import (
     WithoutPolicies,
     copy_of_policies,
 )
+from kvstore.base import forks
 from kvstore.client.clock import claim_s
 from kvstore.client.following import WatchCallbacks
 from kvstore.errors import KvError
@@ -29,10 +30,13 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
     from kvstore.client.base.driver import BaseDriver
     from kvstore.client.batch import OnOutcome
-    from kvstore.client.steps import Steps
+    from kvstore.client.steps import Runner, Steps
     from kvstore.client.transport.exchange import Event
     from kvstore.client.transport.plan import ApiCall, Plan
     from kvstore.rules.limits.matching import Rule
+
+REFUND_LOOK_S: Final = 0.1
+"""How often a limiter that holds allowances looks whether they have expired, or the client is closing."""
 
 
 class BaseLimiter:
@@ -57,6 +61,7 @@ class BaseLimiter:
         self._limits = SharedLimits(claim_s, self._policies, self._without_policies)
         self._wait_until = 0.0
         """The time until which checks wait for the policies to arrive. 0 until a check has waited."""
+        self._is_closed = self._is_refunding = False
 
     def _on_change(self, change: Change) -> None:
         with self._lock:
@@ -104,8 +109,38 @@ class BaseLimiter:
         answer: Mapping[str, Any] = {}
         asked_ms = self._limits.clock_ms()
         try:
+            with self._lock:
+                self._limits.unsettled.add(held)
+                was_refunding, self._is_refunding = self._is_refunding, True
+            if not was_refunding:
+                try:
+                    self._start_refunds()
+                except BaseException:
+                    self._is_refunding = False
+                    raise
             with suppress(KvError):
                 answer = yield self._driver.call_within(call, SILENCE_S)
         finally:
             with self._lock:
                 self._limits.granted(held, answer, asked_ms)
+
+    def _start_refunds(self) -> None:
+        """Run `_refund` in the background, where closing the client waits for it."""
+        raise NotImplementedError
+
+    def _refund(self, runner: Runner, process: int) -> Steps[None]:
+        """Give back what is left of each allowance, until none is held. A greenlet or task survives a fork,
+        and must then stop, because the parent still spends or refunds the same allowances."""
+        calls: list[ApiCall[Any]] = []
+        while process == forks.process():
+            if calls:
+                with suppress(KvError):  # a lost refund only means that fewer requests are admitted
+                    yield self._driver.call_within(calls.pop(), ELECTION_S)
+                continue
+            with self._lock:
+                calls = self._limits.refund_calls(is_closing=self._is_closed or self._driver.is_closing)
+                if not calls and not self._limits.unsettled:
+                    self._is_refunding = False
+                    return
+            if not calls:
+                yield runner.sleep(REFUND_LOOK_S)

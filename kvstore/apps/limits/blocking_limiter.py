@@ -12,11 +12,12 @@ from kvstore.apps.limits.base_limiter import BaseLimiter
 from kvstore.apps.limits.shared_limits import WithoutPolicies, check_cost
 from kvstore.apps.limits.waiting import Queues
 from kvstore.apps.verdict import Verdict
-from kvstore.base.forks import now_s
+from kvstore.base.forks import now_s, process
 from kvstore.client import Client
 from kvstore.client.blocking.coalesce import Coalescer
+from kvstore.client.blocking.driver import Latch
 from kvstore.client.following import BackgroundWatch
-from kvstore.client.steps import run
+from kvstore.client.steps import BLOCKING, run
 from kvstore.reserved import LIMITS
 
 if TYPE_CHECKING:
@@ -38,6 +39,7 @@ class BlockingLimiter(BaseLimiter):
             raise TypeError(f'expected a limit like "100/minute" or a Client, not {type(kv).__name__}')
         super().__init__(kv._driver, file, without_policies)
         self._coalescer = Coalescer(kv._driver)
+        self._in_thread = kv._driver.in_thread
         self._queues = Queues()
         self._following = BackgroundWatch(kv, self._callbacks, prefix=LIMITS, snapshot=True)
 
@@ -90,6 +92,12 @@ class BlockingLimiter(BaseLimiter):
 
     def _combine(self, check: bytes, limit_s: float) -> Any:
         return self._coalescer.combine(self._send, check, limit_s)
+
+    def _start_refunds(self) -> None:
+        try:
+            self._in_thread(partial(run, self._refund(BLOCKING, process())), Latch())
+        except RuntimeError:  # no thread can be started; the next prefetch tries again
+            self._is_refunding = False
 
     def _wait_for_policies(self) -> None:
         """Wait for the policies, until at most `SILENCE_S` after the first check."""

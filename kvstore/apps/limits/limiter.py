@@ -9,13 +9,14 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Final, Self, overload
 
 from kvstore.apps import verdict
+from kvstore.apps.limits.overflows import Overflows
 from kvstore.apps.limits.waiting import Queues
 from kvstore.base import forks
 from kvstore.errors import CostTooHigh, InvalidArgument
 from kvstore.rules.limits.algorithms import Verdict
 from kvstore.rules.limits.counters import Counters
 from kvstore.rules.limits.headers import PolicyVerdict
-from kvstore.rules.limits.policy import parse_limit
+from kvstore.rules.limits.policy import OnFull, parse_limit
 
 if TYPE_CHECKING:
     from kvstore.apps.document_file import FilePath
@@ -57,12 +58,25 @@ class _LimiterState:
     """Holds the `__init__` of `Limiter`, because mypy ignores a `__new__` that has an `__init__` in the same
     class."""
 
-    def __init__(self, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX) -> None:
+    def __init__(
+        self, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX, on_full: OnFull = "open"
+    ) -> None:
         if bytes_max < BYTES_MAX_LEAST:
             raise InvalidArgument(f"bytes_max must be at least {BYTES_MAX_LEAST}, got {bytes_max}")
+        if on_full not in ("open", "closed"):
+            raise InvalidArgument(f'on_full must be "open" or "closed", got {on_full!r:.80}')
         self._limit = parse_limit({"rate": limit} if isinstance(limit, str) else limit)
         self._guard = _Guard()
-        self._counters = Counters(bytes_max, time.monotonic_ns, self._guard.lock, self._guard.pause)
+        result = "refused" if on_full == "closed" else "admitted without being counted"
+        self._overflows = Overflows(f"the limiter {limit!r} has filled bytes_max: new names are {result}")
+        self._counters = Counters(
+            bytes_max,
+            time.monotonic_ns,
+            self._guard.lock,
+            self._guard.pause,
+            is_strict=on_full == "closed",
+            on_overflow=self._overflows.note,
+        )
         self._queues = Queues()
 
 
@@ -75,13 +89,17 @@ class Limiter(_LimiterState):
         Limiter({"rate": 100, "period": "minute", "algorithm": "token-bucket", "burst": 20})
 
     The algorithms are sliding-log, sliding-counter, fixed-window, token-bucket and leaky-bucket. When the
-    counters reach `bytes_max`, the least charged are evicted, but never one above half of its limit.
+    counters reach `bytes_max`, the least charged are evicted, but never one above half of its limit. If that
+    makes no room, a new name is admitted without being counted, and a warning is logged. With
+    `on_full="closed"`, no count is evicted, and the new name is refused.
 
     With a client, `Limiter(kv)` instead returns a `BlockingLimiter`, which enforces the cluster's policies.
     """
 
     @overload
-    def __new__(cls, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX) -> Self: ...
+    def __new__(
+        cls, limit: str | Mapping[str, Any], *, bytes_max: int = BYTES_MAX, on_full: OnFull = "open"
+    ) -> Self: ...
 
     @overload
     def __new__(  # type: ignore[misc] # deliberately not a Limiter
@@ -95,9 +113,16 @@ class Limiter(_LimiterState):
             BlockingLimiter,  # late, because it imports the client
         )
 
+        if "on_full" in options:
+            raise TypeError("Limiter(kv) takes no on_full: it is a field of each policy")
         if bytes_max != BYTES_MAX:
             log.warning("bytes_max has no effect on Limiter(kv): the nodes' limits.policy_bytes_max applies")
         return BlockingLimiter(limit, **options)
+
+    @property
+    def overflows(self) -> int:
+        """How many requests have found no room for their counter. Export it as a metric."""
+        return self._overflows.count
 
     def allow(self, name: str = "", cost: int = 1) -> bool:
         """Return whether a request of `name` is within the limit, and if so count it."""

@@ -20,6 +20,7 @@ from kvstore.apps.contact import ASK_GAP_S, Contact
 from kvstore.apps.document_copy import DocumentCopy
 from kvstore.apps.document_file import FilePath
 from kvstore.apps.limits.limit_requests import take
+from kvstore.apps.limits.overflows import Overflows
 from kvstore.apps.verdict import Verdict
 from kvstore.client import arguments
 from kvstore.client.changes import Change, Resynced
@@ -94,7 +95,7 @@ class Recent(Generic[K, V]):
 class Prefetch:
     """This process's allowance for one subject of a policy: admissions that were charged in advance."""
 
-    __slots__ = ("allowance", "at_ms", "is_asking", "match", "next_ms", "unused", "unused_ms")
+    __slots__ = ("allowance", "at_ms", "caller", "is_asking", "match", "next_ms", "unused")
 
     def __init__(self, match: Match, prefetch: float) -> None:
         self.match = match
@@ -104,10 +105,10 @@ class Prefetch:
         """The earliest time of the next prefetch."""
         self.at_ms = 0
         """When the current allowance was charged, by the cluster's clock."""
-        self.unused = 0
-        """The admissions left over from an earlier allowance, to be refunded."""
-        self.unused_ms = 0
-        """When that earlier allowance was charged."""
+        self.caller: Mapping[str, Any] = {}
+        """The fields of the request that last asked for an allowance."""
+        self.unused: list[tuple[int, int]] = []
+        """What is to be refunded: the rest of each earlier allowance, and when that was charged."""
 
     def spend(self, cost: int, clock_ms: Callable[[], int]) -> bool:
         allowance = self.allowance
@@ -115,15 +116,20 @@ class Prefetch:
         if allowance.spend(cost, clock_ms):
             return True
         if left and not allowance.left:
-            self.unused, self.unused_ms = left, self.at_ms
+            self.unused.append((left, self.at_ms))
         return False
 
     def hold(self, count: int, at_ms: int, ttl_ms: int, asked_ms: int, now_ms: int) -> None:
         """Replace the current allowance by a newly granted one."""
-        if self.allowance.left:
-            self.unused, self.unused_ms = self.allowance.left, self.at_ms
+        self.retire()
         self.allowance.add(count, ttl_ms, asked_ms, now_ms)
         self.at_ms = at_ms
+
+    def retire(self) -> None:
+        """Stop spending the current allowance, so that its rest can be refunded."""
+        left, self.allowance.left = self.allowance.left, 0
+        if left:
+            self.unused.append((left, self.at_ms))
 
     def wanted(self, now_ms: int) -> int:
         count = self.allowance.wanted(now_ms) if self.allowance.is_low else 0
@@ -185,6 +191,8 @@ class SharedLimits:
         self._clock_s = clock_s
         self._kinds: Recent[tuple[Identities, Own], RequestKind] = Recent(KINDS_MAX)
         self._prefetches: Recent[tuple[str, str], Prefetch] = Recent(KINDS_MAX)
+        self.unsettled: set[Prefetch] = set()
+        """The prefetches that may need a refund. Each stays until its allowance has expired."""
         self._outage_counters: dict[str, Counters] = {}
         self.is_low = False
         """True if an allowance is nearly used up. The owner should then call `prefetch_calls`."""
@@ -305,10 +313,27 @@ class SharedLimits:
         for each in kind.prefetches:
             count = each.wanted(now_ms)
             if (count or each.unused) and not each.is_asking and now_ms >= each.next_ms:
-                each.is_asking = True
-                unused, each.unused = each.unused, 0
-                found.append((each, take(each.match.policy, kind.fields, count, unused, each.unused_ms)))
+                each.is_asking, each.caller = True, kind.fields
+                unused, at_ms = each.unused.pop(0) if each.unused else (0, 0)
+                found.append((each, take(each.match.policy, kind.fields, count, unused, at_ms)))
         return found
+
+    def refund_calls(self, *, is_closing: bool) -> list[ApiCall[Mapping[str, Any]]]:
+        """Return the calls that refund what is left of the expired allowances, or at a close of all."""
+        if is_closing:
+            self.stop_following()  # so that no further allowance is taken
+        now_ms, calls = self.clock_ms(), []
+        for each in list(self.unsettled):
+            if each.is_asking or (now_ms < each.allowance.until_ms and not is_closing):
+                continue
+            self.unsettled.remove(each)
+            each.retire()
+            unused, each.unused = each.unused, []
+            rule = self._policies.documents.get(each.match.policy)
+            # A changed policy may have begun to count anew, without the charge that would be refunded.
+            if rule is not None and rule.limit.revision == each.match.limit.revision:
+                calls += [take(rule.name, each.caller, 0, *rest) for rest in unused]
+        return calls
 
     def granted(self, held: Prefetch, answer: Mapping[str, Any], asked_ms: int) -> None:
         """Store the allowance from a response, which is empty if the call failed. `asked_ms` is when the call
@@ -441,9 +466,11 @@ class SharedLimits:
             name, subject = (_OWN, f"{each.policy}\0{each.subject}") if each.is_own else each[:2]
             counters = self._outage_counters.get(name)
             if counters is None:
+                overflows = Overflows(f"this process has no room to count new callers of {each.policy}")
                 counters = self._outage_counters[name] = Counters(
-                    OUTAGE_BYTES_MAX, self._clock_ns, Lock(), time.sleep
+                    OUTAGE_BYTES_MAX, self._clock_ns, Lock(), time.sleep, on_overflow=overflows.note
                 )
+            counters.is_strict = each.is_strict
             verdicts.append(
                 PolicyVerdict(each.policy, each.limit, evaluate(counters, subject, each.limit, cost))
             )

@@ -6,7 +6,7 @@ from kvstore.extensions.limits import http, run, service
 from kvstore.extensions.limits.policies import load_rule
 from kvstore.rules.limits.policy import as_written, levels_needed, parse_new_policy, stored_form
 from kvstore.service.documents.kind import DocumentKind
-from kvstore.store.counters.ops import CHARGE
+from kvstore.store.counters.ops import CHARGES
 
 EXTENSION = Extension(
     DocumentKind(
@@ -34,5 +34,5 @@ EXTENSION = Extension(
             lambda limits: limits.verdict_counts,
         ),
     ),
-    shortcuts={CHARGE: run.REFUSE},
+    shortcuts=dict.fromkeys(CHARGES, run.REFUSE),
 )

@@ -17,7 +17,7 @@ from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import failure_fields
 from kvstore.ports.http.routes import IDENTITY, Parameter, Routes
 from kvstore.rules.limits.headers import PolicyVerdict, headers_of, tightest_of
-from kvstore.rules.limits.policy import OnOutage
+from kvstore.rules.limits.policy import OnFull, OnOutage
 
 _CHECK: Final = 'an object with "user", "key", "ip", "endpoint", "tier", "cost" or "limits"'
 _ERRORS: Final = (415, 501, 503, 504)
@@ -33,6 +33,7 @@ class Policy(Numbers, total=False):
     endpoints: str | list[str]
     rates: dict[str, int | str | None]
     on_outage: OnOutage
+    on_full: OnFull
     prefetch: float | str
     shadow: bool
 

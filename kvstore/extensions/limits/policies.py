@@ -41,6 +41,7 @@ class Counter(msgspec.Struct, frozen=True, gc=False):
     home: bytes
     """The key that selects the counter's shard."""
     limit: Limit
+    is_strict: bool = False
 
     @property
     def packed(self) -> Counted:
@@ -55,6 +56,8 @@ class MatchedCheck(msgspec.Struct, frozen=True, gc=False):
     request has been admitted."""
     is_refused: bool = False
     """True if a counter could never admit this cost, so that the check is refused without asking a shard."""
+    strict: tuple[bytes, ...] = ()
+    """The groups of the counters whose policies have `on_full: closed`."""
 
 
 class Policies:
@@ -108,8 +111,11 @@ class Policies:
         is_storage = bool(own) and all(each.name == STORAGE_NAME for each in own) and sender == Caller()
         counters: list[Counter] = []
         shadows: list[Counter] = []
+        strict: tuple[bytes, ...] = ()
         for found in () if is_storage else matches(self._rules.values(), sender):
             (shadows if found.is_shadow else counters).append(self.counter_of(found))
+            if found.is_strict and not found.is_shadow:
+                strict += (counters[-1].group,)
         for each in own:
             counters.append(Counter(each.name, *self.locate_own(each.name, each.subject), each.limit))
         if len(counters) > COUNTERS_MAX:
@@ -125,10 +131,10 @@ class Policies:
         if cost > 1:
             for counter in counters:
                 _check_cost(counter, cost)
-        return MatchedCheck(counters, cost, shadows)
+        return MatchedCheck(counters, cost, shadows, False, strict)
 
     def counter_of(self, match: Match) -> Counter:
-        return Counter(match.policy, *self.locate(match.policy, match.subject), match.limit)
+        return Counter(match.policy, *self.locate(match.policy, match.subject), match.limit, match.is_strict)
 
     def locate(self, policy: str, subject: str) -> tuple[bytes, bytes, bytes]:
         """Return the group, subject and home of a policy's counter. If the subject has several parts (like a
@@ -159,7 +165,8 @@ def caller_of(given: CallerFields) -> Caller:
 
 def alone(counter: Counter, cost: int) -> MatchedCheck:
     """A check of only this counter."""
-    return MatchedCheck([counter], cost, is_refused=cost > _cost_max(counter.limit))
+    strict = (counter.group,) if counter.is_strict else ()
+    return MatchedCheck([counter], cost, is_refused=cost > _cost_max(counter.limit), strict=strict)
 
 
 def _cost_max(limit: Limit) -> int:

@@ -43,7 +43,7 @@ from kvstore.rules.limits.limit import Limit
 from kvstore.service.backend import Backend
 from kvstore.store import commands
 from kvstore.store.counters.apply import newer_limit
-from kvstore.store.counters.ops import Charge, CounterVerdict, GiveBack, limit_of
+from kvstore.store.counters.ops import CHARGES, Charge, CounterVerdict, GiveBack, StrictCharge, limit_of
 from kvstore.store.counters.queries import Counters
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import OK, Result, code_of, error_of, foreign_result
@@ -62,7 +62,8 @@ Ask = Callable[[Part], Coroutine[Any, Any, None]]
 def _logging_refusals(command: bytes) -> bytes:
     """Make the shard log refusals too, so that a delayed copy of the command gets the same refusal."""
     identity, ops = commands.decode(command)
-    return commands.encode(identity, (msgspec.structs.replace(Charge(*op[1:]), is_kept=True) for op in ops))
+    charges = (CHARGES[op[0]](*op[1:]) for op in ops)
+    return commands.encode(identity, (msgspec.structs.replace(each, is_kept=True) for each in charges))
 
 
 REFUSE: Final = Shortcut(
@@ -291,7 +292,10 @@ class Run:
             outcome = self._outcomes[position]
             check, is_kept = outcome.check, outcome.is_spread or self._has_copies
             counters: Any = [check.counters[number].packed for number in outcome.numbers_in(shard)]
-            ops.append(Charge(check.cost, share_bytes, counters, position, is_kept))
+            if not check.strict:
+                ops.append(Charge(check.cost, share_bytes, counters, position, is_kept))
+            else:
+                ops.append(StrictCharge(check.cost, share_bytes, counters, position, is_kept, check.strict))
         identity = self._identity and self._identity.numbered(part.indexes)
         answered: Promise[Answer] = Promise()
         command, identified = commands.encode(identity, ops), identity is not None

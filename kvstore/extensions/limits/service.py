@@ -169,7 +169,10 @@ class RateLimits:
             # Shards detect duplicates by identity and op number. The refund is op 1, and the take below is op
             # 0.
             identity = identity and identity.numbered([1])
-            run.refund(self._backend, [counter.home] * len(counters), op, identity)
+            if asked.wanted:
+                run.refund(self._backend, [counter.home] * len(counters), op, identity)
+            else:  # Wait, because the client may end its session as soon as it has the answer.
+                await self._write(context, counter.home, op, identity)
         if bound is None or not asked.wanted:
             return None
         room_bytes = self._room_bytes >> shard_map.bits_of(shard)
@@ -243,8 +246,10 @@ class RateLimits:
             if result.error is None:
                 outcome.shadows = [*outcome.shadows, *result.policy_verdicts]
 
-    async def _write(self, context: Context, home: bytes, op: BaseOp[R]) -> R:
-        router, identity = self._backend.router, context.identity
+    async def _write(
+        self, context: Context, home: bytes, op: BaseOp[R], identity: RequestIdentity | None = None
+    ) -> R:
+        router, identity = self._backend.router, identity or context.identity
         shard = context.shard = router.shard_of(home)
         command = commands.encode(identity, (op,))
         answer = await router.write(shard, command, identity is not None, context.deadline, home)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, AnyStr, Final
 
 from kvstore.rules.limits.algorithms import (
     STEPS,
@@ -28,6 +28,8 @@ STEP_BYTES: Final = 256
 """Memory for a sliding log is reserved in multiples of this size."""
 CANDIDATES: Final = 8
 LOOKS_PER_PERIOD: Final = 512
+FULL_RETRY_MS: Final = 60_000
+"""A caller that is refused for lack of room is told to retry after this time, or after a shorter period."""
 
 
 class Counters:
@@ -35,13 +37,23 @@ class Counters:
 
     A flood of made-up subjects can neither exhaust memory nor reset a busy counter. At `bytes_max`, the least
     charged of eight candidates is evicted, but never one that has spent over half of its limit. If all eight
-    have, the new request is evaluated and its charge is not stored.
+    have, the new request is evaluated and its charge is not stored: an *overflow*. With `is_strict`, only
+    counters at zero are evicted, and an overflow is refused.
 
     Thread-safe. `clock_ns` must be monotonic, and `sleep(0)` must yield to other threads."""
 
     def __init__(
-        self, bytes_max: int, clock_ns: Callable[[], int], lock: Lock, sleep: Callable[[float], None]
+        self,
+        bytes_max: int,
+        clock_ns: Callable[[], int],
+        lock: Lock,
+        sleep: Callable[[float], None],
+        *,
+        is_strict: bool = False,
+        on_overflow: Callable[[], None] = lambda: None,
     ) -> None:
+        self.is_strict = is_strict
+        self._on_overflow = on_overflow
         self.bytes_max = bytes_max
         self.bytes_reserved = 0
         self._clock_ns = clock_ns
@@ -73,9 +85,12 @@ class Counters:
                 self._sleep(0)
                 continue
             if needs_room:
-                if self._resize(subject, state, charged, now_ms):
-                    break
-                continue
+                if (fits := self._resize(subject, state, charged, now_ms)) is None:
+                    continue
+                if not fits:
+                    self._on_overflow()
+                    verdict = no_room(limit) if self.is_strict else verdict
+                break
             try:
                 # Compare and swap: evaluate again if another thread changed the state first. CPython switches
                 # threads at calls and this block has none, so the lock is almost never contended.
@@ -98,31 +113,27 @@ class Counters:
         with self._lock:
             self._remove(subject)
 
-    def _resize(self, subject: str, state: bytes | None, charged: bytes, now_ms: int) -> bool:
-        """Stores a state of another size. Returns False if another thread changed the state first."""
+    def _resize(self, subject: str, state: bytes | None, charged: bytes, now_ms: int) -> bool | None:
+        """Stores a state of another size, and returns whether it fits. Returns None if another thread changed
+        the state first."""
         with self._lock:
             if self._states.get(subject) is not state:
-                return False
+                return None
             growth = reserved_bytes(len(subject), charged) - (
                 0 if state is None else reserved_bytes(len(subject), state)
             )
             while growth > 0 and self.bytes_reserved + growth > self.bytes_max:
                 least = self._least_charged(subject, now_ms)
                 if least is None:
-                    return True
+                    return False
                 self._remove(least)
             self._states[subject] = charged
             self.bytes_reserved += growth
             return True
 
     def _least_charged(self, but: str, now_ms: int) -> str | None:
-        spent = [
-            (spent_permille(self._states[each], now_ms), each)
-            for each in self._next(CANDIDATES)
-            if each != but
-        ]
-        least, subject = min(spent, default=(1000, ""))
-        return subject if least <= 500 else None
+        candidates = [(each, self._states[each]) for each in self._next(CANDIDATES) if each != but]
+        return to_evict(candidates, now_ms, self.is_strict)
 
     def _remove_ended(self, now_ms: int) -> None:
         """Removes expired counters. Each call visits enough counters to cover all of them once per period."""
@@ -143,6 +154,21 @@ class Counters:
         state = self._states.pop(subject, None)
         if state is not None:
             self.bytes_reserved -= reserved_bytes(len(subject), state)
+
+
+def to_evict(candidates: list[tuple[AnyStr, bytes]], now_ms: int, is_strict: bool) -> AnyStr | None:
+    """Choose among subjects and their states the one whose counter may make room for a new one."""
+    if is_strict:
+        return next((subject for subject, state in candidates if end_ms(state) <= now_ms), None)
+    spent = [(spent_permille(state, now_ms), subject) for subject, state in candidates]
+    least, subject = min(spent, default=(1000, None))
+    return subject if least <= 500 else None
+
+
+def no_room(limit: Limit) -> Verdict:
+    """The verdict on a request that is refused because its counter cannot be stored."""
+    retry_ms = min(limit.period_ms, FULL_RETRY_MS)
+    return Verdict(False, 0, retry_ms, retry_ms, 0)
 
 
 def reserved_bytes(name_bytes: int, state: bytes) -> int:

@@ -24,6 +24,8 @@ class Match(NamedTuple):
     is_own: bool = False
     """True for a limit that was given in the check itself and belongs to no stored policy."""
     is_shadow: bool = False
+    is_strict: bool = False
+    """The policy has `on_full: closed`."""
 
 
 class Rule:
@@ -32,6 +34,7 @@ class Rule:
     def __init__(self, name: str, policy: Policy, revision: int) -> None:
         self.name = name
         self.policy = policy
+        self._is_strict = policy.on_full == "closed"
         self.limit = policy.limit(revision)
         self._patterns = [Pattern(each) for each in policy.endpoints]
         self._index = _PatternIndex(self._patterns) if len(self._patterns) > INDEXED_ABOVE else None
@@ -67,7 +70,7 @@ class Rule:
             if name is None:
                 return None
             names.append(name)
-        return Match(self.name, "\0".join(names), limit, False, self.policy.is_shadow)
+        return Match(self.name, "\0".join(names), limit, False, self.policy.is_shadow, self._is_strict)
 
     def _covering(self, endpoint: str | None) -> Pattern | None:
         if endpoint is not None:

@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, NoReturn, get_args
 import msgspec
 
 from kvstore.errors import InvalidArgument
+from kvstore.levels import STRICT_LIMITS
 from kvstore.rules.documents import check_fields, check_name, refuse, share_of, shown
 from kvstore.rules.limits.limit import BUCKETS, PERIOD_MS_MAX, RATE_MAX, Algorithm, Block, Limit
 from kvstore.rules.limits.subject import IDENTITIES, IdentityKind, hashed_key
@@ -21,6 +22,7 @@ from kvstore.rules.patterns import Pattern, problems_of
 from kvstore.units import period_ms_of
 
 OnOutage = Literal["open", "closed", "local"]
+OnFull = Literal["open", "closed"]
 Network = IPv4Network | IPv6Network
 
 LOG_RATE_MAX: Final = 10_000
@@ -61,6 +63,8 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     periods_ms: dict[str, int] = {}
     """The period of each override in `rates` whose period differs from the policy's."""
     on_outage: OnOutage = "local"
+    on_full: OnFull = "open"
+    """Whether to admit a new caller if there is no room for its counter."""
     prefetch: float = 0.0
     is_shadow: bool = False
     """True if the policy only counts and reports, and never refuses or delays a request."""
@@ -96,7 +100,7 @@ def parse_new_policy(document: Any, at: str = "") -> Policy:
 
 
 def parse_policy(document: Any, at: str = "") -> Policy:
-    known = ("by", "endpoints", *_NUMBERS, "rates", "on_outage", "prefetch", "shadow")
+    known = ("by", "endpoints", *_NUMBERS, "rates", "on_outage", "on_full", "prefetch", "shadow")
     fields = _Fields(as_written(document), at, known)
     rate, period_ms, algorithm, burst = _numbers(fields, rate_min=0)
     rates, periods_ms = _rates(fields, algorithm)
@@ -106,6 +110,7 @@ def parse_policy(document: Any, at: str = "") -> Policy:
     periods_ms = {selector: own for selector, own in periods_ms.items() if own != period_ms}
     if len(rates) + len(periods_ms) > RATES_MAX:
         fields.refuse("rates", f"at most {RATES_MAX} rates, of which one with its own period counts twice")
+    on_full = fields.word("on_full", get_args(OnFull), "open")
     return Policy(
         by=_by(fields),
         endpoints=_endpoints(fields),
@@ -116,7 +121,8 @@ def parse_policy(document: Any, at: str = "") -> Policy:
         rates=rates,
         periods_ms=periods_ms,
         on_outage=fields.word("on_outage", get_args(OnOutage), "local"),
-        prefetch=_prefetch(fields, algorithm),
+        on_full=on_full,
+        prefetch=_prefetch(fields, algorithm, on_full),
         is_shadow=_shadow(fields),
     )
 
@@ -130,6 +136,8 @@ def levels_needed(document: Mapping[str, Any]) -> dict[str, int]:
     levels = {part: 2 for part in is_used if is_used[part]}
     if any(selector.startswith(_OWN_PERIOD) for selector in document.get("rates", ())):
         levels["a period in rates"] = 3
+    if "on_full" in document:
+        levels["on_full"] = STRICT_LIMITS
     return levels
 
 
@@ -174,13 +182,15 @@ def document_of(policy: Policy) -> dict[str, Any]:
         "rates": policy.rates
         | {each: f"{policy.rates[each]}/{_period(own)}" for each, own in policy.periods_ms.items()},
         "on_outage": policy.on_outage,
+        "on_full": policy.on_full,
         "prefetch": policy.prefetch,
         "shadow": policy.is_shadow,
     }
     return {
         name: value
         for name, value in document.items()
-        if value not in ([], {}) and (name, value) not in (("burst", 0), ("shadow", False))
+        if value not in ([], {})
+        and (name, value) not in (("burst", 0), ("shadow", False), ("on_full", "open"))
     }
 
 
@@ -383,13 +393,15 @@ def parse_network(text: str) -> Network:
     return network
 
 
-def _prefetch(fields: _Fields, algorithm: Algorithm) -> float:
+def _prefetch(fields: _Fields, algorithm: Algorithm, on_full: OnFull) -> float:
     given = fields.given.get("prefetch")
     share = share_of(0 if given in (None, "") else given)
     if not 0 <= share <= 1:
         fields.refuse("prefetch", "a share from 0 to 1, like 0.1")
     if share and algorithm is Algorithm.LEAKY_BUCKET:
         fields.refuse("prefetch", "0 with leaky-bucket, which delays each request individually")
+    if share and on_full == "closed":
+        fields.refuse("prefetch", "0 with `on_full: closed`, which counts each request exactly")
     return share
 
 

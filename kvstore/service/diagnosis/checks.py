@@ -52,6 +52,7 @@ METRICS: Final = (
     "kv_follower_lag_seconds",
     "kv_interpreter_info",
     "kv_interpreter_slow_checksums",
+    "kv_limit_overflows",
     "kv_raft_leaders_avoid",
     "kv_quota_limit",
     "kv_quota_used",
@@ -102,7 +103,8 @@ def examine(before: ClusterSample, now: ClusterSample) -> list[Finding]:
             found = f"not checked on {_first_few(lacking)}"
             finding = Finding(finding.check, WARNING, found, "run doctor again when all nodes answer")
         findings.append(finding)
-    return findings + _domains(now) + _quotas(now) + _change_readers(now) + _redis_limits(now)
+    findings += _domains(now)
+    return findings + _quotas(now) + _change_readers(now) + _redis_limits(now) + _rate_limits(now)
 
 
 def _domains(now: ClusterSample) -> list[Finding]:
@@ -151,6 +153,14 @@ def _quotas(now: ClusterSample) -> list[Finding]:
         step = "delete keys (`kvctl quota usage PREFIX` shows the largest), or raise it: kvctl quota set NAME"
         return [Finding("quotas", WARNING, f"full or nearly full: {_first_few(full)}", step)]
     return [Finding("quotas", OK, f"all are less than {QUOTA_SHARE_MAX:.0%} full")] if limits else []
+
+
+def _rate_limits(now: ClusterSample) -> list[Finding]:
+    """Gives a finding only while a policy has no room for new counters."""
+    full = {of["policy"] for _, metrics in now.metrics() for of, _ in metrics.of("kv_limit_overflows")}
+    named = _first_few([policy or "the limits given in checks" for policy in sorted(full)])
+    step = "raise limits.policy_bytes_max: docs/limiter/reference.md#memory"
+    return [Finding("rate limits", WARNING, f"no room to count new callers: {named}", step)] if full else []
 
 
 def _redis_limits(now: ClusterSample) -> list[Finding]:

@@ -22,17 +22,18 @@ from itertools import islice
 from typing import Any, Final
 
 from kvstore.rules.limits import algorithms, allowance
-from kvstore.rules.limits.algorithms import Verdict, end_ms, evaluate_all, spent_permille
-from kvstore.rules.limits.counters import CANDIDATES, reserved_bytes
+from kvstore.rules.limits.algorithms import Verdict, end_ms, evaluate_all
+from kvstore.rules.limits.counters import CANDIDATES, no_room, reserved_bytes, to_evict
 from kvstore.rules.limits.limit import HEAD_BYTES, Limit
 from kvstore.store import deadlines
 from kvstore.store.counters.ops import (
-    CHARGE,
+    CHARGES,
     Charge,
     ClockResult,
     GiveBack,
     Reset,
     ResetResult,
+    StrictCharge,
     Take,
     TakeResult,
     limit_of,
@@ -67,6 +68,29 @@ def apply_charge(batch: WriteBatch, op: Charge) -> Result:
     if charged is not None:
         for counter, state in zip(counters, charged, strict=True):
             counter.keep(state, op.room_bytes)
+    return result
+
+
+@applies(StrictCharge)
+def apply_strict_charge(batch: WriteBatch, op: StrictCharge) -> Result:
+    now_ms, strict = batch.clock_ms, set(op.strict)
+    states = [_Counter(batch, group, subject).state for group, subject, _ in op.counters]
+    result, charged = _evaluate(states, op, now_ms)
+    if charged is None:
+        return result
+    full = set()
+    for (group, subject, _), old, new in zip(op.counters, states, charged, strict=True):
+        if group in strict and old is None and new is not None:
+            growth = reserved_bytes(len(subject), new)
+            if not _GroupUsage(batch, group).has(growth, op.room_bytes, is_strict=True):
+                full.add(group)
+    if not full:
+        return apply_charge(batch, op)
+    result = [OK, now_ms, op.position]
+    for (group, _, packed), state in zip(op.counters, states, strict=True):
+        limit = newer_limit(state, limit_of(packed))
+        charge = algorithms.Charge(state, limit, op.cost)
+        result += _fields(no_room(limit) if group in full else algorithms.look(charge, now_ms), limit)
     return result
 
 
@@ -113,9 +137,9 @@ def refusals(
     says that the command has a request identity (see `Charge.is_kept`)."""
     results = []
     for op in ops:
-        if op[0] != CHARGE:
+        if op[0] not in CHARGES:
             return None
-        charge = Charge(*op[1:])
+        charge = CHARGES[op[0]](*op[1:])
         if charge.is_kept and is_identified:
             return None
         states = [state_in(find(counter_key(group, subject))) for group, subject, _ in charge.counters]
@@ -272,19 +296,21 @@ class _GroupUsage:
         record = self._taken.to_bytes(8, "big") + self._looked_at if self._taken else None
         self._batch.set_head(self._key, record)
 
-    def has(self, growth: int, bytes_max: int) -> bool:
-        """Whether `growth` more bytes fit, after evicting counters if necessary."""
+    def has(self, growth: int, bytes_max: int, *, is_strict: bool = False) -> bool:
+        """Whether `growth` more bytes fit, after evicting counters if necessary. Reports an overflow."""
         if self._taken + growth > bytes_max:
-            self._remove_some()
-        return self._taken + growth <= bytes_max
+            self._remove_some(is_strict)
+        fits = self._taken + growth <= bytes_max
+        if not fits and self._batch.on_overflow is not None:
+            self._batch.on_overflow(self._group.removesuffix(taken_of(b"")).decode(errors="replace"))
+        return fits
 
-    def _remove_some(self) -> None:
+    def _remove_some(self, is_strict: bool) -> None:
         found = self._next()
         now_ms = self._batch.clock_ms
         for first in range(0, len(found), CANDIDATES):
-            eight = found[first : first + CANDIDATES]
-            spent, subject = min((spent_permille(state, now_ms), subject) for subject, state in eight)
-            if spent <= 500:
+            subject = to_evict(found[first : first + CANDIDATES], now_ms, is_strict)
+            if subject is not None:
                 _Counter(self._batch, self._group, subject).keep(None, 0)
         # Each eviction has rewritten the usage record, so read it again.
         record = self._batch.head(self._key) or bytes(8)

@@ -22,6 +22,7 @@ CHARGE: Final = 32
 GIVE_BACK: Final = 33
 RESET: Final = 34
 TAKE: Final = 35
+STRICT_CHARGE: Final = 123
 
 COUNTERS_MAX: Final = 1024
 """The maximum number of counters in one op."""
@@ -82,6 +83,17 @@ class Charge(BaseOp[ChargeResult], frozen=True, tag=CHARGE):
         size = len(CounterVerdict.__struct_fields__)
         verdicts = [CounterVerdict(*flat[at : at + size]) for at in range(0, len(flat), size)]
         return ChargeResult(code, clock_ms, position, verdicts)
+
+
+class StrictCharge(Charge, frozen=True, tag=STRICT_CHARGE):
+    """A charge that is refused if one of the groups `strict` has no room for its counter. These groups evict
+    only counters that are back at zero."""
+
+    SPEC = Spec(level=6, runs=Runs.WHILE_CLOSED)
+    strict: Annotated[tuple[Group, ...], Meta(max_length=COUNTERS_MAX)] = ()
+
+
+CHARGES: Final[dict[int, type[Charge]]] = {CHARGE: Charge, STRICT_CHARGE: StrictCharge}
 
 
 class GiveBack(BaseOp[ClockResult], frozen=True, tag=GIVE_BACK):

@@ -273,6 +273,12 @@ def limit(user: User) -> None:
     user.http("POST", "/v1/limits/allowances", wanted | {"unused": 1, "at_ms": at_ms})
 
 
+@causes("counters", "StrictCharge")
+def limit_strictly(user: User) -> None:
+    user.http("PUT", "/v1/limits/policies/logins", {"by": "key", "rate": "900/day", "on_full": "closed"})
+    user.http("POST", "/v1/limits/check", {"key": "k"})
+
+
 @causes("kv", "Put")
 def define(user: User) -> None:
     number = user.rng.randint(1, 99)
