@@ -9,11 +9,13 @@ from codecs import BOM_UTF8
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress
 from datetime import datetime
-from functools import lru_cache
+from functools import cached_property, lru_cache
+from itertools import count
 from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 
 import msgspec
 
+from kvstore.client.shapes import Shape
 from kvstore.client.unknown_fields import Merge, Node, fields_of, items_of
 
 T = TypeVar("T")
@@ -79,9 +81,9 @@ class JsonCodec(Generic[T]):
         stored, known = stored.removeprefix(BOM_UTF8).strip(), self._dump(old)
         if stored == known:
             return self.encode
-        merge = None
+        merge, shape = None, Shape([self._schema], self._schema.get("$defs", {}))
         with suppress(*_UNREADABLE):
-            merge = Merge(_node_of(old, known))
+            merge = Merge(_node_of(old, known, shape))
 
         def encode(new: T) -> bytes:
             plain = self.encode(new)
@@ -90,7 +92,7 @@ class JsonCodec(Generic[T]):
             # Keep the unknown fields only if the result still decodes to the new value. A validator that
             # renames an old field could otherwise undo the change.
             with suppress(*_UNREADABLE):
-                merged = merge and merge.into(_node_of(new, plain), stored)
+                merged = merge and merge.into(_node_of(new, plain, shape), stored)
                 if merged and (merged == plain or _difference(new, self.decode(merged), False) is None):
                     return merged
             log.warning("the stored fields that %s does not write cannot be kept in this update", self.name)
@@ -110,6 +112,16 @@ class JsonCodec(Generic[T]):
         left_out = (*getattr(value, "__struct_encode_fields__", ()), *getattr(value, "__dict__", ()))
         return sorted(given.keys() - written.keys() - set(left_out))
 
+    @cached_property
+    def _schema(self) -> Any:
+        """Empty if the type has none. Every dict then counts as a TypedDict, which inherits less."""
+        try:
+            if self._adapter is None:
+                return msgspec.json.schema(self._kind, schema_hook=lambda _: {"type": "null"})
+            return _pydantic_schema(self._adapter)
+        except Exception:  # noqa: BLE001 - the type's own hooks may raise anything
+            return {}
+
     def _dump(self, value: T) -> bytes:
         if self._adapter is None:
             return msgspec.json.encode(value)
@@ -127,21 +139,35 @@ def codec_of(kind: Any) -> JsonCodec[Any]:
 _kept_codec: Callable[[Any], JsonCodec[Any]] = lru_cache(_CODECS)(JsonCodec)
 
 
-def _node_of(value: Any, text: bytes) -> Node:
-    """Pair a value and everything in it with its part of the JSON `text`."""
+def _node_of(value: Any, text: bytes, shape: Shape) -> Node:
+    """Pair a value and the objects in it with their parts of the JSON `text`."""
+    if not text.startswith((b"{", b"[")) or b"{" not in text:
+        return Node(value, None, text, {}, [])
     kind = _unparametrized(type(value)) if _is_model(type(value)) else None
     inner = value.root if getattr(value, "__pydantic_root_model__", False) else value
     if text.startswith(b"{"):
         texts = fields_of(text)
         values = _by_json_name(inner, list(texts))
-        return Node(value, kind, text, {name: _node_of(values.get(name), texts[name]) for name in texts}, [])
-    if text.startswith(b"["):
-        items = items_of(text)
-        if isinstance(inner, msgspec.Struct):
-            inner = (None,) * (inner.__struct_config__.tag is not None) + msgspec.structs.astuple(inner)
-        known = inner if isinstance(inner, Collection) and len(inner) == len(items) else [None] * len(items)
-        return Node(value, kind, text, {}, list(map(_node_of, known, items)))
-    return Node(value, kind, text, {}, [])
+        fields = {name: _node_of(values.get(name), texts[name], shape.part(name)) for name in texts}
+        return Node(value, kind, text, fields, [], shape.is_mapping and isinstance(inner, Mapping))
+    items = items_of(text)
+    if isinstance(inner, msgspec.Struct):
+        inner = (None,) * (inner.__struct_config__.tag is not None) + msgspec.structs.astuple(inner)
+    known = inner if isinstance(inner, Collection) and len(inner) == len(items) else [None] * len(items)
+    return Node(value, kind, text, {}, list(map(_node_of, known, items, map(shape.part, count()))))
+
+
+def _pydantic_schema(adapter: Any) -> Any:
+    from pydantic.json_schema import GenerateJsonSchema
+
+    class Lenient(GenerateJsonSchema):
+        def emit_warning(self, kind: Any, detail: str) -> None:
+            """The user has not asked for a schema."""
+
+        def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> dict[str, Any]:
+            return {}
+
+    return adapter.json_schema(mode="serialization", schema_generator=Lenient)
 
 
 def _by_json_name(value: Any, names: list[str]) -> dict[str, Any]:

@@ -1,7 +1,7 @@
 """Carries the stored fields that a class does not have into an updated value, byte for byte.
 
 They stay with their object. Where it is unclear which new object continues an old one they are dropped,
-because a field like `is_admin` must not pass to another object.
+because a field like `is_admin` must not pass to another object. `docs/guides/typed.md` has the rule.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 _IDS: Final = ("id", "_id", "Id", "ID")
+_NO_ID: Final = (b"null", b'""')
 _NAMING: Final = re.compile(r"(?i:.*name|(.*_)?(id|uid|uuid|key))|.*[a-z](Id|ID)")
 """Matches the fields that usually say which thing an object stands for."""
 
@@ -27,6 +28,9 @@ class Node(NamedTuple):
     text: bytes
     fields: dict[str, Node]
     items: list[Node]
+    """Empty for an array without objects, which can have no unknown fields."""
+    is_mapping: bool = False
+    """The value is a `dict[K, V]`, whose keys are data and identify nothing."""
 
     @property
     def is_object(self) -> bool:
@@ -37,8 +41,11 @@ class Node(NamedTuple):
         return id(self.value) if self.value is not None and (self.is_object or self.items) else None
 
     def own_id(self) -> Hashable:
-        found = next(filter(None, map(self.field, _IDS)), None)
-        return None if found in (None, b"null") else (self.kind, found)
+        return next(((self.kind, found) for found in self.ids().values()), None)
+
+    def ids(self) -> dict[str, bytes]:
+        names = () if self.is_mapping else _IDS
+        return {name: found for name in names if (found := self.field(name)) and found not in _NO_ID}
 
     def field(self, name: str) -> bytes | None:
         return self.fields[name].text if name in self.fields else None
@@ -63,7 +70,7 @@ class Merge:
 
     def _merged(self, stored: bytes, old: Node, new: Node) -> bytes:
         has_moved_here = new.value is not old.value and new.address() in self._old_addresses
-        if stored == old.text or has_moved_here or (old.kind, old.own_id()) != (new.kind, new.own_id()):
+        if stored == old.text or has_moved_here or not _has_same_identity(stored, old, new):
             return new.text
         if stored.startswith(b"{") and old.is_object and new.is_object:
             after = {name: each.text for name, each in new.fields.items()}
@@ -80,6 +87,15 @@ class Merge:
                 texts[at] = self._merged(given[origin], old.items[origin], new.items[at])
             return b"[%b]" % b",".join(texts)
         return new.text
+
+
+def _has_same_identity(stored: bytes, old: Node, new: Node) -> bool:
+    if (old.kind, old.own_id()) == (new.kind, new.own_id()):
+        return True
+    if old.address() is None or new.value is not old.value or not stored.startswith(b"{"):
+        return False
+    # The object may have got its first id. One that was not stored is only the default of its class.
+    return all(new.field(name) == old.field(name) for name in old.ids().keys() & fields_of(stored))
 
 
 def fields_of(text: bytes) -> dict[str, bytes]:
@@ -108,7 +124,8 @@ def _origins(old: list[Node], new: list[Node]) -> dict[int, int]:
         # Removing an item and appending another would have moved the items behind it.
         is_reset = at < last_kept and other.fields.keys().isdisjoint(changed)
         is_edit = has_same_key or is_reset
-        if is_unchanged or not one.is_object or (is_edit and not any(map(_NAMING.fullmatch, changed))):
+        is_renamed = not one.is_mapping and any(map(_NAMING.fullmatch, changed))
+        if is_unchanged or not one.is_object or (is_edit and not is_renamed):
             origins[at] = at
     return origins
 

@@ -1,0 +1,138 @@
+"""The rule of docs/guides/typed.md, for generated types, values and edits.
+
+Each stored object has a unique `serial`, and an unknown field `mark` with the same number. An edit notes the
+serials that must lose their mark. All others must keep their own."""
+
+import copy
+import json
+from dataclasses import make_dataclass
+from itertools import count
+from random import Random
+from typing import NamedTuple
+
+import msgspec
+import pydantic
+import pytest
+from typing_extensions import TypedDict
+
+from kvstore.client import typed_json
+from kvstore.client.typed_json import JsonCodec
+
+IDS = ("id", "Id", "ID")
+MAKERS = {
+    "dataclass": lambda name, fields: make_dataclass(name, fields.items()),
+    "struct": lambda name, fields: msgspec.defstruct(name, fields.items()),
+    "pydantic": lambda name, fields: pydantic.create_model(name, **{k: (v, ...) for k, v in fields.items()}),
+}
+
+
+class Model(NamedTuple):
+    form: str
+    kind: object
+    inner: "Model | None"
+    id: str | None = None
+
+
+def fields_of(value):
+    return (
+        msgspec.structs.asdict(value)
+        if isinstance(value, msgspec.Struct)
+        else getattr(value, "__dict__", value)
+    )
+
+
+def assign(value, name, new):
+    (dict.__setitem__ if isinstance(value, dict) else setattr)(value, name, new)
+
+
+def marks_in(stored):
+    if isinstance(stored, dict) and "serial" in stored:
+        yield stored["serial"], stored.get("mark")
+    for each in stored.values() if isinstance(stored, dict) else stored if isinstance(stored, list) else ():
+        yield from marks_in(each)
+
+
+class Trial:
+    def __init__(self, seed, make):
+        self.rng, self.make, self.numbers, self.lost = Random(seed), make, count(1), set()
+
+    def model(self, depth, form=None):
+        form = form or self.rng.choice(("class", "TypedDict", *("dict", "list") * depth))
+        inner = self.model(depth - 1) if depth else None
+        if form in ("dict", "list"):
+            return Model(form, dict[str, inner.kind] if form == "dict" else list[inner.kind], inner)
+        name = self.rng.choice((None, *IDS))
+        fields = {"serial": int, "size": int} | ({name: int | list[int] | None} if name else {})
+        fields |= {"inner": inner.kind | None} if inner else {}
+        return Model(form, (self.make if form == "class" else TypedDict)(f"M{depth}", fields), inner, name)
+
+    def stored(self, model):
+        if model.form == "dict":
+            return {key: self.stored(model.inner) for key in self.rng.sample((*IDS, "_id", "name", "FR"), 2)}
+        if model.form == "list":
+            return [self.stored(model.inner) for _ in range(self.rng.randint(1, 3))]
+        serial = next(self.numbers)
+        found = {"serial": serial, "size": 0, "mark": serial}
+        found |= {model.id: self.rng.choice((None, serial, [serial]))} if model.id else {}
+        return found | ({"inner": self.stored(model.inner)} if model.inner else {})
+
+    def edit(self, model, value, is_lost=False, place="field"):
+        """`place` is "field", "item", or "moved item"."""
+        rng = self.rng
+        old_id = model.id and fields_of(value)[model.id]
+        is_copy_recognised = (
+            place == "field" or old_id or (place == "item" and model.form not in ("dict", "list"))
+        )
+        if is_copy := is_copy_recognised and rng.random() < 0.4:
+            value = copy.copy(value)
+        if model.form == "list":
+            place = rng.choice(("item", "moved item"))
+            items = value if place == "item" else rng.sample(value, rng.randint(1, len(value)))
+            value[:] = [self.edit(model.inner, each, is_lost, place) for each in items]
+        elif model.form == "dict":
+            if rng.random() < 0.15:
+                value["moved"] = value.pop(rng.choice([*value]))
+            value.update(
+                {key: self.edit(model.inner, value[key], is_lost or key == "moved") for key in value}
+            )
+        else:
+            assign(value, "size", rng.randint(0, 1))
+            if model.id and rng.random() < 0.3:
+                assign(value, model.id, next(self.numbers))
+                is_lost = is_lost or is_copy or old_id is not None
+            if is_lost:
+                self.lost.add(fields_of(value)["serial"])
+            if model.inner:
+                assign(value, "inner", self.edit(model.inner, fields_of(value)["inner"], is_lost))
+        return value
+
+
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 150), marks=pytest.mark.slow)])
+@pytest.mark.parametrize("library", MAKERS)
+def test_exactly_the_objects_that_continue_a_stored_one_keep_its_fields(library, seeds):
+    for seed in seeds:
+        trial = Trial(seed, MAKERS[library])
+        model = trial.model(3, "class" if library == "pydantic" else None)
+        codec = JsonCodec(model.kind)
+        for _ in range(5):
+            stored = json.dumps(trial.stored(model)).encode()
+            old = codec.decode(stored)
+            marks = dict(marks_in(json.loads(codec.rewriter(stored, old)(trial.edit(model, old)))))
+            assert marks == {serial: None if serial in trial.lost else serial for serial in marks}, seed
+
+
+@pytest.mark.parametrize(("stored", "is_kept"), [(b'{"mark":1}', True), (b'{"id":0,"mark":1}', False)])
+def test_the_default_of_an_id_is_no_id(stored, is_kept):
+    codec = JsonCodec(make_dataclass("Draft", [("id", int, 0)]))
+    rewrite = codec.rewriter(stored, draft := codec.decode(stored))
+    draft.id = 7
+    assert (b"mark" in rewrite(draft)) == is_kept
+
+
+def test_the_numbers_of_a_list_are_not_matched_one_by_one(monkeypatch):
+    codec, nodes, node = JsonCodec(make_dataclass("Series", [("points", list[int])])), [], typed_json.Node
+    monkeypatch.setattr(typed_json, "Node", lambda *fields: nodes.append(fields) or node(*fields))
+    stored = json.dumps({"points": [*range(1000)], "mark": 1}).encode()
+    old = codec.decode(stored)
+    assert json.loads(codec.rewriter(stored, old)(old)) == json.loads(stored)
+    assert len(nodes) == 4
