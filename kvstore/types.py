@@ -1,4 +1,4 @@
-"""The basic terms of `docs/reference/glossary.md` as types, and how replica ids are built and parsed."""
+"""The basic terms of `docs/reference/glossary.md` as types, and conversions of ids and text."""
 
 from collections.abc import Iterable
 from functools import lru_cache
@@ -68,3 +68,8 @@ def by_machine(nodes: Iterable[str]) -> dict[NodeId, list[NodeId]]:
 def shard_name(shard: int) -> int | str:
     """Returns a shard's id as kvctl's arguments spell it: a number, or "meta"."""
     return "meta" if shard == META_SHARD else int(shard)
+
+
+def plain_text(given: object) -> str:
+    """Like `str`, but a member of a `(str, Enum)` gives its value. `str` and f-strings give its name."""
+    return str.__str__(given) if isinstance(given, str) else str(given)

@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import cache, wraps
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar, cast
 
+from kvstore.base.signatures import signature_of
 from kvstore.client import arguments, op
 from kvstore.client.op import Operation, Pending
 from kvstore.client.transactions import Compare
@@ -182,7 +183,7 @@ def _refuse(view: object) -> NoReturn:
 
 
 def _forwarding(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-    signature = inspect.signature(method)
+    signature = signature_of(method)
     is_range = "start" in signature.parameters
 
     def shown(view: Any, result: Any) -> Any:

@@ -14,6 +14,7 @@ from difflib import get_close_matches
 from typing import Any, Final, NoReturn
 
 from kvstore.errors import InvalidArgument
+from kvstore.types import plain_text
 
 NAME_CHARS_MAX: Final = 64
 _NAME: Final = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{NAME_CHARS_MAX - 1}}}", re.ASCII)
@@ -37,7 +38,7 @@ def field_error(field: str, problem: str) -> InvalidArgument:
 def check_name(name: Any, field: str = "name") -> str:
     """Validates the name of a document, which must be safe to use in headers, keys and metric labels."""
     if isinstance(name, str) and _NAME.fullmatch(name):
-        return name
+        return plain_text(name)
     raise InvalidArgument(
         "a name must have 1 to 64 letters, digits, '.', '_' or '-' and begin with a letter or digit, "
         f"got {shown(name)}",

@@ -20,6 +20,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 from uuid import UUID
 
 from kvstore.apps.caches.serializers import SCRIPT, SPAWNED_SCRIPT, module_of, tagged
+from kvstore.base.signatures import signature_of
+from kvstore.types import plain_text
 
 K = TypeVar("K")
 
@@ -87,7 +89,7 @@ def spellings(call: FunctionCall) -> Iterator[FunctionCall]:
     of earlier releases use the same keys."""
     yield call
     try:
-        signature = inspect.signature(call.function)
+        signature = signature_of(call.function)
         bound = signature.bind(*call.args, **call.keywords)
     except (TypeError, ValueError):
         return
@@ -114,7 +116,7 @@ def warn_if_impossible(call: FunctionCall) -> None:
     releases returned False. If the function is a wrapper, its own signature is checked, since it may add
     arguments for the function that it wraps."""
     try:
-        signature = inspect.signature(call.function, follow_wrapped=False)
+        signature = signature_of(call.function, follow_wrapped=False)
     except (TypeError, ValueError):
         return
     try:
@@ -192,13 +194,13 @@ def _typed(argument: Any) -> dict[str, Any]:
     return {"\0": tagged(argument, is_key=True)}
 
 
-def check_options(function: object, key: Callable[..., Any] | None, name: str | None) -> None:
+def check_options(function: object, key: Callable[..., Any] | None, name: object) -> None:
     """Check the arguments of `cached`. Raises TypeError."""
     if not callable(function):
         raise TypeError(f"expected a function, got {function!r:.80}: name the options, like cached(ttl=60)")
     if key is not None and not callable(key):
         raise TypeError(f"key must be a function of the same arguments as the cached one, got {key!r:.80}")
-    if name is not None and (type(name) is not str or not name):
+    if name is not None and (not isinstance(name, str) or not name):
         raise TypeError(f"name must be some text, got {name!r:.80}")
 
 
@@ -231,7 +233,9 @@ class FunctionNames:
     def give(self, function: Callable[..., Any], key: Callable[..., Any] | None, name: str | None) -> Keys:
         """Return the cache keys for `function`. Raises TypeError for invalid options."""
         check_options(function, key, name)
-        keys = (self._derive(function) if name is None else Keys(function, name))._replace(key=key)
+        keys = (self._derive(function) if name is None else Keys(function, plain_text(name)))._replace(
+            key=key
+        )
         qualified = qualified_name(function)
         if key is not None:
             self._keyed.add(qualified)
@@ -287,13 +291,16 @@ class FunctionNames:
 def _derived_keys(function: Any, name: str, captured: list[FunctionType]) -> Keys:
     """Every script is the module `__main__`, so the name of a script's function also says which script."""
     *_, innermost = (call.function for call in unwrapped(FunctionCall(function, (), {})))
-    named = innermost if hasattr(innermost, "__qualname__") else type(innermost)
-    own = (each for each in (named, *map(inspect.unwrap, captured)) if module_of(each) == SCRIPT)
-    origins = sorted({_origin_of(getattr(each, "__code__", each)) for each in own})
+    own = (each for each in (innermost, *map(inspect.unwrap, captured)) if module_of(each) == SCRIPT)
+    origins = sorted({_origin_of(_definition_of(each)) for each in own})
     if not origins:
         return Keys(function, name)
     digest = hashlib.sha256(ascii(origins).encode()).hexdigest()[:32]
     return Keys(function, f"{name}#{digest}", former_names=(name, name.replace(SCRIPT, SPAWNED_SCRIPT, 1)))
+
+
+def _definition_of(function: Any) -> Any:
+    return function if isinstance(function, type) else getattr(function, "__code__", type(function))
 
 
 @lru_cache(CLOSURES_MAX)

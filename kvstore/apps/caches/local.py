@@ -24,6 +24,7 @@ from kvstore.apps.caches.functions import (
 from kvstore.apps.caches.loads import ABSENT, Absent, Loads
 from kvstore.errors import InvalidArgument
 from kvstore.rules.caches.entries import Entries
+from kvstore.types import plain_text
 from kvstore.units import duration_ms
 
 K = TypeVar("K", bound=Hashable)
@@ -286,4 +287,4 @@ def _loaded(load: Callable[[K], V], key: K) -> V:
 def _seconds(ttl: float | str | timedelta | None) -> float | None:
     if isinstance(ttl, timedelta):
         ttl = ttl.total_seconds()
-    return None if ttl is None else duration_ms(str(ttl), "ttl", 1, TTL_MS_MAX) / 1000
+    return None if ttl is None else duration_ms(plain_text(ttl), "ttl", 1, TTL_MS_MAX) / 1000

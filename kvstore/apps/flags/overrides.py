@@ -9,6 +9,7 @@ from typing import Any, TypeVar, cast
 
 from kvstore.rules.documents import check_name
 from kvstore.rules.experiments.experiment import Variant
+from kvstore.types import plain_text
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -65,5 +66,5 @@ def _variant_of(given: Any) -> Variant:
         case bool():
             return Variant("on" if given else "off", given, "forced")
         case tuple((str(name), value)):
-            return Variant(name, value, "forced")
-    return Variant(str(given), given, "forced")
+            return Variant(plain_text(name), value, "forced")
+    return Variant(plain_text(given), given, "forced")

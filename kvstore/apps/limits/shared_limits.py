@@ -236,13 +236,11 @@ class SharedLimits:
         return found
 
     def _new(self, identities: Identities, own: Own) -> RequestKind:
+        fields: dict[str, Any] = {}
         for name, value in zip(_IDENTITIES, identities, strict=True):
-            if value is not None:
-                arguments.octets(arguments.text(value, name), name)
-        sender = caller(*identities)
-        fields: dict[str, Any] = {
-            name: value for name, value in zip(_IDENTITIES, identities, strict=True) if value
-        }
+            if value is not None and arguments.octets(text := arguments.text(value, name), name):
+                fields[name] = text
+        sender = caller(*map(fields.get, _IDENTITIES))
         if sender.key is not None:
             fields["key"] = sender.key
         found = matches(self._policies.documents.values(), sender)
@@ -463,7 +461,7 @@ class SharedLimits:
         for each in found:
             if self._on_outage(each) != "local" or not each.limit.rate:
                 continue
-            name, subject = (_OWN, f"{each.policy}\0{each.subject}") if each.is_own else each[:2]
+            name, subject = (_OWN, each.policy + "\0" + each.subject) if each.is_own else each[:2]
             counters = self._outage_counters.get(name)
             if counters is None:
                 overflows = Overflows(f"this process has no room to count new callers of {each.policy}")

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextvars import ContextVar
-from inspect import Parameter, Signature, signature
+from inspect import Parameter, Signature
 from typing import Any, Final
 
 from fastapi import Depends, HTTPException, Response, params
@@ -14,6 +14,7 @@ from kvstore.apps.verdict import Verdict
 from kvstore.apps.web.asgi import origin_of
 from kvstore.apps.web.limit_responses import set_fields
 from kvstore.apps.web.request_limiter import LocalLimit, RequestLimiter
+from kvstore.base.signatures import signature_of
 
 Dependency = Callable[..., Any] | params.Depends | None
 
@@ -79,7 +80,7 @@ def limit_fastapi(
         set_fields(response.headers, verdict)
         return verdict
 
-    *fixed, _known = signature(limited).parameters.values()
+    *fixed, _known = signature_of(limited).parameters.values()
     dependencies = [
         Parameter(
             name, Parameter.KEYWORD_ONLY, default=each if isinstance(each, params.Depends) else Depends(each)
@@ -147,5 +148,5 @@ class _InThisRequest:
 def _takes_request(function: Callable[..., Any]) -> bool:
     """Return whether the function has exactly one parameter, without annotation or default. It must not be
     used as a dependency: FastAPI would fill the parameter from the query, so a client could name any user."""
-    parameters = list(signature(function).parameters.values())
+    parameters = list(signature_of(function).parameters.values())
     return len(parameters) == 1 and parameters[0].annotation is parameters[0].default is Parameter.empty

@@ -18,6 +18,7 @@ from kvstore.apps.verdict import Verdict
 from kvstore.apps.web.middleware import UNKNOWN, Requests
 from kvstore.errors import CostTooHigh, Unavailable
 from kvstore.rules.limits.subject import caller, subject_of
+from kvstore.types import plain_text
 
 R = TypeVar("R")
 
@@ -181,7 +182,7 @@ class RequestLimiter:
 def id_of(user: object) -> str:
     """The id of a framework's authenticated user that has no name, or "" if it has no id either."""
     ids = (getattr(user, name, None) for name in ("pk", "id"))
-    return next((str(each) for each in ids if each not in (None, "")), "")
+    return next((plain_text(each) for each in ids if each not in (None, "")), "")
 
 
 async def awaited(result: Any) -> Any:

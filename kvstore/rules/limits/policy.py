@@ -19,6 +19,7 @@ from kvstore.rules.documents import check_fields, check_name, refuse, share_of, 
 from kvstore.rules.limits.limit import BUCKETS, PERIOD_MS_MAX, RATE_MAX, Algorithm, Block, Limit
 from kvstore.rules.limits.subject import IDENTITIES, IdentityKind, hashed_key
 from kvstore.rules.patterns import Pattern, problems_of
+from kvstore.types import plain_text
 from kvstore.units import period_ms_of
 
 OnOutage = Literal["open", "closed", "local"]
@@ -323,7 +324,7 @@ def _rate(fields: _Fields, name: str, value: Any, algorithm: Algorithm, rate_min
 def _period_ms(fields: _Fields, name: str = "period", value: Any = ...) -> int:
     value = fields.required(name) if value is ... else value
     is_plain = isinstance(value, str | int | float) and not isinstance(value, bool)
-    period_ms = period_ms_of(str(value)) if is_plain else None
+    period_ms = period_ms_of(plain_text(value)) if is_plain else None
     if period_ms is None:
         fields.refuse(name, 'second, minute, hour, day or a time like "10s"', value)
     return period_ms if 1 <= period_ms <= PERIOD_MS_MAX else fields.refuse(name, "from 1ms to 31 days", value)
@@ -370,7 +371,7 @@ def _rates(fields: _Fields, algorithm: Algorithm) -> tuple[dict[str, int | None]
 
 
 def _selector(fields: _Fields, selector: Any) -> str:
-    kind, _, name = str(selector).partition(":")
+    kind, _, name = plain_text(selector).partition(":")
     kind, name = kind.strip().lower(), name.strip()
     if name and kind in ("user", "tier"):
         return f"{kind}:{name}"
