@@ -21,6 +21,7 @@ programs=(
   systemd-analyze:systemd
 )
 
+newest=3.14
 helm=helm.sh/helm/v4/cmd/helm@v4.3.2
 actionlint=github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
 
@@ -81,6 +82,22 @@ install_lowest() {
 # test_lowest PATH...: runs tests with the lowest allowed version of each dependency.
 test_lowest() {
   gate "$venv-lowest/bin/python" -m pytest -n 2 "$@"
+}
+
+# Takes the newest supported Python from conda-forge, unless the machine has it.
+install_newest() {
+  local python
+  if ! python=$("python$newest" -c 'import sys; print(sys.executable)' 2>/dev/null); then
+    command -v micromamba >/dev/null || { echo "ci: needs python$newest or micromamba" >&2; return 2; }
+    python=$(realpath -m "$venv-newest-python")/bin/python
+    [[ -x $python ]] || micromamba create -qy -p "${python%/bin/python}" -c conda-forge "python=$newest"
+  fi
+  install "$venv-newest" --no-compile -e '.[dev]'
+}
+
+# test_newest PATH...: runs tests with the newest supported Python.
+test_newest() {
+  gate "$venv-newest/bin/python" -m pytest -n 2 "$@"
 }
 
 install_for_tests() {

@@ -17,7 +17,11 @@ jobs:
       image: debian:12
       options: --privileged --init --volume /dev:/dev
     steps:
-      - run: apt-get update -qq && apt-get install -y -qq git python3-venv
+      - run: apt-get update -qq && apt-get install -y -qq ca-certificates git python3-venv
+      # .ci/run takes the newest Python from conda-forge.
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - uses: actions/checkout@v5
         with:
           # The tests of upgrades take earlier releases from the history.
