@@ -6,8 +6,8 @@ import asyncio
 import inspect
 import sys
 from collections.abc import Callable, Coroutine
-from functools import wraps
-from types import CoroutineType
+from functools import update_wrapper, wraps
+from types import CoroutineType, FunctionType
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 P = ParamSpec("P")
@@ -30,11 +30,24 @@ else:
     ) -> Callable[Concatenate[Any, P], CoroutineType[Any, Any, T]]:
         """Return an `async def` with the signature and docstring of `command`, which awaits its result."""
 
-        @wraps(command)
+        @wraps(_marked_copy(command))
         async def method(*args: Any, **keywords: Any) -> Any:
             return await command(*args, **keywords)
 
         return method
+
+
+def _marked_copy(function: Any) -> Any:
+    """Copy a function and those that it wraps, and mark them with `returns_coroutine`. The mocks of newer
+    Pythons look at the innermost one, which the blocking client shares."""
+    code, closure = function.__code__, function.__closure__
+    made = FunctionType(code, function.__globals__, None, function.__defaults__, closure)
+    made.__kwdefaults__ = function.__kwdefaults__
+    del update_wrapper(made, function).__wrapped__
+    made.__annotations__ = function.__annotations__  # Python 3.14 would compute them anew
+    if hasattr(function, "__wrapped__"):
+        vars(made)["__wrapped__"] = _marked_copy(function.__wrapped__)
+    return returns_coroutine(made)
 
 
 def returns_coroutine(function: F) -> F:

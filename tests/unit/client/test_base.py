@@ -5,6 +5,7 @@ from unittest.mock import AsyncMock, create_autospec
 
 import pytest
 
+from kvstore import apps, client
 from kvstore.client import AsyncClient, AsyncLease, AsyncTransaction, Client, Lease, Transaction
 from kvstore.client.base.client import Commands
 from kvstore.client.base.coordination import LeaseCommands
@@ -36,3 +37,11 @@ async def test_the_asyncio_client_can_be_mocked() -> None:
         kv.get.return_value = None
         assert await kv.get("a") is None
         assert not inspect.isawaitable(kv.scan(prefix="a"))
+
+
+@pytest.mark.parametrize("module", [client, apps])
+def test_a_mock_awaits_every_method_that_its_class_awaits(module) -> None:
+    for kind in (getattr(module, name) for name in module.__all__ if name.startswith("Async")):
+        mock = AsyncMock(spec=kind)
+        for name, _ in inspect.getmembers(kind, inspect.iscoroutinefunction):
+            assert name.startswith("_") or isinstance(getattr(mock, name), AsyncMock), (kind, name)
