@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PROJECT = tomllib.loads((ROOT / "deploy/client/pyproject.toml").read_text())
 PYTHON = os.environ.get("KVSTORE_CLIENT_PYTHON", sys.executable)
 FRAMEWORKS = {"aiohttp", "asgiref", "django", "fastapi", "flask", "flask_login", "limits", "starlette"}
-OPTIONAL = {"opentelemetry", "pydantic", "_typeshed"}
+OPTIONAL = {"annotationlib", "opentelemetry", "pydantic", "_typeshed"}
 PROGRAM = """
 import asyncio, dataclasses, sys
 import kvstore

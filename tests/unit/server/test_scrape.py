@@ -117,6 +117,7 @@ def test_no_family_is_left_without_a_source(script: Script) -> None:
     script.run(2.0)
     assert script.put(N1, "small/a", "too much").status == 507
     script.process(N1).node.balancer.steering.penalized.add(("slow_disk", (N2,)))
+    script.process(N1).node.overflows.note("sms")
     for name in (N1, N2, N3):
         script.process(name).api.metrics.exposition()
     unfed = {
