@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
 from kvstore.apps.contact import Contact
@@ -15,6 +15,8 @@ from kvstore.errors import InvalidArgument, KvError, TooLarge, is_unwritable
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client
+
+_UNGUARDED = nullcontext()
 
 log = logging.getLogger("kvstore.apps.cache_outage")
 
@@ -36,13 +38,13 @@ class CacheOutage:
         because the caller would probably wait for a second timeout."""
         return not self._is_open or self._contact.is_healthy
 
-    @contextmanager
-    def asking(self) -> Iterator[float | None]:
+    def asking(self) -> AbstractContextManager[float | None]:
         """Wrap an optional request, and yield its timeout (None for the client's default). With "open",
         suppress errors that indicate an outage. Others, such as a missing grant, are raised."""
-        if not self._is_open:
-            yield None
-            return
+        return self._guarded() if self._is_open else _UNGUARDED
+
+    @contextmanager
+    def _guarded(self) -> Iterator[float]:
         contact, asked_at = self._contact, now_s()
         try:
             yield min(self._kv._driver.timeout_s, contact.timeout_s(asked_at))
