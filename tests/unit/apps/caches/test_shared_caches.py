@@ -335,7 +335,7 @@ def test_a_delete_waits_for_the_put_of_a_load_that_is_on_its_way(cluster, kv):
         threading.Event(),
     )
     cluster.before = lambda seen: (
-        (is_sent.set(), may_arrive.wait(10), None)[2] if seen.method == "PUT" else None
+        (is_sent.set(), may_arrive.wait(10), None)[2] if seen.target == "/v1/txn" else None
     )
     with ThreadPoolExecutor(2) as threads:
         threads.submit(pages.get_or_load, "k", lambda key: "old")
