@@ -15,8 +15,9 @@ from msgspec.structs import replace
 
 from kvstore.backup.clocks import skew_ms_in, skew_text
 from kvstore.backup.events import Notice, OnEvent, Trouble, ignore
+from kvstore.base.interruptions import Latch
 from kvstore.client import api_calls
-from kvstore.client.blocking.driver import Driver, Latch
+from kvstore.client.blocking.driver import Driver
 from kvstore.client.transport import codec
 from kvstore.client.transport.exchange import Reply
 from kvstore.client.transport.plan import ApiCall, Kind
@@ -82,7 +83,7 @@ class ChangeStream:
     def stop(self) -> None:
         """Ends the iteration, after the request under way. Safe in a signal handler and in any thread."""
         self._is_stopped = True
-        self._stopped.release()
+        self._stopped.set()
 
     def _keep_reporting(self) -> None:
         while not self._is_closed:

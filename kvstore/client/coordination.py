@@ -387,6 +387,7 @@ class HeldClaim:
         "_sent_at",
         "_until",
         "ending",
+        "is_ending",
         "ttl_s",
         "why_lost",
     )
@@ -416,6 +417,8 @@ class HeldClaim:
         self.ending: Ticket | None = None
         """Identifies the holder's latest transaction that would end this claim by committing, such as one
         that acknowledges a job."""
+        self.is_ending = False
+        """Whether the holder's request to end this claim may be under way."""
 
     @property
     def remaining_s(self) -> float:
@@ -502,8 +505,8 @@ class HeldClaim:
                     yield from self.renew(core, limit_s, event)
                     break
                 except NotFound:
-                    while self.ending is not None and self.ending.is_open:
-                        # Our own transaction may have ended the claim, so wait for its response before
+                    while self.is_ending or (self.ending is not None and self.ending.is_open):
+                        # Our own request may have ended the claim, so wait for its response before
                         # calling this a loss.
                         yield Sleep(RENEWAL_S_MIN)
                     return

@@ -24,12 +24,7 @@ class Puts(NamedTuple):
         self, values: list[bytes], on_outcome: OnOutcome, limit_s: float, start: Event
     ) -> Plan[None]:
         """Give each put its id or its error. None tells its caller to send it alone."""
-        try:
-            outcomes = yield from self._send(values, limit_s, start)
-        except GeneratorExit:
-            for number in range(len(values)):
-                on_outcome(number, OutcomeUnknown("the client was stopped while the call was under way"))
-            raise
+        outcomes = yield from self._send(values, limit_s, start)
         for number in range(len(values)):
             on_outcome(number, outcomes and outcomes[number])
 

@@ -2,7 +2,8 @@
 
 A *slot* is one thread or task. An idle slot sends a request for itself and other idle slots, so no item is
 taken before it can run. Two requests may be in flight: a *turn*, which acknowledges the finished jobs and
-takes what is there, and a *poll*, which waits for items. So no acknowledgement waits behind a poll.
+takes what is there, and a *poll*, which waits for items. So no acknowledgement waits behind a poll. A turn
+is one command, so an acknowledgement that may have to wait for a transaction is sent beside the turns.
 
 A job that crashes its process also interrupts the jobs that run beside it, and would do so again if they were
 redelivered together. So each slot holds its items with a different TTL, which makes them come back one by
@@ -33,6 +34,8 @@ class Slot:
     """The item that this slot must run next."""
     finished: Any = None
     """The job whose acknowledgement has not been answered."""
+    may_block: bool = False
+    """Whether that job was part of a transaction, which may still be undecided."""
 
 
 class Request(NamedTuple):
@@ -63,8 +66,16 @@ class Slots:
         self._poll_at = now
         self._turn_count = self._poll_count = 0
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether the worker holds no items but those of running jobs."""
+        return not (self._turn_count or any(slot.finished or slot.received for slot in self.all))
+
     def on_free(self, slot: Slot) -> None:
-        (self.idle if slot.finished is None else self._finished)[slot] = None
+        if slot.finished is None:
+            self.idle[slot] = None
+        elif not slot.may_block:
+            self._finished[slot] = None
         if self._suspect is slot:
             self._suspect = None
 
@@ -72,8 +83,10 @@ class Slots:
         """Return the request that the slot must send now. Call `on_end` after it."""
         now, is_over, may_batch = conditions
         is_cautious = now < self._cautious_until
+        if slot.may_block and slot.finished is not None:
+            return Request([slot], [], 0.0, False)
         if slot in self._finished and self._may_turn(conditions):
-            self._turn_count += 1
+            self._turn_count += may_batch
             ackers = _pop(self._finished, [slot], ITEMS_MAX if may_batch else 1)
             takes = may_batch and not (is_over or is_cautious)
             return Request(ackers, _pop(self.idle, ackers, ITEMS_MAX) if takes else [], 0.0, may_batch)
@@ -94,7 +107,7 @@ class Slots:
 
     def on_end(self, request: Request, received: list[Received] | None, now: float) -> None:
         """Hand out the items of a request. `received` is None if it has failed."""
-        self._turn_count -= bool(request.ackers)
+        self._turn_count -= bool(request.ackers) and request.is_batch
         self._poll_count -= not request.ackers
         self._poll_at = now + HEAD_START_S if received and len(received) < len(request.takers) else now
         for slot, item in zip(request.takers, received or (), strict=False):

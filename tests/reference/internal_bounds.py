@@ -49,7 +49,7 @@ client.base.worker: CONCURRENCY_MAX
 client.queues: DELAY_S_MAX DELIVERIES_MAX ERROR_BYTES_MAX ITEMS_MAX TTL_S_MAX
 client.aio.http: CONNECT_S_MAX IDLE_S_MAX UNREAD_BYTES_MAX
 client.arguments: INT64_MAX INT64_MIN
-client.blocking.client: THREADS_MAX
+client.blocking.driver: THREADS_MAX
 client.blocking.coordination: LEAVE_S_MAX
 client.blocking.http: CONNECT_S_MAX IDLE_CONNECTIONS_MAX IDLE_S_MAX RECEIVED_BYTES_MAX
 client.coalesce: HOLD_S_MAX OPS_MAX

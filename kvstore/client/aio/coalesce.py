@@ -26,7 +26,6 @@ from kvstore.client.coalesce import (
 )
 from kvstore.client.op import Operation
 from kvstore.client.transport.plan import ApiCall
-from kvstore.errors import KvError
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -144,7 +143,12 @@ class Coalescer(forks.PerProcess):
         plan = coalesce.send_group(self._driver.core, shared.funnel.key, parts, began_at, on_answer, event())
         try:
             await self._driver.share(plan)
-        except KvError as error:
+        except Exception as error:  # noqa: BLE001 - the callers raise it; a KvError would pass for an outage
             for part in parts:
                 part.fail(error)
                 on_answer(part.shard)
+        except asyncio.CancelledError:
+            for part in parts:
+                part.abandon()
+                on_answer(part.shard)
+            raise

@@ -16,7 +16,7 @@ from weakref import WeakSet
 
 from kvstore.base import forks
 from kvstore.client.aio.http import Connections, Stream
-from kvstore.client.base.driver import BaseDriver, check_pause
+from kvstore.client.base.driver import FINISH_LOOK_S, BaseDriver, check_pause
 from kvstore.client.transport.exchange import CLOSED, Event, Failure, Open, Receive, Reply, Send, Sleep, Spawn
 from kvstore.client.transport.plan import ApiCall, Plan, execute
 from kvstore.client.transport.session import BACKGROUND_S_MAX, end_session
@@ -63,7 +63,7 @@ class Driver(BaseDriver):
         # child shares with its parent.
         self._inherited += (parents, self._loop, self._background, self._surveys)
         self._reset()
-        self.connections.is_closed = self.is_closing = parents.is_closed
+        self.connections.is_closed = self.is_finishing = self.is_closing = parents.is_closed
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
@@ -90,14 +90,25 @@ class Driver(BaseDriver):
             return
         self.check_loop()
         if self._closing is None:
-            self.is_closing = True
-            self._has_begun_closing.set()
-            self._closing = asyncio.get_running_loop().create_task(self._close(), name="kvstore-close")
+            self.is_finishing, self.is_closing = True, not self._owes_acks()
+            self._closing = asyncio.get_running_loop().create_task(
+                self._finish_and_close(), name="kvstore-close"
+            )
         await asyncio.shield(self._closing)
+
+    async def _finish_and_close(self) -> None:
+        try:
+            until = event().now + self.timeout_s
+            while self._owes_acks() and event().now < until:  # noqa: ASYNC110 - costs the workers nothing
+                await asyncio.sleep(FINISH_LOOK_S)
+        finally:
+            await self._close()
 
     async def _close(self) -> None:
         """End and release claims, wait briefly for background work, end the session and close all
         connections."""
+        self.is_closing = True
+        self._has_begun_closing.set()
         for each in list(self.open_claims):
             each.client_closes()
         for scope in self._claimants.values():

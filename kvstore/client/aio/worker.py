@@ -77,8 +77,7 @@ class Worker(BaseWorker["Job"]):
                 if inspect.iscoroutine(forgotten := await result):
                     forgotten.close()
                     raise TypeError("the handler has returned a coroutine that never ran: await it")
-                if job._hand_over():
-                    slot.finished = job
+                self._on_success(slot, job)
         except (Exception, asyncio.CancelledError) as error:
             # Unless this task itself is being cancelled, a CancelledError comes from something that the
             # handler awaited, and counts as an ordinary failure of the job.

@@ -26,18 +26,24 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 U = TypeVar("U")
 
+FINISH_LOOK_S = 0.005
+"""How often a closing client looks whether its finished jobs are acknowledged."""
+
 
 class BaseDriver(forks.PerProcess):
     """Runs plans for a client and for its watches, leases, locks and transactions.
 
     The return types here are those of the blocking driver. The asyncio driver returns awaitables of them.
 
-    Closing has three steps. It ends the waits of `claim`. It lets background work hand back what the client
-    holds. Then it cuts all connections and pauses, and answers every request with `CLOSED`, so that each
-    remaining call ends and says whether it may have been applied."""
+    Closing has four steps. It waits until finished jobs are acknowledged. It ends the waits of `claim`. It
+    lets background work hand back what the client holds. Then it cuts all connections and pauses, and answers
+    every request with `CLOSED`, so that each remaining call ends and says whether it may have been
+    applied."""
 
+    is_finishing = False
+    """True from the moment at which `close` is called. Workers then begin no more jobs."""
     is_closing = False
-    """True from the moment at which `close` is called."""
+    """True from the second step of closing."""
 
     def __init__(
         self,
@@ -71,6 +77,8 @@ class BaseDriver(forks.PerProcess):
     def _reset(self) -> None:
         """Create the state of this process. A forked child must not keep its parent's session: the store
         would take the writes of one process for retries of the other's."""
+        self.ackers: dict[Callable[[], bool], None] = {}
+        """Each tells whether `close` must still wait for an acknowledgement."""
         sessions = Sessions(lambda: os.urandom(16).hex())
         # A cycle would keep the sockets of a dropped client open until the garbage collector runs.
         driver = weakref.proxy(self)
@@ -83,6 +91,9 @@ class BaseDriver(forks.PerProcess):
         )
         if self._follows_endpoints:
             self._core.spawn_survey = spawn
+
+    def _owes_acks(self) -> bool:
+        return not self.is_closing and any(is_busy() for is_busy in self.ackers.copy())
 
     def begin_survey(self, survey: Plan[None]) -> None:
         """Run a plan in the background. Unlike with `in_background`, `close` does not wait for it."""
@@ -145,16 +156,19 @@ class BaseDriver(forks.PerProcess):
 class OneReader:
     """Refuses a second thread or task in a scan or watch, where both would get the same data."""
 
-    _process: int | None = None
+    process: int | None = None
+    """That of the reader. A thread resets it in a `finally`, because `__exit__` could be interrupted."""
 
-    def __enter__(self) -> None:
+    def enter(self) -> None:
         process = forks.process()  # A forked child must ignore a reader in its parent process.
-        if self._process == process:
+        if self.process == process:
             raise RuntimeError("another thread or task is reading this scan or watch: give each its own")
-        self._process = process
+        self.process = process
+
+    __enter__ = enter
 
     def __exit__(self, *exception: object) -> None:
-        self._process = None
+        self.process = None
 
 
 def check_pause(effect: Send | Sleep, has_paused: bool) -> bool:

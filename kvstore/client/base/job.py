@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 import traceback
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,7 +18,7 @@ from kvstore.client.coordination import HeldClaim, Release
 from kvstore.client.queues import (
     Taken,
 )
-from kvstore.client.steps import Steps
+from kvstore.client.steps import BLOCKING, Steps
 from kvstore.client.transport.plan import ApiCall
 from kvstore.errors import InvalidArgument, ItemLost, KvError, Unsupported
 
@@ -33,6 +34,7 @@ Lost = TypeVar("Lost", covariant=True)
 class _Renewer(Protocol[Lost]):
     _is_inherited: bool
     _release: Release
+    _claim: HeldClaim
 
     @property
     def claim(self) -> HeldClaim: ...
@@ -124,10 +126,17 @@ class BaseJob(Generic[Flag]):
         if not self._is_open:
             return
         if error is None:
-            yield from self._ack_at_exit(partial(ack, timeout=self._patience_s))
+            # A signal handler that closes the client cannot wait for its own thread.
+            thread_id = threading.get_ident() if self._queue._runner is BLOCKING else None
+            ackers = self._queue._driver.ackers
+            ackers[is_busy := lambda: threading.get_ident() != thread_id] = None
+            try:
+                yield from self._ack_at_exit(partial(ack, timeout=self._patience_s))
+            finally:
+                del ackers[is_busy]
             return
         self._on_failure(error)
-        if self._queue._retries.deliveries_max is not None and is_excused(error):
+        if self._queue._retries.deliveries_max is not None and is_excused(error, self._queue._driver.core):
             yield from self._excuse()
         else:
             yield self._renewer.leave()
@@ -166,8 +175,9 @@ class BaseJob(Generic[Flag]):
 
     def _hand_over(self) -> bool:
         """Leave the acknowledgement to the worker, instead of the end of the `with` block. Returns whether
-        one is due. The renewals go on until it is sent."""
+        one is due. The renewals go on until it is answered."""
         was_open, self._is_settled = self._is_open, True
+        self._renewer._claim.is_ending = was_open
         return was_open
 
     def _time_out(self, limit_s: float) -> None:

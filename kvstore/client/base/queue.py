@@ -123,7 +123,7 @@ class BaseQueue(Generic[Job]):
         return job
 
     def _is_over(self) -> bool:
-        return self._stop.is_set or self._driver.is_closing
+        return self._stop.is_set or self._driver.is_finishing
 
     def _may_share(self) -> bool:
         """Whether a put may wait for others, to share their request."""

@@ -65,14 +65,16 @@ def is_outage(error: BaseException | None) -> bool:
     return is_store_at_fault(error)
 
 
-def is_excused(error: BaseException | None, depth: int = 8) -> bool:
-    """Whether a job has failed only because the store refused to write. The job may have wrapped that error
-    up to `depth` times, with `raise ... from` or in a task group."""
+def is_excused(error: BaseException | None, core: ClientCore | None = None, depth: int = 8) -> bool:
+    """Whether a job has failed only because the cluster of `core` refused to write. The job may have wrapped
+    that error up to `depth` times, with `raise ... from` or in a task group."""
     if error is None or not depth:
         return False
     if isinstance(error, BaseExceptionGroup):
-        return all(is_excused(each, depth - 1) for each in error.exceptions)
-    return is_unwritable(error) or is_excused(error.__cause__, depth - 1)
+        return all(is_excused(each, core, depth - 1) for each in error.exceptions)
+    if is_unwritable(error):
+        return core is None or not _is_from_elsewhere(error, core)
+    return is_excused(error.__cause__, core, depth - 1)
 
 
 def when_writable(

@@ -76,20 +76,33 @@ class BaseWorker(Generic[Job]):
 
     @contextmanager
     def _working(self) -> Iterator[None]:
-        """Let `Queue.stop` and SIGTERM stop this worker."""
-        with self._queue._stop.calling(self._stop.set), set_at_sigterm(self._stop):
-            yield
+        """Let `Queue.stop` and SIGTERM stop this worker, and make `close` wait for its acknowledgements."""
+        self._driver.core  # noqa: B018 - notices a fork
+        self._driver.ackers[self._is_busy] = None
+        try:
+            with self._queue._stop.calling(self._stop.set), set_at_sigterm(self._stop):
+                yield
+        finally:
+            self._driver.ackers.pop(self._is_busy, None)
+
+    def _is_busy(self) -> bool:
+        with self._lock:
+            return not self._slots.is_settled
 
     def _ring_all(self) -> None:
         for bell in self._bells.values():
             bell.ring()
 
     def _is_over(self) -> bool:
-        return self._stop.is_set or self._driver.is_closing
+        return self._stop.is_set or self._driver.is_finishing
+
+    def _on_success(self, slot: Slot, job: Job) -> None:
+        if job._hand_over():
+            slot.finished, slot.may_block = job, job._renewer._claim.ending is not None
 
     def _on_failure(self, job: Job, error: BaseException) -> Steps[None]:
         """Call this in the `except` block that has caught a job's error."""
-        if not is_excused(error):
+        if not is_excused(error, self._driver.core):
             log.exception("%s failed", repr(job))
             return
         with self._lock:
@@ -107,10 +120,11 @@ class BaseWorker(Generic[Job]):
             if received.needs_renewal:
                 with suppress(KvError):
                     yield driver.drive(received.claim.renew(driver.core, driver.timeout_s, driver.event()))
-            slot.received = None
-            if received.claim.remaining_s and not driver.is_closing:
+            if received.claim.remaining_s and not driver.is_finishing:
+                slot.received = None
                 return self._queue._job_of(received)
             driver.in_background(give_back_unstarted(driver.core, self._queue._calls, [received]))
+            slot.received = None
         return None
 
     def _next_item(self, slot: Slot) -> Steps[Received | None]:
@@ -168,8 +182,6 @@ class BaseWorker(Generic[Job]):
         jobs: list[Job] = [slot.finished for slot in request.ackers]
         limit_s, received = max(job._patience_s for job in jobs), None
         failure: KvError = ItemLost("the item has come back, or was deleted")
-        for job in jobs:
-            job._end_renewals()
         driver, run = self._driver, self._queue._runner.run
         insist = partial(
             when_writable, until=forks.now_s() + limit_s, is_over=self._is_over, pause=driver.pause
@@ -185,6 +197,7 @@ class BaseWorker(Generic[Job]):
         except KvError as error:
             acked, failure = [False] * len(jobs), error
         for slot, job, is_acked in zip(request.ackers, jobs, acked, strict=True):
+            job._end_renewals()
             slot.finished = None
             if is_acked:
                 job._outcome = "acknowledged"
@@ -229,9 +242,9 @@ class BaseWorker(Generic[Job]):
                 driver.in_background(give_back_unstarted(driver.core, calls, [slot.received]))
             if job := slot.finished:
                 job._end_renewals()
-                driver.in_background(
-                    execute(driver.core, calls.ack(job._token), RELEASE_S_MAX, driver.event())
-                )
+                ack = execute(driver.core, calls.ack(job._token), driver.timeout_s, driver.event())
+                driver.ackers[is_busy := lambda: True] = None
+                driver.in_background(_then(ack, partial(driver.ackers.pop, is_busy, None)))
 
 
 def _then(plan: Plan[None], callback: Callable[[], None]) -> Plan[None]:

@@ -9,9 +9,10 @@ import threading
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from kvstore.base.interruptions import Latch
 from kvstore.client import coordination as claim_plans
 from kvstore.client.base.coordination import BaseHeld, BaseRenewer, LeaseCommands
-from kvstore.client.blocking.driver import Driver, Latch, event
+from kvstore.client.blocking.driver import Driver, event
 from kvstore.client.clock import claim_s
 from kvstore.client.coordination import Acquisition, ClaimOptions, ClaimQueue, HeldClaim
 from kvstore.errors import KvError, LockLost
@@ -70,12 +71,12 @@ class Renewer(BaseRenewer[threading.Event]):
 
     def stop(self) -> None:
         """Have the thread release the claim, without waiting for it."""
-        self._end.release()
+        self._end.set()
 
     def leave(self) -> bool:
         """Release the claim at the end of the block, and return whether it was held until now."""
         was_held = self._end_claim()
-        self._end.release()
+        self._end.set()
         if self._thread is not None:
             self._thread.join(LEAVE_S_MAX)
         return was_held

@@ -13,7 +13,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.base import forks
 from kvstore.base.forks import now_s
-from kvstore.client.base.driver import BaseDriver, check_pause
+from kvstore.base.interruptions import Latch, ignoring, start, try_start
+from kvstore.client.base.driver import FINISH_LOOK_S, BaseDriver, check_pause
 from kvstore.client.blocking.http import Pool, Stream
 from kvstore.client.transport.exchange import (
     CLOSED,
@@ -36,32 +37,14 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+THREADS_MAX = 16
+"""The maximum number of concurrent requests of one batch."""
 SOON_S = 0.1
 """The delay of `soon`. It must be well below the time until the first renewal of the shortest lock or
 hold."""
 GRACE_S = 0.002
 """A thread that reads a response shared by several calls may get its own result first. It then waits this
 long for the remaining results, before it leaves the reading to a background thread."""
-
-
-class Latch:
-    """A one-time signal between threads. Unlike `threading.Event`, it is safe to release from a finalizer,
-    which may run in the middle of the Event's own code."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._lock.acquire()
-
-    def release(self) -> None:
-        with suppress(RuntimeError):  # already released
-            self._lock.release()
-
-    def wait(self, timeout_s: float = -1) -> bool:
-        """Wait until the latch is released. Returns False on a timeout."""
-        if not self._lock.acquire(timeout=timeout_s):
-            return False
-        self.release()
-        return True
 
 
 def event(outcome: Reply | Failure | bytes | None = None) -> Event:
@@ -82,7 +65,7 @@ class Driver(BaseDriver):
         self._own_pools: set[Pool] = set()
         self._soon: list[Callable[[], None]] = []
         self._claimants: dict[Latch, int] = {}
-        """For each running `claim`: a latch that is released at its end, and the id of its thread."""
+        """For each running `claim`: a latch that is set at its end, and the id of its thread."""
         self._sleepers: dict[Latch, Pool] = {}
         self._lock = threading.RLock()
         self._threads: list[tuple[threading.Thread, Latch]] = []
@@ -93,7 +76,8 @@ class Driver(BaseDriver):
         for pool in (self._claims_pool, *self._own_pools):
             pool.abandon()
         self._reset()
-        self._pool.is_closed = self._claims_pool.is_closed = self.is_closing = parents.is_closed
+        self._pool.is_closed = self._claims_pool.is_closed = parents.is_closed
+        self.is_finishing = self.is_closing = parents.is_closed
 
     @property
     def pool(self) -> Pool:
@@ -108,8 +92,33 @@ class Driver(BaseDriver):
         return self._lock
 
     def close(self) -> None:
-        """End the claims, wait briefly for background threads, end the session and close all connections."""
         self._notice_fork()
+        self.is_finishing = True
+        with self._unlocked():
+            try:
+                until = now_s() + self.timeout_s
+                while self._owes_acks() and now_s() < until:
+                    self._sleep(FINISH_LOOK_S, self._pool)
+            finally:
+                self._close()
+
+    @contextmanager
+    def _unlocked(self) -> Iterator[None]:
+        """A signal handler may run while its thread holds the lock, which the threads that it waits for
+        need."""
+        depth = 0
+        try:
+            with ignoring(RuntimeError):  # This thread does not hold it, or no longer.
+                while True:
+                    self._lock.release()
+                    depth += 1
+            yield
+        finally:
+            for _ in range(depth):
+                self._lock.acquire()
+
+    def _close(self) -> None:
+        """End the claims, wait briefly for background threads, end the session and close all connections."""
         until = now_s() + BACKGROUND_S_MAX
         with self._lock:
             self.is_closing = True
@@ -119,7 +128,7 @@ class Driver(BaseDriver):
                 self.close_pool(pool)
             self._call_soon()
             for _, bell in self._threads:
-                bell.release()
+                bell.set()
             for ended, thread_id in claimants:
                 if thread_id != threading.get_ident():  # a signal handler cannot wait for its own thread
                     ended.wait(max(0.0, until - now_s()))
@@ -148,7 +157,7 @@ class Driver(BaseDriver):
         pool.close()
         for bell, used in self._sleepers.copy().items():
             if used is pool:
-                bell.release()
+                bell.set()
 
     def _pool_for_claims(self, own: Pool | None) -> Pool:
         """Return `own` if this process has opened it, and else the shared pool. A forked child must not use
@@ -157,6 +166,11 @@ class Driver(BaseDriver):
         return own if own in self._own_pools else self._claims_pool
 
     def claim(self, plan: Plan[T], give_up: Callable[[], Plan[None] | None], pool: Pool | None = None) -> T:
+        def end() -> None:
+            with self._lock:
+                self._claimants.pop(ended, None)
+            ended.set()
+
         ended = Latch()
         try:
             with self.lock:
@@ -168,22 +182,21 @@ class Driver(BaseDriver):
                     raise
             if self.is_closing:
                 raise Unavailable(CLOSED.detail)
+            end()
             return result
         except BaseException:
-            if (undoing := give_up()) is not None:
-                self.in_background(undoing)
+            try:
+                if (undoing := give_up()) is not None:
+                    self.in_background(undoing)
+            finally:
+                end()
             raise
-        finally:
-            with self._lock:
-                self._claimants.pop(ended, None)
-            ended.release()
 
     def pause(self, seconds: float, pool: Pool | None = None) -> None:
         self._sleep(seconds, self._pool_for_claims(pool))
 
     def _sleep(self, seconds: float, pool: Pool) -> None:
-        """Sleep unless the pool is closed. Each sleep uses a new latch, because a latch created before gevent
-        patched `threading` would block all greenlets."""
+        """Sleep unless the pool is closed."""
         self._sleepers[bell := Latch()] = pool
         try:
             if not pool.is_closed:
@@ -192,15 +205,15 @@ class Driver(BaseDriver):
             self._sleepers.pop(bell, None)
 
     def in_thread(self, work: Callable[[], None], bell: Latch) -> threading.Thread:
-        """Run `work` in a background thread. Closing the client releases `bell` and waits briefly for the
+        """Run `work` in a background thread. Closing the client sets `bell` and waits briefly for the
         thread."""
         thread = threading.Thread(target=work, name="kvstore-background", daemon=True)
-        thread.start()
+        start(thread)
         with self.lock:
             self._threads = [each for each in self._threads if each[0].is_alive()]
             self._threads.append((thread, bell))
         if self.is_closing:
-            bell.release()
+            bell.set()
         return thread
 
     def soon(self, callback: Callable[[], None]) -> None:
@@ -222,51 +235,62 @@ class Driver(BaseDriver):
             for callback in callbacks:
                 callback()
 
-    def in_background(self, plan: Plan[Any], effect: Send | Sleep | None = None) -> threading.Thread:
+    def in_background(self, plan: Plan[Any], effect: Send | Sleep | None = None) -> threading.Thread | None:
         """Run a plan in a thread, from `effect` on if it has started. Its errors are ignored."""
 
         def run() -> None:
             with suppress(KvError):
                 self.drive(plan, effect=effect)
 
-        return self.in_thread(run, Latch())
+        return self._aside(run)
+
+    def _aside(self, work: Callable[[], None]) -> threading.Thread | None:
+        """Run `work` in a background thread, or in this one if none can be started."""
+        with ignoring(RuntimeError):
+            return self.in_thread(work, Latch())
+        work()
+        return None
 
     def begin_survey(self, survey: Plan[None]) -> None:
         def run() -> None:
             with suppress(KvError):
                 self.drive(survey)
 
-        with suppress(RuntimeError):  # out of threads, or the interpreter is exiting
-            threading.Thread(target=run, name="kvstore-survey", daemon=True).start()
+        try_start(threading.Thread(target=run, name="kvstore-survey", daemon=True))
 
-    def share(self, plan: SharedPlan, is_served: Callable[[], bool]) -> list[threading.Thread]:
-        """Run a plan that sends several calls in one request. The plan moves to a background thread once this
-        thread has its own result (`is_served()`) or is interrupted. Returns all threads that were started."""
-        self._notice_fork()
-        return self._share(plan, is_served, None, None)
-
-    def _share(
+    def share(
         self,
         plan: SharedPlan,
-        is_served: Callable[[], bool] | None,
-        stream: Stream | None,
-        happened: Event | None,
-    ) -> list[threading.Thread]:
-        """The loop of `share`. `is_served` is None when this runs in a background thread."""
-        begun: list[threading.Thread] = []
-        began_in = forks.process()
+        is_served: Callable[[], bool] = lambda: False,
+        on_move: Callable[[], None] = lambda: None,
+        stream: Stream | None = None,
+        happened: Event | None = None,
+    ) -> list[threading.Thread | None]:
+        """Run a plan that sends several calls in one request, and return the threads of the plans it spawned.
 
-        def go_on(happened: Event) -> None:
-            def share() -> None:
-                self._share(plan, None, stream, happened)
+        The plan moves to a background thread once this thread has its own result (`is_served()`), or is
+        interrupted during I/O. `on_move` is then called, and that thread goes on with `stream` and `happened`.
+        An interruption elsewhere ends the plan."""
+        self._notice_fork()
+        began_in, begun = self._process, []
 
-            begun.append(self.in_thread(share, Latch()))
+        def move(happened: Event) -> None:
+            def go_on() -> None:
+                self.share(plan, stream=stream, happened=happened)
+
+            self._aside(go_on)
+            on_move()
 
         try:
             while True:
                 forks.check_call(began_in)
                 with self._lock:
                     effect = plan.send(happened) if happened is not None else next(plan)
+                if isinstance(effect, Spawn):
+                    begun.append(self.in_background(effect.plan, effect=effect.effect))
+                    happened = event()
+                    continue
+                may_leave = False
                 try:
                     match effect:
                         case Send() | Sleep():
@@ -274,25 +298,50 @@ class Driver(BaseDriver):
                         case Open():
                             reply, stream = self.pool.open(effect)
                             happened = event(reply)
-                        case Receive():
+                        case Receive(wait_s):
                             assert stream is not None, "nothing was opened"
-                            if is_served is not None and is_served():
-                                happened = event(stream.receive(min(GRACE_S, effect.timeout_s)))
-                                if happened.failure is not None and happened.failure.fault is Fault.TIMED_OUT:
-                                    go_on(happened)
-                                    return begun
-                            else:
-                                happened = event(stream.receive(effect.timeout_s))
-                        case Spawn():
-                            begun.append(self.in_background(effect.plan, effect=effect.effect))
-                            happened = event()
+                            may_leave = is_served()
+                            happened = event(stream.receive(min(GRACE_S, wait_s) if may_leave else wait_s))
                 except BaseException:
-                    go_on(event(Failure(Fault.LOST, "the thread that sent it was interrupted")))
+                    move(event(Failure(Fault.LOST, "the thread that sent it was interrupted")))
                     raise
+                if may_leave and happened.failure is not None and happened.failure.fault is Fault.TIMED_OUT:
+                    move(happened)
+                    return begun
         except StopIteration:
             if stream is not None:
                 stream.close()
             return begun
+
+    def share_all(self, plans: list[SharedPlan]) -> None:
+        """Run plans concurrently to their ends. This uses no `ThreadPoolExecutor`, because that refuses work
+        once the main thread has ended."""
+        left, errors = iter(plans), list[Exception]()
+
+        def run() -> None:
+            for plan in left:
+                for thread in filter(None, self.share(plan)):
+                    thread.join()
+
+        def assist() -> None:
+            try:
+                run()
+            except Exception as error:  # noqa: BLE001 - raised in the caller's thread
+                errors.append(error)
+
+        try:
+            others = (
+                threading.Thread(target=assist, name="kvstore-batch", daemon=True)
+                for _ in plans[1:THREADS_MAX]
+            )
+            started = list(filter(try_start, others))
+            run()
+            for thread in started:
+                thread.join()
+        finally:
+            plans.clear()  # After an interruption, no further plan begins.
+        if errors:
+            raise errors[0]
 
     def drive(
         self,
@@ -305,7 +354,7 @@ class Driver(BaseDriver):
         """Run a plan and return its result.
 
         Args:
-            interrupt: once this latch is released, the plan ends with Unavailable at its next effect.
+            interrupt: once this latch is set, the plan ends with Unavailable at its next effect.
             effect: the pending effect of a plan that has already started.
         """
         self._notice_fork()

@@ -7,12 +7,12 @@ import select
 import socket
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore.base import forks
 from kvstore.base.forks import now_s
+from kvstore.base.interruptions import ignoring, is_from_signal
 from kvstore.client.transport.exchange import CLOSED, QUIET, Failure, Fault, Open, Pending, Reply, Send
 from kvstore.client.transport.http1 import Response, describe_error, encode
 
@@ -55,7 +55,7 @@ class Pool:
             idle, self._idle = self._idle, {}
             streams = list(self._streams)
         for each in sockets:
-            with suppress(OSError):
+            with ignoring(OSError):
                 # Use the plain socket's `shutdown`. That of an SSLSocket first turns encryption off, while
                 # another thread may still be sending.
                 plain: Any = each if self._tls is None else super(type(each), each)
@@ -69,11 +69,11 @@ class Pool:
     def abandon(self) -> None:
         """In a forked child, close the inherited sockets without shutting down the parent's connections."""
         for held, address in list(self._sockets.items()):
-            with suppress(OSError):
+            with ignoring(OSError):
                 # A child that has closed all its files may have reused the descriptor.
                 if held.getsockname() == address:
                     os.close(held.detach())
-            with suppress(OSError):
+            with ignoring(OSError):
                 held.detach()
         self._sockets.clear()
 
@@ -111,6 +111,7 @@ class Pool:
             try:
                 connection = self._connect(effect.address, min(CONNECT_S_MAX, effect.timeout_s), is_fresh)
             except OSError as error:
+                _raise_if_interruption(error)
                 return Failure(Fault.NOT_SENT, describe_error(error))
         if self.is_closed and resumed is None:
             connection.close()
@@ -126,6 +127,7 @@ class Pool:
             return connection
         except (OSError, ValueError) as error:
             connection.close()
+            _raise_if_interruption(error)
             if self._tls is not None and self._tls.is_refusal(error):
                 return Failure(Fault.NOT_SENT, describe_error(self._tls.readable(error)))
             return _failure(error, effect.timeout_s)
@@ -142,6 +144,7 @@ class Pool:
                 pieces.append(connection.take())
         except (OSError, ValueError) as error:
             connection.close()
+            _raise_if_interruption(error)
             return _failure(error, effect.timeout_s)
         except BaseException:
             connection.close()
@@ -168,12 +171,13 @@ class Pool:
             except OSError as error:
                 failure = error if self._tls is None else self._tls.readable(error)
                 made.close()
+                _raise_if_interruption(error)
                 continue
             return _Connection(made)
         raise failure
 
     def _resolve(self, host: str, port: int, timeout_s: float, is_fresh: bool) -> list[Any]:
-        with suppress(OSError):  # the host is a name, not an IP address
+        with ignoring(OSError):  # the host is a name, not an IP address
             return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
         with self._lock:
             if self._resolver is None:
@@ -182,10 +186,7 @@ class Pool:
                 )
 
                 self._resolver = Resolver()
-        try:
-            return self._resolver.look_up(host, port, is_fresh=is_fresh).result(timeout_s)
-        except TimeoutError:
-            raise TimeoutError("the look-up of its name takes too long") from None
+        return self._resolver.addresses(host, port, timeout_s, is_fresh=is_fresh)
 
     def _take(self, address: str) -> _Connection | None:
         oldest = now_s() - IDLE_S_MAX
@@ -268,7 +269,8 @@ class _Connection:
     def is_quiet_for(self, seconds: float) -> bool:
         try:
             self.receive(now_s() + seconds)
-        except TimeoutError:
+        except TimeoutError as error:
+            _raise_if_interruption(error)
             return True
         return False
 
@@ -285,7 +287,7 @@ class _Connection:
         """Close the socket, and wake up any thread that is reading from it."""
         if self._process != forks.process():  # a shutdown would also end the parent's connection
             return
-        with suppress(OSError):
+        with ignoring(OSError):
             self._socket.shutdown(socket.SHUT_RDWR)
         self._socket.close()
 
@@ -311,9 +313,11 @@ class Stream:
                 if piece or connection.answer.is_complete:
                     return piece
                 connection.receive(deadline)
-        except TimeoutError:
+        except TimeoutError as error:
+            _raise_if_interruption(error)
             return Failure(Fault.TIMED_OUT, f"nothing for {timeout_s:.3g} s")
         except (OSError, ValueError) as error:
+            _raise_if_interruption(error)
             return Failure(Fault.LOST, describe_error(error))
 
     def close(self) -> None:
@@ -321,6 +325,14 @@ class Stream:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
+
+
+def _raise_if_interruption(error: Exception) -> None:
+    """A program's time limit often raises TimeoutError, as a socket does. A socket's has an error number, or
+    says "timed out"."""
+    is_foreign = isinstance(error, TimeoutError) and error.errno is None and "timed out" not in str(error)
+    if is_foreign or is_from_signal(error):
+        raise error
 
 
 def _failure(error: BaseException, timeout_s: float) -> Failure:

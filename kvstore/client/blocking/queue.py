@@ -12,8 +12,9 @@ from kvstore.client.base.job import JobCommands
 from kvstore.client.base.queue import SPANS, QueueCommands
 from kvstore.client.blocking.coalesce import Coalescer
 from kvstore.client.blocking.coordination import Renewer
-from kvstore.client.blocking.driver import Driver
+from kvstore.client.blocking.driver import SOON_S, Driver
 from kvstore.client.blocking.worker import Worker
+from kvstore.client.coordination import RENEWALS_PER_TTL
 from kvstore.client.telemetry import with_spans
 
 if TYPE_CHECKING:
@@ -24,7 +25,15 @@ class JobRenewer(Renewer):
     """Renews the hold of a job. Its thread starts after a delay, so that short jobs do not pay for one."""
 
     def start(self) -> None:
-        self._driver.soon(self._start_now)
+        self._driver.soon(self._start_if_needed)
+
+    def _start_if_needed(self) -> None:
+        claim = self._claim
+        due_s = claim.remaining_s - claim.ttl_s * (1 - 1 / RENEWALS_PER_TTL)
+        if claim.is_ending and due_s > 2 * SOON_S and not self._driver.is_closing:
+            self.start()  # The acknowledgement will hardly take until the first renewal.
+        else:
+            self._start_now()
 
     def _start_now(self) -> None:
         with self._driver.lock:

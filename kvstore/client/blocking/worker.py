@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvstore.base.forks import now_s
+from kvstore.base.interruptions import start
 from kvstore.client import steps
 from kvstore.client.base.worker import BaseWorker
 from kvstore.client.blocking.driver import Driver
@@ -61,7 +62,7 @@ class Worker(BaseWorker["Job"]):
             try:
                 for slot in self._slots.all:
                     target = partial(copy_context().run, self._run_slot, slot)
-                    threading.Thread(target=target, name="kvstore-worker", daemon=True).start()
+                    start(threading.Thread(target=target, name="kvstore-worker", daemon=True))
                     self._started.add(slot)
                 self._watch()
             finally:
@@ -122,8 +123,7 @@ class Worker(BaseWorker["Job"]):
                 result = self._call(slot, job)
                 if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
                     raise misuse  # The handler's code has not run, so the job must not be acknowledged.
-                if job._hand_over():
-                    slot.finished = job
+                self._on_success(slot, job)
         except Exception as error:
             if error is misuse:
                 raise

@@ -9,6 +9,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from kvstore.base.forks import now_s
+from kvstore.base.interruptions import Latch, try_start
 
 AGE_S_MAX = 10.0
 """How long a result is cached."""
@@ -27,6 +28,18 @@ class Resolver:
 
     def look_up(self, host: str, port: int, *, is_fresh: bool = False) -> Future[list[Any]]:
         """Return a future of the result of `getaddrinfo`, or of its OSError. It cannot be cancelled."""
+        return self._current(host, port, is_fresh).answer
+
+    def addresses(self, host: str, port: int, timeout_s: float, *, is_fresh: bool) -> list[Any]:
+        """Wait for a look-up. This avoids its future, whose lock an interrupted thread could leave held."""
+        found = self._current(host, port, is_fresh)
+        if not found.ended.wait(timeout_s):
+            raise OSError("the look-up of its name takes too long")
+        if isinstance(found.outcome, OSError):
+            raise found.outcome
+        return found.outcome
+
+    def _current(self, host: str, port: int, is_fresh: bool) -> _LookUp:
         with self._lock:
             newer, older = self._fresh.get((host, port)), self._found.get((host, port))
             if newer is not None and newer.done_at > max(
@@ -37,7 +50,7 @@ class Resolver:
             found = cache.get((host, port))
             if found is None or found.is_old(age_s):
                 found = cache[host, port] = _LookUp(host, port)
-        return found.answer
+        return found
 
 
 class _LookUp:
@@ -45,19 +58,25 @@ class _LookUp:
         self.answer: Future[list[Any]] = Future()
         self.answer.set_running_or_notify_cancel()
         self.done_at = -math.inf
-        threading.Thread(target=self._run, args=(host, port), name="kvstore-names", daemon=True).start()
+        self.ended = Latch()
+        self.outcome: list[Any] | OSError = []
+        if not try_start(
+            threading.Thread(target=self._run, args=(host, port), name="kvstore-names", daemon=True)
+        ):
+            self._run(host, port)
 
     def _run(self, host: str, port: int) -> None:
         try:
-            found = list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
-        except OSError as error:
-            self.answer.set_exception(error)
-        except UnicodeError:
-            self.answer.set_exception(OSError("no name that can be looked up"))
+            self.outcome = list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+        except (OSError, UnicodeError) as error:
+            self.outcome = error if isinstance(error, OSError) else OSError("no name that can be looked up")
+            self.ended.set()
+            self.answer.set_exception(self.outcome)
         else:
             self.done_at = now_s()
-            self.answer.set_result(found)
+            self.ended.set()
+            self.answer.set_result(self.outcome)
 
     def is_old(self, age_s: float) -> bool:
         """Whether the look-up must be repeated: it has failed, or its result is older than `age_s`."""
-        return self.answer.done() and now_s() - self.done_at > age_s
+        return self.ended.is_set() and now_s() - self.done_at > age_s

@@ -53,9 +53,8 @@ class Session:
         return self.next_sequence - self.acked_below - len(self._finished)
 
     def begin(self) -> Ticket:
-        ticket = Ticket(self, self.next_sequence)
-        self.next_sequence += 1
-        return ticket
+        self.next_sequence += 1  # before any call, at which a signal handler could make a write of its own
+        return Ticket(self, self.next_sequence - 1)
 
     def finish(self, sequence: int) -> None:
         self._finished.add(sequence)

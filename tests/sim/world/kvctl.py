@@ -118,10 +118,6 @@ class _Pool:
         self.is_closed = True
 
 
-class _Latch(Event):
-    release = Event.set
-
-
 @contextmanager
 def virtual_kvctl(world: World) -> Iterator[None]:
     stand_ins = _stand_ins(world)
@@ -172,7 +168,7 @@ def _stand_ins(world: World) -> dict[int, object]:
         (datetime, Datetime),
         (ThreadPoolExecutor, threads.ThreadPoolExecutor),
         (driver.now_s, lambda: world.now),
-        (driver.Latch, _Latch),
+        (driver.Latch, Event),
         (driver.Pool, _Pool),
     )
     return {id(real): stand_in for real, stand_in in pairs}
