@@ -239,13 +239,13 @@ class Pages:
         return PAGE_ITEMS if self._left is None else min(self._left, PAGE_ITEMS)
 
     def take(self, page: Page) -> None:
-        self.ready.extend(page.items)
+        if self._left is not None:
+            self._left = max(0, self._left - len(page.items))
+        self.ready += page.items  # No call follows, so an interruption cannot leave the page half taken.
         self.cursor = page.next
         self._is_over = page.next is None
         if self.pos is None:
             self.pos = page.pos
-        if self._left is not None:
-            self._left = max(0, self._left - len(page.items))
 
 
 def count(keys: Range) -> ApiCall[int]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
 from kvstore.base import forks
+from kvstore.base.interruptions import Latch, start
 from kvstore.client.base.client import Commands
 from kvstore.errors import Denied, KvError, Unauthenticated
 
@@ -112,10 +113,10 @@ class BackgroundWatch(_BaseWatch):
 
     def _reset(self) -> None:
         self._first = threading.Lock()
-        """Acquired, and never released, by the caller that starts the thread."""
+        """Acquired, and never released, by the first thread that runs. Several may be started."""
         self._thread: threading.Thread | None = None
         self._watch: Watch | None = None
-        self._end = threading.Event()
+        self._end = Latch()
 
     def _on_fork(self) -> None:
         self._reset()
@@ -124,16 +125,12 @@ class BackgroundWatch(_BaseWatch):
     def start(self) -> None:
         """Start the thread, unless this process has already started it."""
         self._notice_fork()
-        if self._thread is None and self._first.acquire(blocking=False):
+        if self._thread is None:
             thread = threading.Thread(
                 target=self._run, args=(self._process,), name="kvstore-following", daemon=True
             )
-            try:
-                thread.start()
-            except RuntimeError:  # out of threads; the next caller tries again
-                self._first.release()
-                raise
-            self._thread = thread
+            start(thread)
+            self._thread = self._thread or thread
 
     def close(self) -> None:
         self._notice_fork()
@@ -151,6 +148,9 @@ class BackgroundWatch(_BaseWatch):
             self._watch.close()
 
     def _run(self, process: int) -> None:
+        if process != forks.process() or not self._first.acquire(blocking=False):
+            return
+        self._thread = threading.current_thread()
         # Check the process, because under gevent this thread is a greenlet and survives a fork.
         while process == forks.process() and not (self._end.is_set() or self._kv.is_closed):
             count = self._restart_count

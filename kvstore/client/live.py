@@ -5,7 +5,6 @@ from __future__ import annotations
 import _thread
 import asyncio
 import logging
-import threading
 import weakref
 from collections.abc import Callable, Generator
 from contextlib import suppress
@@ -13,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from kvstore.base.forks import now_s
+from kvstore.base.interruptions import Latch
 from kvstore.client.changes import Change, Delete, Expire, Put, Resynced
 from kvstore.client.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
 from kvstore.client.typed_json import InvalidValue, JsonCodec
@@ -43,7 +43,7 @@ class _Copy(Generic[T]):
         self.refusal: KvError | None = None
         self._stored: bytes | None = None
         """The key's present value, good or bad. None if it does not exist."""
-        self.answered = threading.Event()
+        self.answered = Latch()
         """Set once this process has read the key, or has given up waiting for that."""
 
     def begin(self, item: Item | None) -> None:
@@ -61,7 +61,7 @@ class _Copy(Generic[T]):
         return WatchCallbacks(self._apply, self._on_fork, self._note_failure)
 
     def _on_fork(self) -> None:
-        self.answered = threading.Event()
+        self.answered = Latch()
 
     def _note_failure(self, error: KvError) -> None:
         if is_refusal(error):

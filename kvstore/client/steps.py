@@ -13,9 +13,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Generator
-from concurrent.futures import Future
 from functools import wraps
 from typing import Any, Final, NamedTuple, ParamSpec, TypeVar, cast
+
+from kvstore.base.interruptions import Latch
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -54,12 +55,12 @@ class Runner(NamedTuple):
 
     run: Callable[[Steps[Any]], Any]
     sleep: Callable[[float], object]
-    wait: Callable[[Future[Any]], object]
+    wait: Callable[[Latch], object]
 
 
 # `time.sleep` is looked up at each call, because gevent may replace it later.
-BLOCKING: Final = Runner(run, lambda seconds: time.sleep(seconds), Future.result)
-ASYNC: Final = Runner(run_async, asyncio.sleep, asyncio.wrap_future)
+BLOCKING: Final = Runner(run, lambda seconds: time.sleep(seconds), Latch.wait)
+ASYNC: Final = Runner(run_async, asyncio.sleep, Latch.wait_async)
 
 
 def stepwise(steps: Callable[P, Steps[R]]) -> Callable[P, R]:

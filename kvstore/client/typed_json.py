@@ -16,6 +16,7 @@ from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 import msgspec
 
 from kvstore.client.shapes import Shape
+from kvstore.base.interruptions import raise_if_from_signal
 from kvstore.client.unknown_fields import Merge, Node, fields_of, items_of
 
 T = TypeVar("T")
@@ -55,6 +56,7 @@ class JsonCodec(Generic[T]):
             value: T = self._adapter.validate_json(text)
             return value
         except Exception as error:  # noqa: BLE001 - the type's own checks may raise anything
+            raise_if_from_signal(error)
             raise InvalidValue(f"not a valid {self.name}: {_reason(error)}") from None
 
     def encode(self, value: T, *, with_private: bool = False) -> bytes:

@@ -37,7 +37,7 @@ from kvstore.client.transport.plan import (
     prepare,
     suspicion,
 )
-from kvstore.client.transport.routes import ANY
+from kvstore.client.transport.routes import ANY, Routes
 from kvstore.errors import Compacted, InvalidArgument, KvError, OutcomeUnknown, Unavailable
 
 if TYPE_CHECKING:
@@ -122,6 +122,8 @@ class WatchOptions(NamedTuple):
     """If False, compacted history raises Compacted instead of causing a Resynced."""
     outage_s: float | None = None
     """Raise Unavailable when no node has been reached for this long; None: never."""
+    begun_in: Routes | None = None
+    """For a watch that goes on after an interruption: the routes of the cluster that gave `from_pos`."""
 
 
 def optional_seconds(given: Duration | None, what: str = "timeout") -> float | None:
@@ -138,12 +140,12 @@ def follow(core: ClientCore, what: Watched, options: WatchOptions, start: Event)
 class _WatchLoop:
     def __init__(self, core: ClientCore, what: Watched, options: WatchOptions, start: Event) -> None:
         self.core = core
-        self.routes = core.routes
+        self.routes = options.begun_in or core.routes
         self.what = what
         self.options = options
         self.now, self.rng = start.now, start.rng
         self.pos = options.from_pos
-        self.is_begun = False
+        self.is_begun = options.begun_in is not None
         """Whether anything has been emitted. From then on `outage_s` applies instead of `timeout_s`."""
         self.must_list = options.has_snapshot
         self.must_learn = True

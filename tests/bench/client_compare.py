@@ -124,6 +124,7 @@ def main() -> None:
         "--revision", action="append", default=[], metavar="REV", help="a git revision to compare with"
     )
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
+    parser.add_argument("--only-ours", action="store_true")
     options = parser.parse_args()
     if filesystem_of(options.directory) in ("tmpfs", "ramfs"):
         raise SystemExit(f"{options.directory} is in memory; name a directory on a disk")
@@ -150,6 +151,8 @@ def systems_of(options: Any, scratch: Path) -> list[System]:
         for shards in options.shards
         for name, source in sources.items()
     ]
+    if options.only_ours:
+        return systems
     if shutil.which("redis-server"):
         print(redis_parser())
         systems.append(System("redis", redis_server, "redis"))

@@ -198,6 +198,7 @@ def main() -> None:
     parser.add_argument("--directory", type=Path, default=Path("/var/tmp"), help="on the disk to be used")
     parser.add_argument("--revision", help="also measure the nodes and clients of this commit")
     parser.add_argument("--without-rq", action="store_true")
+    parser.add_argument("--only-ours", action="store_true")
     parser.add_argument("--measure", help=argparse.SUPPRESS)
     options = parser.parse_args()
     if filesystem_of(options.directory) in ("tmpfs", "ramfs"):
@@ -207,6 +208,7 @@ def main() -> None:
         return
     print(machine(options.directory))
     names = [name for name in SYSTEMS if not (options.without_rq and name.startswith("RQ"))]
+    names = ["kv.queue"] if options.only_ours else names
     samples: dict[str, list[Sample]] = {name: [] for name in (*names, options.revision) if name}
     for number in range(options.rounds):
         for name in samples if number % 2 == 0 else reversed(samples):

@@ -16,6 +16,7 @@ from tests.bench.load import ETCD_VERSION
 
 DIRECTORY = Path("/var/tmp/kvstore-programs")
 ASYNQ = "v0.25.1"
+DRAMATIQ = "dramatiq==2.0.0"
 BULLMQ = ("bullmq@6.9.0", "ioredis@5.11.1")
 GO_REDIS = "v9.7.3"
 PATRONI = "4.1.5"

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable, Hashable, Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Hashable
 from enum import Enum
 from typing import Any, Final, Generic, TypeVar
 
 from kvstore.base import forks
+from kvstore.base.interruptions import Latch, is_from_signal
 
 K = TypeVar("K", bound=Hashable)
 V = TypeVar("V")
@@ -25,14 +24,20 @@ class Absent(Enum):
 ABSENT: Final = Absent.ABSENT
 
 
-class _Load(Future[tuple[V] | None]):
-    """A load in progress. Its result is `(value,)`, or None if the loader was interrupted or cancelled."""
+class _Load(Latch, Generic[V]):
+    """A load in progress, which is set at its end."""
 
     def __init__(self, owner: Any) -> None:
         super().__init__()
         self.owner = owner
-        # Mark the future as running, so that a waiter cannot cancel it.
-        self.set_running_or_notify_cancel()
+        self.value: V | Absent = ABSENT
+        self.error: Exception | None = None
+
+    def result(self) -> V | Absent:
+        """Return ABSENT if the loader was interrupted or cancelled."""
+        if self.error is not None:
+            raise self.error
+        return self.value
 
 
 class Loads(forks.PerProcess, Generic[K, V]):
@@ -74,65 +79,60 @@ class Loads(forks.PerProcess, Generic[K, V]):
         self._loads.clear()
 
     def get(self, key: K, load: Callable[[K], V]) -> V:
-        while True:
-            found, is_mine = self._join(key, threading.get_ident())
-            if not isinstance(found, _Load):
-                return found
-            if is_mine:
-                with self._reporting_failure(key, found):
-                    value = load(key)
-                    self._end(key, found, value)
-                return value
-            loaded = found.result()
-            if loaded is not None:
-                return loaded[0]
+        own: _Load[V] = _Load(threading.get_ident())
+        try:
+            while isinstance(found := self._join(key, own), _Load):
+                if found is own:
+                    return self._end(key, own, load(key))
+                found.wait()
+                if (value := found.result()) is not ABSENT:
+                    return value
+            return found
+        except BaseException as error:
+            self._fail(key, own, error)
+            raise
 
     async def get_async(self, key: K, load: Callable[[K], Awaitable[V]]) -> V:
-        while True:
-            found, is_mine = self._join(key, asyncio.current_task())
-            if not isinstance(found, _Load):
-                return found
-            if is_mine:
-                with self._reporting_failure(key, found):
-                    value = await load(key)
-                    self._end(key, found, value)
-                return value
-            loaded = await asyncio.wrap_future(found)
-            if loaded is not None:
-                return loaded[0]
+        own: _Load[V] = _Load(asyncio.current_task())
+        try:
+            while isinstance(found := self._join(key, own), _Load):
+                if found is own:
+                    return self._end(key, own, await load(key))
+                await found.wait_async()
+                if (value := found.result()) is not ABSENT:
+                    return value
+            return found
+        except BaseException as error:
+            self._fail(key, own, error)
+            raise
 
-    def _join(self, key: K, owner: Any) -> tuple[V | _Load[V], bool]:
-        """Return the cached value or the key's load, and whether the caller must perform that load."""
+    def _join(self, key: K, own: _Load[V]) -> V | _Load[V]:
+        """Return the cached value or the key's load. If that is `own`, the caller must perform it."""
         with self.lock:
             found = self._find(key)
             if found is not ABSENT:
-                return found, False
-            load = self._loads.get(key)
-            if load is None:
-                load = self._loads[key] = _Load(owner)
-                return load, True
-        if load.owner == owner:
+                return found
+            load = self._loads.setdefault(key, own)
+        if load is not own and load.owner == own.owner:
             raise RuntimeError(f"loading {key!r:.80} asks for itself")
-        return load, False
+        return load
 
-    def _end(self, key: K, load: _Load[V], value: V) -> None:
+    def _end(self, key: K, load: _Load[V], value: V) -> V:
         with self.lock:
             if self._loads.get(key) is load:
                 self._keep(key, value)
-                self._loads.pop(key, None)
-        load.set_result((value,))
+            self._remove(key, load)
+        load.value = value
+        load.set()
+        return value
 
-    @contextmanager
-    def _reporting_failure(self, key: K, load: _Load[V]) -> Iterator[None]:
-        """Wake up the waiters if the load raises or is interrupted."""
-        try:
-            yield
-        except BaseException as error:
-            with self.lock:
-                if self._loads.get(key) is load:
-                    del self._loads[key]
-            if isinstance(error, Exception):
-                load.set_exception(error)
-            else:
-                load.set_result(None)
-            raise
+    def _fail(self, key: K, load: _Load[V], error: BaseException) -> None:
+        with self.lock:
+            self._remove(key, load)
+        if isinstance(error, Exception) and not is_from_signal(error):
+            load.error = error
+        load.set()
+
+    def _remove(self, key: K, load: Latch) -> None:
+        if self._loads.get(key) is load:
+            del self._loads[key]

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Awaitable, Callable, Hashable, Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Hashable
 from typing import TYPE_CHECKING, Any
 
 from kvstore.apps.caches.loads import Loads
+from kvstore.base.interruptions import Latch
 from kvstore.client.steps import Runner, Steps
 
 if TYPE_CHECKING:
@@ -23,7 +22,7 @@ class StoreLoads(Loads[Hashable, bytes]):
 
     def _reset(self) -> None:
         super()._reset()
-        self._putting: dict[Hashable, Future[None]] = {}
+        self._putting: dict[Hashable, Latch] = {}
 
     def load_and_put(
         self,
@@ -44,9 +43,8 @@ class StoreLoads(Loads[Hashable, bytes]):
             found = find()
             if found is None:
                 found = load()
-                with self._may_put(key, threading.get_ident()) as may_put:
-                    if may_put:
-                        put(found)
+                if self._begin_put(key, threading.get_ident()):
+                    put(found)
             return found
 
         return self.get(key, work)
@@ -65,9 +63,8 @@ class StoreLoads(Loads[Hashable, bytes]):
             found = await find()
             if found is None:
                 found = await load()
-                with self._may_put(key, asyncio.current_task()) as may_put:
-                    if may_put:
-                        await put(found)
+                if self._begin_put(key, asyncio.current_task()):
+                    await put(found)
             return found
 
         return await self.get_async(key, work)
@@ -76,21 +73,16 @@ class StoreLoads(Loads[Hashable, bytes]):
         with self.lock:
             return key in self._loads
 
-    @contextmanager
-    def _may_put(self, key: Hashable, owner: Any) -> Iterator[bool]:
-        putting: Future[None] = Future()
-        putting.set_running_or_notify_cancel()
+    def _begin_put(self, key: Hashable, owner: Any) -> bool:
+        """Return whether the owner's load may be stored. If so, writes wait until that load has ended."""
         with self.lock:
             load = self._loads.get(key)
-            is_current = load is not None and load.owner == owner
-            may_put = is_current and self._putting.setdefault(key, putting) is putting
-        try:
-            yield may_put
-        finally:
-            if may_put:
-                with self.lock:
-                    self._putting.pop(key, None)
-                putting.set_result(None)
+            return load is not None and load.owner == owner and self._putting.setdefault(key, load) is load
+
+    def _remove(self, key: Hashable, load: Latch) -> None:
+        super()._remove(key, load)
+        if self._putting.get(key) is load:
+            del self._putting[key]
 
     def write(self, runner: Runner, keys: list[Hashable], call: Callable[[], object]) -> Steps[Any]:
         """Run `call`, which puts or deletes `keys`, and return its result."""
@@ -105,7 +97,7 @@ class StoreLoads(Loads[Hashable, bytes]):
         with self.lock:
             return {*self._loads, *self._putting}
 
-    def _outdate(self, keys: list[Hashable]) -> list[Future[None]]:
+    def _outdate(self, keys: list[Hashable]) -> list[Latch]:
         with self.lock:
             for key in keys:
                 self.forget(key)

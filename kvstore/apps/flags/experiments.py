@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import threading
 from collections.abc import Callable
 from contextlib import suppress
 from copy import copy
@@ -19,6 +18,7 @@ from kvstore.apps.flags.exposures import Exposure as Exposure
 from kvstore.apps.flags.exposures import OnExposure, Reporter
 from kvstore.apps.flags.overrides import overridden, overrides
 from kvstore.base.forks import now_s
+from kvstore.base.interruptions import Latch
 from kvstore.client import Resynced, arguments
 from kvstore.client.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
 from kvstore.client.steps import Steps, run, run_async
@@ -76,7 +76,7 @@ class _Copy:
     def on_fork(self) -> None:
         self.is_current = False
         """True once this process has read the experiments, or has fallen back to older ones."""
-        self.answered: Any = asyncio.Event() if self._is_async else threading.Event()
+        self.answered: Any = asyncio.Event() if self._is_async else Latch()
         """Set when the store has sent the experiments, or has denied access to them."""
         self.is_followed = False
         """Whether `AsyncExperiments.ready` has started the watch in this process."""

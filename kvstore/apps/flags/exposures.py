@@ -14,6 +14,7 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, Final, NamedTuple
 
+from kvstore.base.interruptions import raise_if_from_signal
 from kvstore.client import arguments
 from kvstore.errors import InvalidArgument
 from kvstore.rules.experiments.experiment import Variant
@@ -75,6 +76,7 @@ class Reporter:
         try:
             result = self.on_exposure(exposure)
         except Exception as error:  # noqa: BLE001 - the caller's code may raise anything
+            raise_if_from_signal(error)
             self._on_failed(key, error)
             return
         if self._loop is None:

@@ -17,6 +17,7 @@ from weakref import WeakValueDictionary
 
 from kvstore.apps.verdict import Verdict
 from kvstore.base.forks import now_s
+from kvstore.base.interruptions import ignoring
 from kvstore.errors import InvalidArgument, RateLimited
 from kvstore.units import period_ms_of
 
@@ -32,20 +33,24 @@ class Queues:
     """One queue of waiting threads for each subject (the name or caller whose limit is checked)."""
 
     def __init__(self) -> None:
-        self._locks = WeakValueDictionary[Hashable, threading.Lock]()
+        self._locks: WeakValueDictionary[Hashable, threading.RLock] = WeakValueDictionary()
 
     def acquire(self, subject: Hashable, check: Callable[[], Verdict], timeout: object) -> Verdict:
         deadline = _deadline(timeout)
         subject = os.getpid(), subject  # a forked child has none of its parent's waiters
         if subject in self._locks or not (verdict := check()).allowed:
-            lock = self._locks.setdefault(subject, threading.Lock())
-            if not lock.acquire(timeout=min(threading.TIMEOUT_MAX, max(0.0, deadline - now_s()))):
-                raise RateLimited(_LATE)
+            lock = self._locks.setdefault(subject, threading.RLock())
             try:
+                if not lock.acquire(timeout=min(threading.TIMEOUT_MAX, max(0.0, deadline - now_s()))):
+                    raise RateLimited(_LATE)
                 while not (verdict := check()).allowed:
                     time.sleep(_pause_s(verdict, deadline))
-            finally:
                 lock.release()
+            except BaseException:
+                # An interruption may come just after `acquire`. An RLock knows whether this thread holds it.
+                with ignoring(RuntimeError):
+                    lock.release()
+                raise
         if verdict.delay:
             time.sleep(verdict.delay)
         return verdict

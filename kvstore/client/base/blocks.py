@@ -59,12 +59,20 @@ class Blocks(Generic[Held]):
         self._open[held] = _Place.of(caller)
         return held
 
+    def ended_by(self, caller: FrameType | None) -> list[Held]:
+        """Return the hold whose block this exit certainly ends, or none."""
+        place = _Place.of(caller)
+        return [held for held, entry in self._open.copy().items() if place.ends(entry)][-1:]
+
+    def forget(self, held: Held) -> None:
+        self._open.pop(held, None)
+        self._doubtful.discard(held)
+
     def leave(self, caller: FrameType | None) -> Ending[Held]:
         """Find the hold of the block that ends. An exit that matches no entry, like a wrapper's `__exit__`,
         may belong to any open block, so their holds are kept until all of them have ended."""
-        place, entries = _Place.of(caller), list(self._open.items())
-        over = [held for held, entry in entries if place.ends(entry)][-1:]
-        possible = over.copy() or [held for held, _ in entries]
+        over = self.ended_by(caller)
+        possible = over.copy() or list(self._open)
         if not possible:
             raise RuntimeError("no block of this lock object is open")
         if over:

@@ -57,8 +57,10 @@ class BaseScan:
         return arguments.always_true("a scan", "use list(scan), or count()")
 
     def _pop_item(self) -> Item:
-        item = self._pages.ready.popleft()
-        return item if self._namespace is None else self._namespace.shown(item)
+        item = self._pages.ready[0]
+        shown = item if self._namespace is None else self._namespace.shown(item)
+        del self._pages.ready[0]  # last, so that an interruption loses no item
+        return shown
 
     def _next_page(self) -> ApiCall[api_calls.Page]:
         return api_calls.scan_page(self._keys, self._pages.cursor, self._pages.next_count)

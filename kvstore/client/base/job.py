@@ -79,7 +79,7 @@ class BaseJob(Generic[Flag]):
         return f"<job {self.id} of queue {self._queue.name!r}, delivery {self.deliveries}>"
 
     def __del__(self) -> None:
-        if not self._renewer.claim.is_over:
+        if hasattr(self, "_renewer") and not self._renewer.claim.is_over:  # `__init__` may be interrupted
             log.warning("%s was dropped without ack() or release(), and goes back", repr(self))
             self._abandon()
 

@@ -67,13 +67,18 @@ class BaseLock(Generic[Held]):
         wait_s = arguments.seconds(wait, "wait", may_be_zero=True, may_be_endless=True)
         return self._options._replace(wait_s=wait_s)
 
+    def _latest(self, caller: object) -> list[Held]:
+        """Return the caller's latest hold, or none."""
+        return [
+            held for held, owner in self._owners.copy().items() if owner is caller and not held._is_released
+        ][-1:]
+
     def _forget(self, caller: object) -> Held:
         """Remove and return the caller's latest hold. It never takes that of another thread or task, even one
         that has ended: a `finally` after a failed `acquire` would free a lock that is in use."""
-        for held, owner in list(self._owners.items())[::-1]:
-            if owner is caller and not held._is_released:
-                self._owners.pop(held, None)
-                return held
+        for held in self._latest(caller):
+            self._owners.pop(held, None)
+            return held
         raise RuntimeError(
             f"this thread or task has not acquired {self!r} with this object's acquire(), or has released it "
             "already. To release it elsewhere, call release() of what acquire() returned"

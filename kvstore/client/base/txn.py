@@ -35,7 +35,7 @@ class BaseTransaction(OptimisticTxn):
         """The error of a commit that must not be sent again."""
 
     def __del__(self) -> None:
-        if self._writes and self._end is None and not self._has_tried:
+        if getattr(self, "_writes", None) and self._end is None and not self._has_tried:
             message = "a transaction's writes were never committed: use it in a `with` block"
             warnings.warn(message, RuntimeWarning, stacklevel=2)
 

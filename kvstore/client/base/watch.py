@@ -10,8 +10,9 @@ from collections import deque
 from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 from kvstore.client.base.driver import BaseDriver, OneReader
-from kvstore.client.changes import Change, Progress
+from kvstore.client.changes import Change, Progress, Resynced
 from kvstore.client.transport.exchange import Event, Open, Receive, Send, Sleep
+from kvstore.client.transport.routes import Routes
 from kvstore.client.watching import Emit, Watched, WatchOptions, WatchPlan, follow, optional_seconds
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ Effect = Send | Sleep | Open | Receive | Emit
 
 class BaseWatch(Generic[Stream]):
     _namespace: Namespace | None = None
+    _stream: Stream | None = None  # `__del__` also runs if `__init__` has failed
 
     def __init__(
         self,
@@ -39,7 +41,6 @@ class BaseWatch(Generic[Stream]):
         timeout: Duration | None,
         has_progress: bool,
     ) -> None:
-        self._stream: Stream | None = None  # first, because `__del__` also runs if an argument is invalid
         self._driver = driver
         self._what, self._options = what, terms
         self._idle_s = optional_seconds(timeout)
@@ -51,6 +52,10 @@ class BaseWatch(Generic[Stream]):
         self._until = 0.0
         """The time at which that effect times out, if it is a Receive or a Sleep."""
         self._ready: deque[Change] = deque()
+        self._emitted_pos: str | None = None
+        """The position of the last change that entered `_ready`. A new plan goes on from there."""
+        self._routes: Routes | None = None
+        """Those of the cluster to which that position belongs."""
         self._is_begun = False
         self._reader = OneReader()
         self.pos: str | None = terms.from_pos
@@ -63,12 +68,20 @@ class BaseWatch(Generic[Stream]):
     def _step(self, happened: Event | None) -> None:
         """Pass the outcome of the last effect to the plan (None starts it), and note its next effect."""
         if self._plan is None:
-            self._plan = follow(self._driver.core, self._what, self._options, self._driver.event())
+            core, options = self._driver.core, self._options
+            if self._emitted_pos is not None:
+                options = options._replace(
+                    from_pos=self._emitted_pos, has_snapshot=False, begun_in=self._routes
+                )
+            self._plan = follow(core, self._what, options, self._driver.event())
         effect = self._effect = next(self._plan) if happened is None else self._plan.send(happened)
         if isinstance(effect, Receive | Sleep):
             seconds = effect.timeout_s if isinstance(effect, Receive) else effect.seconds
             self._until = self._driver.event().now + seconds
         elif isinstance(effect, Emit):
+            if self._routes is None or isinstance(effect.changes[0], Resynced):
+                self._routes = self._driver.core.routes
+            self._emitted_pos = effect.changes[-1].pos
             self._ready.extend(effect.changes)
 
     def _drop_progress(self) -> None:
@@ -82,9 +95,11 @@ class BaseWatch(Generic[Stream]):
             self._ready.popleft()
 
     def _pop_change(self) -> Change:
-        change = self._ready.popleft()
+        change = self._ready[0]
+        shown = change if self._namespace is None else self._namespace.shown(change)
         self.pos = change.pos
-        return change if self._namespace is None else self._namespace.shown(change)
+        del self._ready[0]  # last, so that an interruption loses no change
+        return shown
 
     def _close_stream(self) -> None:
         stream, self._stream = self._stream, None

@@ -99,15 +99,19 @@ class Lease(LeaseCommands[threading.Event]):
     _renewer_type = Renewer
 
     def __del__(self) -> None:
-        self._renewer.stop()
+        if hasattr(self, "_renewer"):  # `__init__` may have been interrupted
+            self._renewer.stop()
 
     def __enter__(self) -> Lease:
         self._renewer.start()
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if not self._renewer.leave() and error is None:
-            raise self._renewer.lost_error()
+        try:
+            if not self._renewer.leave() and error is None:
+                raise self._renewer.lost_error()
+        finally:
+            self._renewer.stop()  # `leave` may have been interrupted
 
 
 class Held(BaseHeld[threading.Event]):
@@ -118,12 +122,21 @@ class Held(BaseHeld[threading.Event]):
     _renewer_type = Renewer
 
     def __del__(self) -> None:
-        self._renewer.stop()
+        if hasattr(self, "_renewer"):  # `__init__` may have been interrupted
+            self._renewer.stop()
 
     def release(self) -> None:
         """Release the lock, from any thread or task. Raises LockLost if it was not held throughout."""
-        self._check_unreleased()
-        self.__exit__(None, None, None)
+        try:
+            self._check_unreleased()
+            self.__exit__(None, None, None)
+        finally:
+            self._abandon()
+
+    def _abandon(self) -> None:
+        """Have the lock released in the background, if an interruption has prevented its release."""
+        self._is_released = True
+        self._renewer.stop()
 
     def __enter__(self) -> Held:
         self._check_unreleased()
@@ -131,8 +144,11 @@ class Held(BaseHeld[threading.Event]):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._is_released = True
-        if not self._renewer.leave() and error is None:
-            raise self._renewer.lost_error()
+        try:
+            if not self._renewer.leave() and error is None:
+                raise self._renewer.lost_error()
+        finally:
+            self._renewer.stop()  # `leave` may have been interrupted
 
 
 def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name: str | bytes) -> Held:

@@ -269,8 +269,8 @@ class Driver(BaseDriver):
         """Run a plan that sends several calls in one request, and return the threads of the plans it spawned.
 
         The plan moves to a background thread once this thread has its own result (`is_served()`), or is
-        interrupted during I/O. `on_move` is then called, and that thread goes on with `stream` and `happened`.
-        An interruption elsewhere ends the plan."""
+        interrupted during I/O. `on_move` is then called, and that thread goes on with `stream` and
+        `happened`. An interruption elsewhere ends the plan."""
         self._notice_fork()
         began_in, begun = self._process, []
 

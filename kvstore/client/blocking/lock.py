@@ -66,7 +66,13 @@ class Lock(BaseLock[Held]):
             LockLost: the lock was not held throughout.
             RuntimeError: there is nothing to release.
         """
-        self._forget(threading.current_thread()).release()
+        own = None
+        try:
+            own = self._latest(threading.current_thread())
+            self._forget(threading.current_thread()).release()
+        except BaseException:
+            self._abandon(self._latest(threading.current_thread()) if own is None else own)
+            raise
 
     def locked(self, *, timeout: Duration | None = None) -> bool:
         """Ask the cluster whether any client holds the lock, or all permits of the semaphore are taken."""
@@ -74,17 +80,36 @@ class Lock(BaseLock[Held]):
 
     def __enter__(self) -> Held:
         held = self._acquire(self._options)
-        with self._driver.lock:
-            return self._blocks.enter(held, calling_frame())
+        try:
+            with self._driver.lock:
+                self._blocks.enter(held, calling_frame())
+        except BaseException:
+            self._abandon([held])
+            raise
+        return held
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        with self._driver.lock:
-            over, loss = self._end_block(calling_frame())
-        for held in over:
-            with suppress(LockLost):
-                held.__exit__(kind, error, trace)
+        over = None
+        try:
+            with self._driver.lock:
+                over = self._blocks.ended_by(calling_frame())
+                over, loss = self._end_block(calling_frame())
+            for held in over:
+                with suppress(LockLost):
+                    held.__exit__(kind, error, trace)
+        except BaseException:
+            self._abandon(self._blocks.ended_by(calling_frame()) if over is None else over)
+            raise
         if loss is not None and error is None:
             raise loss
+
+    def _abandon(self, holds: list[Held]) -> None:
+        """Release holds in the background after an interruption. Otherwise this object would keep them alive,
+        and they would be renewed for ever."""
+        with self._driver.lock:
+            for held in holds:
+                self._blocks.forget(held)
+                held._abandon()
 
     def __call__(self, function: F) -> F:
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import math
-import threading
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from kvstore.base.forks import now_s
+from kvstore.base.interruptions import Latch
 from kvstore.client.base.watch import BaseWatch, Effect
 from kvstore.client.blocking.driver import Driver, event
 from kvstore.client.blocking.http import Stream
@@ -16,7 +16,7 @@ from kvstore.client.results import Leader
 from kvstore.client.transport import probes
 from kvstore.client.transport.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
 from kvstore.client.watching import Emit, Watched, WatchOptions, optional_seconds
-from kvstore.errors import Unavailable
+from kvstore.errors import KvError, Unavailable
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -45,7 +45,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         has_progress: bool,
     ) -> None:
         super().__init__(driver, what, terms, timeout=timeout, has_progress=has_progress)
-        self._closed = threading.Event()
+        self._closed = Latch()
 
     def __enter__(self) -> Watch:
         try:
@@ -103,14 +103,23 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         if self._driver.pool.is_closed:
             self.close()
             raise Unavailable("the client is closed")
-        with self._reader:
+        self._reader.enter()
+        try:
             happened = None if self._effect is None else self._perform(self._effect, deadline)
-            try:
-                with self._driver.lock:
-                    self._step(happened)
-            except BaseException:
-                self.close()
-                raise
+            with self._driver.lock:
+                self._step(happened)
+        except _OutOfTime:
+            raise
+        except KvError:
+            self.close()
+            raise
+        except BaseException:
+            # An interruption may have lost received bytes, or ended the plan. So the next call begins anew.
+            self._plan = self._effect = None
+            self._close_stream()
+            raise
+        finally:
+            self._reader.process = None
 
     def _perform(self, effect: Effect, deadline: float) -> Event:
         match effect:

@@ -92,31 +92,39 @@ class Entries:
     def put(self, key: Hashable, value: Any, weight: int = 1, ttl_s: float | None = None) -> None:
         """Store an entry. If it is heavier than the capacity, only remove the key's old entry."""
         now_s = self._clock_s()
-        for expired in self._expiry.expired(now_s, EXPIRED_PER_PUT):
-            self._remove(expired)
-        if weight > self.capacity:
-            self._remove(key)
-            return
-        while self.weight + weight - self._weight_of(key) > self.capacity:
-            evicted = self._eviction.evict()
-            self._release(evicted, self._entries.pop(evicted))
-            self.evictions += 1
-        expires_s = None if ttl_s is None else now_s + ttl_s
-        entry = self._entries.get(key)
-        if entry is None:
-            entry = self._entries[key] = CacheEntry(value, weight, expires_s)
-        else:
-            self._release(key, entry)
-            entry.value, entry.weight, entry.expires_s = value, weight, expires_s
-            entry.uses += 1
-        self.weight += weight
-        if expires_s is not None:
-            self._expiry.add(key, expires_s)
-        self._eviction.on_put(key, entry)
+        try:
+            for expired in self._expiry.expired(now_s, EXPIRED_PER_PUT):
+                self._remove(expired)
+            if weight > self.capacity:
+                self._remove(key)
+                return
+            while self.weight + weight - self._weight_of(key) > self.capacity:
+                evicted = self._eviction.evict()
+                self._release(evicted, self._entries.pop(evicted))
+                self.evictions += 1
+            expires_s = None if ttl_s is None else now_s + ttl_s
+            entry = self._entries.get(key)
+            if entry is None:
+                entry = self._entries[key] = CacheEntry(value, weight, expires_s)
+            else:
+                self._release(key, entry)
+                entry.value, entry.weight, entry.expires_s = value, weight, expires_s
+                entry.uses += 1
+            self.weight += weight
+            if expires_s is not None:
+                self._expiry.add(key, expires_s)
+            self._eviction.on_put(key, entry)
+        except BaseException as error:
+            self._recover(error)
+            raise
 
     def delete(self, key: Hashable) -> bool:
         """Remove the key, and return whether it had an entry that had not expired."""
-        entry = self._remove(key)
+        try:
+            entry = self._remove(key)
+        except BaseException as error:
+            self._recover(error)
+            raise
         return entry is not None and (entry.expires_s is None or entry.expires_s > self._clock_s())
 
     def keys(self) -> list[Any]:
@@ -124,10 +132,15 @@ class Entries:
         return list(self._entries)
 
     def clear(self) -> None:
-        self.weight = 0
+        self._expiry, self._eviction = Expiry(), POLICIES[self.policy]()
         self._entries: dict[Hashable, CacheEntry] = {}
-        self._expiry = Expiry()
-        self._eviction = POLICIES[self.policy]()
+        self.weight = 0
+
+    def _recover(self, error: BaseException) -> None:
+        """A signal handler's exception may leave the tables at odds with each other. The TypeError of an
+        unhashable key does not."""
+        if not isinstance(error, TypeError):
+            self.clear()
 
     def _weight_of(self, key: Hashable) -> int:
         entry = self._entries.get(key)

@@ -16,7 +16,6 @@ from tests.programs.running import output_of
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(900)]
 
 HERE = Path(__file__).parent
-DRAMATIQ = "dramatiq==2.0.0"
 
 
 class Defaults(RedisNodes):
@@ -38,7 +37,7 @@ def test_laravel_moves_all_jobs_that_are_due(tmp_path, kind, count):
 
 
 def test_dramatiq_prefetches_messages_of_1_mib(tmp_path):
-    packages = str(installed.pypi(DRAMATIQ))
+    packages = str(installed.pypi(installed.DRAMATIQ))
     with Defaults(tmp_path) as nodes:
         command = sys.executable, HERE / "large_messages.py", url_of(nodes.follower()), "40"
         assert json.loads(output_of(*command, PYTHONPATH=packages)) == list(range(40))

@@ -1,0 +1,157 @@
+"""Every public call is interrupted, cancelled, or loses its client at each of its steps."""
+
+import inspect
+import re
+import subprocess
+import sys
+import uuid
+from collections import Counter
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from kvstore import apps, client
+from kvstore.client import Client
+from tests.reference.python import RETURNED
+from tests.support.live_cluster import LiveCluster
+from tests.unit.client.interruptions import strikes
+from tests.unit.client.interruptions.strikes import NAMES, Steps, TimeLimit, raising
+
+ROOT = Path(__file__).parents[4]
+SEED = 1
+STRIKES = {
+    "time-limit": (strikes.strike_threads, TimeLimit),
+    "alarm": (strikes.strike_threads, TimeoutError),
+    "close": (strikes.strike_threads, None),
+    "cancel": (strikes.strike_tasks, False),
+    "async-close": (strikes.strike_tasks, True),
+}
+NOT_USED = {"Client.from_env", "Verdict.problem", "Cache.get"}
+"""The first two touch nothing shared. Each cache replaces the last by a method of its entries."""
+
+
+@pytest.fixture
+def address():
+    with LiveCluster() as cluster:
+        limit = {"rate": "1000000/hour", "algorithm": "token-bucket"}
+        cluster.put_policy("exact", limit | {"by": "user"})
+        cluster.put_policy("ahead", limit | {"by": "key", "prefetch": 0.1})
+        cluster.ask("PUT", "/v1/experiments/button", {"variants": {"red": 1}})
+        cluster.ask("PUT", "/v1/caches/pages", {"capacity": "1MiB"})
+        yield cluster.endpoints[0]
+        with Client(*cluster.endpoints, timeout=60) as kv:
+            assert [item for item in kv.scan(prefix="once/") if item.value != b"1"] == []
+        puts = Counter()
+        while jobs := cluster.ask("POST", "/v1/queues/once/turn", {"take": 256, "ttl": "1h"})["jobs"]:
+            puts.update(job["value"] for job in jobs)
+        assert set(puts.values()) <= {1}
+
+
+def test_the_uses_make_every_call_of_the_reference(address):
+    called = set()
+    sys.setprofile(lambda frame, *_: called.add(frame.f_code))
+    try:
+        strikes.use_all(address)
+    finally:
+        sys.setprofile(None)
+    page, missing = (ROOT / "docs/reference/python.md").read_text().partition("\n## Errors")[0], set()
+    for name, method in re.findall(r"^#### `(\w+)\.(\w+)`", page, re.MULTILINE):
+        kind = RETURNED.get(name) or getattr(client, name, None) or getattr(apps, name)
+        if inspect.unwrap(getattr(kind, method)).__code__ not in called:
+            missing.add(f"{name}.{method}")
+    assert missing == NOT_USED
+
+
+@pytest.mark.parametrize("strike", STRIKES)
+def test_shared_requests_survive_a_sample_of_strikes(address, strike):
+    run, how = STRIKES[strike]
+    assert run(address, "use_incr", how, SEED, 40 if run is strikes.strike_threads else 5)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("strike", STRIKES)
+def test_all_calls_survive_a_sample_of_strikes(address, strike):
+    run, how = STRIKES[strike]
+    assert sum(run(address, name, how, f"{SEED}{name}{strike}", 47) for name in NAMES)
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("strike", STRIKES)
+def test_a_call_survives_a_strike_at_each_step(address, strike, name):
+    run, how = STRIKES[strike]
+    assert run(address, name, how, SEED, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("reader", ["watch", "scan"])
+def test_an_interrupted_reader_goes_on_without_a_gap_or_a_repeat(address, reader, monkeypatch):
+    def read():
+        while len(seen) < len(keys):
+            seen.append(next(found).key)
+
+    monkeypatch.setattr("kvstore.client.api_calls.PAGE_ITEMS", 2)
+    steps, keys = Steps(is_deep=reader == "watch"), [b"{a}1", b"{a}2", b"{a}3"]
+    with Client(address, timeout=60) as root:
+        while not steps.passed or steps.where:
+            kv, seen = root.namespace(f"{uuid.uuid4().hex}/"), []
+            with kv.watch(prefix="{a}", timeout=strikes.HUNG_S) as changes:
+                for key in keys:
+                    kv.put(key, "v")
+                found = changes if reader == "watch" else kv.scan(limit=len(keys))
+                with suppress(TimeoutError):
+                    steps.run(read, raising(TimeoutError))
+                read()
+            assert sorted(seen) == keys, steps.where
+
+
+LATE = """
+import atexit, sys, threading
+from tests.unit.client.interruptions.strikes import use_all
+
+def late():
+    use_all(sys.argv[1])
+    print("done")
+
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "start",
+    [
+        "threading.Thread(target=lambda: (threading.main_thread().join(), late())).start()",
+        "atexit.register(late)",
+    ],
+    ids=["thread", "atexit"],
+)
+def test_all_calls_work_after_the_main_thread_has_ended(address, start):
+    command = [sys.executable, "-c", LATE + start, address]
+    done = subprocess.run(command, cwd=ROOT, text=True, capture_output=True, check=True)
+    assert done.stdout == "done\n", done.stderr
+
+
+IMPORTS = """
+import sys, threading
+from kvstore.client import Client
+
+def call():
+    kv.incr("k"), kv.get("k"), kv._driver.core.sites
+
+def note(event, arguments):
+    if event == "import" and threading.current_thread() in callers:
+        print(arguments[0])
+
+kv, callers = Client(sys.argv[1], timeout=60), [threading.Thread(target=call) for _ in range(8)]
+sys.addaudithook(note)
+sys.modules["kvstore.base.interruptions"].IMPORT_S = 60
+[each.start() for each in callers], [each.join() for each in callers]
+"""
+
+
+@pytest.mark.slow
+def test_threads_that_share_requests_import_nothing_themselves(address):
+    done = subprocess.run([sys.executable, "-c", IMPORTS, address], cwd=ROOT, capture_output=True, check=True)
+    assert (done.stdout, done.stderr) == (b"", b"")
