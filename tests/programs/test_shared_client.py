@@ -55,7 +55,7 @@ def test_nothing_hangs_and_nothing_is_applied_twice(tmp_path, monkeypatch):
         enter = stack.enter_context
         store = ",".join(enter(served_cluster(tmp_path)).client.values())
         monkeypatch.setenv("STORE", store)
-        monkeypatch.setenv("BROKER", url_of(enter(real_redis(tmp_path))))
+        monkeypatch.setenv("BROKER", url_of(enter(real_redis(tmp_path)).address))
         monkeypatch.setenv("PYTHONPATH", str(installed.pypi(installed.DRAMATIQ)))
         kv, threads = enter(Client(store, timeout=60)), enter(ThreadPoolExecutor(THREADS))
         kv.fetch("PUT", "/v1/limits/policies/p", {"by": "user", "rate": "1000/second"})
@@ -80,7 +80,8 @@ def test_nothing_hangs_and_nothing_is_applied_twice(tmp_path, monkeypatch):
 
         interrupted, workers = int(kv.get("interrupted").value), set(pids)
         print(f"{interrupted} jobs were interrupted, and {len(workers)} workers served {len(pids)} requests")
-        assert interrupted > 100 and len(workers) > 4
+        assert interrupted > 100
+        assert len(workers) > 4
         assert int(kv.get("served").value) == len(pids)
         assert kv.count(prefix="left/") == 8 * len(workers)
         assert {item.value for item in kv.scan(prefix="once/")} == {b"1"}

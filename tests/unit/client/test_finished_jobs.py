@@ -41,10 +41,10 @@ def test_a_close_waits_for_the_acknowledgements_of_finished_jobs(kv, cluster, ca
             return problem(503, "no-leader")
         return None
 
-    queue, jobs = kv.queue("q", ttl=600), []
+    queue, jobs, all_run = kv.queue("q", ttl=600), [], threading.Barrier(4)
     queue.put_many(["job"] * 5)
     cluster.before = refuse_until_close
-    with working(queue, jobs.append, concurrency=4):
+    with working(queue, lambda job: (jobs.append(job), all_run.wait(60)), concurrency=4):
         until(lambda: sum(job._is_settled for job in jobs) == 4)
         kv.close()
         assert counts(cluster) == (1, 0)

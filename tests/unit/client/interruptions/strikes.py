@@ -120,7 +120,7 @@ def strike_threads(address, name, kind, seed, every):
             raise AssertionError(f"{name}, {steps.where}: {error}") from None
         # The path of a call depends on the others, so a round without a new step is not yet the end.
         misses = 0 if steps.where else misses + 1
-        if misses > (OTHERS if every > 1 or name not in DEEP else 40):
+        if misses > (0 if every > 1 else 40 if name in DEEP else OTHERS):
             return steps.struck_count
 
 

@@ -73,7 +73,7 @@ def test_shared_requests_survive_a_sample_of_strikes(address, strike):
 @pytest.mark.parametrize("strike", STRIKES)
 def test_all_calls_survive_a_sample_of_strikes(address, strike):
     run, how = STRIKES[strike]
-    assert sum(run(address, name, how, f"{SEED}{name}{strike}", 47) for name in NAMES)
+    assert sum(run(address, name, how, f"{SEED}{name}{strike}", 89) for name in NAMES)
 
 
 @pytest.mark.soak
