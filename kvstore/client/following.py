@@ -130,7 +130,7 @@ class BackgroundWatch(_BaseWatch):
                 target=self._run, args=(self._process,), name="kvstore-following", daemon=True
             )
             start(thread)
-            self._thread = self._thread or thread
+            self._thread = self._thread or thread  # type: ignore[redundant-expr] # `_run` sets it too
 
     def close(self) -> None:
         self._notice_fork()

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import _thread
 import asyncio
 import logging
 import weakref
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from kvstore.base.forks import now_s
@@ -159,9 +157,7 @@ class Live(BaseLive[T]):
         self._copy.begin(self._kv.get(self._key))
         self._watch = BackgroundWatch(self._kv, self._copy.callbacks(), key=self._key, snapshot=True)
         self._watch.start()
-        # Close in a new thread, because the finalizer may run in the watch's own thread while that holds a
-        # lock which `close` needs.
-        self._stop_when_dropped(partial(_thread.start_new_thread, self._watch.close, ()))
+        self._stop_when_dropped(self._watch.close)
 
     def __enter__(self) -> Self:
         return self

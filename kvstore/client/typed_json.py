@@ -15,8 +15,8 @@ from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 
 import msgspec
 
-from kvstore.client.shapes import Shape
 from kvstore.base.interruptions import raise_if_from_signal
+from kvstore.client.shapes import Shape
 from kvstore.client.unknown_fields import Merge, Node, fields_of, items_of
 
 T = TypeVar("T")

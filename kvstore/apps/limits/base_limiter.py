@@ -22,10 +22,10 @@ from kvstore.errors import KvError
 
 if TYPE_CHECKING:
     import asyncio
-    import threading
 
     from kvstore.apps.document_file import FilePath
     from kvstore.apps.verdict import Verdict
+    from kvstore.base.interruptions import Latch
     from kvstore.client import Change
     from kvstore.client.arguments import Duration
     from kvstore.client.base.driver import BaseDriver
@@ -42,7 +42,7 @@ REFUND_LOOK_S: Final = 0.1
 class BaseLimiter:
     _lock: AbstractContextManager[Any] = nullcontext()
     """Guards `_limits` if threads share the limiter. It is never held during I/O."""
-    _has_policies: threading.Event | asyncio.Event
+    _has_policies: Latch | asyncio.Event
     _check_errors: tuple[type[Exception], ...] = (KvError,)
     """What `_combine` raises if a check fails. Any other error is a fault in the calling program, and is not
     treated as an outage."""
@@ -109,20 +109,24 @@ class BaseLimiter:
         answer: Mapping[str, Any] = {}
         asked_ms = self._limits.clock_ms()
         try:
-            with self._lock:
-                self._limits.unsettled.add(held)
-                was_refunding, self._is_refunding = self._is_refunding, True
-            if not was_refunding:
-                try:
-                    self._start_refunds()
-                except BaseException:
-                    self._is_refunding = False
-                    raise
+            self._expect_refund(held)
             with suppress(KvError):
                 answer = yield self._driver.call_within(call, SILENCE_S)
         finally:
             with self._lock:
                 self._limits.granted(held, answer, asked_ms)
+
+    def _expect_refund(self, held: Prefetch) -> None:
+        was_refunding = True
+        try:
+            with self._lock:
+                self._limits.unsettled.add(held)
+                was_refunding, self._is_refunding = self._is_refunding, True
+            if not was_refunding:
+                self._start_refunds()
+        except BaseException:
+            self._is_refunding &= was_refunding
+            raise
 
     def _start_refunds(self) -> None:
         """Run `_refund` in the background, where closing the client waits for it."""

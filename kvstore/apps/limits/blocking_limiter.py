@@ -13,9 +13,9 @@ from kvstore.apps.limits.shared_limits import WithoutPolicies, check_cost
 from kvstore.apps.limits.waiting import Queues
 from kvstore.apps.verdict import Verdict
 from kvstore.base.forks import now_s, process
+from kvstore.base.interruptions import Latch
 from kvstore.client import Client
 from kvstore.client.blocking.coalesce import Coalescer
-from kvstore.client.blocking.driver import Latch
 from kvstore.client.following import BackgroundWatch
 from kvstore.client.steps import BLOCKING, run
 from kvstore.reserved import LIMITS
@@ -46,7 +46,7 @@ class BlockingLimiter(BaseLimiter):
     def _forked(self) -> None:
         super()._forked()
         self._lock = threading.Lock()
-        self._has_policies: threading.Event = threading.Event()
+        self._has_policies: Latch = Latch()
 
     def check(
         self,
@@ -65,15 +65,21 @@ class BlockingLimiter(BaseLimiter):
         if not self._has_policies.is_set() and not self._limits.contact.is_starting:
             self._wait_for_policies()
         check_cost(cost)
-        with self._lock:
-            kind = self._limits.kind_of((user, key, ip, endpoint, tier))
-            verdict = self._limits.decide_locally(kind, cost)
-            prefetch_calls = (
-                self._limits.prefetch_calls(kind) if verdict is not None and self._limits.is_low else ()
-            )
-        for held, call in prefetch_calls:  # outside of the lock, so that other threads continue
-            run(self._prefetch(held, call))
-        return verdict or run(self._ask(kind, cost, timeout, now_s()))
+        kind = None
+        try:
+            with self._lock:
+                kind = self._limits.kind_of((user, key, ip, endpoint, tier))
+                verdict = self._limits.decide_locally(kind, cost)
+                prefetch_calls = (
+                    self._limits.prefetch_calls(kind) if verdict is not None and self._limits.is_low else ()
+                )
+            for held, call in prefetch_calls:  # outside of the lock, so that other threads continue
+                run(self._prefetch(held, call))
+            return verdict or run(self._ask(kind, cost, timeout, now_s()))
+        except BaseException:
+            for held in kind.prefetches if kind else ():
+                held.is_asking = False  # Otherwise an interrupted prefetch would be this subject's last.
+            raise
 
     def acquire(
         self,

@@ -236,7 +236,7 @@ def test_a_live_value_that_is_dropped_ends_its_thread(other):
     before = set(threading.enumerate())
     live = other.typed(int).live("k", default=4)
     assert live.value == 4
-    with live._watch._end._cond:  # the collector may run in the watch's thread, while that holds this lock
+    with other._driver.lock:  # the collector may run in the watch's thread, while that holds this lock
         del live
         gc.collect()
     while any(each.name == "kvstore-following" for each in set(threading.enumerate()) - before):

@@ -71,7 +71,7 @@ def test_what_is_no_weight():
 def waiters(cache, key, count):
     """Wait until the given number of callers wait for the key's load, not counting the caller that loads."""
     load = cache._loads._loads[key]
-    while len(load._condition._waiters) + len(load._done_callbacks) < count:
+    while len(load._wakers) < count:
         threading.Event().wait(0.001)
 
 

@@ -4,6 +4,7 @@ import inspect
 import re
 import subprocess
 import sys
+import threading
 import uuid
 from collections import Counter
 from contextlib import suppress
@@ -17,6 +18,9 @@ from tests.reference.python import RETURNED
 from tests.support.live_cluster import LiveCluster
 from tests.unit.client.interruptions import strikes
 from tests.unit.client.interruptions.strikes import NAMES, Steps, TimeLimit, raising
+
+# An interrupted `Thread.start` may leave a thread that dies of a KeyError before it has begun.
+pytestmark = pytest.mark.filterwarnings("ignore:(?s).*_limbo:pytest.PytestUnraisableExceptionWarning")
 
 ROOT = Path(__file__).parents[4]
 SEED = 1
@@ -39,7 +43,12 @@ def address():
         cluster.put_policy("ahead", limit | {"by": "key", "prefetch": 0.1})
         cluster.ask("PUT", "/v1/experiments/button", {"variants": {"red": 1}})
         cluster.ask("PUT", "/v1/caches/pages", {"capacity": "1MiB"})
+        before = set(threading.enumerate())
         yield cluster.endpoints[0]
+        for thread in set(threading.enumerate()) - before:
+            if thread.is_alive():
+                thread.join(strikes.HUNG_S)
+            assert not thread.is_alive(), "it has outlived its client"
         with Client(*cluster.endpoints, timeout=60) as kv:
             assert [item for item in kv.scan(prefix="once/") if item.value != b"1"] == []
         puts = Counter()
