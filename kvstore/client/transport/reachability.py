@@ -16,7 +16,8 @@ Probes = Generator[Send | Sleep, Event, None]
 WHICH = Request("GET", "/livez", {"KV-Cluster": "any", "KV-Timeout": "900ms", "Connection": "close"}, b"")
 """Asks where an address leads."""
 ANSWER_S = 2.0
-GAP_S_MIN, GAP_S_MAX = 0.5, 30.0
+GAP_S_MIN = 0.5
+GAP_S_MAX = 30.0
 """The pause between two rounds of probes doubles from one to the other."""
 CONCURRENT_MAX = 4
 
