@@ -4,6 +4,7 @@ Each node is asked in a cluster of its own. These run alike until then, so even 
 """
 
 import re
+from itertools import product
 
 import pytest
 from google.protobuf.json_format import MessageToDict
@@ -24,7 +25,7 @@ MAY_DIFFER = {
     r"wait 1 100: body": "WAIT may count more replicas than it was asked for",
 }
 """Patterns of `QUESTION: FIELD`, with the reasons."""
-MILLISECONDS = r"(KV-Clock|_ms)$|^(pttl|pexpiretime|xinfo.consumers).*: body"
+MILLISECONDS = r"(KV-Clock|_ms|body.number)$|^(pttl|pexpiretime|xinfo.consumers).*: body"
 SECONDS = r"(seconds|KV-TTL|_s)$"
 LONG = ("leader hung", "majority dead", "restarted without majority", "closed")
 STEP_S, SILENCE_S = 0.002, 8.0
@@ -110,8 +111,8 @@ def answers_at(node, port, state, only):
         cluster._call(prepare)
         if port is http_port and not only:
             # Any node begins to keep its copy of such documents when they are first used.
-            for path in ("experiments", "caches", "limits/policies"):
-                assert cluster.exchange(node, "GET", f"/v1/{path}", {}, b"").status == 200
+            for name, path in product(cluster.names, ("experiments", "caches", "limits/policies")):
+                assert cluster.exchange(name, "GET", f"/v1/{path}", {}, b"").status == 200
         cluster.advance(0.5)
         with STATES[state][0](cluster):
             cluster.advance(0.5)
