@@ -91,6 +91,7 @@ ADVICE = {
     r"kvctl shard rebuild (\d+|meta) (n\d+)": ("POST", r"/v1/shards/\1/rebuild", r'{"node": "\2"}'),
     r"kvctl cluster reclaim": ("POST", "/v1/cluster/reclaim", ""),
     r"kvctl cluster upgrade": ("POST", "/v1/cluster/upgrade", ""),
+    r"kvctl cluster zones-first": ("PATCH", "/v1/cluster", '{"zones_first": true}'),
     r"kvctl cluster set --replication (\d)": ("PATCH", "/v1/cluster", r'{"replication": \1}'),
 }
 """The request for each command but `cluster verify` that `doctor` may advise."""
