@@ -133,7 +133,7 @@ class RaftMessages(msgspec.Struct, frozen=True, array_like=True, tag=4):
     leader, even if its link to the sender breaks, because the sender's read lease may rely on that. None
     means a whole election timeout."""
     sent_at: float | None = None
-    """From a leader: the receiver's clock was at least this when the message was sent, or -1
+    """From a leader: a time by the receiver's clock at which no more was committed, or a negative number
     (`node/replication/peer_clocks.py`)."""
 
 

@@ -26,6 +26,9 @@ class PeerClocks:
         """The node may have restarted with another clock."""
         self._offsets_s.pop(node, None)
 
-    def date_for(self, node: NodeId, now: float) -> float:
+    def date_for(self, node: NodeId, now: float, then: float) -> float:
+        """The least that the node's clock can have read when this one read `then`."""
         offset_s = self._offsets_s.get(node)
-        return NEVER if offset_s is None else offset_s + now * SLOWEST_PACE
+        if offset_s is None or then == NEVER:
+            return NEVER
+        return offset_s + now * SLOWEST_PACE - (now - then) / SLOWEST_PACE

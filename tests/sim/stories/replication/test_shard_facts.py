@@ -110,3 +110,21 @@ def test_a_leader_without_its_majority_does_not_keep_a_follower_fresh():
         script.part(name, "n3", "n4", "n5")
     script.run(0.9)
     assert float(script.get("n2", "k", "stale").headers["KV-Staleness"]) > 0.85
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_one_of_five_voters_is_only_as_fresh_as_its_leaders_quorum(is_busy):
+    """The follower itself goes on hearing all nodes."""
+    script = Script(nodes=5, replication=5)
+    script.start()
+    script.lead("n1")
+    script.put("n1", "k", "v")
+    script.run(1.0)
+    for _ in range(60):
+        if is_busy:
+            script.put("n1", "k", "v")
+        script.run(0.03)
+        assert float(script.get("n2", "k", "stale").headers["KV-Staleness"]) < 0.7
+    script.network.cut |= {("n1", each) for each in ("n3", "n4", "n5")}
+    script.run(0.9)
+    assert float(script.get("n2", "k", "stale").headers["KV-Staleness"]) > 0.85
