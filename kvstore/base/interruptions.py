@@ -13,12 +13,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from functools import cache
-from importlib import import_module
 from typing import Any
-
-IMPORT_S = 1.0
-"""How long `import_aside` waits. Its caller may itself be importing a module that the thread needs."""
 
 
 class Latch:
@@ -87,23 +82,6 @@ def try_start(thread: threading.Thread) -> bool:
         start(thread)
         return True
     return False
-
-
-@cache
-def import_aside(names: tuple[str, ...]) -> None:
-    """Import modules in a thread that nothing interrupts. An interrupted import can leave Python's import
-    lock held, and the next import of any other thread then waits for ever."""
-
-    def run() -> None:
-        try:
-            for name in names:
-                import_module(name)
-        finally:
-            ended.set()
-
-    ended = Latch()
-    if try_start(threading.Thread(target=run, name="kvstore-imports", daemon=True)):
-        ended.wait(IMPORT_S)
 
 
 def is_from_signal(error: BaseException) -> bool:

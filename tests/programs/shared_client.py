@@ -20,7 +20,7 @@ from kvstore.client import Client
 
 kv = Client(os.environ["STORE"], timeout=30)
 limiter, flags, near = Limiter(kv), Experiments(kv), NearCache(kv, prefix="near/")
-broker = RedisBroker(url=os.environ["BROKER"], middleware=[TimeLimit()])
+broker = RedisBroker(url=os.environ["BROKER"], middleware=[TimeLimit(interval=10)])
 dramatiq.set_broker(broker)
 all_threads, is_first = threading.Barrier(4), threading.Lock()
 

@@ -16,6 +16,7 @@ from kvstore.base.forks import now_s
 from kvstore.base.interruptions import Latch, ignoring, start, try_start
 from kvstore.client.base.driver import FINISH_LOOK_S, BaseDriver, check_pause
 from kvstore.client.blocking.http import Pool, Stream
+from kvstore.client.imports import prepare_requests
 from kvstore.client.transport.exchange import (
     CLOSED,
     Event,
@@ -358,6 +359,7 @@ class Driver(BaseDriver):
             effect: the pending effect of a plan that has already started.
         """
         self._notice_fork()
+        prepare_requests()
         pool = pool or self._pool
         # A closed client refuses only new plans. A plan that has started must continue, so that it can tell
         # its callers the outcome.

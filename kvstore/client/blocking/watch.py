@@ -12,6 +12,7 @@ from kvstore.client.base.watch import BaseWatch, Effect
 from kvstore.client.blocking.driver import Driver, event
 from kvstore.client.blocking.http import Stream
 from kvstore.client.changes import Change, elected
+from kvstore.client.imports import prepare_requests
 from kvstore.client.results import Leader
 from kvstore.client.transport import probes
 from kvstore.client.transport.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
@@ -103,6 +104,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         if self._driver.pool.is_closed:
             self.close()
             raise Unavailable("the client is closed")
+        prepare_requests()
         self._reader.enter()
         try:
             happened = None if self._effect is None else self._perform(self._effect, deadline)

@@ -2,6 +2,7 @@
 
 import asyncio
 import dis
+import gc
 import re
 import selectors
 import sys
@@ -26,7 +27,9 @@ DEEP = {"use_incr", "use_get", "use_queue_put", "use_new_client", "use_limiter"}
 TRANSPORT = re.compile(
     r"/client/(transport/|blocking/http|(blocking/)?coalesce|arguments|api_calls|op.py)|/base/forks"
 )
-NOT_OURS = re.compile(r"importlib|/logging/|:__del__$|weakref.*:_?remove$|weakref.py:__call__$")
+NOT_OURS = re.compile(
+    r"importlib|/logging/|warnings|:__(del|repr)__$|weakref.*:_?remove$|weakref.py:__call__$"
+)
 """Python itself drops an exception in a finalizer, and the locks of imports and logs are its own."""
 
 blocking = ModuleType("blocking")
@@ -48,11 +51,13 @@ class Steps:
 
     def run(self, call, act):
         self.act, self.where = act, None
+        gc.disable()  # The finalizers that it runs are no steps of this call.
         sys.setprofile(self)
         try:
             return call()
         finally:
             sys.setprofile(None)
+            gc.enable()
 
     def __call__(self, frame, event, _):
         if event not in ("call", "c_return"):

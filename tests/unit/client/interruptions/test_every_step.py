@@ -147,7 +147,9 @@ import sys, threading
 from kvstore.client import Client
 
 def call():
-    kv.incr("k"), kv.get("k"), kv._driver.core.sites
+    kv.incr("k"), kv.get("k"), kv._driver.core.sites, kv.namespace("n").count(prefix="k")
+    with kv.txn() as t, kv.grant(60), kv.lock("l"), kv.watch(key="k"), kv.batch() as batch:
+        t.enqueue(kv.queue("q"), "v"), batch.get("k"), kv.typed(int).get("k")
 
 def note(event, arguments):
     if event == "import" and threading.current_thread() in callers:
@@ -155,12 +157,12 @@ def note(event, arguments):
 
 kv, callers = Client(sys.argv[1], timeout=60), [threading.Thread(target=call) for _ in range(8)]
 sys.addaudithook(note)
-sys.modules["kvstore.base.interruptions"].IMPORT_S = 60
+sys.modules["kvstore.client.imports"].IMPORT_S = 60
 [each.start() for each in callers], [each.join() for each in callers]
 """
 
 
 @pytest.mark.slow
-def test_threads_that_share_requests_import_nothing_themselves(address):
+def test_threads_that_share_a_client_import_nothing_themselves(address):
     done = subprocess.run([sys.executable, "-c", IMPORTS, address], cwd=ROOT, capture_output=True, check=True)
     assert (done.stdout, done.stderr) == (b"", b"")
