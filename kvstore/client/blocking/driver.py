@@ -209,10 +209,14 @@ class Driver(BaseDriver):
         """Run `work` in a background thread. Closing the client sets `bell` and waits briefly for the
         thread."""
         thread = threading.Thread(target=work, name="kvstore-background", daemon=True)
-        start(thread)
-        with self.lock:
-            self._threads = [each for each in self._threads if each[0].is_alive()]
-            self._threads.append((thread, bell))
+        try:
+            start(thread)
+            with self.lock:
+                self._threads = [each for each in self._threads if each[0].is_alive()]
+                self._threads.append((thread, bell))
+        except BaseException:
+            bell.set()  # The thread may be running, and `close` may not know it.
+            raise
         if self.is_closing:
             bell.set()
         return thread
