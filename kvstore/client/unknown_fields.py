@@ -43,6 +43,11 @@ class Node(NamedTuple):
     def own_id(self) -> Hashable:
         return next(((self.kind, found) for found in self.ids().values()), None)
 
+    def label(self) -> Hashable:
+        """An empty `id`, or that of a mapping, is no identity. It still helps to find an item in a list."""
+        found = next(filter(None, map(self.field, _IDS)), b"null")
+        return None if found == b"null" else (self.kind, found)
+
     def ids(self) -> dict[str, bytes]:
         names = () if self.is_mapping else _IDS
         return {name: found for name in names if (found := self.field(name)) and found not in _NO_ID}
@@ -109,7 +114,7 @@ def items_of(text: bytes) -> list[bytes]:
 def _origins(old: list[Node], new: list[Node]) -> dict[int, int]:
     """Map the index of each new item that continues an old one to the old item's index."""
     origins: dict[int, int] = {}
-    for mark in (Node.address, Node.own_id, lambda each: each.text):
+    for mark in (Node.address, Node.own_id, lambda each: each.text, Node.label):
         before, after = _unique(old, mark, {*origins.values()}), _unique(new, mark, {*origins})
         origins |= {at: before[found] for found, at in after.items() if found in before}
     if len(new) < len(old) or any(at != origin for at, origin in origins.items()):

@@ -136,3 +136,15 @@ def test_the_numbers_of_a_list_are_not_matched_one_by_one(monkeypatch):
     old = codec.decode(stored)
     assert json.loads(codec.rewriter(stored, old)(old)) == json.loads(stored)
     assert len(nodes) == 4
+
+
+Inner = msgspec.defstruct("Inner", [])
+Row = msgspec.defstruct("Row", [("id", str), ("inner", Inner), ("note", str)])
+
+
+@pytest.mark.parametrize("row", [Row, dict[str, str | Inner]])
+def test_moved_and_edited_copies_are_found_by_an_id_that_is_no_identity(row):
+    codec, rows = JsonCodec(list[row]), [{"id": each, "inner": {"x": each}, "note": ""} for each in ("", "a")]
+    stored, wanted = msgspec.json.encode(rows), [each | {"note": "new"} for each in reversed(rows)]
+    encode = codec.rewriter(stored, codec.decode(stored))
+    assert msgspec.json.decode(encode(msgspec.convert(wanted, list[row]))) == wanted
