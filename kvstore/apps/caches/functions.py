@@ -15,6 +15,7 @@ from enum import Enum
 from functools import lru_cache, partial
 from itertools import combinations
 from pathlib import PurePath
+from tokenize import TokenError
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple, TypeVar
 from uuid import UUID
@@ -312,7 +313,7 @@ def _origin_of(defined: CodeType | type) -> tuple[str, str]:
         path = PurePath(inspect.getfile(defined))
         file = path.parent.name if path.stem == SCRIPT else path.name
         return file, inspect.getsource(defined)
-    except (OSError, TypeError):  # as with `python -c`
+    except (OSError, TypeError, SyntaxError, TokenError):  # `python -c`, or the file has been replaced
         return file, _Captured(defined).text
 
 

@@ -53,6 +53,12 @@ def test_only_copies_and_workers_of_one_script_share_results(run, form):
     assert run("d/main.py", source, "worker", "__mp_main__") == "first"
 
 
+@pytest.mark.parametrize("form", ["function", "object"])
+def test_a_script_goes_on_after_its_file_is_replaced(run, form):
+    replace = "import pathlib; pathlib.Path(__file__).write_text('def f(\\n' * 9)\n"
+    assert run("a/main.py", replace + FORMS[form].format(body=3), "first") == "first"
+
+
 def test_scripts_share_a_named_function(run):
     source = "@cache.cached(name='load')\n" + FUNCTION.format(body=1)
     assert [run(file, source, file) for file in ("a.py", "b.py")] == ["a.py", "a.py"]
