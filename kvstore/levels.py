@@ -92,6 +92,7 @@ SHARD_REPORTS: Final = 6
 DATED_MESSAGES: Final = 6
 """Leaders say when they sent a message (`node/replication/peer_clocks.py`)."""
 FILL_TOKENS: Final = 6
-"""A cache's miss has a token, and a put with that token fails if the entry has been deleted since."""
+"""A cache's miss has a token, and a put with that token fails if the entry has been deleted since. For
+ordinary keys, there are markers (`apps/caches/markers.py`)."""
 STRICT_LIMITS: Final = 6
 """A rate limit policy may have `on_full: closed`."""

@@ -19,6 +19,8 @@ REDIS: Final = b"_redis/"
 
 ETCD_KEYS: Final = ETCD + b"{etcd}/"
 """Precedes each key of etcd's clients. The hash tag keeps them all in one shard."""
+MARKERS: Final = CACHED + b"~"
+"""Precedes `NAME/` in the keys that mark a replicated cache's running loads. No name begins with a tilde."""
 GATEWAY_TOKENS: Final = GATEWAY + b"tokens/"
 GATEWAY_TOKEN_ID_CHARS: Final = 16
 """A token's id, shown in logs and sent to backends, is this many leading digits of its hash."""

@@ -183,6 +183,20 @@ def touch(key: str | bytes, ttl: Duration | None) -> ApiCall[TouchResult]:
     )
 
 
+def fill(key: bytes, value: bytes, ttl_s: float | None, marker: bytes, revision: int) -> ApiCall[Any]:
+    """Build the put of an absent key that requires and deletes `marker`. It may raise Conflict."""
+    ttl = None if ttl_s is None else codec.milliseconds(ttl_s)
+    return ApiCall(
+        Kind.WRITE,
+        "PUT",
+        codec.query(codec.key_path(key), marker=b"%d:%b" % (revision, marker), ttl=ttl),
+        codec.document,
+        value,
+        key=key,
+        other_keys=(marker,),
+    )
+
+
 # Ranges.
 
 

@@ -20,6 +20,8 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_WANTS_TOKEN = (("KV-Fill", "1"),)
+
 
 class CachedOperation(Operation[T]):
     """An operation on a cache entry. It is routed to the shard that would hold the entry if the cache were
@@ -27,6 +29,7 @@ class CachedOperation(Operation[T]):
 
     __slots__ = ("path",)
 
+    batch_headers = _WANTS_TOKEN
     uses_leader_epoch = True
 
     def __init__(self, cache: str, name: str, key: str | bytes, fields: dict[str, Any]) -> None:
@@ -42,7 +45,7 @@ class CachedOperation(Operation[T]):
             codec.query(path, ttl=self.fields.get("ttl"), fill_token=self.fields.get("fill_token")),
             self.decode,
             self.fields.get("value", b""),
-            self._headers(),
+            self._headers() if self.is_write else _WANTS_TOKEN,
             key=self.key,
             absent=() if self.is_write else codec.KEY_ABSENT,
             uses_leader_epoch=True,

@@ -83,6 +83,7 @@ class Operation(Generic[T]):
 
     path = "/v1/batch"
     """The route that accepts a batch of such operations."""
+    batch_headers: tuple[tuple[str, str], ...] = ()
     uses_leader_epoch = False
     """True for operations on in-memory caches, whose retries are valid only while the shard's leader stays
     the same. See `ApiCall.uses_leader_epoch`."""

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from kvstore.core.wire.cache_messages import CachedFill, CacheRequest
+from kvstore.core.wire.cache_messages import CachedFill, CachedLookup, CacheRequest
 from kvstore.core.wire.peer import ForwardCached, decode, encode
 from kvstore.node.boot.identity import decode_identity, encode_identity
 from kvstore.node.meta import cluster_map
@@ -39,6 +39,12 @@ def test_so_is_the_fill_of_a_cache() -> None:
     frame = bytes.fromhex(
         "c1e70cd59195210f0794a5706167657328919705c40162c40131c0cd1388c3c405746f6b656ec0cd02ee"
     )
+    assert (encode([sample]), decode(frame)) == (frame, [sample])
+
+
+def test_so_is_the_get_that_asks_for_a_fill_token() -> None:
+    sample = ForwardCached(15, 7, CacheRequest("pages", 40, (CachedLookup(b"b"),)), 750)
+    frame = bytes.fromhex("6d3c00b69195210f0794a5706167657328919206c40162c0cd02ee")
     assert (encode([sample]), decode(frame)) == (frame, [sample])
 
 

@@ -382,8 +382,8 @@ GROUPS = {
             "the loaded value is not stored",
         ),
         (
-            "one load of a replicated cache, unless its `ttl` is longer",
-            "apps.caches.entries:MARKER_TTL_S_MIN",
+            "one load of a replicated cache",
+            "apps.caches.markers:LOAD_S_MAX",
             "the loaded value is not stored",
         ),
         ("experiments", "limits.experiments_max", TOO_LARGE),

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, overload
 
 from kvstore.apps.caches.functions import check_keys
 from kvstore.apps.caches.loads import ABSENT, Absent
 from kvstore.apps.caches.local import Cache
+from kvstore.apps.caches.markers import Mark, Markers
 from kvstore.apps.caches.outage import unless_unwritable
 from kvstore.apps.caches.store_loads import loads_of
 from kvstore.client import Client, Delete, Expire, Put, arguments
@@ -18,7 +19,7 @@ from kvstore.client.aio.awaited import awaited
 from kvstore.client.clock import claim_s
 from kvstore.client.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks
 from kvstore.client.steps import ASYNC, BLOCKING, Runner, Steps, stepwise
-from kvstore.errors import Conflict, InvalidArgument, ReadTimeout, Unavailable
+from kvstore.errors import Conflict, InvalidArgument, ReadTimeout, Unavailable, Unsupported
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Change, DeleteResult
@@ -109,12 +110,58 @@ class _Copies:
         return value
 
 
+class _Lookup:
+    """The requests around one load."""
+
+    def __init__(self, cache: NearCache | AsyncNearCache, name: bytes) -> None:
+        self._cache, self._name, self._runner = cache, name, cache._runner
+        self._mark: Mark | None = None
+
+    def find(self) -> Any:
+        return self._cache.get(self._name)
+
+    @stepwise
+    def begin_load(self) -> Steps[Any]:
+        if markers := self._cache._markers:
+            if not (yield from markers.are_supported()):
+                raise Unsupported("a near cache with `markers` needs feature level 6")
+            with self._writing():
+                self._mark = yield from markers.mark(self._name)
+
+    @stepwise
+    def fill(self, value: bytes) -> Steps[Any]:
+        if self._mark:
+            with self._writing():
+                yield from self._mark.fill(value)
+        elif not self._cache._markers:
+            with suppress(Conflict), self._writing():
+                yield self._cache._kv.put(self._name, value, if_absent=True)
+        self._cache._copies.values.delete(self._name)
+
+    @stepwise
+    def end_load(self) -> Steps[Any]:
+        if self._mark:
+            yield from self._mark.withdraw()
+
+    def _writing(self) -> AbstractContextManager[None]:
+        return unless_unwritable(self._cache._kv, self._cache._copies.prefix.decode(errors="replace"))
+
+
 class _BaseNearCache(Generic[C]):
     _runner: Runner
     _watch_type: Callable[..., BackgroundWatch | AsyncBackgroundWatch]
 
-    def __init__(self, kv: C, *, prefix: str | bytes, capacity: int = 1000, outage: Duration = 0.0) -> None:
+    def __init__(
+        self,
+        kv: C,
+        *,
+        prefix: str | bytes,
+        capacity: int = 1000,
+        outage: Duration = 0.0,
+        markers: str | bytes | None = None,
+    ) -> None:
         self._kv: C = kv
+        self._markers = None if markers is None else Markers(kv, arguments.octets(markers, "markers"))
         copies = self._copies = _Copies(prefix, capacity, outage)
         self._following = self._watch_type(
             kv, copies.callbacks, prefix=copies.prefix, progress=True, resync=False
@@ -158,10 +205,10 @@ class _BaseNearCache(Generic[C]):
             self._copies.values.delete(name)
 
     @stepwise
-    def _fill(self, name: bytes, value: bytes) -> Steps[Any]:
-        with suppress(Conflict), unless_unwritable(self._kv, self._copies.prefix.decode(errors="replace")):
-            yield self._kv.put(name, value, if_absent=True)
-        self._copies.values.delete(name)
+    def _delete(self, name: bytes) -> Steps[Any]:
+        if self._markers:
+            yield from self._markers.delete(name)
+        return (yield self._kv.delete(name))
 
 
 class NearCache(_BaseNearCache[Client]):
@@ -175,7 +222,9 @@ class NearCache(_BaseNearCache[Client]):
 
     Args:
         capacity: the maximum number of cached keys, including keys that do not exist.
-        outage: for how many seconds cached values are served while the store is unreachable."""
+        outage: for how many seconds cached values are served while the store is unreachable.
+        markers: a prefix below which each running load keeps a key. If all processes give the same, no load
+            undoes a `delete`."""
 
     _runner = BLOCKING
     _watch_type = BackgroundWatch
@@ -216,7 +265,7 @@ class NearCache(_BaseNearCache[Client]):
     @stepwise
     def delete(self, key: str | bytes) -> Steps[bool]:
         """Delete the key from the store. Returns False if it did not exist."""
-        result: DeleteResult = yield from self._write(key, self._kv.delete)
+        result: DeleteResult = yield from self._write(key, self._delete)
         return result.deleted > 0
 
     def get_or_load(self, key: str | bytes, load: Callable[[str | bytes], str | bytes]) -> bytes:
@@ -232,7 +281,7 @@ class NearCache(_BaseNearCache[Client]):
         found = self.get(name)
         if found is not None:
             return found
-        return self._loads.load_and_put(name, partial(self.get, name), loaded, partial(self._fill, name))
+        return self._loads.load_and_put(name, _Lookup(self, name), loaded)
 
 
 class AsyncNearCache(_BaseNearCache["AsyncClient"]):
@@ -297,6 +346,4 @@ class AsyncNearCache(_BaseNearCache["AsyncClient"]):
         found = await self.get(name)
         if found is not None:
             return found
-        return await self._loads.load_and_put_async(
-            name, partial(self.get, name), loaded, partial(self._fill, name)
-        )
+        return await self._loads.load_and_put_async(name, _Lookup(self, name), loaded)

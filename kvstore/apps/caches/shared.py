@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypedDict, TypeVar, Unp
 from kvstore.apps.caches.entries import MemoryEntries, ReplicatedEntries
 from kvstore.apps.caches.functions import FunctionCall, FunctionNames, Keys, check_keys, qualified_name
 from kvstore.apps.caches.loads import ABSENT
+from kvstore.apps.caches.markers import Mark
 from kvstore.apps.caches.outage import CacheOutage
 from kvstore.apps.caches.serializers import Outdated, Serializer, TypedJson, check_serializer
 from kvstore.apps.caches.store_loads import loads_of
@@ -68,21 +69,32 @@ class _Lookup:
     @stepwise
     def begin_load(self) -> Steps[Any]:
         entries, outage = self._cache._entries, self._cache._outage
-        if isinstance(entries, ReplicatedEntries):
-            self._token = ABSENT
-            if outage.may_fill():
-                with outage.filling() as timeout, span("cache.mark"):
-                    self._token = yield from entries.mark(self._key, self._ttl_s, timeout)
+        if not isinstance(entries, ReplicatedEntries):
+            return
+        self._token, needs_marker = ABSENT, False
+        if outage.may_fill():
+            with suppress(KvError), outage.asking() as timeout:
+                needs_marker = yield from entries.markers.are_supported(timeout)
+                self._token = ABSENT if needs_marker else None
+        if needs_marker:
+            with outage.filling() as timeout, span("cache.mark"):
+                self._token = yield from entries.markers.mark(entries.key_of(self._key), timeout)
 
     @stepwise
     def fill(self, value: bytes) -> Steps[Any]:
-        cache = self._cache
-        if self._token is not ABSENT and cache._outage.may_fill():
+        cache, token = self._cache, self._token
+        if token is not ABSENT and cache._outage.may_fill():
             # The caller gets the loaded value even if caching it fails.
             with cache._outage.filling() as timeout, span("cache.fill"), suppress(Conflict):
-                yield cache._kv._call(
-                    cache._entries.fill(self._key, value, self._ttl_s, self._token), timeout
-                )
+                if isinstance(token, Mark):
+                    yield from token.fill(value, self._ttl_s or cache._entries.ttl_s, timeout)
+                else:
+                    yield cache._kv._call(cache._entries.fill(self._key, value, self._ttl_s, token), timeout)
+
+    @stepwise
+    def end_load(self) -> Steps[Any]:
+        if isinstance(self._token, Mark) and self._cache._outage.may_fill():
+            yield from self._token.withdraw()
 
 
 def _value_of(found: Item | bytes | str | None) -> bytes | None:
@@ -249,12 +261,11 @@ class SharedCache(_Shared["Client"]):
         self, key: str | bytes, load: Callable[[str | bytes], str | bytes], ttl_s: float | None
     ) -> bytes:
         def loaded() -> bytes:
-            lookup.begin_load()
             value = arguments.synchronous(load(key), "load", "use an AsyncSharedCache")
             return arguments.octets(value, "what was loaded")
 
         lookup = _Lookup(self, key, ttl_s)
-        return self._loads.load_and_put(self._load_key(key), lookup.find, loaded, lookup.fill)
+        return self._loads.load_and_put(self._load_key(key), lookup, loaded)
 
     def _wrap(self, function: Any, keys: Keys, codec: Serializer, ttl_s: float | None) -> Callable[..., Any]:
         @functools.wraps(function)
@@ -327,11 +338,10 @@ class AsyncSharedCache(_Shared["AsyncClient"]):
         self, key: str | bytes, load: Callable[[str | bytes], Awaitable[str | bytes]], ttl_s: float | None
     ) -> bytes:
         async def loaded() -> bytes:
-            await lookup.begin_load()
             return arguments.octets(await load(key), "what was loaded")
 
         lookup = _Lookup(self, key, ttl_s)
-        return await self._loads.load_and_put_async(self._load_key(key), lookup.find, loaded, lookup.fill)
+        return await self._loads.load_and_put_async(self._load_key(key), lookup, loaded)
 
     def _wrap(self, function: Any, keys: Keys, codec: Serializer, ttl_s: float | None) -> Callable[..., Any]:
         @functools.wraps(function)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Hashable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from kvstore.apps.caches.loads import Loads
 from kvstore.base.interruptions import Latch
@@ -13,6 +13,15 @@ from kvstore.client.steps import Runner, Steps
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client
+
+
+class Lookup(Protocol):
+    """The requests around one load. With an AsyncClient, each method returns an awaitable."""
+
+    def find(self) -> Any: ...
+    def begin_load(self) -> Any: ...
+    def fill(self, value: bytes) -> Any: ...
+    def end_load(self) -> Any: ...
 
 
 class StoreLoads(Loads[Hashable, bytes]):
@@ -24,16 +33,10 @@ class StoreLoads(Loads[Hashable, bytes]):
         super()._reset()
         self._putting: dict[Hashable, Latch] = {}
 
-    def load_and_put(
-        self,
-        key: Hashable,
-        find: Callable[[], bytes | None],
-        load: Callable[[], bytes],
-        put: Callable[[bytes], None],
-    ) -> bytes:
-        """Return what `find` reads from the store. If that is None, call `load` and pass its result to
-        `put`. Unlike `write`, this is not a generator of `Steps`, because `load` may itself call a cached
-        function."""
+    def load_and_put(self, key: Hashable, lookup: Lookup, load: Callable[[], bytes]) -> bytes:
+        """Return what the lookup finds in the store, or else call `load` and store its result. Unlike
+        `write`, this is not a generator of `Steps`, because `load` may itself call a cached function."""
+        find: Callable[[], bytes | None] = lookup.find
         # If a load is running, read the store before waiting for it: another process may have put a newer
         # value.
         if self._is_loading(key) and (found := find()) is not None:
@@ -42,29 +45,38 @@ class StoreLoads(Loads[Hashable, bytes]):
         def work(_: Hashable) -> bytes:
             found = find()
             if found is None:
-                found = load()
-                if self._begin_put(key, threading.get_ident()):
-                    put(found)
+                lookup.begin_load()
+                try:
+                    found = load()
+                    if self._begin_put(key, threading.get_ident()):
+                        lookup.fill(found)
+                except Exception:  # not `finally`: Ctrl-C and cancellation must not wait for the store
+                    lookup.end_load()
+                    raise
+                lookup.end_load()
             return found
 
         return self.get(key, work)
 
     async def load_and_put_async(
-        self,
-        key: Hashable,
-        find: Callable[[], Awaitable[bytes | None]],
-        load: Callable[[], Awaitable[bytes]],
-        put: Callable[[bytes], Awaitable[None]],
+        self, key: Hashable, lookup: Lookup, load: Callable[[], Awaitable[bytes]]
     ) -> bytes:
+        find: Callable[[], Awaitable[bytes | None]] = lookup.find
         if self._is_loading(key) and (found := await find()) is not None:
             return found
 
         async def work(_: Hashable) -> bytes:
             found = await find()
             if found is None:
-                found = await load()
-                if self._begin_put(key, asyncio.current_task()):
-                    await put(found)
+                await lookup.begin_load()
+                try:
+                    found = await load()
+                    if self._begin_put(key, asyncio.current_task()):
+                        await lookup.fill(found)
+                except Exception:
+                    await lookup.end_load()
+                    raise
+                await lookup.end_load()
             return found
 
         return await self.get_async(key, work)

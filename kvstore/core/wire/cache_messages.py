@@ -12,6 +12,10 @@ class CachedGet(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
     key: bytes
 
 
+class CachedLookup(CachedGet, frozen=True, tag=6, gc=False):
+    """A get that asks for a fill token if it misses. It needs `levels.FILL_TOKENS`."""
+
+
 class CachedPut(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
     key: bytes
     value: bytes
@@ -36,7 +40,7 @@ class CacheCounts(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False)
     """Asks for the cache's size and statistics on the receiving node."""
 
 
-EntryOp = CachedGet | CachedPut | CachedFill | CachedDelete
+EntryOp = CachedGet | CachedLookup | CachedPut | CachedFill | CachedDelete
 CacheOp = EntryOp | CacheCounts
 
 
@@ -60,7 +64,7 @@ class CacheRequest(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def changes(self) -> bool:
-        return not all(type(op) is CachedGet or type(op) is CacheCounts for op in self.ops)
+        return not all(isinstance(op, CachedGet) or type(op) is CacheCounts for op in self.ops)
 
     @property
     def is_repeatable(self) -> bool:

@@ -99,7 +99,7 @@ class BatchRun:
         changed: set[bytes] = set()
         for position in reversed(positions):
             op: Any = self._request.ops[position]
-            if type(op) is not CachedGet:
+            if not isinstance(op, CachedGet):
                 changed.add(op.key)
             elif refusal is not None and not isinstance(outcomes[position], bytes | None):
                 outcomes[position] = refusal

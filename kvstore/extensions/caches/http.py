@@ -6,11 +6,20 @@ from typing import Annotated, Any, Final, Required, TypedDict
 
 import msgspec
 from msgspec import Meta
+from multidict import istr
 
+from kvstore import levels
 from kvstore.base.encoding import api
 from kvstore.base.encoding.bodies import Duration, Text, bytes_of, named_bytes
 from kvstore.base.http.messages import Response
-from kvstore.core.wire.cache_messages import CachedDelete, CachedFill, CachedGet, CachedPut, EntryOp
+from kvstore.core.wire.cache_messages import (
+    CachedDelete,
+    CachedFill,
+    CachedGet,
+    CachedLookup,
+    CachedPut,
+    EntryOp,
+)
 from kvstore.errors import InvalidArgument, KeyNotFound
 from kvstore.extensions.caches.batch import BatchOutcomes
 from kvstore.extensions.caches.pools import FILL_TOKEN, Hit, Outcome
@@ -26,6 +35,7 @@ from kvstore.rules.caches.entries import POLICIES
 
 _CACHE: Final = "/v1/caches/{name}"
 _ENTRY: Final = "/v1/caches/{name}/{key}"
+_FILL: Final = istr("KV-Fill")
 _ERRORS: Final = (404, 421, 501, 503, 504)
 
 routes = Routes()
@@ -109,14 +119,14 @@ async def cache(caches: Caches, exchange: Exchange, name: str) -> None:
     "GET",
     _ENTRY,
     grant="cache",
-    headers=("KV-Epoch",),
+    headers=("KV-Epoch", "KV-Fill"),
     answers={200: ("The value.", VALUE)},
     errors=_ERRORS,
     is_nestable=True,
 )
 def cached_get(caches: Caches, exchange: Exchange, name: str, key: str) -> None:
     """Read an entry of a cache."""
-    op = CachedGet(api.percent_decoded(key, "the key"))
+    op = _kind_of_get(exchange)(api.percent_decoded(key, "the key"))
     caches.run_then(exchange, _decoded(name), op, partial(_on_entry, exchange, op))
 
 
@@ -129,7 +139,7 @@ def cached_get(caches: Caches, exchange: Exchange, name: str, key: str) -> None:
         Parameter(
             "fill_token",
             "string",
-            "From a miss. Put only if the entry is still absent, and was not deleted since.",
+            "From a miss with KV-Fill. Put only if the entry is still absent, and was not deleted since.",
         ),
     ),
     headers=("If-None-Match", *IDENTITY),
@@ -179,7 +189,7 @@ def _has_only_gets(exchange: Exchange) -> bool:
     "POST",
     _CACHE,
     grant="cache",
-    headers=IDENTITY,
+    headers=(*IDENTITY, "KV-Fill"),
     body=CachedBatch,
     body_limit="batch_bytes_max",
     answers={200: ("One result per operation.", CachedResults)},
@@ -191,7 +201,8 @@ def cached_batch(caches: Caches, exchange: Exchange, name: str) -> None:
     exchange.service.backend.guard.check_bytes("the body", "batch_bytes_max", len(exchange.request.body))
     given = exchange.body(CachedBatch, 'an object with a list "ops"').ops
     caches.check_count(len(given))
-    ops = [_op_of(exchange, op, f"$.ops[{position}]") for position, op in enumerate(given)]
+    get = _kind_of_get(exchange)
+    ops = [_op_of(exchange, op, get, f"$.ops[{position}]") for position, op in enumerate(given)]
     caches.run_batch_then(exchange, _decoded(name), ops, partial(_on_batch, exchange, ops))
 
 
@@ -204,10 +215,19 @@ def _refuse_if_match(exchange: Exchange) -> None:
         raise InvalidArgument("If-Match: entries of a cache have no revisions to compare")
 
 
-def _op_of(exchange: Exchange, op: _EntryOp, where: str) -> EntryOp:
+def _kind_of_get(exchange: Exchange) -> type[CachedGet]:
+    """A header asks for fill tokens, because nodes of earlier releases refuse unknown parameters."""
+    if (asked := exchange.request.headers.get(_FILL)) is None:
+        return CachedGet
+    if asked != "1":
+        raise InvalidArgument(f"KV-Fill: expected 1, got {asked!r:.80}")
+    return CachedLookup if exchange.service.backend.router.level >= levels.FILL_TOKENS else CachedGet
+
+
+def _op_of(exchange: Exchange, op: _EntryOp, get: type[CachedGet], where: str) -> EntryOp:
     key = bytes_of(op.key, op.key_b64, "key", where)
     if type(op) is not CachedPutOp:
-        return CachedGet(key) if type(op) is CachedGetOp else CachedDelete(key)
+        return get(key) if type(op) is CachedGetOp else CachedDelete(key)
     value = bytes_of(op.value, op.value_b64, "value", where)
     ttl_ms = None if op.ttl is None else ttl_ms_of(exchange, str(op.ttl), f"{where}.ttl")
     put = CachedPut(key, value, op.content_type, ttl_ms, op.if_absent)

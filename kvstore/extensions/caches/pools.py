@@ -12,7 +12,6 @@ import logging
 import struct
 from typing import Any, Final, NamedTuple
 
-from kvstore import levels
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.turns import detach
@@ -21,6 +20,7 @@ from kvstore.core.wire.cache_messages import (
     CacheCounts,
     CachedFill,
     CachedGet,
+    CachedLookup,
     CachedPut,
     CacheRequest,
     EntryOp,
@@ -81,7 +81,7 @@ class LeaderAnswer(Fields):
     - counts: `[node, *Counts]`
     """
     fill_token: bytes | None = None
-    """For the misses, from `levels.FILL_TOKENS`."""
+    """For the misses, if the request has a `CachedLookup`."""
 
 
 class Hit(Ok):
@@ -218,7 +218,7 @@ class Pools:
         for op in request.ops:
             if isinstance(op, CacheCounts):
                 results.append([node_of(replica.me), *pool.counts()])
-            elif type(op) is CachedGet:
+            elif isinstance(op, CachedGet):
                 found = pool.entries.peek(prefix + op.key)
                 is_first, byte_count = not byte_count, byte_count + (len(found[0]) if found else 0)
                 fits = is_first or byte_count <= SHARD_ANSWER_BYTES_MAX
@@ -226,7 +226,7 @@ class Pools:
             else:
                 results.append(self._change(request.cache, prefix, op, status))
         answer: list[Any] = [recent.epoch, status is PutStatus.REPEATED, results]
-        if None in results and self._router.level >= levels.FILL_TOKENS:
+        if None in results and CachedLookup in map(type, request.ops):
             answer.append(FILL_TOKEN.pack(prefix, pool.revision, delete_count))
         return answer
 

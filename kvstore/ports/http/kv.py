@@ -93,6 +93,11 @@ def get(exchange: Exchange, encoded_key: str) -> None:
     parameters=(
         Parameter("ttl", "duration", "Time to live, like 30s. The key is deleted when it has passed."),
         Parameter("lease", "string", "Attach the key to this lease. It is deleted when the lease ends."),
+        Parameter(
+            "marker",
+            "bytes",
+            "REVISION:KEY, for caches. Put only an absent key, if KEY has this revision. KEY is deleted.",
+        ),
         _PREV,
         _REDIRECT,
     ),
@@ -116,6 +121,9 @@ def put(exchange: Exchange, encoded_key: str) -> None:
     if (content_type := content_type_of(request.headers)) is not None:
         options["content_type"] = content_type
     add_conditions(request.headers, options, is_put=True)
+    if "marker" in query:
+        exchange.answer_by(_fill(exchange, Put(key, request.body, options)))
+        return
     exchange.service.keys.write_then(
         exchange, Put(key, request.body, options), partial(_on_written, exchange)
     )
@@ -235,6 +243,14 @@ def add_conditions(headers: Headers, options: PutOptions, *, is_put: bool) -> No
             raise InvalidArgument("If-None-Match has no meaning for a delete")
         api.require_absent(api.all_lines(headers, _IF_NONE_MATCH))
         options["if_absent"] = True
+
+
+async def _fill(exchange: Exchange, op: Put) -> None:
+    number, _, marker = exchange.query["marker"].partition(b":")
+    if not marker:
+        raise InvalidArgument("query parameter 'marker' must be REVISION:KEY", parameter="marker")
+    revision = api.integer(number.decode(errors="replace"), "the marker's revision", 0, api.INT64_MAX)
+    _on_written(exchange, await exchange.service.txns.fill(exchange, op, marker, revision), None)
 
 
 def _on_written(exchange: Exchange, written: kv.Written | None, error: BaseException | None) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from kvstore.errors import InvalidArgument
-from kvstore.reserved import ETCD, ETCD_KEYS, RESERVED, prefix_end
+from kvstore.reserved import CACHED, ETCD, ETCD_KEYS, MARKERS, RESERVED, prefix_end
 
 ADMIN: Final = "admin"
 OF_ETCD: Final = ("etcd-read", "etcd-write")
@@ -90,7 +90,7 @@ class Rights:
         if not self.is_admin:
             self._reads, self._writes = tuple(scopes["read"]), tuple(scopes["write"])
             self._locks = tuple(scopes["lock"])
-            caches = [b"_cached/%b/" % name for name in scopes["cache"]]
+            caches = [prefix + name + b"/" for name in scopes["cache"] for prefix in (CACHED, MARKERS)]
             etcd_reads, etcd_writes = (
                 [ETCD_KEYS + prefix if prefix else ETCD for prefix in scopes[kind]] for kind in OF_ETCD
             )
@@ -187,7 +187,7 @@ def required_grant(kind: str, key: bytes, prefixes: tuple[bytes, ...] = RESERVED
             if kind == "write" and feature != "cache" and not key.startswith(_ANSWERS):
                 return ADMIN
             if feature == "cache":
-                return f"cache {printable(rest.partition(b'/')[0])}".rstrip()
+                return f"cache {printable(rest.removeprefix(b'~').partition(b'/')[0])}".rstrip()
             return f"lock {printable(rest)}".rstrip() if feature == "lock" else feature
     return f"{kind} {printable(key)}".rstrip()
 

@@ -7,6 +7,7 @@ from typing import Final
 import msgspec
 
 from kvstore.errors import InvalidArgument, KvError
+from kvstore.reserved import MARKERS
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.service.guard import UNDERSCORE, Guard, check_revision
 from kvstore.store import commands
@@ -45,6 +46,9 @@ def checked_write(guard: Guard, caller: Caller, op: KeyOp[RevisionResult], where
     guard.check_key(key, f"{where}key")
     if key[0] == UNDERSCORE:
         guard.check_writable(key, f"{where}key")
+        if key.startswith(MARKERS) and caller is not UNRESTRICTED and isinstance(op, Put) and op.value:
+            # A quota on a cache's entries does not cover its markers.
+            raise InvalidArgument(f"{where}value must be empty, because the key is the marker of a cache")
     if caller is not UNRESTRICTED:
         reveals = options and ("if_revision" in options or any(map(options.get, _REVEALING)))
         caller.write(key, reads=bool(reveals) or not isinstance(op, Put | Delete | Touch))

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from kvstore.errors import InvalidArgument, KvError, NotApplied, OutcomeUnknown, ShardSealed
+from kvstore import levels
+from kvstore.errors import Conflict, InvalidArgument, KvError, NotApplied, OutcomeUnknown, ShardSealed
 from kvstore.node.txn.coordinator import CommittedTxn, Transactions
 from kvstore.node.txn.plan import TxnPlan
 from kvstore.reserved import GATEWAY_TOKENS
@@ -29,13 +30,14 @@ from kvstore.service.keys.key_ops import (
     uses_of,
     value_bytes,
 )
+from kvstore.service.keys.kv import Written
 from kvstore.service.lease_grants import attachments_of
-from kvstore.store.kv.ops import Delete, Item
+from kvstore.store.kv.ops import Delete, Item, Put, PutResult
 from kvstore.store.queues.layout import Layout
 from kvstore.store.queues.ops import Append, Complete
 from kvstore.store.results import OK, Result, foreign_result
 from kvstore.store.txn import ops as txn_ops
-from kvstore.store.txn.ops import Compare, GetResult
+from kvstore.store.txn.ops import OPERATORS, REVISION, Compare, GetResult
 from kvstore.types import ShardId
 
 QueueOperation = Append | Complete
@@ -63,6 +65,32 @@ class Txns:
         self._coordinator = Transactions(backend.router, backend.runtime, backend.leases)
 
     async def run(
+        self,
+        context: Context,
+        compares: Sequence[Compare],
+        then: Sequence[TxnOperation],
+        otherwise: Sequence[TxnOperation],
+    ) -> TxnOutcome:
+        self.check_count(len(compares) + len(then) + len(otherwise))
+        carried = [each.key for each in (*compares, *then, *otherwise)]
+        carried += [getattr(op, "value", b"") for op in (*then, *otherwise)]
+        carried += [compare.operand for compare in compares if type(compare.operand) is bytes]
+        self._guard.check_bytes("the transaction", "txn_bytes_max", sum(map(len, carried)))
+        return await self._run(context, compares, then, otherwise)
+
+    async def fill(self, context: Context, put: Put, marker: bytes, revision: int) -> Written:
+        """Put an absent key and delete `marker`, if that has this revision. The limits of a put apply."""
+        self._guard.check_level(levels.FILL_TOKENS, "marker")
+        equals = OPERATORS["eq"]
+        compares = [Compare(put.key, REVISION, equals, 0), Compare(marker, REVISION, equals, revision)]
+        done = await self._run(context, compares, [put, Delete(marker, {})], [])
+        outcome = (
+            done.outcomes[0] if done.succeeded else Conflict("the key exists, or its marker has changed")
+        )
+        assert isinstance(outcome, PutResult | KvError), "the outcome of a put"
+        return Written(outcome=outcome, clock_ms=done.clock_ms, replayed=done.replayed)
+
+    async def _run(
         self,
         context: Context,
         compares: Sequence[Compare],
@@ -128,11 +156,6 @@ class Txns:
         otherwise: Sequence[TxnOperation],
     ) -> TxnPlan:
         guard, plan = self._guard, TxnPlan(self._router.shard_map)
-        self.check_count(len(compares) + len(then) + len(otherwise))
-        carried = [each.key for each in (*compares, *then, *otherwise)]
-        carried += [getattr(op, "value", b"") for op in (*then, *otherwise)]
-        carried += [compare.operand for compare in compares if type(compare.operand) is bytes]
-        guard.check_bytes("the transaction", "txn_bytes_max", sum(map(len, carried)))
         for number, compare in enumerate(compares):
             guard.check_key(compare.key, f"$.if[{number}].key")
             guard.read(caller, compare.key)

@@ -12,6 +12,7 @@ from kvstore.types import ShardId
 from tests.sim.clients.caller import Ask, Attempt, Caller, parse
 from tests.sim.world.cluster import SimCluster
 
+FILL = {"KV-Fill": "1"}
 CACHE = "/v1/caches/pages"
 _JSON = {"Content-Type": "application/json"}
 
@@ -72,7 +73,7 @@ class CacheClient(Caller):
             self._ask(kind, rng.choice(self.keys))
 
     def _ask(self, kind: str, key: str, fill_token: str | None = None) -> None:
-        argument, body, headers, target = None, b"", {}, f"{CACHE}/{key}"
+        argument, body, headers, target = None, b"", dict(FILL), f"{CACHE}/{key}"
         shard = self.cluster.shard_of(f"_cached/pages/{key}")
         if kind == "put":
             self.value += 1

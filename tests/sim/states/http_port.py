@@ -90,6 +90,7 @@ ROWS = {
         **each("put queue_put", lambda h, name: h(name, h.name, body="v")),
         "incr": lambda h: h("incr", h.name, op="incr"),
         "batch": lambda h: h("batch", body={"ops": h.ops("put", value="longer")}),
+        "put, with a marker": lambda h: h("put", h.name, body="v", marker=f"0:{h.name}m"),
         "txn": lambda h: h("txn", body={"then": h.ops("put", value="longer")}),
         "queue_put_many": lambda h: h("queue_put_many", h.name, body={"items": [{"value": "v"}]}),
     },

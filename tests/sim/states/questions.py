@@ -21,6 +21,7 @@ BY_NAME = {
     "Idempotency-Key": [{"Idempotency-Key": "{name}"}],
     "KV-Session": [SESSION | {"KV-Acked-Below": "0", "KV-Cluster": "unknown"}],
     "Last-Event-ID": [{"Last-Event-ID": "row"}],
+    "KV-Fill": [{"KV-Fill": "1"}],
     # These go with KV-Session, or ask a node to refuse unless it leads.
     **{name: [] for name in ("KV-Sequence", "KV-Acked-Below", "KV-Attempt", "KV-Since", "KV-Epoch")},
 }

@@ -166,6 +166,7 @@ CASES: dict[str, Case] = {
     "ranges.scan": Case("read app/", lambda s, c: s.ranges.scan(c, APP, Freshness(), False).page()),
     "ranges.count": Case("read app/", lambda s, c: s.ranges.count(c, APP, Freshness())),
     "ranges.delete": Case("write app/", lambda s, c: s.ranges.delete(c, APP, "*")),
+    "txns.fill": Case("cache c", lambda s, c: s.txns.fill(c, Put(b"_cached/c/k", b"v"), b"_cached/~c/k", 0)),
     "txns.run": Case("write app/", lambda s, c: s.txns.run(c, [], [Put(KEY, b"v")], [])),
     "watches.plan": Case("read app/", lambda s, c: s.watches.plan(c, [], b"app/", None)),
     "watches.open": Case("read app/", open_watch),
@@ -374,6 +375,12 @@ def test_an_operation_needs_its_grant(name: str) -> None:
     allowed = called(node, "ann", call)
     assert not isinstance(allowed, Denied | Unauthenticated)
     assert isinstance(allowed, KvError) or not isinstance(allowed, Exception), allowed
+
+
+def test_the_grant_of_a_cache_allows_only_empty_markers() -> None:
+    node, marker = secured(ann="cache c"), b"_cached/~c/k"
+    assert isinstance(called(node, "ann", WAYS["then"](Put(marker, b"v"))), InvalidArgument)
+    assert called(node, "ann", WAYS["then"](Put(marker, b""))).succeeded
 
 
 @pytest.mark.parametrize("name", ON_LEASE)

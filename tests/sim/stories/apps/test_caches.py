@@ -9,7 +9,7 @@ import pytest
 
 from chaos.checkers.caches import check_hits
 from kvstore import levels
-from tests.sim.clients.cache_clients import CACHE, CacheAttempt, CacheClient, is_too_old
+from tests.sim.clients.cache_clients import CACHE, FILL, CacheAttempt, CacheClient, is_too_old
 from tests.sim.clients.caller import Ask, parse
 from tests.sim.stages.script import N1, N2, N3, Script
 
@@ -111,7 +111,7 @@ def test_a_fill_does_not_undo_a_delete_that_another_leader_served() -> None:
     assert script.ask(N1, "PUT", CACHE, b'{"capacity":"64KiB"}').status == 200
 
     def miss() -> str:
-        return f"{target}?fill_token={parse(script.ask(N3, 'GET', target).body)['fill_token']}"
+        return f"{target}?fill_token={parse(script.ask(N3, 'GET', target, headers=FILL).body)['fill_token']}"
 
     script.lead(N1)
     fill = miss()
@@ -128,6 +128,7 @@ def test_there_are_no_fill_tokens_while_a_node_may_not_know_them() -> None:
     script.start()
     script.lead(N1)
     assert script.ask(N1, "PUT", CACHE, b'{"capacity":"64KiB"}').status == 200
-    missed = parse(script.ask(N2, "GET", target).body)
+    missed = parse(script.ask(N2, "GET", target, headers=FILL).body)
     assert (missed["code"], missed.get("fill_token")) == ("key-not-found", None)
     assert script.ask(N2, "PUT", f"{target}?fill_token={'00' * 28}", b"v").status == 501
+    assert script.ask(N2, "PUT", "/v1/kv/k?marker=0:m", b"v").status == 501

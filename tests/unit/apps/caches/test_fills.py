@@ -5,8 +5,11 @@ from itertools import count
 
 import pytest
 
-from kvstore.apps import AsyncSharedCache, SharedCache
+from kvstore import levels
+from kvstore.apps import AsyncNearCache, AsyncSharedCache, NearCache, SharedCache
+from kvstore.base.config.settings import Limits
 from kvstore.client import AsyncClient, Client
+from kvstore.errors import Unsupported
 from tests.support.live_cluster import LiveCluster, problem
 
 either_kind = pytest.mark.parametrize("replicated", [False, True], ids=["memory", "replicated"])
@@ -147,10 +150,63 @@ def test_a_marker_has_a_fixed_key_in_its_entrys_shard_and_ends_with_the_load(clu
         return [key for key in cluster.keys if key.startswith(b"_cached/")]
 
     for key in (KEY, "{tag}k", "}{", "k"):
-        marker = caches[0].get_or_load(key, lambda _: stored()[0])
+        marker = caches[0].get_or_load(key, lambda _: stored()[-1])
         assert cluster.map.shard_of(marker) == cluster.map.shard_of(b"_cached/roles/" + key.encode())
         assert marker not in stored()
-    assert marker == b"_cached/roles/\x00loading/{85}f3620042dbbbe746f7175e8ba6ba4c55"
+    assert marker == b"_cached/~roles/{85}f3620042dbbb"
+
+
+@pytest.mark.parametrize("replicated", [True])
+def test_a_load_that_stores_nothing_leaves_no_marker(cluster, caches):
+    with pytest.raises(ZeroDivisionError):
+        caches[0].get_or_load("fails", lambda _: 1 / 0)
+    caches[0].get_or_load("mine", lambda key: caches[0].put(key, "new") or "old")
+    caches[0].get_or_load("theirs", lambda key: caches[1].put(key, "new") or "old")
+    left = {key: item.text for key, item in cluster.keys.items() if key.startswith(b"_cached/")}
+    assert left == {b"_cached/roles/mine": "new", b"_cached/roles/theirs": "new"}
+
+
+def test_a_load_stores_whatever_a_put_can():
+    limits = Limits(txn_bytes_max=1024, ttl_ms_max=600_000)
+    key, value = b"\xff" * (limits.key_bytes_max - len("_cached/c/")), bytes(limits.value_bytes_max)
+    with LiveCluster(limits=limits) as cluster, Client(*cluster.endpoints, timeout=60) as kv:
+        cache = SharedCache(kv, "c", replicated=True)
+        cache.get_or_load(key, lambda _: value)
+        assert cache.get(key) == value
+
+
+@pytest.mark.parametrize("direct", [False, True])
+def test_there_are_no_markers_until_the_cluster_has_their_level(cluster, direct, monkeypatch):
+    with Client(*cluster.endpoints, timeout=60, direct=direct) as kv:
+        cache = SharedCache(kv, "old", replicated=True)
+        with monkeypatch.context() as patch:
+            patch.setattr(levels, "FILL_TOKENS", 1000)
+            cluster.seen.clear()
+            cache.get_or_load("k", str)
+            assert cache.delete("k")
+            cache.clear()
+            methods = [each.method for each in cluster.seen if "_cached" in each.target]
+            assert methods == ["GET", "PUT", "DELETE", "DELETE"]
+            assert not cluster.requests("POST", "/v1/txn")
+            with pytest.raises(Unsupported, match="feature level"):
+                NearCache(kv, prefix="k", markers="m").get_or_load("k", str)
+        assert cache.get_or_load("k", lambda _: str(kv.count(prefix="_cached/~old/"))) == b"1"
+        cache.clear()
+
+
+async def test_with_markers_a_near_caches_load_undoes_no_delete(cluster):
+    options = {"prefix": "role/", "markers": "loading/"}
+    with Client(*cluster.endpoints, timeout=60) as one:
+        async with AsyncClient(*cluster.endpoints, timeout=60) as other:
+            theirs = NearCache(one.namespace("shop/"), **options)
+            mine = AsyncNearCache(other.namespace("shop/"), **options)
+            await mine.get_or_load("role/ann", lambda key: asyncio.sleep(theirs.delete(key), "admin"))
+            assert one.count(prefix="shop/") == 0
+            theirs.get_or_load("role/ann", lambda _: "guest")
+            assert [(each.key, each.text) for each in one.scan(prefix="shop/")] == [
+                (b"shop/role/ann", "guest")
+            ]
+            assert await mine.delete("role/ann")
 
 
 @either_kind

@@ -151,7 +151,6 @@ def test_a_batch_answers_each_operation(node: ApiNode) -> None:
     ops += [{"op": "get", "key": "k1"}, {"op": "put", "key": "k1", "value": "", "if_absent": True}]
     results = node.ask_json("POST", "/v1/caches/pages", {"ops": ops}).content["results"]
     assert results[:8] == [{"status": 200, "kept": True}] * 8
-    assert results[9].pop("fill_token")
     assert results[8:11] == [
         {"status": 200, "value": "v"},
         {"status": 404},
@@ -244,3 +243,9 @@ def test_a_put_that_the_parent_may_have_applied_is_not_called_refused(node: ApiN
 def test_a_malformed_fill_token_is_refused(node: ApiNode, token: str) -> None:
     reply = put(node, target=f"{HOME}?fill_token={token}")
     assert "expected the fill_token of a miss" in node.problem(reply, 400, "invalid-argument")["detail"]
+
+
+def test_a_miss_has_a_fill_token_only_on_request(node: ApiNode) -> None:
+    assert "fill_token" not in node.ask("GET", HOME).content
+    assert node.ask("GET", HOME, headers={"KV-Fill": "1"}).content["fill_token"]
+    node.problem(node.ask("GET", HOME, headers={"KV-Fill": "no"}), 400, "invalid-argument")

@@ -70,7 +70,7 @@ class CachingGroup(HostGroup):
         return outcome
 
     def get(self, name: NodeId, key: bytes = b"k") -> bytes | None:
-        _, _, [found], *_ = self.ask(name, CachedGet(key)).wait().value
+        _, _, [found] = self.ask(name, CachedGet(key)).wait().value
         return None if found is None else found[1]
 
     def put(

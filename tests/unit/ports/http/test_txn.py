@@ -434,3 +434,17 @@ def test_transactions_equal_a_dictionary(ops: list[tuple[str, str]], compared: s
 def test_no_body_makes_a_500(body: bytes) -> None:
     reply = ApiNode(2).ask("POST", "/v1/txn", body, {"Content-Type": "application/json"})
     assert reply.status < 500 or reply.status == 501
+
+
+@pytest.mark.parametrize("marker", ["k1", "k2", "k3", "%7Bk%7Dm"])
+def test_a_put_with_a_marker_requires_and_deletes_it(node: ApiNode, marker: str) -> None:
+    revision = node.ask("PUT", f"/v1/kv/{marker}").content["revision"]
+    given = [marker, f"x:{marker}", f"{revision + 1}:{marker}", f"{revision}:{marker}", f"0:{marker}"]
+    assert [node.ask("PUT", f"/v1/kv/k?marker={each}", b"v").status for each in given] == [
+        400,
+        400,
+        412,
+        201,
+        412,
+    ]
+    assert node.ask("GET", f"/v1/kv/{marker}").status == 404

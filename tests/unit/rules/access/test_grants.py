@@ -73,6 +73,7 @@ def test_an_empty_prefix_is_all_keys_but_those_that_the_cluster_keeps() -> None:
     [
         ("lock jobs/", [b"_locks/jobs/1", b"_elections/jobs/1"], [], [b"_locks/jobs", b"jobs/1"]),
         ("cache ns", [b"_cached/ns/1", b"_caches/ns"], [b"_cached/ns/1"], [b"_cached/ns2/1", b"_caches/ns2"]),
+        ("cache ns", [b"_cached/~ns/1"], [b"_cached/~ns/1"], [b"_cached/~ns2/1"]),
         ("limit", [b"_limits/a"], [], [b"_locks/a"]),
         ("experiment", [b"_experiments/a"], [], [b"_limits/a"]),
         ("gateway", [b"_gateway/tokens/1"], [b"_gateway/answers/1"], [b"_limits/a"]),
@@ -116,6 +117,7 @@ def test_a_range_of_kept_keys_needs_their_feature() -> None:
         ("read", b"a\nb\xff", "read a\\nb\\xff"),
         ("read", b"_locks/jobs", "lock jobs"),
         ("write", b"_cached/ns/a", "cache ns"),
+        ("write", b"_cached/~ns/a", "cache ns"),
         ("write", b"_gateway/tokens/1", "admin"),
         ("write", b"_gateway/answers/1", "gateway"),
         ("read", b"_limits/a", "limit"),
