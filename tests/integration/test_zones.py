@@ -98,7 +98,9 @@ def test_zones_from_the_command_line_count_and_kvctl_warns_before_it_gives_one_u
         cluster.wait_until_served(WAIT_S)
         wait_for("ok")
         [spare] = {"n1", "n2"} - {each["node"] for each in cluster.get("n1", "/v1/shards/0")["replicas"]}
-        assert "zone a would stop shard 0" in run(f"shard move 0 --from n4 --to {spare} --timeout 50s")
+        move = f"shard move 0 --from n4 --to {spare} --timeout 50s"
+        assert "zone a would stop shard 0" in run(f"{move} --dry-run")
+        assert run(move).count("zone a would stop shard 0") == 1
         wait_for("ok")
         run("cluster zones-first --off")
         wait_for("warning")

@@ -488,6 +488,9 @@ class StubCluster:
     def plan(self, without: NodeId | None, *, zones_first: bool) -> Promise[PlanRow]:
         return _known(PlanRow([], [], [], []))
 
+    def plan_move(self, shard: ShardId, source: NodeId, target: NodeId) -> PlanRow:
+        return PlanRow([], [], [], [])
+
     def can_stop(self, node: NodeId, deadline: float) -> Promise[CanStopRow]:
         return _known(CanStopRow(node, True, False, []))
 

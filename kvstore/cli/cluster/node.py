@@ -4,21 +4,19 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable
-from contextlib import suppress
 from urllib.parse import quote
 
 import click
 
-from kvstore.base.encoding.cluster_status import NodeRow, PlanRow, decode_status, single_nodes
+from kvstore.base.encoding.cluster_status import NodeRow, decode_status, single_nodes
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.can_stop import can_stop
 from kvstore.cli.cluster.responses import as_object, cores_up, rows_of
-from kvstore.cli.cluster.zones_first import PLAN_PATH, show_plan
+from kvstore.cli.cluster.zones_first import new_risks, show_plan
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.security.access import new_token
-from kvstore.errors import KvError
 from kvstore.rules.access import tokens
 
 POLL_S = 0.5
@@ -147,11 +145,8 @@ def _drain_or_remove(
     began = advanced_at = time.monotonic()
     is_drained = path.endswith("/drain")
     with settings.client() as client:
-        # Earlier releases have no preview. The next request reports any other error.
-        with suppress(KvError):
-            plan = decode_status(client.fetch("GET", f"{PLAN_PATH}?{_without(node_id)}"), PlanRow)
-            for risk in plan.new_risks:
-                output.warn(f"without {node_id}, {risk}; to cancel: kvctl node drain --undo {node_id}")
+        for risk in new_risks(client, _without(node_id)):
+            output.warn(f"without {node_id}, {risk}; to cancel: kvctl node drain --undo {node_id}")
         left = as_object(client.fetch(method, path, timeout=settings.timeout(REQUEST_S)), path).get("moves")
         reported = explained = None
         while not no_wait:

@@ -5,13 +5,14 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import click
 
 from kvstore.base.encoding.cluster_status import ShardRow, decode_status
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.responses import as_object, moves_text, replicas_text, rows_of
+from kvstore.cli.cluster.zones_first import new_risks, show_plan
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
@@ -61,7 +62,8 @@ def shard_ls(settings: Settings, leader: str | None) -> None:
 @click.option("--from", "source", required=True, metavar="NODE", help="Node that has the replica now.")
 @click.option("--to", "target", required=True, metavar="NODE", help="Node to move the replica to.")
 @click.option("--no-wait", is_flag=True, help="Do not wait until the new replica votes.")
-def move(settings: Settings, shard_id: str, source: str, target: str, no_wait: bool) -> None:
+@click.option("--dry-run", is_flag=True, help="Only show the move, and the risks that it leaves.")
+def move(settings: Settings, shard_id: str, source: str, target: str, no_wait: bool, dry_run: bool) -> None:
     """Move a replica of SHARD (a number, or meta) to another node without downtime. The new replica receives
     a copy, catches up, and replaces the old one as a voter. The old one is then removed.
 
@@ -73,12 +75,21 @@ def move(settings: Settings, shard_id: str, source: str, target: str, no_wait: b
       kvctl shard move 3 --from n1 --to n4
       kvctl shard ls
     """
+    query = urlencode({"shard": shard_id, "from": source, "to": target}, quote_via=quote)
+    if dry_run:
+        show_plan(settings, query)
+        return
     deadline = time.monotonic() + settings.timeout()
     path = f"/v1/shards/{quote(shard_id, safe='')}"
     with settings.client() as client:
+        # With --no-wait the command is one request, whose answer has the same warnings.
+        warned = [] if no_wait else [f"after this move, {risk}" for risk in new_risks(client, query)]
+        for warning in warned:
+            output.warn(warning)
         started = as_object(client.fetch("POST", f"{path}/move", {"from": source, "to": target}), "move")
         for warning in started.get("warnings", ()):
-            output.warn(warning)
+            if warning not in warned:
+                output.warn(warning)
         is_done = bool(started.get("done"))
         if not no_wait and not is_done:
             is_done = any(_has_moved(state, source, target) for state in _poll(client, path, deadline))

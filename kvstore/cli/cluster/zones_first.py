@@ -1,6 +1,8 @@
-"""`kvctl cluster zones-first`, and the preview of moves that it shares with `kvctl node rm`."""
+"""`kvctl cluster zones-first`, and the preview of moves that it shares with `node rm` and `shard move`."""
 
 from __future__ import annotations
+
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -11,7 +13,11 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
+from kvstore.errors import KvError
 from kvstore.types import shard_name
+
+if TYPE_CHECKING:
+    from kvstore.client import Client
 
 PLAN_PATH = "/v1/cluster/plan"
 
@@ -41,6 +47,13 @@ def zones_first(settings: Settings, is_sure: bool, off: bool) -> None:
         settings.tell("zones-first is on already")
     else:
         settings.tell("nothing was changed: repeat with --yes to turn it on")
+
+
+def new_risks(client: Client, query: str) -> list[str]:
+    try:
+        return decode_status(client.fetch("GET", f"{PLAN_PATH}?{query}"), PlanRow).new_risks
+    except KvError:
+        return []  # Earlier releases have no preview. The change itself reports any other error.
 
 
 def show_plan(settings: Settings, query: str) -> None:

@@ -96,6 +96,10 @@ class Membership:
         """Request that all replicas move off a node. With `is_leaving`, the node is removed afterwards.
 
         Raises: NodeRefused, if too few nodes would remain; NotFound; NoLeader, OutcomeUnknown."""
+        self.check_enough_without(node)
+        await self._change(node, DRAINING, deadline, is_leaving=is_leaving)
+
+    def check_enough_without(self, node: NodeId) -> None:
         needed = self._map.settings.replication
         others = [
             each
@@ -108,7 +112,6 @@ class Membership:
                 f"{needed} replicas of each shard need {needed} nodes without {node}, and there are "
                 f"{len(others)} ({', '.join(others)}): add a node first"
             )
-        await self._change(node, DRAINING, deadline, is_leaving=is_leaving)
 
     async def keep(self, node: NodeId, deadline: float) -> None:
         """Cancel a drain or an unfinished removal. The node gets its share of the replicas again.

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from typing import Final, TypedDict
+from urllib.parse import quote
 
 from kvstore.base.encoding import api
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize
 from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, PlanRow
+from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, Parameter, Routes
+from kvstore.ports.http.shards import shard_in_path
 from kvstore.service.cluster.overview import Overview
 from kvstore.service.view.cluster_state import (
     AddedNodeRow,
@@ -25,6 +28,7 @@ class Nodes(TypedDict):
     nodes: list[NodeRow]
 
 
+_MOVE: Final = {"shard", "from", "to"}
 _ERRORS: Final = (409, 501, 503, 504)
 _DRAINING: Final = {200: ("No replica has to move.", MovesRow), 202: ("Replicas are moving.", MovesRow)}
 
@@ -69,15 +73,25 @@ async def cluster_set(exchange: Exchange) -> None:
     parameters=(
         Parameter("zones_first", "boolean", "Assume that `zones_first` is on."),
         Parameter("without", "string", "Assume that this node is drained."),
+        Parameter("shard", "string", "Show only a manual move of this shard. Needs `from` and `to`."),
+        Parameter("from", "string", "The node that has the replica now."),
+        Parameter("to", "string", "The node that would get it."),
     ),
     answers={200: ("", PlanRow)},
-    errors=(404, 503),
+    errors=(404, 409, 503),
 )
 async def cluster_plan(exchange: Exchange) -> None:
     """Show which replicas would move, and the zones and machines whose loss would then stop a shard."""
-    without, zones_first = exchange.query.get("without"), api.flag_of(exchange.query, "zones_first")
-    node = None if without is None else NodeId(without.decode(errors="replace"))
-    exchange.reply(await exchange.service.admin.plan(exchange, node, zones_first=zones_first))
+    admin, zones_first = exchange.service.admin, api.flag_of(exchange.query, "zones_first")
+    given = {name: value.decode(errors="replace") for name, value in exchange.query.items()}
+    without = NodeId(given["without"]) if "without" in given else None
+    if given.keys().isdisjoint(_MOVE):
+        exchange.reply(await admin.plan(exchange, without, zones_first=zones_first))
+    elif given.keys() >= _MOVE and without is None and not zones_first:
+        shard = shard_in_path(exchange, quote(given["shard"]))
+        exchange.reply(await admin.plan_move(exchange, shard, NodeId(given["from"]), NodeId(given["to"])))
+    else:
+        raise InvalidArgument("a move needs all of shard, from and to, and takes no other parameter")
 
 
 @routes.add(

@@ -115,6 +115,11 @@ class Admin:
         await self._control.transfer(shard, to, context.deadline)
         return Transferred(shard, to, self._view.leader_of(shard))
 
+    async def plan_move(self, context: Context, shard: ShardId, source: NodeId, target: NodeId) -> PlanRow:
+        authorize_shard(self._backend, context, shard)
+        self._check_living(shard)
+        return self._control.plan_move(shard, source, target)
+
     async def move(self, context: Context, shard: ShardId, source: NodeId, target: NodeId) -> MoveRow:
         authorize_shard(self._backend, context, shard)
         self._check_living(shard)

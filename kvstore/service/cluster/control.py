@@ -33,14 +33,14 @@ from kvstore.node.meta.cluster_map import (
     encode,
     placement_key,
 )
-from kvstore.node.meta.observation import living_shards
+from kvstore.node.meta.observation import living_shards, members_of
 from kvstore.node.meta.stopping import LASTING, shards_at_risk
 from kvstore.node.moves.manual import moved
 from kvstore.node.node import Node
 from kvstore.node.replication.lag import LAG_S
 from kvstore.node.replication.status import newest_leaders
 from kvstore.node.scrub.comparison import compare
-from kvstore.service.cluster.preview import move_warnings, preview
+from kvstore.service.cluster.preview import move_warnings, preview, preview_move
 from kvstore.service.view.cluster_state import (
     AddedNodeRow,
     CanStopRow,
@@ -101,7 +101,15 @@ class ClusterControl:
         self._require_member()
         if without is not None:
             self._require_present(without)
-        return await preview(self._node, without, zones_first=zones_first)
+            if self._view.is_up(without):  # a dead node may be given up before its replacement joins
+                self._node.membership.check_enough_without(without)
+        members = members_of(self._node.cluster_map)
+        down = [each.node for each in members if not each.is_leaving and not self._view.is_up(each.node)]
+        return await preview(self._node, without, down, zones_first=zones_first)
+
+    def plan_move(self, shard: ShardId, source: NodeId, target: NodeId) -> PlanRow:
+        self._require_member()
+        return preview_move(self._node, shard, source, target)
 
     async def reclaim(self, deadline: float, *, keeps_history: bool, is_forced: bool) -> ReclaimRow:
         self._require_member()

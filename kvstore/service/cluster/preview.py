@@ -8,19 +8,41 @@ from functools import partial
 
 from kvstore.base.encoding.cluster_status import PlannedMove, PlannedNode, PlanRow
 from kvstore.base.runtime.promises import in_thread
-from kvstore.core.placement import plan_placement
+from kvstore.core.placement import Member, Placement, plan_placement
 from kvstore.core.placement.domains import excess, failure_domains
 from kvstore.core.placement.risks import risks
 from kvstore.node.meta.observation import living_shards, members_of
+from kvstore.node.moves.manual import moved
 from kvstore.node.node import Node
 from kvstore.types import NodeId, ShardId
 
 
-async def preview(node: Node, without: NodeId | None, *, zones_first: bool) -> PlanRow:
-    """Plan as the balancer would while all nodes answer."""
+async def preview(
+    node: Node, without: NodeId | None, down: Sequence[NodeId], *, zones_first: bool
+) -> PlanRow:
+    """Plan as the balancer would while all nodes answer. Add the risks of replacing the nodes in `down`."""
+    leaving = () if without is None else (without, *node.cluster_map.extras_of(without))
+    row = await _plan(node, leaving, zones_first=zones_first)
+    if others := [each for each in down if each not in leaving]:
+        worse = await _plan(node, (*leaving, *others), zones_first=zones_first)
+        for known, found in ((row.risks, worse.risks), (row.new_risks, worse.new_risks)):
+            known.extend(
+                f"{each}, unless you start {', '.join(others)}" for each in found if each not in known
+            )
+    return row
+
+
+def preview_move(node: Node, shard: ShardId, source: NodeId, target: NodeId) -> PlanRow:
+    """Raises: InvalidArgument, if the move is not allowed."""
+    cluster_map, now = node.cluster_map, _placement(node)
+    records = {each: cluster_map.effective(each) for each in cluster_map.nodes}
+    plan = now | {shard: moved(shard, now.get(shard, ()), source, target, records)}
+    return _row(members_of(cluster_map), now, plan, cluster_map.settings.replication)
+
+
+async def _plan(node: Node, leaving: Sequence[NodeId], *, zones_first: bool) -> PlanRow:
     cluster_map, shard_map, settings = node.cluster_map, node.shard_map, node.cluster_map.settings
-    members = members_of(cluster_map, () if without is None else (without, *cluster_map.extras_of(without)))
-    now = {shard: node.router.desired_nodes.get(shard, ()) for shard in sorted(living_shards(node.router))}
+    members, now = members_of(cluster_map, leaving), _placement(node)
     work = partial(
         plan_placement,
         shard_map,
@@ -31,7 +53,14 @@ async def preview(node: Node, without: NodeId | None, *, zones_first: bool) -> P
         current=now,
         movable={shard for shard in now if cluster_map.is_placed_automatically(shard, shard_map)},
     )
-    plan = await in_thread(node.runtime, work, thread="plan")
+    return _row(members, now, await in_thread(node.runtime, work, thread="plan"), settings.replication)
+
+
+def _placement(node: Node) -> Placement:
+    return {shard: node.router.desired_nodes.get(shard, ()) for shard in sorted(living_shards(node.router))}
+
+
+def _row(members: Sequence[Member], now: Placement, plan: Placement, replication: int) -> PlanRow:
     held, planned = (Counter(each for nodes in placed.values() for each in nodes) for placed in (now, plan))
     return PlanRow(
         [
@@ -40,8 +69,8 @@ async def preview(node: Node, without: NodeId | None, *, zones_first: bool) -> P
             if {*nodes} != {*plan[shard]}
         ],
         [PlannedNode(each.node, each.zone, held[each.node], planned[each.node]) for each in members],
-        [*map(str, risks(members, plan, settings.replication))],
-        [*map(str, risks(members, plan, settings.replication, before=now))],
+        [*map(str, risks(members, plan, replication))],
+        [*map(str, risks(members, plan, replication, before=now))],
     )
 
 

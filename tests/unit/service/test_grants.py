@@ -229,6 +229,7 @@ CASES: dict[str, Case] = {
     "admin.recover": Case("admin", lambda s, c: s.admin.recover(c, Recover())),
     "admin.nodes": Case("admin", lambda s, c: s.admin.nodes(c)),
     "admin.add_node": Case("admin", lambda s, c: s.admin.add_node(c, NewNode("n9", "a" * 32, "h:1", "h:2"))),
+    "admin.plan_move": Case("admin", lambda s, c: s.admin.plan_move(c, SHARD, N2, NodeId("n4"))),
     "admin.plan": Case("admin", lambda s, c: s.admin.plan(c, N2, zones_first=True)),
     "admin.can_stop": Case("admin", lambda s, c: s.admin.can_stop(c, N2)),
     "admin.drain_node": Case("admin", lambda s, c: s.admin.drain_node(c, N2)),

@@ -109,6 +109,34 @@ def test_an_upgraded_cluster_warns_and_moves_nothing_until_it_is_told_to() -> No
 
 
 @pytest.mark.slow
+def test_a_preview_warns_and_refuses_like_the_change_and_moves_nothing() -> None:
+    script = Zoned("aabc")
+    placed = desired_nodes_of(script.cluster)
+    [target] = {"n1", "n2"}.difference(placed[0])
+    plan = script.call("GET", f"/v1/cluster/plan?shard=0&from=n4&to={target}")
+    assert plan["moves"] == [{"shard": 0, "from": ["n4"], "to": [target]}]
+    assert plan["new_risks"] == ["the loss of zone a would stop shard 0"]
+    for query in ("shard=0", "shard=0&from=n4&to=n3", f"shard=0&from=n4&to={target}&without=n3"):
+        assert script.call("GET", f"/v1/cluster/plan?{query}")["status"] == 400
+    assert script.call("GET", "/v1/cluster/plan?shard=9&from=n4&to=n1")["status"] == 404
+    assert desired_nodes_of(script.cluster) == placed
+    script.call("POST", "/v1/nodes/n2/drain")
+    script.run(1.0)
+    assert "add a node first" in script.call("GET", "/v1/cluster/plan?without=n3")["detail"]
+
+
+@pytest.mark.slow
+def test_the_preview_of_a_removal_does_not_count_on_a_node_that_is_down() -> None:
+    script = Zoned("aabcc")
+    assert not script.call("GET", "/v1/cluster/plan?without=n4")["risks"]
+    script.kill("n5")
+    script.run(5.0)
+    plan = script.call("GET", "/v1/cluster/plan?without=n4")
+    risk = "the loss of zone a would stop shard 0, 1, 2, 3, meta, unless you start n5"
+    assert plan["risks"] == plan["new_risks"] == [risk]
+
+
+@pytest.mark.slow
 def test_a_manual_move_into_one_zone_warns_ends_visibly_and_is_undone() -> None:
     script = Zoned("aabc")
     [target] = {"n1", "n2"}.difference(desired_nodes_of(script.cluster)[0])

@@ -65,6 +65,17 @@ def test_a_move_need_not_be_waited_for(run: Run, cluster: LiveCluster) -> None:
     assert json.loads(done.stdout)["done"] is False
 
 
+@pytest.mark.parametrize("is_dry", [False, True])
+def test_the_warning_comes_before_the_move(run: Run, cluster: LiveCluster, is_dry: bool) -> None:
+    plan = {"moves": [], "nodes": [], "risks": ["zone a"], "new_risks": ["zone a"]}
+    cluster.before = lambda seen: Answer(200, plan if seen.method == "GET" else {"done": True})
+    done = run("shard", "move", "1", "--from", "n1", "--to", "n4+2", *["--dry-run"] * is_dry)
+    assert (done.exit_code, done.stderr.count("zone a")) == (0, 1)
+    first, *later = (seen.target for seen in cluster.seen)
+    assert first == "/v1/cluster/plan?shard=1&from=n1&to=n4%2B2"
+    assert later == ([] if is_dry else ["/v1/shards/1/move"])
+
+
 def test_the_list_shows_replicas_that_are_moving(run: Run, cluster: LiveCluster) -> None:
     cluster.before = lambda seen: Answer(200, {"shards": [SHARD | shard(("n1", "leader"), moves=[COPYING])]})
     shown = run("shard", "ls", "-o", "table")
