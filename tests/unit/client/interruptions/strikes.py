@@ -125,7 +125,8 @@ def strike_threads(address, name, kind, seed, every):
             raise AssertionError(f"{name}, {steps.where}: {error}") from None
         # The path of a call depends on the others, so a round without a new step is not yet the end.
         misses = 0 if steps.where else misses + 1
-        if misses > (0 if every > 1 else 40 if name in DEEP else OTHERS):
+        is_thorough = every == 1 or not steps.struck_count
+        if misses > (40 if is_thorough and name in DEEP else OTHERS if is_thorough or name in DEEP else 0):
             return steps.struck_count
 
 
