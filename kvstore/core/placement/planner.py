@@ -176,7 +176,7 @@ class _Draft:
         for node in filter(self._is_short, self.sites):
             while self._is_short(node):
                 givers = [each for each, shards in self.fresh.items() if shards and self._can_give(each)]
-                if not any(self._shift(giver, {node}, self.fresh) for giver in givers):
+                if not self._pull(node, givers, self.fresh):
                     break
 
     def lift(self) -> None:
@@ -186,7 +186,7 @@ class _Draft:
         lifted = [node for node in self.sites if not self.is_change or self._is_far_below(node)]
         for node in sorted(lifted, key=lambda each: (self._fullness(each), each)):
             while self._is_short(node) and not self._take_from_fullest(node):
-                if not any(self._shift(giver, {node}) for _, giver in list(self.givers)):
+                if not self._pull(node, [giver for _, giver in self.givers], self.held):
                     break
 
     def relieve(self) -> None:
@@ -294,6 +294,16 @@ class _Draft:
             return None
         equal = [shard for crowding, shard in offers if crowding == least[0]]
         return min(equal, key=lambda shard: (self.ring.rank(self.start[shard], target), shard))
+
+    def _pull(self, target: NodeId, givers: list[NodeId], movable: Mapping[NodeId, set[ShardId]]) -> bool:
+        """Shift a replica to `target` from the first of `givers` that has a chain of moves. A search that
+        fails is slow, so none begins outside a domain that no replica can enter."""
+        if self.domains:
+            inside = {node for node, domain in self.domains.items() if domain == self.domains[target]}
+            outside = (shard for node, shards in movable.items() if node not in inside for shard in shards)
+            if all(len(inside.intersection(self.holders[each])) >= minority(self.count) for each in outside):
+                givers = [each for each in givers if each in inside]
+        return any(self._shift(giver, {target}, movable) for giver in givers)
 
     def _shift(
         self, source: NodeId, goals: set[NodeId], movable: Mapping[NodeId, Collection[ShardId]] | None = None

@@ -2,8 +2,10 @@
 
 from collections import Counter
 from collections.abc import Collection, Sequence
+from functools import partial
 from itertools import combinations
 from random import Random
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
@@ -11,6 +13,7 @@ from msgspec.structs import replace
 from kvstore.core.placement import Member, Placement, ShardMap, plan_placement
 from kvstore.core.placement.balancer import BalancerSteps, Observation, ObservedShard, next_steps
 from kvstore.core.placement.domains import failure_domains
+from kvstore.core.placement.paths import shortest_chain
 from kvstore.core.placement.shares import fair_shares
 from kvstore.types import NodeId, machine_of
 
@@ -19,6 +22,15 @@ from kvstore.types import NodeId, machine_of
 def test_every_history_ends_safe_and_no_step_gives_up_safety(seeds: range) -> None:
     for seed in seeds:
         History(seed).run()
+
+
+def test_the_switch_searches_for_no_moves_into_a_zone_without_room() -> None:
+    members = [Member(NodeId(f"n{each}"), f"h{each}", "aabbc"[each % 5]) for each in range(50)]
+    plan = partial(plan_placement, ShardMap(256), members, replication=3, virtual_nodes=64)
+    before = plan()
+    with patch("kvstore.core.placement.planner.shortest_chain", wraps=shortest_chain) as search:
+        assert plan(current=before, zones_first=True) != before
+    assert search.call_count < 10
 
 
 class History:
