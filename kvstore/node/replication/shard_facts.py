@@ -16,7 +16,7 @@ from kvstore.core.wire.peer import ShardReport, ShardReports
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
-from kvstore.types import META_SHARD, NodeId, ShardId, node_of
+from kvstore.types import NodeId, ShardId, node_of
 
 
 class Heard(NamedTuple):
@@ -32,7 +32,10 @@ class ShardFacts:
         self._now = host.runtime.now
         self._heard: dict[ShardId, Heard] = {}
         self._led_at: dict[ShardId, float] = {}
-        """When a leader of each shard last reported."""
+        """When a leader of each shard last reported, or this node last led it."""
+        self._reports_since = -math.inf
+        """When the feature level began to allow reports."""
+        self._heard_read_only: set[ShardId] = set()
         host.register({ShardReports: self._on_reports})
 
     def of(self, shard: ShardId) -> ShardReport | None:
@@ -44,12 +47,12 @@ class ShardFacts:
 
     def last_cut(self) -> tuple[str, int] | None:
         """On a standby: the name of its source, and the Unix time of its newest cut in ms."""
-        cuts = ((each.source, each.cut_ms) for each in self._living() if each.source is not None)
+        cuts = ((each.source, each.cut_ms) for each in self._read_only() if each.source is not None)
         return max(cuts, default=None)
 
     def switches_to(self) -> str:
         """The cluster for which a switchover has closed this one to writes, or ""."""
-        return max((each.switches_to for each in self._living()), default="")
+        return max((each.switches_to for each in self._read_only()), default="")
 
     def mirrored_until_ms(self) -> int | None:
         """The Unix time of the newest cut, also after a promotion, or 0 if there never was one. None if this
@@ -66,7 +69,10 @@ class ShardFacts:
     def leaderless_s(self, shard: ShardId) -> float:
         """The time since this node last heard a leader of the shard, or of its parent."""
         replica, parent = self._host.replicas.get(shard), self._router.shard_map.parent_of(shard)
-        heard_at = max(self._led_at.get(shard, -math.inf), replica.lag.heard_at if replica else -math.inf)
+        heard_at = replica.lag.heard_at if replica else -math.inf
+        if replica is None and self._host.features.has(levels.SHARD_REPORTS):
+            heard_at = self._reports_since
+        heard_at = max(heard_at, self._led_at.get(shard, -math.inf))
         return min(self._now() - heard_at, math.inf if parent is None else self.leaderless_s(parent))
 
     def remote_terms(self) -> int:
@@ -75,20 +81,29 @@ class ShardFacts:
         heard = self._heard.items()
         return sum(each.report.term for shard, each in heard if shard >= sealed and shard not in replicas)
 
-    def _living(self) -> Iterator[ShardReport]:
-        """A shard that has just split stands for its children until they report."""
+    def _read_only(self) -> Iterator[ShardReport]:
+        """The shards that may refuse writes. Each client asks every few seconds, so the others must cost
+        little. A shard that has just split stands for its children until they report."""
         shard_map = self._router.shard_map
-        for shard in (*shard_map.shards, META_SHARD):
-            report = self.of(shard)
-            if report is None and (parent := shard_map.parent_of(shard)) is not None:
-                report = self.of(parent)
-            if report is not None:
+        local = (shard for shard, each in self._host.replicas.items() if each.machine.is_read_only)
+        for shard in self._heard_read_only.union(local):
+            is_replaced = shard_map.is_sealed(shard) and all(
+                shard_map.is_sealed(child) or self.of(child) for child in shard_map.children_of(shard)
+            )
+            if not is_replaced and (report := self.of(shard)):
                 yield report
 
     # ---- between nodes ---------------------------------------------------------------------------
 
     def to_send(self) -> ShardReports | None:
-        if not (self._host.peers and self._host.features.has(levels.SHARD_REPORTS)):
+        """Call it at each heartbeat."""
+        if not self._host.peers:
+            return None
+        now = self._now()
+        # A resting leader has no ticks that would renew `lag.heard_at`.
+        self._led_at |= {shard: now for shard, each in self._host.replicas.items() if each.led_term}
+        if not self._host.features.has(levels.SHARD_REPORTS):
+            self._reports_since = now
             return None
         return ShardReports(
             tuple(
@@ -107,6 +122,10 @@ class ShardFacts:
             if known is not None and known.node != node and self._outranks(known, report):
                 continue
             self._heard[shard] = Heard(report, node, now)
+            if report.source is not None or report.switches_to:
+                self._heard_read_only.add(shard)
+            else:
+                self._heard_read_only.discard(shard)
             if report.is_leader:
                 self._led_at[shard] = now
             replica = self._host.replicas.get(shard)

@@ -6,6 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.core.wire.peer import ShardReports
+from kvstore.node.replication.shard_facts import ShardFacts
 from kvstore.ports.etcd.transport.monitoring import health
 from kvstore.types import META_SHARD
 from tests.sim.stages.script import SHARD, Script
@@ -59,6 +60,25 @@ def test_etcd_is_healthy_through_an_election_but_not_without_a_majority(level):
 
 
 @pytest.mark.slow
+def test_etcd_is_healthy_while_an_idle_leader_hands_over():
+    script, leader, follower, *_ = with_outsider()
+    script.run(10.0)
+    script.process(leader).node.transfers.ask(SHARD, follower)
+    for _ in range(200):
+        script.run(0.0005)
+        assert health(script.process(leader).etcd.service, "/health").status == 200
+    assert script.leader(SHARD) == follower
+
+
+@pytest.mark.slow
+def test_etcd_is_healthy_before_the_first_reports_of_an_upgraded_cluster():
+    with patch("kvstore.levels.SHARD_REPORTS", 99):
+        script, leader, *_, outsider = with_outsider()
+    script.process(outsider).node.router.forget_leader(SHARD, leader)
+    assert health(script.process(outsider).etcd.service, "/health").status == 200
+
+
+@pytest.mark.slow
 def test_a_stale_read_leaves_a_replica_that_has_just_hung():
     script, leader, follower, _, outsider = with_outsider()
     assert script.put(outsider, "k", "v").status == 201
@@ -89,6 +109,15 @@ def test_a_node_without_reports_reads_whether_it_was_a_standby_and_never_guesses
             assert retry() == "outcome-unknown"
             cluster.stop("n1", "n2")
             assert retry() == "not-ready"
+
+
+def test_a_writable_cluster_names_itself_without_a_look_at_each_shard():
+    with UnevenCluster() as cluster, promoted(cluster):
+        cluster.advance(1.0)
+        with patch.object(ShardFacts, "of", return_value=None) as look:
+            for name in cluster.names:
+                assert cluster.exchange(name, "GET", "/livez", {"KV-Cluster": "any"}, b"").status == 200
+        assert not look.called
 
 
 @pytest.mark.slow
