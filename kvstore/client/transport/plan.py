@@ -459,6 +459,8 @@ class _Execution(Generic[T]):
         shard = None if self.call.is_anywhere else self.shard
         if shard is not None and not self.avoid:
             leader = self.routes.leader_of(shard)
+            if leader is None and self.call.parts is not None and not self.tried:
+                leader = self.routes.stand_in_for(shard, self.now)
             if leader is not None and not self.routes.is_suspect(leader, self.now):
                 return leader
         ranked = self.routes.order(shard, self.now)

@@ -211,6 +211,16 @@ class Routes:
         address = None if node is None else self._nodes.get(node)
         return None if address in self._reachability.unreached else address
 
+    def announced_leader_of(self, shard: int) -> str | None:
+        return self._nodes.get(self._leaders.get(shard, ""))
+
+    def stand_in_for(self, shard: int, now: float) -> str | None:
+        """Return where a batch goes while the shard's leader has not been reached. That is one address for
+        all of the leader's shards, so that their batches can share a request."""
+        self._reachability.tick(now)
+        leader, preferred = self.announced_leader_of(shard), self._reachability.preferred
+        return None if leader is None else preferred[sum(leader.encode()) % len(preferred)]
+
     def clock_of(self, shard: int, now: float) -> int | None:
         """Return a recent value of the shard clock, or None."""
         known = self._clocks.get(shard)

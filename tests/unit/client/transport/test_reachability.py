@@ -4,9 +4,12 @@ from contextlib import suppress
 
 import pytest
 
+from kvstore.client import batch, op
 from kvstore.client.transport import reachability
 from kvstore.client.transport.exchange import Event, Failure, Fault, Reply
+from kvstore.client.transport.plan import ClientCore
 from kvstore.client.transport.routes import Routes
+from kvstore.client.transport.session import Sessions
 
 TUNNEL, NODE = "tunnel:1", "n0:1"
 OUTCOMES = {
@@ -76,6 +79,17 @@ def test_a_hundred_nodes_are_probed_once_and_a_few_at_a_time():
     assert len(stage.plans) == reachability.CONCURRENT_MAX
     assert stage.probe("answers") == 100
     assert (len(stage.routes.order(0, 99.0)), stage.plans) == (101, [])
+
+
+def test_a_batch_takes_one_request_for_each_leader_although_none_was_reached():
+    routes = Routes([TUNNEL, "tunnel:2"], lambda _: None)
+    nodes = [{"id": f"n{each}", "client": f"n{each}:1"} for each in range(3)]
+    shards = [{"id": each, "start": f"{each << 58:016x}", "leader": f"n{each % 3}"} for each in range(64)]
+    routes.learn({"epoch": 1, "shards": shards, "nodes": nodes}, 0.0)
+    reads = [op.get(f"k{each}") for each in range(500)]
+    sent = [*map(next, batch.send(ClientCore(routes, Sessions(lambda: "s")), reads, 5.0, Event(0.0, 0.5)))]
+    assert [each.request.target for each in sent] == ["/v1/requests"] * 3
+    assert {each.address for each in sent} == {*routes.seeds}
 
 
 def test_probes_that_never_ran_are_begun_again():
