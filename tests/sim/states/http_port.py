@@ -127,9 +127,11 @@ class Caller(PortCaller):
         path = re.sub(r"\{\w+\}", lambda _: str(next(rest)), route.path)
 
         def send():
-            sent = b"" if body is None else json.dumps(body).encode()
+            fields = {name[1:]: value for name, value in self.options.items() if name[0] == "."}
+            content = fields | (body or {}) if fields else body
+            sent = b"" if content is None else json.dumps(content).encode()
             headers = {name: value for name, value in self.options.items() if name[0].isupper()}
-            more = {name: value for name, value in self.options.items() if name not in headers}
+            more = {name: value for name, value in self.options.items() if name[0].islower()}
             reply = self.reply = Reply()
             request = ApiNode.request(route.method, f"{path}?{urlencode(more | query)}", reply, sent, headers)
             self._process.runtime.call_soon(self._process.api.handle, request)

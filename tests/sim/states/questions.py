@@ -1,9 +1,14 @@
 """What `test_any_node.py` asks: the rows of the three ports, each also with every option that its route or
-message declares. A question is a row and its options. In HTTP, a capitalized option is a header."""
+message declares. A question is a row and its options. In HTTP, a capitalized option is a header, and one that
+begins with a dot is a field of the body."""
 
 import re
 from functools import cache, partial
+from typing import get_args
 
+from msgspec.inspect import type_info
+
+from kvstore.base.encoding.bodies import BatchOp
 from kvstore.ports.etcd.api.methods import METHODS
 from tests.sim.states import etcd_port, http_port, redis_port
 from tests.sim.states.http_port import CLAIM, each
@@ -26,6 +31,37 @@ BY_NAME = {
     **{name: [] for name in ("KV-Sequence", "KV-Acked-Below", "KV-Attempt", "KV-Since", "KV-Epoch")},
 }
 """The options for which one value of their kind is not enough."""
+FIELDS = {
+    **dict.fromkeys(("by", "min", "max", "cost", "permits", "max_deliveries", "unused", "at_ms"), 2),
+    **dict.fromkeys(("if_revision", "revision", "lag_ms", "ordinal"), 1),
+    **dict.fromkeys(("key", "tier"), "row"),
+    "content_type": "text/plain",
+    **dict.fromkeys(("if_absent", "prev", "ordered"), True),
+    "ttl": "1h",
+    "ip": "192.0.2.1",
+    "endpoint": "/row",
+    "if": [{"key": "row", "revision": {"eq": 0}}],
+    "else": [{"op": "get", "key": "row"}],
+}
+"""A value for each optional field of a body."""
+FIELDS_LEFT_OUT = {
+    "then value wait ack take user policy wanted checks": "rows have them",
+    "value_b64 id limits name subject": "they stand in for a field that a row has, or that the node draws",
+    "shards format skip ahead since after at pins": "clients fill them in from earlier answers",
+    "user_put quota_put limit_policy_put cache_put experiment_put": "the body is stored as one record",
+    "cluster_set node_add": "they change the cluster's shape",
+}
+"""Fields, or routes with all their fields, and the reasons."""
+ROUTES_LEFT_OUT = {
+    "debug index console console_file openapi": "they do not use the store",
+    "requests": "it runs routes that have rows",
+    "mirror promote step_source step_target recover restore": "they begin or end a state of the cluster",
+    "auth_put reclaim undo": "they would change the answers to the other questions",
+    "etcd_import etcd_undo redis_undo": "their bodies come from kvctl's copy of a whole key space",
+    "shard_verify": "its answer is the progress of work in the background",
+}
+"""For etcd and Redis, `EXEMPT` of the port has the reasons. Of nested fields, only those of a batch's ops
+are varied: the others reach their shard whole."""
 
 MORE_HTTP = {
     "lock_holder of a free lock": lambda h: h("lock_holder", h.name),
@@ -37,7 +73,28 @@ MORE_HTTP = {
     "node_can_stop": lambda h: h("node_can_stop", "n3"),
     "etcd_lease": lambda h: h("etcd_lease", f"{1:016x}"),
     "redis_value": lambda h: h("redis_value", 0, key=h.name),
-    **each("switchover_source switchover_target"),
+    "batch, with each option": lambda h: h("batch", body={"ops": _ops(h)}),
+    "queue_turn, waiting": lambda h: h("queue_turn", h.name, body={"take": 1, "wait": "5500ms"}),
+    "campaign, waiting": lambda h: h("campaign", h.held("campaign")[0], body=CLAIM | {"wait": "1s"}),
+    "limit_check, of several": lambda h: h("limit_check", body={"checks": [h.limited(), {"user": "u"}]}),
+    "user_tokens": lambda h: h("user_tokens", h.created("user"), body={"tokens": {}}),
+    **each("switchover_source switchover_target cluster_plan upgrade backup"),
+    # These change nothing, or are refused, so that the cluster keeps its shape.
+    "cluster_set, as it is": lambda h: h("cluster_set", body={"replication": 3}),
+    "node_add, of a member": lambda h: h("node_add", body={"id": "n3"}),
+    "node_remove, of a live node": lambda h: h("node_remove", "n4", dead=1),
+    "node_drain, undone": lambda h: h("node_drain", "n3", undo=1),
+    "transfer, refused": lambda h: h("transfer", 0, body={"to": "n4"}),
+    "rebuild, refused": lambda h: h("rebuild", 0, body={"node": "n4"}),
+    "shard_move, done": lambda h: h("shard_move", 0, body={"from": "n4", "to": "n3"}),
+    **each("backup_page backup_keepalive", lambda h, name: h(name, 0, revision=1)),
+    "backup_release": lambda h: h("backup_release", 0, id=h.name),
+    "changes_cut": lambda h: h("changes_cut", body=_own(h)),
+    "changed_keys": lambda h: h("changed_keys", 0, body=_own(h) | {"revision": 1, "until": 3}),
+    "changed_leases": lambda h: h("changed_leases", 0, body=_own(h)),
+    "changes_history": lambda h: h("changes_history", body=_own(h) | {"points": []}),
+    "report_follower": lambda h: h("report_follower", h.name, body=_own(h)),
+    "retire_follower": lambda h: h("retire_follower", h.name),
 }
 MORE_REDIS = """
     info replication | info keyspace | set NEW v; wait 1 100 | set NEW v; wait 2 900 | waitaof 1 3 900
@@ -63,9 +120,36 @@ def questions_of(port):
     }
 
 
+def http_omissions():
+    """The routes and the fields of bodies that have neither a question nor a reason to have none."""
+    asked = {re.split("[ ,]", label)[0] for label in questions_of(http_port)}
+    known = {*FIELDS, *" ".join(FIELDS_LEFT_OUT).split()}
+    fields = {field for name in asked - known for field in _optional_fields(_routes()[name].body)}
+    return (_routes().keys() ^ asked ^ {*" ".join(ROUTES_LEFT_OUT).split()}) | (fields - known)
+
+
 def _first_page(h):
     h.key("2")
     return h.do("scan", prefix=h.key(), limit=1)
+
+
+def _own(h):
+    return {"cluster_id": h.do("cluster")["id"]}
+
+
+def _ops(h):
+    values, kinds = FIELDS | {"lease": h.lease()}, {kind: type_info(kind).tag for kind in get_args(BatchOp)}
+    return [
+        {"op": op, "key": h.name + op + name, name: values[name]} | ({"value": "v"} if op == "put" else {})
+        for kind, op in kinds.items()
+        for name in _optional_fields(kind)
+        if not name.startswith(("key", "value"))
+    ]
+
+
+def _optional_fields(body):
+    fields = getattr(type_info(body), "fields", ()) if isinstance(body, type) else ()
+    return [field.encode_name for field in fields if not field.required]
 
 
 @cache
@@ -84,6 +168,7 @@ def _http_options(name):
         yield STALE | BY_NAME["If-Match"][0]
     for header in route.headers:
         yield from BY_NAME[header]
+    yield from ({f".{field}": FIELDS[field]} for field in _optional_fields(route.body) if field in FIELDS)
 
 
 def _etcd_options(name):

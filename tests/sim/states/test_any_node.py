@@ -10,7 +10,7 @@ import pytest
 from google.protobuf.json_format import MessageToDict
 
 from tests.sim.states import etcd_port, http_port, redis_port
-from tests.sim.states.questions import questions_of
+from tests.sim.states.questions import http_omissions, questions_of
 from tests.sim.states.shapes import STATES, UnevenCluster
 from tests.sim.states.table import WAITS
 
@@ -22,6 +22,7 @@ MAY_DIFFER = {
     r"token$|^lease_grant.*(KV-Shard|lease)$|^LeaseGrant.*ID$|^(.?rand|spop).*: body": "they are random",
     r"^Status: body.(dbSize|raft.*Index)": "without a leader, only a replica knows its size and index",
     r"\.match$|^(pubsub.\w+|info keyspace): body": "they show other questions that are under way",
+    r"^changes_cut.*(lease|timeline)|^changed_leases: body.(items|mark)": "they follow from random ids",
     r"wait 1 100: body": "WAIT may count more replicas than it was asked for",
 }
 """Patterns of `QUESTION: FIELD`, with the reasons."""
@@ -40,6 +41,10 @@ SLACK_S = 0.3
 @pytest.mark.parametrize("port", PORTS)
 def test_any_node_gives_the_same_answer(port, state):
     compare(port, state)
+
+
+def test_every_route_and_field_has_a_question_or_a_reason_to_have_none():
+    assert not http_omissions()
 
 
 def test_stale_reads_give_their_age_and_keep_their_bound_without_a_majority():
