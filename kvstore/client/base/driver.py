@@ -96,7 +96,7 @@ class BaseDriver(forks.PerProcess):
         return not self.is_closing and any(is_busy() for is_busy in self.ackers.copy())
 
     def begin_survey(self, survey: Plan[None]) -> None:
-        """Run a plan in the background. Unlike with `in_background`, `close` does not wait for it."""
+        """Run a plan in the background. Unlike with `in_background`, `close` cuts it short."""
         raise NotImplementedError
 
     @property

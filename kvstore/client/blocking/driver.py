@@ -43,6 +43,8 @@ THREADS_MAX = 16
 SOON_S = 0.1
 """The delay of `soon`. It must be well below the time until the first renewal of the shortest lock or
 hold."""
+SURVEY_END_S = 0.1
+"""How long `close` waits for surveys. Closing the pool ends them at once, unless they are connecting."""
 GRACE_S = 0.002
 """A thread that reads a response shared by several calls may get its own result first. It then waits this
 long for the remaining results, before it leaves the reading to a background thread."""
@@ -70,6 +72,7 @@ class Driver(BaseDriver):
         self._sleepers: dict[Latch, Pool] = {}
         self._lock = threading.RLock()
         self._threads: list[tuple[threading.Thread, Latch]] = []
+        self._surveys: list[threading.Thread] = []
 
     def _on_fork(self) -> None:
         parents = self._pool
@@ -140,6 +143,10 @@ class Driver(BaseDriver):
                 self.drive(end_session(self.core))
         finally:
             self.close_pool(self.pool)
+        until = now_s() + SURVEY_END_S
+        for thread in self._surveys:
+            if thread is not threading.current_thread():
+                thread.join(max(0.0, until - now_s()))
 
     @contextmanager
     def own_pool(self) -> Iterator[Pool]:
@@ -261,7 +268,8 @@ class Driver(BaseDriver):
             with suppress(KvError):
                 self.drive(survey)
 
-        try_start(threading.Thread(target=run, name="kvstore-survey", daemon=True))
+        if try_start(thread := threading.Thread(target=run, name="kvstore-survey", daemon=True)):
+            self._surveys = [each for each in (*self._surveys, thread) if each.is_alive()]
 
     def share(
         self,

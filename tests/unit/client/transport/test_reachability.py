@@ -1,10 +1,12 @@
 """Which addresses a client uses whose endpoint is a tunnel. The network is scripted, and time is virtual."""
 
+import socket
+import threading
 from contextlib import suppress
 
 import pytest
 
-from kvstore.client import batch, op
+from kvstore.client import Client, batch, op
 from kvstore.client.transport import reachability
 from kvstore.client.transport.exchange import Event, Failure, Fault, Reply
 from kvstore.client.transport.plan import ClientCore
@@ -90,6 +92,17 @@ def test_a_batch_takes_one_request_for_each_leader_although_none_was_reached():
     sent = [*map(next, batch.send(ClientCore(routes, Sessions(lambda: "s")), reads, 5.0, Event(0.0, 0.5)))]
     assert [each.request.target for each in sent] == ["/v1/requests"] * 3
     assert {each.address for each in sent} == {*routes.seeds}
+
+
+def test_no_probe_outlives_its_client(monkeypatch):
+    monkeypatch.setattr("kvstore.client.blocking.driver.SURVEY_END_S", 60.0)
+    before = set(threading.enumerate())
+    with socket.create_server(("127.0.0.1", 0)) as silent, Client(TUNNEL) as client:
+        routes = client._driver.core.routes
+        routes.learn_leader(0, "n0", f"127.0.0.1:{silent.getsockname()[1]}")
+        routes.order(0, 0.0)
+        [probe] = {each for each in threading.enumerate() if each.name == "kvstore-survey"} - before
+    assert not probe.is_alive()
 
 
 def test_probes_that_never_ran_are_begun_again():
