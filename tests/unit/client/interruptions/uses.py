@@ -183,7 +183,7 @@ async def use_near_cache(p, own):
     await p.near.put(own, "w")
     assert await p.near.get_many([own]) == {own: b"w"}
     await p.near.delete(p.name)
-    p.near.clear(), AsyncNearCache(p.kv, prefix=own).close()
+    await p.near.clear(), AsyncNearCache(p.kv, prefix=own).close()
 
 
 async def use_shared_cache(p, own):
