@@ -20,7 +20,7 @@ from kvstore.client import api_calls, op
 from kvstore.client.steps import Steps
 from kvstore.client.transactions import commit, when
 from kvstore.core.placement.hashing import TOKEN_BITS, token_of
-from kvstore.errors import Conflict, InvalidArgument, KvError
+from kvstore.errors import InvalidArgument, KvError
 
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client
@@ -93,10 +93,10 @@ class Mark:
         """This load has written the marker, and has not removed it yet."""
 
     def fill(self, value: bytes, ttl_s: float | None = None, timeout_s: float | None = None) -> Steps[None]:
+        """Raise Conflict if the key exists or the marker is gone."""
         call = api_calls.fill(self._key, value, ttl_s, self._marker, self._revision)
-        with suppress(Conflict):
-            yield self._kv._driver.call(call, timeout_s)
-            self._is_own = False
+        yield self._kv._driver.call(call, timeout_s)
+        self._is_own = False
 
     def withdraw(self) -> Steps[None]:
         """Remove the marker of a load that has stored nothing."""

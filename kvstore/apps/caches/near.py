@@ -116,6 +116,7 @@ class _Lookup:
     def __init__(self, cache: NearCache | AsyncNearCache, name: bytes) -> None:
         self._cache, self._name, self._runner = cache, name, cache._runner
         self._mark: Mark | None = None
+        self.is_outdated = False
 
     def find(self) -> Any:
         return self._cache.get(self._name)
@@ -131,8 +132,11 @@ class _Lookup:
     @stepwise
     def fill(self, value: bytes) -> Steps[Any]:
         if self._mark:
-            with self._writing():
-                yield from self._mark.fill(value)
+            try:
+                with self._writing():
+                    yield from self._mark.fill(value)
+            except Conflict:
+                self.is_outdated = True
         elif not self._cache._markers:
             with suppress(Conflict), self._writing():
                 yield self._cache._kv.put(self._name, value, if_absent=True)

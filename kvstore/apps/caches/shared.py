@@ -45,12 +45,13 @@ class CachedOptions(TypedDict, total=False):
 class _Lookup:
     """One read of an entry, and after a miss the fill that belongs to it."""
 
-    __slots__ = ("_cache", "_key", "_runner", "_token", "_ttl_s")
+    __slots__ = ("_cache", "_key", "_runner", "_token", "_ttl_s", "is_outdated")
 
     def __init__(self, cache: _Shared[Any], key: str | bytes, ttl_s: float | None = None) -> None:
         self._cache, self._key, self._ttl_s, self._runner = cache, key, ttl_s, cache._runner
         self._token: Any = ABSENT
         """What the fill must present. ABSENT forbids the fill, which could not notice a delete."""
+        self.is_outdated = False
 
     def find(self) -> Any:
         return self._runner.run(self._find())
@@ -82,14 +83,17 @@ class _Lookup:
 
     @stepwise
     def fill(self, value: bytes) -> Steps[Any]:
-        cache, token = self._cache, self._token
+        cache, entries, token = self._cache, self._cache._entries, self._token
         if token is not ABSENT and cache._outage.may_fill():
             # The caller gets the loaded value even if caching it fails.
-            with cache._outage.filling() as timeout, span("cache.fill"), suppress(Conflict):
-                if isinstance(token, Mark):
-                    yield from token.fill(value, self._ttl_s or cache._entries.ttl_s, timeout)
-                else:
-                    yield cache._kv._call(cache._entries.fill(self._key, value, self._ttl_s, token), timeout)
+            with cache._outage.filling() as timeout, span("cache.fill"):
+                try:
+                    if isinstance(token, Mark):
+                        yield from token.fill(value, self._ttl_s or entries.ttl_s, timeout)
+                    else:
+                        yield cache._kv._call(entries.fill(self._key, value, self._ttl_s, token), timeout)
+                except Conflict:
+                    self.is_outdated = token is not None
 
     @stepwise
     def end_load(self) -> Steps[Any]:

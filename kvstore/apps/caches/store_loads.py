@@ -18,16 +18,22 @@ if TYPE_CHECKING:
 class Lookup(Protocol):
     """The requests around one load. With an AsyncClient, each method returns an awaitable."""
 
+    is_outdated: bool
+    """The store has refused the fill, so the entry may have been deleted during the load."""
+
     def find(self) -> Any: ...
     def begin_load(self) -> Any: ...
     def fill(self, value: bytes) -> Any: ...
     def end_load(self) -> Any: ...
 
 
-class StoreLoads(Loads[Hashable, bytes]):
+class StoreLoads(Loads[Hashable, tuple[bytes, Lookup]]):
     """A write to a key makes a running load of that key outdated, so the loaded value is not stored. If the
     load has already sent its put, the write waits for it. Otherwise the put could arrive later and undo the
-    write."""
+    write.
+
+    Another process's delete shows only when the store refuses the fill. Those who waited for that load may
+    have come after the delete, so they try again. Once is enough: the next load begins after they came."""
 
     def _reset(self) -> None:
         super()._reset()
@@ -42,7 +48,7 @@ class StoreLoads(Loads[Hashable, bytes]):
         if self._is_loading(key) and (found := find()) is not None:
             return found
 
-        def work(_: Hashable) -> bytes:
+        def work(_: Hashable) -> tuple[bytes, Lookup]:
             found = find()
             if found is None:
                 lookup.begin_load()
@@ -54,9 +60,12 @@ class StoreLoads(Loads[Hashable, bytes]):
                     lookup.end_load()
                     raise
                 lookup.end_load()
-            return found
+            return found, lookup
 
-        return self.get(key, work)
+        value, source = self.get(key, work)
+        if source.is_outdated and source is not lookup:
+            value, _ = self.get(key, work)
+        return value
 
     async def load_and_put_async(
         self, key: Hashable, lookup: Lookup, load: Callable[[], Awaitable[bytes]]
@@ -65,7 +74,7 @@ class StoreLoads(Loads[Hashable, bytes]):
         if self._is_loading(key) and (found := await find()) is not None:
             return found
 
-        async def work(_: Hashable) -> bytes:
+        async def work(_: Hashable) -> tuple[bytes, Lookup]:
             found = await find()
             if found is None:
                 await lookup.begin_load()
@@ -77,9 +86,12 @@ class StoreLoads(Loads[Hashable, bytes]):
                     await lookup.end_load()
                     raise
                 await lookup.end_load()
-            return found
+            return found, lookup
 
-        return await self.get_async(key, work)
+        value, source = await self.get_async(key, work)
+        if source.is_outdated and source is not lookup:
+            value, _ = await self.get_async(key, work)
+        return value
 
     def _is_loading(self, key: Hashable) -> bool:
         with self.lock:

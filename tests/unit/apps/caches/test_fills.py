@@ -1,12 +1,15 @@
 """A value that one program has loaded is not stored after another program has removed the entry."""
 
 import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import pytest
 
 from kvstore import levels
 from kvstore.apps import AsyncNearCache, AsyncSharedCache, NearCache, SharedCache
+from kvstore.apps.caches.loads import _Load
 from kvstore.base.config.settings import Limits
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import Unsupported
@@ -121,6 +124,47 @@ async def test_loads_that_share_requests_are_judged_singly(cluster, caches, repl
         await mine.get("routes")
         await asyncio.gather(*(mine.get_or_load(key, load) for key in keys))
         assert list(await mine.get_many(keys)) == keys[1::2]
+
+
+@either_kind
+@pytest.mark.parametrize("removal", REMOVALS)
+def test_a_thread_that_comes_after_a_removal_gets_no_value_from_before_it(caches, removal, monkeypatch):
+    mine, theirs = caches
+    is_waiting, wait, late = threading.Event(), _Load.wait, []
+    monkeypatch.setattr(_Load, "wait", lambda load: (is_waiting.set(), wait(load)))
+
+    def load(key):
+        REMOVALS[removal](theirs)
+        late.append(pool.submit(mine.get_or_load, key, lambda _: "guest"))
+        assert is_waiting.wait(60)
+        return "admin"
+
+    with ThreadPoolExecutor() as pool:
+        assert (mine.get_or_load(KEY, load), late[0].result()) == (b"admin", b"guest")
+
+
+@pytest.mark.parametrize("kind", ["memory", "replicated", "near"])
+async def test_tasks_that_come_after_a_delete_share_one_more_load(cluster, kind, monkeypatch):
+    waiting, wait, late, versions = asyncio.Semaphore(0), _Load.wait_async, [], count()
+    monkeypatch.setattr(_Load, "wait_async", lambda load: (waiting.release(), wait(load))[1])
+
+    def cache_on(kv):
+        if kind == "near":
+            return AsyncNearCache(kv, prefix="late", markers="loading/")
+        return AsyncSharedCache(kv, "roles", replicated=kind == "replicated")
+
+    async def load(key):
+        await theirs.delete(key)
+        while len(late) < 3:
+            late.append(asyncio.create_task(mine.get_or_load(key, load)))
+            await waiting.acquire()
+        return str(next(versions))
+
+    one, other = (AsyncClient(*cluster.endpoints, timeout=60) for _ in range(2))
+    async with one, other:
+        mine, theirs = cache_on(one), cache_on(other)
+        assert await mine.get_or_load("late", load) == b"0"
+        assert await asyncio.gather(*late) == [b"1"] * 3
 
 
 @either_kind
