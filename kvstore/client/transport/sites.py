@@ -127,7 +127,8 @@ class Sites:
         """Move to a writable cluster, if the present one refuses writes or no endpoint leads to it. Failing
         that, the client of a standby moves to the standby that has replaced it."""
         here = next((address for address, each in seen.items() if each.cluster == present), None)
-        others = {each.cluster: address for address, each in seen.items() if not each.is_read_only}
+        # A node without a replica hears of a promotion a moment late, but asks the shards for `_IS_WRITABLE`.
+        others = {each.cluster: at for at, each in seen.items() if was_refused or not each.is_read_only}
         for cluster, address in others.items():
             if cluster is None or cluster == present or self._core.reads_old_site:
                 continue

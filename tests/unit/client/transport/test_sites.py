@@ -68,6 +68,7 @@ class Stage:
     [
         ("new", "new", "new"),
         ("new closed", "old", "old"),
+        ("new lagging", "old", "new"),
         ("new restoring", "old", "old"),
         ("silent", "old", "old"),
         ("nameless", "old", "old"),
