@@ -42,7 +42,7 @@ def test_the_summary_counts_the_pairs_that_were_at_work_together():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [2, 4, 7, 900126])
+@pytest.mark.parametrize("seed", [2, 4, 7, 760004, 760038, 900126])
 def test_mechanisms_that_overlap_do_no_harm(seed):
     outcome = run_seed(seed, kind=Together)
     assert not outcome.failures, report(outcome, FAULT_PHASE_S) + " --together"

@@ -36,6 +36,8 @@ STALL_S = 0.5
 """A voter with slower syncs misses election timeouts, so with a second condition there may be no majority."""
 LEADERS_MAX = 12
 """Of a shard within `OUTAGE_S`. With more, two mechanisms hand the leadership back and forth."""
+TAKEN_AWAY = "it is taken away"
+"""Why a replica halts when the operator decides a dispute."""
 CONVERSIONS = {each.__struct_config__.tag for each in (SeparateValues, IndexKeys)}
 
 Copy = tuple[ShardId, ReplicaId]
@@ -241,7 +243,7 @@ class NoHarm:
 
     def _on_halt(self, replica: Replica, reason: str, **_: Any) -> None:
         which = f"{replica.me} of shard {replica.shard}"
-        if self._site.healing.is_set() and mark_of(replica, COLD[0]) == WRONG:
+        if reason == TAKEN_AWAY or (self._site.healing.is_set() and mark_of(replica, COLD[0]) == WRONG):
             self._world.note(f"{which} halts: {reason}")
         elif DAMAGED not in self.flaws.get((replica.shard, replica.me), ()):
             self.fail(f"{which} halts without damage: {reason}")

@@ -6,7 +6,7 @@ from kvstore.node.features import SUPPORTED
 from kvstore.node.replication.replica import Replica
 from kvstore.types import ShardId, node_of
 from tests.sim.runs.cluster_changes import debris
-from tests.sim.runs.together.harm import COLD
+from tests.sim.runs.together.harm import COLD, TAKEN_AWAY
 from tests.sim.runs.together.people import Advice
 from tests.sim.runs.together.work import verify
 from tests.sim.stages.splits import unfinished_splits
@@ -42,11 +42,14 @@ class Mending(Advice):
             self.harm.fail(f"long after the healing, {each}")
 
     def _decide(self) -> None:
-        """Takes the wrong tablets away, as the manual says."""
+        """Takes the wrong tablets away, and the disputed ones that need a snapshot, as the manual says."""
         voters = [each for each in self._held() if each.me in self.harm.voters.get(each.shard, ())]
         if not (wrong := [each for each in voters if mark_of(each, COLD[0]) == WRONG]):
             return
         shard = self.cluster.shard_of(COLD[0])
+        first = min((each.core.first_index for each in self.site.leaders() if each.shard == shard), default=0)
+        disputed = (each for each in voters if each.shard == shard and each.is_disputed and each not in wrong)
+        wrong += [each for each in disputed if each.core.log.last_index < first - 1]
         right_count = sum(each.shard == shard and each not in wrong for each in voters)
         self.needs_recovery = 2 * right_count <= len(self.harm.voters[shard])
         self.cluster.count(f"excused: a dispute needs a {'recovery' if self.needs_recovery else 'decision'}")
@@ -55,7 +58,7 @@ class Mending(Advice):
             node.scrubber.findings.of(each).differs = False
             node.scrubber.findings.save()
             if each in self.site.replicas():
-                node.host.halt(each, "it is taken away", is_lost=True)
+                node.host.halt(each, TAKEN_AWAY, is_lost=True)
 
     def _unmended(self) -> list[str]:
         nodes = {name: each.node for name, each in self.cluster.processes.items()}
