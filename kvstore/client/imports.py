@@ -24,10 +24,11 @@ _OF_REQUESTS = (
 _has_prepared = False
 
 
-def prepare_requests() -> None:
-    """Load what requests need, once the client is used outside of the main thread."""
+def prepare_requests(is_routing: bool = False) -> None:
+    """Load what requests need, once the client is used outside of the main thread. A routing client needs
+    most of it anyway, and loads it at its first call. Threads that waited later would go on in any order."""
     global _has_prepared
-    if not _has_prepared and threading.current_thread() is not threading.main_thread():
+    if not _has_prepared and (is_routing or threading.current_thread() is not threading.main_thread()):
         preload(*_OF_REQUESTS)
         _has_prepared = True
 

@@ -371,7 +371,7 @@ class Driver(BaseDriver):
             effect: the pending effect of a plan that has already started.
         """
         self._notice_fork()
-        prepare_requests()
+        prepare_requests(self._is_routing)
         pool = pool or self._pool
         # A closed client refuses only new plans. A plan that has started must continue, so that it can tell
         # its callers the outcome.
