@@ -128,7 +128,12 @@ class NoHarm:
             if replica.led_term is not None:
                 self._on_leader(replica.shard, replica.led_term)
             members = replica.core.configuration
-            if not members.is_joint and replica.machine.applied > self._applied.get(replica.shard, 0):
+            # A new learner knows no voters yet.
+            if (
+                members.voters
+                and not members.is_joint
+                and replica.machine.applied > self._applied.get(replica.shard, 0)
+            ):
                 self._applied[replica.shard] = replica.machine.applied
                 self._on_voters(replica.shard, members.voters)
 
