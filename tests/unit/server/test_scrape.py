@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
 from kvstore.base.http.server import HttpServer
@@ -119,6 +120,8 @@ def test_no_family_is_left_without_a_source(script: Script) -> None:
     script.process(N1).node.balancer.steering.penalized.add(("slow_disk", (N2,)))
     script.process(N1).node.overflows.note("sms")
     for name in (N1, N2, N3):
+        nodes = script.process(name).node.cluster_map.nodes
+        nodes[N2] = replace(nodes[N2], host=nodes[N1].host)
         script.process(name).api.metrics.exposition()
     unfed = {
         family.name
