@@ -2,6 +2,7 @@
 
 from random import Random
 
+from tests.sim.world.threads import Program, ThreadPoolExecutor
 from tests.sim.world.world import DiskTimes, SimRuntime, World
 
 
@@ -16,3 +17,10 @@ def test_what_waits_through_an_extended_pause_runs_once_when_the_process_is_woke
     runtime.wake()
     world.run_until(5.0)
     assert ran == [2.0]
+
+
+def test_a_thread_pool_returns_an_exception_that_its_work_returns():
+    world, found, error = World(1), [], ValueError()
+    Program(world).spawn(lambda: found.extend(ThreadPoolExecutor().map(lambda each: each, [error])))
+    world.run_until(1.0)
+    assert found == [error]

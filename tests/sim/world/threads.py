@@ -102,14 +102,15 @@ class Future:
     def __init__(self) -> None:
         self.ended = Event()
 
-    def settle(self, outcome: object) -> None:
+    def settle(self, outcome: object, *, is_returned: bool = False) -> None:
+        """`result` raises an outcome that is an exception, unless it `is_returned`."""
         if not self.ended.is_set():
-            self._outcome = outcome
+            self._outcome, self._is_raised = outcome, isinstance(outcome, Exception) and not is_returned
             self.ended.set()
 
     def result(self) -> Any:
         self.ended.wait()
-        if isinstance(self._outcome, Exception):
+        if self._is_raised:
             raise self._outcome
         return self._outcome
 
@@ -129,7 +130,7 @@ class ThreadPoolExecutor:
     def submit(self, work: Callable[..., object], *arguments: object) -> Future:
         def run() -> None:
             try:
-                future.settle(work(*arguments))
+                future.settle(work(*arguments), is_returned=True)
             except Exception as error:  # noqa: BLE001 - `result` raises it
                 future.settle(error)
 
