@@ -13,7 +13,8 @@ _TRACEPARENT: Final = re.compile(
 
 def next_traceparent(received: str | None, getrandbits: Callable[[int], int]) -> tuple[str, bool]:
     """Return the `traceparent` to forward, and whether it continues the received trace. A missing or invalid
-    header starts a new trace, and `tracestate` must then be dropped (W3C Trace Context 3.2)."""
+    header starts a new trace, and `tracestate` must then be dropped (W3C Trace Context 3.2). The caller's
+    span stays the parent, because the gateway exports no span of its own."""
     if received is None:
         return _new_trace(getrandbits), False
     match = _TRACEPARENT.fullmatch(received.strip())
@@ -22,7 +23,7 @@ def next_traceparent(received: str | None, getrandbits: Callable[[int], int]) ->
         if version != "ff" and trace.strip("0") and parent.strip("0"):
             is_known = version == "00" and len(match[0]) == 55
             if is_known or version != "00":
-                return f"00-{trace}-{getrandbits(64) or 1:016x}-{int(flags, 16) & 3:02x}", True
+                return f"00-{trace}-{parent}-{int(flags, 16) & 3:02x}", True
     return _new_trace(getrandbits), False
 
 
