@@ -11,7 +11,6 @@ from msgspec import UNSET
 
 from kvstore.apps.web.callers import Callers, network_of
 from kvstore.gateway import passport
-from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.call import Step
 from kvstore.gateway.chain import Chain
 from kvstore.gateway.registry import Registry, Upstream
@@ -97,7 +96,7 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
     for path, page in settings.pages.items():
         sections = {
             name: PageSection(
-                _through(upstreams[each.backend], parts.registry.section_backends.get((path, name)), parts),
+                _through(upstreams[each.backend], path, name, parts),
                 each.path,
                 each.required,
                 each.fallback,
@@ -157,10 +156,12 @@ def _idempotency(route: RouteSettings, parts: Parts) -> Step | None:
     return partial(parts.idempotency, is_per_host=True) if is_per_host else parts.idempotency
 
 
-def _through(upstream: Upstream, own: Backend | None, parts: Parts) -> list[Step]:
-    """The steps of a section. An optional section has its `own` view of the backend."""
+def _through(upstream: Upstream, page: str, section: str, parts: Parts) -> list[Step]:
+    """The steps of a section. An optional section has its own view of the backend."""
     backend, shedder = upstream
-    return [shedder if own is None else shedder.lend, Proxy(own or backend, parts.now, shedder.offer)]
+    own = parts.registry.section_backends.get((page, section))
+    admit = shedder if own is None else partial(shedder.lend, f"{section} of {page}")
+    return [admit, Proxy(own or backend, parts.now, shedder.offer)]
 
 
 def _to_backend(route: RouteSettings, parts: Parts, cors: CorsSettings | None) -> list[Step]:

@@ -44,7 +44,7 @@ class Backend:
             return targets[0]
         chosen, least = None, math.inf
         for number, target in enumerate(targets):
-            load = target.running + (_TRIED_LOAD if target in tried else 0)
+            load = (target.parent or target).running + (_TRIED_LOAD if target in tried else 0)
             if load < least and not target.wait_s(now_s):
                 chosen, least = number, load
         if chosen is None:

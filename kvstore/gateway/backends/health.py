@@ -82,7 +82,7 @@ class HealthCheck:
             return
         self._contrary_count = 0
         if problem is None:
-            breaker.release()
+            self._target.recover()
             log.info("%s passes its health check again", url)
         else:
             breaker.hold(settings.interval)

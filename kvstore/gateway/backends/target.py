@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Final
+from weakref import WeakSet
 
 from kvstore.base.tcp.stages import StagedTransport, Stages
 from kvstore.gateway.backends.breaker import Breaker
@@ -44,11 +45,12 @@ class Target:
         self.breaker = breaker
         self.parent: Target | None = None
         """For a section's target, the target that all other requests to the URL use."""
+        self._sections: WeakSet[Target] = WeakSet()
         self.name = self.url
         is_default = port == ("443" if scheme == "https" else "80")
         self.host_line = f"Host: {host if is_default else authority}\r\n"
         self.running = 0
-        """The number of requests in flight to this URL."""
+        """The number of requests in flight to this URL. Those of a section count in its `parent`."""
         self.loop = loop
         self._stages = stages or Stages(loop)
         self._host, self._port = host.strip("[]"), int(port)
@@ -65,6 +67,7 @@ class Target:
         breaker too, but never takes its probe, and tells it only of successes and of failures to connect."""
         own = Target(self.loop, self.origin, breaker, self.path, self._tls, self._stages)
         own.parent, own.name, own._connections = self, f"{self.url} for {section}", self._connections
+        self._sections.add(own)
         return own
 
     @property
@@ -85,6 +88,11 @@ class Target:
             log.info("%s answers again: its breaker is closed", self.name)
         if self.parent is not None:
             self.parent.succeed(now_s)
+
+    def recover(self) -> None:
+        """Close the URL's breaker and those of its sections, because it passes its health check again."""
+        for each in (self, *self._sections):
+            each.breaker.release()
 
     def fail(self, now_s: float, what: str, *, is_sent: bool = True) -> None:
         """Report a failure to the breaker and the log."""

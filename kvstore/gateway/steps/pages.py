@@ -6,6 +6,7 @@ or marked as failed, and the other sections are not affected.
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -97,10 +98,11 @@ class PageComposer:
         def settle(name: str, promise: Promise[bytes]) -> None:
             if name in found:
                 return
-            now_s, error = self._now(), promise.error or _json_error(promise.result())
-            if error is None:
-                found[name] = {"status": "ok", "data": msgspec.Raw(promise.result())}
+            now_s, content = self._now(), None if promise.error else _valid_json(promise.result())
+            if content is not None:
+                found[name] = {"status": "ok", "data": msgspec.Raw(content)}
             else:
+                error = promise.error or BackendFailure("its answer is not JSON", is_sent=True)
                 found[name] = _substitute(self._sections[name], error)
                 if not isinstance(error, CallerGone):
                     what = f"section {name} of {call.route} failed request {call.id}: {error}"
@@ -144,12 +146,19 @@ class PageComposer:
         return done
 
 
-def _json_error(body: bytes) -> BackendFailure | None:
+def _valid_json(body: bytes) -> bytes | None:
+    """Return the body as valid UTF-8, or None if a browser would not read it as JSON."""
     try:
         msgspec.json.decode(body)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return BackendFailure("its answer is not JSON", is_sent=True)
-    return None
+        # Browsers also take a byte order mark, invalid UTF-8, lone surrogates and numbers of any size.
+        text = body.decode("utf-8-sig", "replace")
+        try:
+            json.loads(text, parse_int=str, parse_constant=int)  # `int` refuses NaN and Infinity
+        except (ValueError, RecursionError):
+            return None
+        return text.encode()
+    return body
 
 
 def _substitute(section: PageSection, error: BaseException) -> dict[str, Any]:

@@ -105,7 +105,7 @@ class _Relay:
     def begin(self, target: Target) -> None:
         self._target = target
         self._is_reported = False
-        target.running += 1
+        (target.parent or target).running += 1
         if not target.breaker.is_closed:
             target.breaker.begin(self._proxy.now())
         timeout_s = self._proxy.timeout_s
@@ -150,7 +150,7 @@ class _Relay:
 
     def _end(self, failure: KvError | None) -> None:
         target, call = self._target, self._call
-        target.running -= 1
+        (target.parent or target).running -= 1
         if not isinstance(failure, BackendFailure) or failure.is_sent:
             call.is_sent = True
         if failure is None:

@@ -20,7 +20,8 @@ class Shedder:
         self._offered: dict[GatewayCall, None] = {}
         self._late: dict[GatewayCall, None] = {}
         """Sections whose page has been answered without them."""
-        self._borrowers: dict[GatewayCall, None] = {}
+        self._borrowers: dict[GatewayCall, str] = {}
+        """The calls of optional sections, each with its section's name."""
 
     def acquire(self) -> None:
         """Take a slot, if necessary by aborting a request that was passed to `offer` or `lend`.
@@ -42,21 +43,26 @@ class Shedder:
                 raise self._shed()
         self.running += 1
 
-    def lend(self, call: GatewayCall) -> None:
-        """Give an optional section a slot until another request needs it. Raises: Shed."""
-        while self.running >= self.limit:
-            if not self._late:
-                raise self._shed()
-            self._late.popitem()[0].leave()
+    def lend(self, section: str, call: GatewayCall) -> None:
+        """Give an optional section a slot until another request needs it. It displaces no late request,
+        because the backend's worker usually stays busy with an aborted one. Raises: Shed."""
+        if self.running >= self.limit:
+            raise self._shed()
+        if 2 * len(self._late) >= self.limit and section in map(self._borrowers.get, self._late):
+            self.shed_count += 1
+            raise Shed(f"late requests hold half of the {self.limit} slots of {self.name}", retry_after=1)
         self(call)
-        _list_until_end(call, self._borrowers)
+        self._borrowers[call] = section
+        call.at_end(lambda: self._borrowers.pop(call, None))
 
     def release(self) -> None:
         self.running -= 1
 
     def offer(self, call: GatewayCall) -> None:
         """Mark a call whose caller has probably left, to be aborted when another call needs its slot."""
-        _list_until_end(call, self._late if call.is_late else self._offered)
+        calls = self._late if call.is_late else self._offered
+        calls[call] = None
+        call.at_end(lambda: calls.pop(call, None))
 
     def __call__(self, call: GatewayCall) -> None:
         self.acquire()
@@ -65,8 +71,3 @@ class Shedder:
     def _shed(self) -> Shed:
         self.shed_count += 1
         return Shed(f"{self.name} has {self.limit} concurrent requests, which is its limit", retry_after=1)
-
-
-def _list_until_end(call: GatewayCall, calls: dict[GatewayCall, None]) -> None:
-    calls[call] = None
-    call.at_end(lambda: calls.pop(call, None))

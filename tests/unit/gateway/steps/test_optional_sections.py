@@ -130,3 +130,37 @@ async def test_it_does_not_take_the_slot_of_a_caller_that_has_half_closed():
         await until(lambda: running.service.requests)
         assert await codes(running, "/extra") == {"news": "shed"}
         writer.close()
+
+
+async def test_its_late_requests_leave_half_of_the_slots_to_others():
+    async with site({"/news": b""}, "concurrent: 4") as running:
+        running.reconfigure(running.config.replace("{budget: 60s", "{budget: 10ms"))
+        found = [(await codes(running, "/extra"))["news"] for _ in range(4)]
+        assert found == ["backend-timeout", "backend-timeout", "shed", "shed"]
+        assert await codes(running, "/home") == {}
+        running.reconfigure(running.config)
+        assert await codes(running, "/extra") == {"news": "shed"}
+
+
+async def test_it_avoids_a_url_that_is_busy_with_other_requests():
+    async with backend(b"") as busy, backend(GOOD) as idle:
+        config = to(busy.url, idle.url, more="timeout: 1h") + PAGES
+        async with gateway(config) as running:
+            _, writer = await running.connect()
+            writer.write(get("/other"))
+            await until(lambda: busy.requests)
+            assert [await codes(running, "/extra") for _ in range(3)] == [{}] * 3
+            writer.close()
+
+
+async def test_a_recovered_health_check_closes_its_breaker():
+    answers = {"/news": BAD}
+    async with site(
+        answers, "breaker: {failures: 1, open: 1h}, health: {path: /up, interval: 100ms}"
+    ) as running:
+        assert await codes(running, "/extra") == {"news": "bad-backend"}
+        breaker, answers["/up"] = running.parts.registry.targets[0].breaker, BAD
+        await until(lambda: breaker.is_held)
+        answers.clear()
+        await until(lambda: breaker.is_closed)
+        assert await codes(running, "/extra") == {}

@@ -86,14 +86,13 @@ async def trickling(reader, writer):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("answer", [silent, trickling])
-async def test_section_over_the_budget_is_no_failure_of_its_backend(answer, caplog):
+@pytest.mark.parametrize(("answer", "later"), [(silent, "shed"), (trickling, "backend-timeout")])
+async def test_section_over_the_budget_is_no_failure_of_its_backend(answer, later, caplog):
     async with backend(answer) as slow:
         config = page({"slow": slow.url}, "a: {backend: slow, path: /a}")
-        # With only two slots, abandoned sections must not block later pages.
         async with gateway(config.replace("']}", "'], timeout: 1h, concurrent: 2}")) as running:
             codes = [content_of(await running.exchange(get("/home", LAST)))["a"]["code"] for _ in range(6)]
-            assert codes == ["backend-timeout"] * 6
+            assert codes == ["backend-timeout"] + [later] * 5
             assert not any(each.breaker.failures for each in running.parts.registry.targets)
     assert "section a of GET /home failed request test-1: it missed the page's budget of 0.1 s" in caplog.text
 
@@ -155,3 +154,20 @@ async def test_section_whose_answer_is_cut_fails_even_if_its_beginning_is_json()
         config = page({"me": me.url}, "a: {backend: me, path: /a}")
         async with gateway(config.replace("100ms", "60s")) as running:
             assert content_of(await running.exchange(get("/home", LAST)))["a"]["status"] == "failed"
+
+
+@pytest.mark.parametrize(
+    ("sent", "passed_on"),
+    [
+        *((each, each) for each in (rb'"\ud83c."', rb'{"\udf89":1}', b"1e999", b"9" * 5000)),
+        (b"\xef\xbb\xbf[1]", b"[1]"),
+        (b'"K\xf6ln"', '"K\ufffdln"'.encode()),
+        *((each, b"null") for each in (b"", b"NaN", b"[-Infinity]", b'1,"a":2', b'"\n"', b"[" * 100_000)),
+    ],
+    ids=lambda each: ascii(each[:12]),
+)
+async def test_section_may_be_any_json_that_browsers_read(sent, passed_on):
+    async with backend(b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%b" % (len(sent), sent)) as me:
+        config = page({"me": me.url}, "a: {backend: me, path: /a}")
+        async with gateway(config.replace("100ms", "60s")) as running:
+            assert b'"data":%b,' % passed_on in await running.exchange(get("/home", LAST))
