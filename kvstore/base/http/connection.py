@@ -327,6 +327,11 @@ class Connection(tcp.Connection):
         else:
             self._reader.expire()
 
+    def abort(self) -> None:
+        if self._open and self._open[0].stream is not None:
+            self._open[0].stream.mark_cut()
+        super().abort()
+
     def _close_after_answer(self) -> None:
         transport = self.transport
         if transport is None:

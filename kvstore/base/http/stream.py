@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import socket
+import struct
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from kvstore.base.http.messages import RelayedResponse, Response
 from kvstore.base.tcp.stages import bypass_stages
+from kvstore.base.tls.transport import ServerTransport
 
 if TYPE_CHECKING:
     from kvstore.base.http.connection import Connection
@@ -69,8 +73,16 @@ class Stream:
             return
         if self._is_framed and self._waiting is None:
             transport.close()  # flushes what was written; the framing shows the peer that it is incomplete
+        elif self._waiting is None and self.mark_cut():
+            self._reset_on_close(False)  # a reset could overtake the invalid record
+            transport.close()
         else:
             transport.abort()
+
+    def mark_cut(self) -> bool:
+        """Tell the peer by TLS that a body without framing is incomplete. Returns whether it did."""
+        transport = self._connection.transport
+        return not self._is_framed and isinstance(transport, ServerTransport) and transport.spoil()
 
     def come_first(self) -> None:
         """Start sending, now that all earlier responses are written."""
@@ -79,6 +91,7 @@ class Stream:
             return
         self._waiting = None
         bypass_stages(transport, True)
+        self._reset_on_close(True)
         transport.write(b"".join((self._head, *map(self._framed, waiting))))
         if self._is_ended:
             self._close()
@@ -106,5 +119,15 @@ class Stream:
             return
         if self._is_chunked and self._exchange.method != "HEAD":
             connection.transport.write(b"0\r\n\r\n")
+        self._reset_on_close(False)
         bypass_stages(connection.transport, False)
         connection.finish(self._exchange)
+
+    def _reset_on_close(self, is_on: bool) -> None:
+        """Without framing, only a reset tells the peer that the body is incomplete. The kernel sends it
+        however the socket is closed, even if the process is killed."""
+        transport = self._connection.transport
+        if not self._is_framed and transport is not None and not transport.is_closing():
+            with suppress(OSError, AttributeError):  # not every transport has a socket
+                linger = struct.pack("ii", is_on, 0)
+                transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)

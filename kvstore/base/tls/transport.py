@@ -17,6 +17,7 @@ from typing import Any, Final, cast
 HANDSHAKE: Final = 0x16
 """The first byte of every TLS connection. No HTTP request starts with it."""
 RECORD_BYTES_MAX: Final = 16_384
+_INVALID_RECORD: Final = b"\x17\x03\x03\x00\x20" + bytes(32)
 
 
 class _PendingClose(Enum):
@@ -213,6 +214,14 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
         with suppress(ssl.SSLError):  # raised because the peer's close_notify has not arrived
             self._tls.unwrap()
         self._flush()
+
+    def spoil(self) -> bool:
+        """Make the peer's TLS fail after what was written so far. nginx takes any other end of a TLS
+        connection for a clean one, even a reset. Returns False if there is no open TLS connection."""
+        if self._tls is None or self._socket.is_closing():
+            return False
+        self._socket.write(_INVALID_RECORD)
+        return True
 
     def abort(self) -> None:
         self._socket.abort()

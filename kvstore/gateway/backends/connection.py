@@ -7,16 +7,22 @@ timer per connection enforces all timeouts.
 from __future__ import annotations
 
 import asyncio
+import errno
+import socket
 from collections.abc import Callable
+from contextlib import closing, suppress
 from typing import Final, Protocol, cast
 
 from kvstore.base.http.body import Body, ChunkedBody, SizedBody
 from kvstore.base.tcp.stages import bypass_stages
 from kvstore.errors import InvalidArgument
+from kvstore.gateway.backends.early_answer import SpareSocket
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
 from kvstore.gateway.backends.heads import NO_BODY, AnswerHead, read_head
 
 HEAD_BYTES_MAX: Final = 98_304
+ONE_WRITE_BYTES: Final = 16_384
+"""The kernel takes a request of this size in one write, so its response cannot come between two writes."""
 IDLE_S: Final = 1.5
 """Maximum idle time before reuse. Some servers close idle connections after 2 s (gunicorn), and a request
 that races with that close fails."""
@@ -75,6 +81,8 @@ class BackendConnection(asyncio.Protocol):
         self._on_free = on_free
         self._on_lost = on_lost
         self._transport: asyncio.Transport | None = None
+        self._spare: SpareSocket | None = None
+        """Held during a large request."""
         self._receiver: Receiver | None = None
         self._body: Body | None = None
         """The body decoder of the current response, once its head has arrived."""
@@ -128,6 +136,9 @@ class BackendConnection(asyncio.Protocol):
         self.has_answered = False
         self._timeout_s = timeout_s
         self._restart_timeout(spent_s)
+        if (len(request) > ONE_WRITE_BYTES or not is_complete) and not self._transport.is_closing():
+            with suppress(OSError):  # the request can do without, if no file descriptor is left
+                self._spare = SpareSocket(self._transport)
         self._transport.write(request)
 
     def write(self, piece: bytes) -> bool:
@@ -226,9 +237,23 @@ class BackendConnection(asyncio.Protocol):
     def eof_received(self) -> None:
         if self._receiver is None:
             self.close()
+        elif isinstance(self._body, _UntilClose) and self._is_reset():
+            self._fail(BackendFailure("it closed the connection in the middle of its answer", is_sent=True))
+
+    def _is_reset(self) -> bool:
+        """uvloop reports a reset as an ordinary end if it arrives together with the last bytes."""
+        raw = None if self._transport is None else self._transport.get_extra_info("socket")
+        with suppress(OSError):
+            return raw is not None and raw.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR) == errno.ECONNRESET
+        return False
 
     def connection_lost(self, error: BaseException | None) -> None:
         self._transport = None
+        spare, self._spare = self._spare, None
+        if spare is not None:
+            with closing(spare):
+                if self._receiver is not None and (unread := spare.unread()):
+                    self.data_received(unread)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -300,6 +325,10 @@ class BackendConnection(asyncio.Protocol):
 
     def _finish(self, *, is_reusable: bool) -> None:
         self._receiver = self._body = None
+        if self._spare is not None:
+            self._spare.close()
+            self._spare = None
+            is_reusable = is_reusable and not self._is_paused  # the backend may never read the rest
         now_s = self._loop.time()
         if (
             not is_reusable

@@ -6,6 +6,7 @@ import logging
 from pathlib import Path
 
 from kvstore.base.tls.certificates import CertificateError, client_context, client_dates
+from kvstore.gateway.backends.early_answer import with_known_inputs
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +29,7 @@ class BackendTls:
                 log.error("the TLS files of a backend were not reloaded: %s", error)
 
     def _load(self) -> None:
-        self.context, self.dates = client_context(*self._paths), client_dates(*self._paths)
+        self.context, self.dates = with_known_inputs(client_context(*self._paths)), client_dates(*self._paths)
 
     def _versions(self) -> list[tuple[int, ...]]:
         return [_version(path) for path in self._paths if path is not None]
