@@ -18,7 +18,7 @@ from chaos.faults.nemesis import Nemesis
 from chaos.faults.network import NETWORK_NEMESES
 from chaos.faults.processes import NEMESES
 from chaos.faults.rot import SETTINGS as ROT_SETTINGS
-from chaos.faults.rot import FlipBits
+from chaos.faults.rot import FlipBits, WrongValue
 from chaos.faults.zones import KillZone
 from chaos.targets.cluster import Cluster
 from chaos.targets.compose import ComposeCluster, can_compose
@@ -39,10 +39,11 @@ _NOT_WITH_GROW = (Resize.kind, Split.kind, Power.kind, FullDisk.kind, ClockJump.
 """These change the same numbers, or prepare only the nodes that exist at the start."""
 _NOT_WITH_CORES = (*_BY_STRACE, Clock.kind, Grow.kind)
 """These take a machine for one process, or for one node."""
+_OF_FILES = {FlipBits.kind: FlipBits, WrongValue.kind: WrongValue}
 _OF_LOCAL_NODES: dict[str, Callable[[LocalCluster, random.Random], Nemesis]] = {
     Resize.kind: Resize,
     Grow.kind: Grow,
-    FlipBits.kind: FlipBits,
+    **_OF_FILES,
     KillZone.kind: KillZone,
 }
 
@@ -71,7 +72,7 @@ class Target:
             "etcd": port == "etcd",
             "redis": port in ("redis", "sentinel"),
         }
-        if FlipBits.kind in names:
+        if _OF_FILES.keys() & names:
             options["settings"] = ROT_SETTINGS
         if kind == "compose":
             self.cluster = ComposeCluster(directory, nodes, shards, mutant)
@@ -137,13 +138,13 @@ def faults_of(target: str) -> dict[str, Callable[..., Nemesis]]:
     own = {**_EVERYWHERE, **MACHINE_NEMESES, **CORE_NEMESES, Grow.kind: Grow, KillZone.kind: KillZone}
     return {
         **own,
-        **(NETWORK_NEMESES if target in NETWORKS else {Resize.kind: Resize, FlipBits.kind: FlipBits}),
+        **(NETWORK_NEMESES if target in NETWORKS else {Resize.kind: Resize, **_OF_FILES}),
     }
 
 
 def all_faults_of(target: str, cores: int | None = None, zones: Sequence[str] = ()) -> tuple[str, ...]:
-    """The nemeses of `--nemesis all`. `grow` and `flip-bits` are for runs of their own."""
-    left_out = {Grow.kind, FlipBits.kind, *(() if zones else [KillZone.kind])}
+    """The nemeses of `--nemesis all`. `grow` and those of files are for runs of their own."""
+    left_out = {Grow.kind, *_OF_FILES, *(() if zones else [KillZone.kind])}
     return tuple(name for name in faults_of(target) if name not in left_out and _suits(name, cores))
 
 
@@ -197,7 +198,7 @@ def describe() -> str:
         ("of machines with several cores (--cores)", CORE_NEMESES),
         ("of zones (--zones)", {KillZone.kind: KillZone}),
         ("of the cluster's members (--target local)", {Resize.kind: Resize}),
-        ("of the nodes' files (--target local)", {FlipBits.kind: FlipBits}),
+        ("of the nodes' files (--target local)", _OF_FILES),
         ("of the cluster's size (--target local, hosts or netns)", {Grow.kind: Grow}),
         ("of the network (--target hosts or netns)", NETWORK_NEMESES),
         ("of containers (--target compose)", COMPOSE_NEMESES),

@@ -1,11 +1,13 @@
-"""Bit rot: flipped bits in the real files of one node at a time, which the cluster must repair by itself."""
+"""Bit rot: flipped bits or wrong values in the files of one node at a time, which the cluster must repair."""
 
 import json
 import random
 import subprocess
 import sys
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
+
+import rocksdict
 
 from chaos.faults.nemesis import Fault, Nemesis
 from chaos.targets.cluster import TargetError
@@ -122,6 +124,36 @@ class FlipBits(Nemesis):
         if done.returncode not in codes:
             raise TargetError(f"kvctl {' '.join(arguments)} exits {done.returncode}: {done.stderr}")
         return done.stdout
+
+
+class WrongValue(FlipBits):
+    """A cold key gets another value with a valid checksum on one node, which only a comparison finds."""
+
+    kind = "wrong-value"
+
+    def begin(self, now_s: float) -> Fault | None:
+        if not self._is_repaired() or (name := self._any()) is None:
+            return None
+        key, fault = self.rng.choice(sorted(self._cold)), self._fault(now_s, name)
+        self.cluster.kill(name)
+        tablets = [each.parent for each in self._nodes.data[name].glob("**/tablets/*/CURRENT")]
+        self._flipped = [(name, each) for each in tablets if _reverse(each, self._cold[key].encode())]
+        self.cluster.start(name)
+        fault.effects = len(self._flipped)
+        fault.proof = f"changed {key} in " + ", ".join(path.name for _, path in self._flipped)
+        return fault
+
+    def end(self, fault: Fault, now_s: float) -> None:
+        fault.ended = now_s
+
+
+def _reverse(directory: Path, value: bytes) -> bool:
+    """Reverses the value in each record of a closed tablet. Returns whether any has it."""
+    with closing(rocksdict.Rdict(str(directory), rocksdict.Options(raw_mode=True))) as tablet:
+        found = [(key, record) for key, record in tablet.items() if value in record]
+        for key, record in found:
+            tablet[key] = record.replace(value, value[::-1])
+    return bool(found)
 
 
 def flip(path: Path, offset: int, bit: int = 0) -> None:

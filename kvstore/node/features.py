@@ -226,6 +226,7 @@ LEVELS: Final = (
         messages=(peer.ShardReports,),
         ops=commands.parts_of_level(6),
         queries=queries.names_of_level(6),
+        settings=("storage.scrub_compares",),
     ),
 )
 SUPPORTED: Final = len(LEVELS) - 1

@@ -76,6 +76,8 @@ def scraper(
         metrics.damage_found.of().value = host.tally.damage_found
         metrics.scrub_age_seconds.of().value = max(map(findings.age_s, host.replicas.values()), default=0)
         metrics.scrub_interval_seconds.of().value = node.config.storage.scrub_s
+        metrics.scrub_compares.of().value = int(node.patrol.period_s > 0)
+        metrics.scrub_agreement_age_seconds.cells.clear()
         metrics.forget_replicas()
         fill_peers(metrics, node)
         for replica in host.replicas.values():
@@ -83,6 +85,9 @@ def scraper(
             metrics.tablet_damaged.of(str(replica.shard)).value = int(replica.damage is not None)
             mismatches = len(node.state_hashes.differing(replica)) or int(findings.of(replica).differs)
             metrics.state_hash_mismatches.of(str(replica.shard)).value = mismatches
+            age_s = findings.agreement_age_s(replica)
+            if age_s is not None and len(replica.core.configuration.voters) > 1:
+                metrics.scrub_agreement_age_seconds.of(str(replica.shard)).value = age_s
         metrics.state_hash_comparisons.of().value = node.state_hashes.compared_count
 
     return fill

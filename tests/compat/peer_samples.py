@@ -203,7 +203,7 @@ GROWN: list[peer.PeerMessage] = [
         penalties=(Penalty("bad_link", (N1, N2), 60.0, 1.5),),
         standby=("paris", 1_800_000_000_000),
     ),
-    replace(_by_kind[ScrubRequest], differs=True, is_wrong=True),
+    replace(_by_kind[ScrubRequest], differs=True, is_wrong=True, is_background=True, is_unanimous=True),
     replace(_by_kind[ScrubReply], is_disputed=True),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1, zones_first=True)),
     peer.RaftMessages(
@@ -218,7 +218,16 @@ GROWN: list[peer.PeerMessage] = [
     replace(_by_kind[SnapshotManifest], meta=GROWN_META),
     peer.CopiesReply(
         15,
-        (replace(_COPY, is_sealed=True, has_had_children=True, stored_bytes=70, unflushed_bytes=7),),
+        (
+            replace(
+                _COPY,
+                is_sealed=True,
+                has_had_children=True,
+                stored_bytes=70,
+                unflushed_bytes=7,
+                is_wrong=True,
+            ),
+        ),
         (N1,),
         (NodeId("n2"),),
         3,

@@ -1,12 +1,25 @@
 """Golden bytes of the file `scrubs`."""
 
+import msgspec
+
+from kvstore.core.wire.peer import decode
 from kvstore.core.wire.scrub_messages import WRONG
-from kvstore.node.scrub.findings import Finding, packed
+from kvstore.node.boot.sealed import unseal
+from kvstore.node.scrub.findings import MAGIC, Finding, packed
 
 
 def test_findings_are_written_as_the_golden_bytes() -> None:
-    content = packed({"3-1-aa": Finding(1.5e9, True, "bad", False)})
-    assert content.hex() == "4b5653433bc0dcc781a6332d312d616194cb41d65a0bc0000000c3a3626164c2"
+    content = packed({"3-1-aa": Finding(1.5e9, True, "bad", False, 1.5e9)})
+    assert (
+        content.hex() == "4b565343902f9aff81a6332d312d616195cb41d65a0bc0000000c3a3626164c2cb41d65a0bc0000000"
+    )
+
+
+def test_the_file_and_the_messages_of_release_0_6_are_read() -> None:
+    body = unseal(MAGIC, bytes.fromhex("4b5653433bc0dcc781a6332d312d616194cb41d65a0bc0000000c3a3626164c2"))
+    assert msgspec.msgpack.decode(body, type=dict[str, Finding]) == {"3-1-aa": Finding(1.5e9, True, "bad")}
+    [request] = decode(bytes.fromhex("6741ec429199780307a46e312f3163c3cd012cc3c3"))
+    assert (request.is_wrong, request.is_background, request.is_unanimous) == (True, False, False)
 
 
 def test_the_damage_that_marks_a_wrong_replica_keeps_its_words() -> None:

@@ -12,8 +12,9 @@ from chaos.targets.local import PROJECT
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 
-def test_the_cluster_returns_to_three_intact_copies(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "chaos", "run", "--nemesis", "flip-bits,resize,split", "--shards", "2"]
+@pytest.mark.parametrize("nemeses", ["flip-bits,resize,split", "wrong-value"])
+def test_the_cluster_returns_to_three_intact_copies(tmp_path: Path, nemeses: str) -> None:
+    command = [sys.executable, "-m", "chaos", "run", "--nemesis", nemeses, "--shards", "2"]
     command += ["--think", "150", "--minutes", "2", "--directory", str(tmp_path)]
     done = subprocess.run(command, cwd=PROJECT, check=False, stdout=subprocess.PIPE, text=True)
     assert done.returncode == OK, done.stdout

@@ -216,6 +216,9 @@ class Storage(SettingsGroup, frozen=True):
         Meta(ge=0, le=86_400 * 365),
         "seconds after which a tablet is read again in the background, to find damage; 0: never",
     ] = 86_400.0
+    scrub_compares: Annotated[
+        bool, "whether the replicas of the shards that the node leads are compared once in scrub_s"
+    ] = True
 
 
 class Snapshot(SettingsGroup, frozen=True):

@@ -51,6 +51,8 @@ class Recover(msgspec.Struct, forbid_unknown_fields=True):
     """For `plan` and `take`: the nodes that are lost for good."""
     revision: Annotated[int, Meta(ge=0, le=INT64_MAX)] = 0
     """For `take` and `open`: a revision above any that the cluster has ever issued."""
+    avoid_wrong: bool = False
+    """For `plan` and `take`: prefer an older replica to one that is known to be wrong."""
 
 
 class Restore(msgspec.Struct, forbid_unknown_fields=True):

@@ -29,8 +29,10 @@ _TORN_COLUMNS = ("transaction", "done_in", "lost_in", "keys", "certain")
 @click.command(cls=Command)
 @click.option("--dead", multiple=True, metavar="NODE,…",
               help="Nodes that are lost for good; may be repeated.")  # fmt: skip
+@click.option("--avoid-wrong", "avoids_wrong", is_flag=True,
+              help="Prefer an older copy to one that is known to be wrong.")  # fmt: skip
 @click.option("--yes", "is_sure", is_flag=True, help="Recover; without it, only show the plan.")
-def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
+def recover(settings: Settings, dead: tuple[str, ...], avoids_wrong: bool, is_sure: bool) -> None:
     """Recover shards that have lost the majority of their replicas for good. Each shard continues from its
     most complete copy on the remaining nodes. Data that only the dead nodes had is lost: any writes
     acknowledged after the time that the plan shows. The other copies are put aside: see `kvctl aside`.
@@ -50,14 +52,16 @@ def recover(settings: Settings, dead: tuple[str, ...], is_sure: bool) -> None:
     names, is_table = ", ".join(nodes), settings.form() == "table"
     driver = settings.driver(TAKE_S, is_long=False)
     torn: list[dict[str, Any]] = []
+    choice = {"avoid_wrong": True} if avoids_wrong else {}  # Releases before 0.7 refuse the field.
     with closing(driver):
-        plan = _step(driver, "plan", dead=nodes)
+        plan = _step(driver, "plan", dead=nodes, **choice)
         is_needed = bool(plan["shards"] or plan["unsettled"])
         if is_table:
             _show_plan(plan)
+        _warn_of_wrong_copies(plan, avoids_wrong)
         gone = ", ".join(str(shard_name(each["shard"])) for each in plan["shards"] if each["node"] is None)
         if is_sure and is_needed and not gone:
-            _step(driver, "take", dead=nodes)
+            _step(driver, "take", dead=nodes, **choice)
             torn = rows_of(_step(driver, "settle"), "torn", PATH)
             _step(driver, "open")
     if not is_table:
@@ -107,6 +111,16 @@ def _show_plan(plan: dict[str, Any]) -> None:
         output.show_rows("table", "shards", rows, _SHARD_COLUMNS)
     for shard in plan["unsettled"]:
         click.echo(f"shard {shard} waits for its transactions to be settled")
+
+
+def _warn_of_wrong_copies(plan: dict[str, Any], avoids_wrong: bool) -> None:
+    for loss in plan["shards"]:
+        if loss.get("wrong"):
+            advice = "no better copy is left, so check its keys or restore a backup"
+            if not avoids_wrong and (loss["aside"] or "ancestor" in loss):
+                advice = "--avoid-wrong prefers an older copy, which lacks the latest writes"
+            which = f"{loss['node']}'s copy of shard {shard_name(loss['shard'])}"
+            output.warn(f"{which} is known to have wrong records: {advice}")
 
 
 def _source(loss: dict[str, Any]) -> str:

@@ -393,6 +393,8 @@ class ReplicaCopy(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
     unflushed_bytes: int = 0
     """The size of the log entries that have not been flushed to the tablet's files yet. `stored_bytes` is the
     size of those files."""
+    is_wrong: bool = False
+    """A comparison has condemned the replica. Releases before 0.7 do not say so."""
 
 
 class CopiesReply(msgspec.Struct, frozen=True, array_like=True, tag=41):

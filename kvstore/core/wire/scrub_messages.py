@@ -33,6 +33,10 @@ class ScrubRequest(msgspec.Struct, frozen=True, array_like=True, tag=120):
     """The result of the comparison, for the receiver's health report."""
     is_wrong: bool = False
     """With `differs`: a majority of all voters agrees on other records. Release 0.5 ignores this."""
+    is_background: bool = False
+    """The scrub has the pace of a periodic one, and stops on a full disk. From level 6."""
+    is_unanimous: bool = False
+    """With `differs`: all voters were read, and agree. Releases before 0.7 ignore this."""
 
 
 class ScrubReply(msgspec.Struct, frozen=True, array_like=True, tag=121):

@@ -142,6 +142,7 @@ class Copies:
             not self._lacks_child(replica.shard),
             machine.byte_count(),
             replica.unflushed_bytes + sum(len(entry.payload) for entry in tail_of(replica).entries),
+            replica.is_wrong,
         )
 
     def _on_take(self, node: NodeId, order: peer.TakeCopy) -> None:

@@ -2,7 +2,7 @@
 
 A surviving replica is called a *copy*. The copy with the most up-to-date log wins, by Raft's rule for votes,
 so it has every entry that another copy knows to be committed. Entries that only the lost replicas had are
-gone, and their number is unknown.
+gone, and their number is unknown. Among equal logs, a copy that is known to be wrong comes last.
 
 A split *seals* a shard, and each of its voters then makes the two children on its own node. So a survivor may
 know of a seal that its copy lacks, or have the parent but not yet the children. A shard of which no copy is
@@ -99,8 +99,13 @@ class LossSurvey:
     def _is_coming(self, shard: ShardId) -> bool:
         return shard not in self.held and bool(self._unborn(shard))
 
-    def losses(self, shards: Iterable[ShardId]) -> list[Loss]:
-        """Returns those of the shards that have lost their majority."""
+    def losses(self, shards: Iterable[ShardId], *, avoids_wrong: bool = False) -> list[Loss]:
+        """Returns those of the shards that have lost their majority. With `avoids_wrong`, even an older log
+        wins over a wrong copy."""
+
+        def ranked(copies: list[ReplicaCopy]) -> list[ReplicaCopy]:
+            return sorted(copies, key=lambda copy: avoids_wrong and copy.is_wrong)
+
         found = []
         for shard in shards:
             damaged = tuple(replica for each, replica in self._damaged if each == shard)
@@ -108,10 +113,11 @@ class LossSurvey:
                 line = (
                     self._all[each] for each in with_ancestors(self.shard_map, shard) if each in self._all
                 )
-                found.append(Loss(shard, next((copies[0] for copies in line), None), (), damaged))
+                found.append(Loss(shard, next((ranked(copies)[0] for copies in line), None), (), damaged))
                 continue
-            best, *others = self.held[shard]
-            if not _can_elect(best, {each.replica for each in (best, *others)} | self._unborn(shard)):
+            held = self.held[shard]
+            if not _can_elect(held[0], {each.replica for each in held} | self._unborn(shard)):
+                best, *others = ranked(held)
                 found.append(Loss(shard, best, tuple(others), damaged))
         return found
 
@@ -153,8 +159,8 @@ def _can_elect(best: ReplicaCopy, living: Collection[ReplicaId]) -> bool:
     return _has_majority(best.voters, living) and _has_majority(best.outgoing, living)
 
 
-def _age(copy: ReplicaCopy) -> tuple[int, int, bool]:
-    return copy.last_term, copy.last_index, copy.replica in copy.voters
+def _age(copy: ReplicaCopy) -> tuple[int, int, bool, bool]:
+    return copy.last_term, copy.last_index, not copy.is_wrong, copy.replica in copy.voters
 
 
 def _has_majority(voters: Sequence[ReplicaId], living: Collection[ReplicaId]) -> bool:

@@ -102,7 +102,9 @@ class Recovery:
         self._copies = copies
         self._hosting_since = hosting_since
 
-    async def plan(self, dead: Collection[NodeId], deadline: float) -> RecoveryPlan:
+    async def plan(
+        self, dead: Collection[NodeId], deadline: float, *, avoids_wrong: bool = False
+    ) -> RecoveryPlan:
         """Finds the lost shards, and changes nothing.
 
         Raises: InvalidArgument for an unknown node; NodeRefused if a node in `dead` answers or another does
@@ -115,7 +117,7 @@ class Recovery:
         while True:
             canvass = await self._hear_all(dead, deadline)
             survey = self._survey_of(canvass)
-            found = survey.losses((META_SHARD, *survey.shards))
+            found = survey.losses((META_SHARD, *survey.shards), avoids_wrong=avoids_wrong)
             with_leader = [
                 each.shard
                 for each in found
@@ -179,19 +181,21 @@ class Recovery:
             {node: replies[node] for node in replies if node not in removed}, known - removed, removed
         )
 
-    async def take(self, dead: Collection[NodeId], revision: int, deadline: float) -> RecoveryPlan:
+    async def take(
+        self, dead: Collection[NodeId], revision: int, deadline: float, *, avoids_wrong: bool = False
+    ) -> RecoveryPlan:
         """Continues every lost shard from one copy and removes the dead nodes. Does nothing if no shard is
         lost.
 
         Raises: like `plan`; NodeRefused if a shard has no copy left; Unavailable if a node cannot use its
         copy; NoLeader or OutcomeUnknown, after which the call can be repeated."""
-        plan = first = await self.plan(dead, deadline)
+        plan = first = await self.plan(dead, deadline, avoids_wrong=avoids_wrong)
         taken: list[Loss] = []
         while plan.losses:
             taken += await self._take_some(plan, plan.dead, revision, deadline)
             # Plan again: the recovered meta shard may know of more nodes and splits. Also, a copy's log may
             # have ended with a seal or a change of members, after which the dead nodes are voters again.
-            plan = await self.plan(dead, deadline)
+            plan = await self.plan(dead, deadline, avoids_wrong=avoids_wrong)
         return first._replace(losses=taken)
 
     async def _take_some(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -22,28 +23,31 @@ async def compare(
     unasked: Mapping[ReplicaId, ScrubReply] | None = None,
     learner: ReplicaId | None = None,
     knows_voters: bool = True,
+    is_background: bool = False,
 ) -> judgement.Verdicts | None:
     """Take the next step of a comparison, at any node. Returns None while it is under way.
 
     `unasked` stands in for the replies of the remaining voters. Without `knows_voters`, a majority of the
     replicas proves nothing, and none is condemned."""
-    replies = {**(unasked or {}), **await exchange.ask(shard, asked, run, compares=True)}
+    ask = partial(exchange.ask, shard, run=run, compares=True, is_background=is_background)
+    replies = {**(unasked or {}), **await ask(asked)}
     going = {each: reply for each, reply in replies.items() if not reply.has_failed}
     indexes = [reply.index for reply in going.values() if reply.index is not None]
     if any(reply.digest is None for reply in going.values()):
         if len(indexes) == len(going):
-            await exchange.ask(shard, list(going), run, compares=True, index=max(indexes))
+            await ask(list(going), index=max(indexes))
         return None
     found = dict(judgement.verdicts(replies, learner))
     wrong = [each for each in going if found[each].detail == WRONG]
     disputed = [each for each in going if found[each].detail == DISPUTED and each != learner]
     intact = [each for each in going if found[each].state == "intact" and each != learner]
-    if len(intact) < majority(len(found.keys() - {learner})):
+    voter_count = len(found.keys() - {learner})
+    if len(intact) < majority(voter_count):
         intact = [each for each in intact if going[each].is_disputed]
-    told = await exchange.ask(shard, wrong, run, compares=True, differs=True, is_wrong=knows_voters)
-    await exchange.ask(shard, disputed, run, compares=True, differs=True)
+    told = await ask(wrong, differs=True, is_wrong=knows_voters)
+    await ask(disputed, differs=True)
     if knows_voters:
-        await exchange.ask(shard, intact, run, compares=True, differs=False)
+        await ask(intact, differs=False, is_unanimous=len(intact) == voter_count)
     for each, reply in told.items():
         if reply.damage != WRONG:
             found[each] = replace(found[each], detail=f"{WRONG}, but it may still serve")

@@ -1,4 +1,4 @@
-"""Scrubs that one node asks of others, before a repair or for `kvctl cluster verify`.
+"""Scrubs that one node asks of others: periodically, before a repair, or for `kvctl cluster verify`.
 
 The asking node repeats its request until the reply has a result, so lost messages only cost time.
 
@@ -47,6 +47,9 @@ SILENCE: Final = ScrubReply(0, problem="its node does not answer", is_disputed=T
 @dataclass(eq=False)
 class _Job:
     asked_at: float
+    began_s: float
+    """Unix time."""
+    is_background: bool
     goal: LogIndex | None = None
     reply: ScrubReply = field(default_factory=partial(ScrubReply, 0))
 
@@ -107,7 +110,7 @@ class ScrubExchange:
             jobs, most = (self._waiting, WAITING_MAX) if request.compares else (self._running, RUNNING_MAX)
             if len(jobs) >= most or replica.damage is not None:
                 return ScrubReply(0)
-            job = self._jobs[key] = _Job(now)
+            job = self._jobs[key] = _Job(now, self._host.runtime.wall_s(), request.is_background)
             jobs.add(job)
             detach(self._run(job, replica, request.compares))
         job.asked_at = now
@@ -115,7 +118,11 @@ class ScrubExchange:
             job.goal = max(request.index, job.reply.index)
             job.reply = ScrubReply(0, job.goal)
         if request.differs is not None and job.reply.digest:
-            self._scrubber.note_verdict(replica, differs=request.differs, is_wrong=request.is_wrong)
+            # A background comparison may be hours old, so it must not end a dispute that began since.
+            if request.differs or not job.is_background:
+                self._scrubber.note_verdict(replica, differs=request.differs, is_wrong=request.is_wrong)
+            if request.is_unanimous:
+                self._scrubber.findings.of(replica).agreed_s = job.began_s
         return job.reply
 
     def _is_asked_for(self, job: _Job) -> bool:
@@ -125,7 +132,8 @@ class ScrubExchange:
         entries_after = partial(self._entries_to_goal, job, replica) if compares else None
         try:
             is_wanted = partial(self._is_asked_for, job)
-            digest = await self._scrubber.scrub(replica, reading.URGENT, is_wanted, entries_after)
+            rest_times = reading.BACKGROUND if job.is_background else reading.URGENT
+            digest = await self._scrubber.scrub(replica, rest_times, is_wanted, entries_after)
             job.reply = ScrubReply(0, job.goal, digest)
         except Unavailable as error:
             job.reply = ScrubReply(0, problem=error.detail[:DETAIL_CHARS_MAX])
@@ -144,6 +152,8 @@ class ScrubExchange:
         if applied < min(core.log.base_index, job.goal):
             raise Unavailable("its log was compacted before the replicas had a common index")
         entries = core.log.between(applied, job.goal) if applied < job.goal else ()
+        if job.is_background:  # The scrubber runs these in turn, and urgent scrubs must not wait for them.
+            return entries
         while len(self._running) >= RUNNING_MAX and self._is_asked_for(job):
             await sleep(runtime, POLL_S)
         self._waiting.discard(job)

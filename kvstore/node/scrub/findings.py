@@ -35,6 +35,8 @@ class Finding(msgspec.Struct, array_like=True):
     differs: bool = False
     """Whether the tablet's records differed from another's in the last comparison. That alone condemns no
     replica: if a majority agreed against it, `damage` says so."""
+    agreed_s: float | None = None
+    """The Unix time at which all voters last had the same records, as a comparison has shown."""
 
 
 def packed(by_directory: dict[str, Finding]) -> bytes:
@@ -73,6 +75,10 @@ class Findings:
         """Return the time since the last scrub. A date in the future counts like one in the past, so that a
         wrong clock cannot stop the scrubs."""
         return abs(self._host.runtime.wall_s() - self.of(replica).since_s)
+
+    def agreement_age_s(self, replica: Replica) -> float | None:
+        agreed_s = self.of(replica).agreed_s
+        return None if agreed_s is None else abs(self._host.runtime.wall_s() - agreed_s)
 
     def save(self, then: Callable[[], None] = lambda: None) -> None:
         """Write the file, and call `then`. If that fails, `is_saved` becomes False."""

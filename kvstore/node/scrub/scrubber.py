@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Final
 
-from kvstore.base.runtime.promises import in_thread, warn_on_error
+from kvstore.base.runtime.promises import in_thread, sleep, warn_on_error
 from kvstore.base.runtime.turns import detach
 from kvstore.core.placement import ShardMap
 from kvstore.core.raft.messages import Entry
@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 CHECK_TICKS: Final = 20
 SOON_S: Final = 600.0
 """The wait before the first scrub of a tablet, and after one that could not be finished."""
+TURN_POLL_S: Final = 0.25
 _DIFFERS: Final = "shard {}: tablet {} differs: {}"
 
 
@@ -57,6 +58,10 @@ class Scrubber:
         replaced."""
         self._suspected: set[ShardId] = set()
         self._tried_at: dict[ShardId, float] = {}
+        self.in_background: list[Replica] = []
+        """The replicas with a background scrub under way, whichever node has started it."""
+        self._turns: list[reading.Reading] = []
+        """The background scrubs that are ready to read. Only the first does."""
 
     def adopt(self, replica: Replica) -> None:
         """Restore the damage that was recorded for a newly opened replica. It counts as damaged until a scrub
@@ -127,20 +132,13 @@ class Scrubber:
         soon_s, tried_at = min(SOON_S, self._interval_s), self._tried_at.get(replica.shard)
         wait_s = self._interval_s if self.findings.of(replica).is_scrubbed else soon_s
         is_rested = tried_at is None or self._host.runtime.now() - tried_at >= soon_s
-        return is_rested and self.findings.age_s(replica) >= wait_s
+        return is_rested and self.findings.age_s(replica) >= wait_s and replica not in self.in_background
 
     async def _run(self, replica: Replica, rest_times: int) -> None:
         host, shard = self._host, replica.shard
         this = self._running[shard] = object()
-
-        def is_wanted() -> bool:
-            # Stop a background scrub on a full disk, because its checkpoint keeps obsolete files from being
-            # deleted.
-            has_room = rest_times == reading.URGENT or host.me not in host.full_nodes
-            return has_room and self._running.get(shard) is this
-
         try:
-            await self.scrub(replica, rest_times, is_wanted)
+            await self.scrub(replica, rest_times, lambda: self._running.get(shard) is this)
         except Unavailable as error:
             log.info("shard=%d was not scrubbed: %s", shard, error.detail)
         if self._running.get(shard) is this:
@@ -163,23 +161,40 @@ class Scrubber:
         runtime, tablets, machine = self._host.runtime, self._tablets, replica.machine
         path = join(tablets.snapshots, tablets.fresh_name(replica.shard, replica.incarnation))
         known, damage, result = replica.damage, None, b""
+        is_background = rest_times == reading.BACKGROUND
 
         def is_current() -> bool:
             is_hosted = self._host.replicas.get(replica.shard) is replica and not self._host.is_stopped
             return is_hosted and replica.machine is machine
 
+        def lacks_room() -> bool:
+            """A checkpoint keeps obsolete files from being deleted."""
+            return is_background and self._host.me in self._host.full_nodes
+
+        def goes_on() -> bool:
+            return is_current() and is_wanted() and not lacks_room()
+
+        if lacks_room():
+            raise Unavailable("its disk is nearly full")
+        if is_background:
+            self.in_background.append(replica)
         try:
             meta = await in_thread(runtime, partial(machine.checkpoint, path), thread="store")
             if entries_after is None:
                 steps = reading.checksums(tablets, path)
             else:
                 steps = reading.digest(tablets, path, await entries_after(meta.index))
-            result = await reading.paced(runtime, steps, rest_times, lambda: is_current() and is_wanted())
+            if is_background:
+                result = await self._read_in_turn(steps, goes_on)
+            else:
+                result = await reading.paced(runtime, steps, rest_times, goes_on)
         except (DiskFull, Fatal) as error:
             if not reading.is_damage(error):
                 raise Unavailable(str(error)) from error
             damage = str(error).replace(path, tablets.path(replica.directory))
         finally:
+            if is_background:
+                self.in_background.remove(replica)
             removed = warn_on_error(log, f"checkpoint {path} could not be removed")
             runtime.in_thread(partial(self._files.remove_tree, path), removed, thread=reading.THREAD)
         if not is_current():
@@ -193,6 +208,15 @@ class Scrubber:
         finding.since_s, finding.is_scrubbed = runtime.wall_s(), True
         self._save(replica)
         return result
+
+    async def _read_in_turn(self, steps: reading.Reading, goes_on: Callable[[], bool]) -> bytes:
+        self._turns.append(steps)
+        try:
+            while self._turns[0] is not steps and goes_on():
+                await sleep(self._host.runtime, TURN_POLL_S)
+            return await reading.paced(self._host.runtime, steps, reading.BACKGROUND, goes_on)
+        finally:
+            self._turns.remove(steps)
 
     def _save(self, replica: Replica) -> None:
         self.findings.of(replica).damage = replica.damage

@@ -340,9 +340,9 @@ class ClusterControl:
                 await recovery.open(step.revision, deadline)
                 return RecoveryRow()
             case "take":
-                plan = await recovery.take(dead, step.revision, deadline)
+                plan = await recovery.take(dead, step.revision, deadline, avoids_wrong=step.avoid_wrong)
             case _:
-                plan = await recovery.plan(dead, deadline)
+                plan = await recovery.plan(dead, deadline, avoids_wrong=step.avoid_wrong)
         return RecoveryRow([_lost_row(each) for each in plan.losses], plan.unsettled)
 
 
@@ -353,7 +353,9 @@ def _lost_row(loss: Loss) -> LostShardRow:
     silent_s = None if copy.silent_ms is None else copy.silent_ms / 1000
     aside = list(dict.fromkeys(map(node_of, (*(each.replica for each in loss.others), *loss.damaged))))
     ancestor = None if copy.shard == loss.shard else copy.shard
-    return LostShardRow(loss.shard, node_of(copy.replica), copy.keys, silent_s, aside, ancestor)
+    return LostShardRow(
+        loss.shard, node_of(copy.replica), copy.keys, silent_s, aside, ancestor, copy.is_wrong
+    )
 
 
 def _torn_row(each: TornKeys) -> TornRow:

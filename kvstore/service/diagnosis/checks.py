@@ -59,6 +59,8 @@ METRICS: Final = (
     "kv_raft_replication_lag_entries",
     "kv_redis_repeated_refusals",
     "kv_scrub_age_seconds",
+    "kv_scrub_agreement_age_seconds",
+    "kv_scrub_compares",
     "kv_scrub_interval_seconds",
     "kv_tablet_damage_found_total",
     "kv_wal_fsync_duration_seconds",
@@ -361,7 +363,7 @@ def _state_hashes(_before: ClusterSample, now: ClusterSample) -> Finding:
         elif any(WRONG in each for each in differing):
             step = "wait: the wrong replica serves nothing, and the check `scrubs` shows its rebuild"
         elif now.cluster.feature_level >= levels.VERIFY:
-            step = "have the replica that a majority contradicts rebuilt: kvctl cluster verify"
+            step = "the leader has the replicas compared; if this persists: kvctl cluster verify"
         return Finding("state hashes", FAILED, _first_few(differing), step)
     return Finding("state hashes", OK, "no replica is known to differ from the others")
 
@@ -389,7 +391,30 @@ def _scrubs(_before: ClusterSample, now: ClusterSample) -> Finding:
     age = (
         f"no tablet has gone unscrubbed for over {max(ages_s) / 3600:,.1f} h" if ages_s else "no node scrubs"
     )
-    return Finding("scrubs", OK, f"no damage is known; {age}")
+    agreement, is_overdue = _agreement(now)
+    if is_overdue:
+        step = "a comparison needs all voters, with room on their disks; run one now: kvctl cluster verify"
+        return Finding("scrubs", WARNING, "; ".join(agreement), step)
+    return Finding("scrubs", OK, "; ".join(("no damage is known", age, *agreement)))
+
+
+def _agreement(now: ClusterSample) -> tuple[list[str], bool]:
+    """Says when the replicas last agreed, and whether periodic comparisons should have shown it since."""
+    ages_s: dict[int, float] = {}
+    periods_s = []
+    for _, metrics in now.metrics():
+        periods_s.append(metrics.total("kv_scrub_interval_seconds") * metrics.total("kv_scrub_compares"))
+        for of, age_s in metrics.of("kv_scrub_agreement_age_seconds"):
+            ages_s[int(of["shard"])] = min(age_s, ages_s.get(int(of["shard"]), age_s))
+    shards = [row.id for row in _all_shards(now) if len(row.replicas) > 1]
+    found, is_overdue = [], False
+    if known := [(ages_s[shard], shard) for shard in shards if shard in ages_s]:
+        age_s, oldest = max(known)
+        found.append(f"replicas last agreed up to {age_s / 3600:,.1f} h ago (shard {shard_name(oldest)})")
+        is_overdue = all(periods_s) and age_s > 2 * max(periods_s) + SCRUB_GRACE_S
+    if len(known) < len(shards):
+        found.append(f"{len(shards) - len(known)} shard(s) not yet compared in full")
+    return found, is_overdue
 
 
 def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:

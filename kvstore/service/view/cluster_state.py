@@ -124,6 +124,8 @@ class LostShardRow(msgspec.Struct, frozen=True, omit_defaults=True):
     ancestor: ShardId | None = None
     """Set if no replica of this shard is left. It names the shard from which this shard was split, whose
     replica is used instead. `keys` then counts all keys of that replica."""
+    is_wrong: bool = msgspec.field(default=False, name="wrong")
+    """The replica has differed from a majority in a comparison."""
 
 
 class TornRow(msgspec.Struct, frozen=True):

@@ -17,6 +17,7 @@ from tests.sim.runs.together.scenario import PARTS, Together
 BUGS = {
     "wrong_replica_answers": ("wrong_value scrub", "known to be wrong"),
     "wrong_replica_gives_snapshots": ("wrong_value scrub down http", "is copied from"),
+    "no_periodic_comparison": ("wrong_value patrol", "a replica is wrong"),
     "repair_without_comparison": ("wrong_value damage backup", "no right majority|built from a wrong"),
     "promotion_without_comparison": ("wrong_value move", "built from a wrong"),
     "lowering_without_comparison": ("wrong_value replication", "drops the right copy"),

@@ -102,6 +102,7 @@ def test_the_keys_of_a_sealed_shard_are_counted_only_in_its_children(script: Scr
 @pytest.mark.slow
 def test_no_family_is_left_without_a_source(script: Script) -> None:
     script.fill(N1, 20)
+    script.ask(N1, "POST", "/v1/shards/0/verify", b"{}")
     for _ in range(2):
         script.send(N1, "POST", "/v1/locks/a", b'{"ttl": 60, "wait": 1}')
     own = b'{"limits": [{"name": "a", "subject": "b", "rate": 1, "period": "minute"}]}'

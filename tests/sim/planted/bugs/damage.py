@@ -8,6 +8,7 @@ from unittest.mock import patch
 from kvstore.node.moves.driver import Moves
 from kvstore.node.scrub import reading
 from kvstore.node.scrub.inspections import Inspections
+from kvstore.node.scrub.patrol import Patrol
 from kvstore.node.scrub.repair import Repair
 from kvstore.node.scrub.scrubber import Scrubber
 from kvstore.node.snapshots.host import SnapshotHost
@@ -40,7 +41,7 @@ def sender_not_scrubbed() -> Iterator[None]:
     sign="not found",
 )
 def never_scrubbed() -> Iterator[None]:
-    with patch.object(Scrubber, "_is_due", lambda *_: False):
+    with patch.object(Scrubber, "_is_due", lambda *_: False), patch.object(Patrol, "sweep", lambda _: None):
         yield
 
 

@@ -9,7 +9,7 @@ from unittest.mock import patch
 from kvstore.core.raft.quorum import majority
 from kvstore.node import judgement
 from kvstore.node.replication.replica import Replica
-from kvstore.node.scrub import inspections
+from kvstore.node.scrub import inspections, patrol
 from kvstore.node.scrub.inspections import Inspections
 from kvstore.node.snapshots import host as snapshots
 from kvstore.store.kv import large_values
@@ -17,8 +17,10 @@ from kvstore.store.machine import Machine
 from tests.sim.planted.plant import planted
 
 
-def _shown(claim: str, story: str, sign: str) -> Callable[[Callable[[], Iterator[None]]], None]:
-    return planted(0, claim, shown_by=f"tests/sim/stories/repair/test_judgement.py::test_{story}", sign=sign)
+def _shown(
+    claim: str, story: str, sign: str, file: str = "judgement"
+) -> Callable[[Callable[[], Iterator[None]]], None]:
+    return planted(0, claim, shown_by=f"tests/sim/stories/repair/test_{file}.py::test_{story}", sign=sign)
 
 
 @_shown(
@@ -123,4 +125,32 @@ def restart_starts_conversion() -> Iterator[None]:
 )
 def can_stop_ignores_full_disks() -> Iterator[None]:
     with patch.object(judgement, "is_full", lambda *_: True):
+        yield
+
+
+@_shown("hashes that differ are only reported", "a_leader_whose_hash_differs_is_rebuilt", "stays", "patrol")
+def mismatch_starts_no_comparison() -> Iterator[None]:
+    with patch.object(patrol.Patrol, "_has_mismatch", lambda *_: False):
+        yield
+
+
+@_shown(
+    "scrubs compare nothing",
+    "a_wrong_value_that_is_never_written_is_found_within_a_period",
+    "stays",
+    "patrol",
+)
+def no_periodic_comparison() -> Iterator[None]:
+    with patch.object(patrol.Patrol, "_is_due", lambda *_: False):
+        yield
+
+
+@_shown(
+    "comparisons repeat without a pause",
+    "hashes_alone_condemn_nothing_and_start_ever_fewer_comparisons",
+    "not bounded",
+    "patrol",
+)
+def comparisons_without_pause() -> Iterator[None]:
+    with patch.object(patrol._Schedule, "allows", lambda *_: True):
         yield

@@ -37,8 +37,8 @@ def recovery_asks_only_its_own_map() -> Iterator[None]:
 def recovery_ignores_the_parent() -> Iterator[None]:
     losses = LossSurvey.losses
 
-    def own_copies(self: LossSurvey, shards: Any) -> Any:
-        found = losses(self, shards)
+    def own_copies(self: LossSurvey, shards: Any, **how: Any) -> Any:
+        found = losses(self, shards, **how)
         return [each if each.shard in self.held else each._replace(copy=None) for each in found]
 
     with patch.object(LossSurvey, "losses", own_copies):

@@ -125,6 +125,8 @@ class NoHarm:
                 self._on_spread(replica)
             if replica.damage is not None:
                 self._found_at.setdefault(replica, now)
+            if replica.is_wrong:
+                self._on_condemned(replica)
             if replica.led_term is not None:
                 self._on_leader(replica.shard, replica.led_term)
             members = replica.core.configuration
@@ -136,6 +138,12 @@ class NoHarm:
             ):
                 self._applied[replica.shard] = replica.machine.applied
                 self._on_voters(replica.shard, members.voters)
+
+    def _on_condemned(self, replica: Replica) -> None:
+        """Also by a comparison that no operator has asked for. A learner may have been a wrong copy."""
+        suspects = {*self._wrong_nodes, *(node_of(each.me) for each in self._was_learner)}
+        if replica.core.is_voter and node_of(replica.me) not in suspects and not self.has_spread:
+            self.fail(f"{replica.me} of shard {replica.shard} is right, but condemned")
 
     def _on_spread(self, replica: Replica) -> None:
         """A learner may hold the wrong value for a while, but it must not get a vote."""

@@ -1,4 +1,4 @@
-"""After the healing, `cluster verify` and `doctor`'s advice must suffice to make the cluster whole."""
+"""After the healing, comparisons and `doctor`'s advice must suffice to make the cluster whole."""
 
 from __future__ import annotations
 
@@ -32,7 +32,8 @@ class Mending(Advice):
                 undecided_count += 1
             else:
                 undecided_count = 0
-                verify(self.site, self.harm)
+                if not self.cluster.config.storage.scrub_compares:
+                    verify(self.site, self.harm)
             if undecided_count == UNDECIDED_ROUNDS:
                 self._decide()
             if self.needs_recovery:

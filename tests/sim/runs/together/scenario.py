@@ -49,6 +49,7 @@ from tests.sim.world.threads import sleep
 
 PARTS: dict[str, type[Part]] = {
     "scrub": work.Scrub,
+    "patrol": work.Patrol,
     "repair": work.Repair,
     "conversion": work.Conversion,
     "compaction": work.Compaction,
@@ -125,7 +126,8 @@ class Together(Scenario):
             cluster.config,
             storage=replace(
                 cluster.config.storage,
-                scrub_s=scrub_s,
+                scrub_s=8.0 if "patrol" in self.drawn else scrub_s,
+                scrub_compares="patrol" in self.drawn,
                 reserve_bytes=1 << 16,
                 free_bytes_min=conditions.FREE_BYTES_MIN,
             ),
@@ -145,6 +147,10 @@ class Together(Scenario):
         self.harm.watch(process)
         scrub = process.node.scrubber.scrub
         process.node.scrubber.scrub = lambda *what, **how: self.cluster.count("scrubs") or scrub(*what, **how)
+        compare = process.node.patrol._compare
+        process.node.patrol._compare = lambda *what: (
+            self.cluster.count("unasked comparisons") or compare(*what)
+        )
         advance = process.node.host.advance
         process.node.host.advance = lambda replica: advance(replica) or self._on_advance(process, replica)
 

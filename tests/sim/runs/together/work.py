@@ -43,6 +43,13 @@ def verify(site: Site, harm: NoHarm) -> None:
             harm.on_verified(shard, {each["node"]: each["state"] for each in rows}, began_at)
 
 
+class Patrol(Part):
+    """The nodes compare their replicas periodically, so the mending does without `kvctl cluster verify`."""
+
+    def is_active(self) -> bool:
+        return self._has_changed(self.cluster.counts.get("unasked comparisons", 0))
+
+
 class Repair(Part):
     """It follows from the flaws."""
 

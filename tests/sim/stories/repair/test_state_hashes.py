@@ -8,9 +8,16 @@ import msgspec
 import pytest
 
 from kvstore.core.raft.membership import Change
+from kvstore.node.scrub.patrol import Patrol
 from kvstore.store.machine import HASH_EVERY
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
+
+
+@pytest.fixture(autouse=True)
+def without_comparisons(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As below level 4, or without a leader. `test_patrol.py` shows what follows otherwise."""
+    monkeypatch.setattr(Patrol, "sweep", lambda _: None)
 
 
 def started() -> Script:

@@ -50,6 +50,14 @@ def test_without_yes_the_plan_is_shown_and_nothing_is_done(run: Run, cluster: Li
     assert "switch off n2, n3 for good, then add --yes" in shown.stderr
 
 
+def test_a_wrong_copy_is_warned_of_and_can_be_avoided(run: Run, cluster: LiveCluster) -> None:
+    steps = Steps(cluster, [LOST[0], LOST[1] | {"wrong": True}])
+    warning = "n1's copy of shard 0 is known to have wrong records: "
+    assert warning + "--avoid-wrong" in run("cluster", "recover", "-o", "json").stderr
+    assert warning + "no better copy" in run("cluster", "recover", "--avoid-wrong", "--yes").stderr
+    assert [step.get("avoid_wrong") for step in steps.seen[:3]] == [None, True, True]
+
+
 def test_with_yes_it_is_done_and_torn_transactions_are_listed(run: Run, cluster: LiveCluster) -> None:
     steps = Steps(cluster, torn=[TORN])
     done = run("cluster", "recover", "--dead", "n2,n3", "--yes")

@@ -68,6 +68,12 @@ def findings(before: ClusterSample, now: ClusterSample) -> dict[str, Finding]:
     return {each.check: each for each in checkup.examine(before, now)}
 
 
+def agreed(*hours: int, compares: int = 1) -> ClusterSample:
+    settings = f"kv_scrub_interval_seconds 86400\nkv_scrub_compares {compares}\n"
+    n1, n2 = (f'{settings}kv_scrub_agreement_age_seconds{{shard="0"}} {3600 * each}\n' for each in hours)
+    return survey(n1, n2=NodeScrape(Metrics.parse(HEALTHY + n2)))
+
+
 def is_unchecked(finding: Finding) -> bool:
     return finding.found.startswith("not checked")
 
@@ -78,6 +84,10 @@ def is_unchecked(finding: Finding) -> bool:
         (survey("kv_scrub_interval_seconds 86400\nkv_scrub_age_seconds 7200\n"), OK, "2.0 h"),
         (survey("kv_scrub_interval_seconds 86400\nkv_scrub_age_seconds 360000\n"), WARNING, "n1 for 100.0 h"),
         (survey("kv_scrub_interval_seconds 0\nkv_scrub_age_seconds 360000\n"), OK, "no node scrubs"),
+        (survey(), OK, "1 shard(s) not yet compared"),
+        (agreed(2, 100), OK, "replicas last agreed up to 2.0 h ago"),
+        (agreed(100, 100), WARNING, "100.0 h ago (shard 0)"),
+        (agreed(100, 100, compares=0), OK, "100.0 h ago"),
         (
             survey("# TYPE kv_tablet_damage_found_total counter\nkv_tablet_damage_found_total 1\n"),
             WARNING,

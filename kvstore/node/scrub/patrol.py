@@ -1,0 +1,153 @@
+"""Has the voters of the shards that this node leads compared, without an operator.
+
+State hashes that differ start an urgent comparison. They cover only what is written, so each shard is also
+compared once in a scrub period, in the background. Only the comparison condemns a replica.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from kvstore import levels
+from kvstore.base.runtime.promises import sleep
+from kvstore.base.runtime.turns import detach
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.node.replication.state_hashes import StateHashes
+from kvstore.node.replication.status import Status
+from kvstore.node.scrub.comparison import compare
+from kvstore.node.scrub.exchange import POLL_S, SILENCE, ScrubExchange
+from kvstore.node.scrub.scrubber import CHECK_TICKS, SOON_S, Scrubber
+from kvstore.types import ReplicaId, node_of
+
+EARLY: Final = 0.9
+"""A comparison may begin after this share of the period. It scrubs the tablets, so none is read twice."""
+MISMATCH_PAUSES_S: Final = 10.0, 3600.0
+SLOW_POLL_S: Final = 2.0
+
+
+class _Attempt(NamedTuple):
+    asked: Sequence[ReplicaId]
+    ended_at: float
+    pause_s: float
+
+
+@dataclass
+class _Schedule:
+    """Bounds the rate of one kind of comparison. One runs at a time. While a shard's reason for it persists,
+    the pause doubles, unless other voters can be asked than the last time."""
+
+    first_pause_s: float
+    longest_pause_s: float
+    is_running: bool = False
+    attempts: WeakKeyDictionary[Replica, _Attempt] = field(default_factory=WeakKeyDictionary)
+
+    def allows(self, replica: Replica, asked: Sequence[ReplicaId], now: float) -> bool:
+        last = self.attempts.get(replica)
+        return last is None or now - last.ended_at >= (
+            last.pause_s if asked == last.asked else self.first_pause_s
+        )
+
+    def ended_at(self, replica: Replica) -> float:
+        return self.attempts[replica].ended_at if replica in self.attempts else -math.inf
+
+    def on_ended(self, replica: Replica, asked: Sequence[ReplicaId], now: float) -> None:
+        last = self.attempts.get(replica)
+        pause_s = 2 * last.pause_s if last and asked == last.asked else self.first_pause_s
+        self.attempts[replica] = _Attempt(asked, now, min(pause_s, self.longest_pause_s))
+        self.is_running = False
+
+    def on_needless(self, replica: Replica, now: float) -> None:
+        if now - self.ended_at(replica) >= self.first_pause_s:
+            self.attempts.pop(replica, None)
+
+
+class Patrol:
+    def __init__(
+        self,
+        host: Host,
+        status: Status,
+        hashes: StateHashes,
+        scrubber: Scrubber,
+        exchange: ScrubExchange,
+        period_s: float,
+    ) -> None:
+        self._host = host
+        self._status = status
+        self._hashes = hashes
+        self._scrubber = scrubber
+        self._exchange = exchange
+        self._period_s = period_s
+        self._urgent = _Schedule(*MISMATCH_PAUSES_S)
+        self._background = _Schedule(min(SOON_S, period_s / 2), period_s)
+
+    @property
+    def period_s(self) -> float:
+        """0 if this node starts no periodic comparisons."""
+        return self._period_s if self._host.features.has(levels.PERIODIC_COMPARISONS) else 0
+
+    def sweep(self) -> None:
+        """Called on each tick."""
+        host = self._host
+        if host.ticks.count % CHECK_TICKS or not host.features.has(levels.VERIFY):
+            return
+        now, led = host.runtime.now(), [*filter(_may_compare, host.replicas.values())]
+        for schedule, is_due in (self._urgent, self._has_mismatch), (self._background, self._is_due):
+            for replica in sorted(led, key=schedule.ended_at):
+                if not is_due(replica):
+                    schedule.on_needless(replica, now)
+                elif not schedule.is_running and (schedule is self._urgent or self._has_turn(replica)):
+                    asked = self._reached_voters(replica)
+                    if len(asked) > 1 and schedule.allows(replica, asked, now):
+                        schedule.is_running = True
+                        detach(self._compare(replica, asked, schedule))
+
+    def _has_mismatch(self, replica: Replica) -> bool:
+        """Learners are compared before their promotion, and damaged voters are being replaced anyway."""
+        if not (differing := self._hashes.differing(replica)):
+            return False
+        voters = (each for each in self._reached_voters(replica) if each not in replica.damaged_peers)
+        return any(node_of(each) in differing for each in voters)
+
+    def _is_due(self, replica: Replica) -> bool:
+        return bool(self.period_s) and self._periods_since(replica) >= EARLY
+
+    def _has_turn(self, replica: Replica) -> bool:
+        """A queued scrub holds a checkpoint, so a comparison waits for an idle moment until it is late."""
+        busy = self._scrubber.in_background
+        return not busy or (replica not in busy and self._periods_since(replica) >= 1)
+
+    def _periods_since(self, replica: Replica) -> float:
+        findings = self._scrubber.findings
+        if (age_s := findings.agreement_age_s(replica)) is not None:
+            return age_s / self._period_s
+        if findings.of(replica).is_scrubbed:
+            return math.inf
+        return findings.age_s(replica) / min(SOON_S, self._period_s)
+
+    def _reached_voters(self, replica: Replica) -> list[ReplicaId]:
+        reached = (self._host.me, *self._status.reached())
+        return [each for each in replica.core.configuration.voters if node_of(each) in reached]
+
+    async def _compare(self, replica: Replica, asked: Sequence[ReplicaId], schedule: _Schedule) -> None:
+        """It outlasts the leadership, which may move more often than a large shard can be read."""
+        host, runtime, shard = self._host, self._host.runtime, replica.shard
+        voters, began_at, run = replica.core.configuration.voters, runtime.now(), runtime.rng.getrandbits(53)
+        unasked = {each: SILENCE for each in voters if each not in asked}
+        is_background = schedule is self._background
+        while not host.is_stopped and replica.core.configuration.voters == voters:
+            if await compare(self._exchange, shard, asked, run, unasked=unasked, is_background=is_background):
+                break
+            await sleep(runtime, min(SLOW_POLL_S, POLL_S + (runtime.now() - began_at) / 10))
+        schedule.on_ended(replica, asked, runtime.now())
+
+
+def _may_compare(replica: Replica) -> bool:
+    """A damaged or disputed replica has the voters compared by `repair.py`."""
+    return replica.led_term is not None and not (
+        replica.damage or replica.is_disputed or replica.core.configuration.is_joint or replica.machine.seal
+    )
