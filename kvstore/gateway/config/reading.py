@@ -68,6 +68,8 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
             harmless.append(path)
         else:
             warnings += conversion.misspelling(variable, PREFIX, list(SETTABLE))
+    if isinstance(tree.get("store_token"), str):
+        tree["store_token"] = tree["store_token"].strip()
     listed = tree.pop("jwt") if isinstance(tree.get("jwt"), list) else []
     parsed: Settings = msgspec.structs.replace(
         conversion.convert(tree, Settings, file),
