@@ -119,11 +119,14 @@ def test_the_stores_dashboard_shows_only_series_and_labels_that_a_node_reports()
 
 
 def test_the_dashboard_shows_only_what_a_gateway_reports() -> None:
-    labels = {family.name: {"job", "le", *family.label_names} for family in GatewayMetrics().families}
+    labels = {
+        family.name: {"job", "namespace", "le", *family.label_names} for family in GatewayMetrics().families
+    }
     shown = set()
     for expression in dashboard_expressions():
         names = {name.removesuffix("_bucket") for name in re.findall(r"\bkvgateway_\w+", expression)}
         assert names <= set(labels), expression
+        assert 'job="$job", namespace="$namespace"' in expression
         shown |= names
         used = re.findall(r"(\w+)!?=", expression)
         for group in re.findall(r"by \(([^)]*)\)", expression):
