@@ -86,7 +86,7 @@ class NodeRow(msgspec.Struct, frozen=True):
     (only some of its cores answer)."""
     replicas: int = 0
     leaders: int = 0
-    """How many shards the node leads. Like `replicas`, this is counted from the reports of the leaders."""
+    """How many shards the node leads."""
     cores: list[NodeRow] | msgspec.UnsetType = msgspec.UNSET
     """If the machine runs a node on each of several cores, their rows, with the main node first. The other
     fields then describe the whole machine, which counts as up while any of its nodes is up."""

@@ -55,7 +55,7 @@ from kvstore.service.view.cluster_state import (
     VerifyRow,
 )
 from kvstore.service.view.machines import reclaimed_row
-from kvstore.service.view.node_view import NodeView, replica_count
+from kvstore.service.view.node_view import NodeView
 from kvstore.types import (
     Incarnation,
     NodeId,
@@ -210,8 +210,9 @@ class ClusterControl:
         return await self._replica_count(node)
 
     async def _replica_count(self, node: NodeId) -> int:
-        led = newest_leaders(await self._node.status.ask_all()).values()
-        return sum(replica_count(each, led) for each in (node, *self._node.cluster_map.extras_of(node)))
+        statuses = await self._node.status.ask_all()
+        led, cores = newest_leaders(statuses).values(), (node, *self._node.cluster_map.extras_of(node))
+        return sum(self._view.replica_count(each, statuses.get(each), led) for each in cores)
 
     # ---- transfer --------------------------------------------------------------------------------
 

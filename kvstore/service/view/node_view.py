@@ -284,11 +284,21 @@ class NodeView:
             release,
             _troubles_of(node, statuses),
             DOWN if record.state == MEMBER and not is_up else record.state,
-            replica_count(node, led),
+            self.replica_count(node, statuses.get(node), led),
             sum(
                 node_of(each.leader) == node for each in led if not self._node.shard_map.is_sealed(each.shard)
             ),
         )
+
+    def replica_count(self, node: NodeId, status: StatusReply | None, led: Collection[LedShard]) -> int:
+        """Shards without a leader count too, or a node with their last copy would look drained."""
+        leaderless = {*self._node.shard_map.shards, META_SHARD} - {each.shard for each in led}
+        if status is None or status.hosted is None:
+            held = {shard for shard in leaderless if node in self.nodes_of(shard)}
+        else:
+            held = leaderless & {shard for shard, _ in (*status.hosted, *status.damaged)}
+        members = (each for shard in led for each in (*shard.voters, *shard.learners))
+        return len(held) + sum(node_of(each) == node for each in members)
 
     async def cluster(self) -> ClusterRow:
         return self._cluster(await self._statuses())
@@ -431,10 +441,6 @@ class NodeView:
             "replication": self._map.settings.replication,
             **({"standby": standby} if (standby := self.standby()) else {}),
         }
-
-
-def replica_count(node: NodeId, led: Collection[LedShard]) -> int:
-    return sum(node_of(each) == node for shard in led for each in (*shard.voters, *shard.learners))
 
 
 def _troubles_of(node: NodeId, statuses: dict[NodeId, StatusReply]) -> list[Trouble]:

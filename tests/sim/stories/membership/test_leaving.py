@@ -181,3 +181,12 @@ def test_a_node_without_a_replica_of_the_shard_has_it_handed_over(script: Script
     for heir in (N2, N3, N1):
         assert script.ask(N4, "POST", "/v1/shards/0/transfer", b'{"to":"%b"}' % heir.encode()).status == 200
         assert script.leader(0) == heir
+
+
+def test_a_node_with_the_last_copy_of_a_leaderless_shard_is_neither_empty_nor_removed(script: Script) -> None:
+    assert ask(script, "DELETE", "/v1/nodes/n1")[1] == {"moves": 2}
+    script.kill(N2, N3)
+    script.run(10.0)
+    for at in (N1, N4):
+        counts = {row["id"]: row["replicas"] for row in ask(script, "GET", "/v1/nodes", at)[1]["nodes"]}
+        assert (counts[N1], counts[N2]) == (2, 2)
