@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from kvstore.base.config.agreement import common_settings
 from kvstore.base.http.server import HttpServer
 from kvstore.base.runtime.gc_pauses import GcPauses
 from kvstore.core.placement import splits
@@ -32,6 +33,8 @@ def scraper(
     metrics.wal_fsync_duration_seconds.show(host.log.write_seconds)
     metrics.commit_duration_seconds.show(host.tally.commit_seconds)
     metrics.apply_duration_seconds.show(host.tally.apply_seconds)
+    for path, value in common_settings(node.config).items():
+        metrics.setting_info.of(path, value).value = 1
     metrics.on_full_scrape(
         lambda: fill_queues(metrics, host.replicas.values(), int(host.runtime.wall_s() * 1000))
     )

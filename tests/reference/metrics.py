@@ -22,7 +22,9 @@ GROUPS = {
     "Disk": "kv_wal_ kv_storage_ kv_tablet_ kv_scrub_ kv_disk_",
     "Work queues": "kv_queue_",
     "Quotas": "kv_quota_",
-    "The node's process": "kv_event_loop_ kv_gc_ kv_build_ kv_interpreter_ kv_certificate_ kv_core_",
+    "The node's process": (
+        "kv_event_loop_ kv_gc_ kv_build_ kv_interpreter_ kv_certificate_ kv_core_ kv_setting_"
+    ),
     "Rate limits and shared caches": "kv_limit_ kv_cache_",
     "The etcd port": "kv_etcd_",
     "The Redis port": "kv_redis_",

@@ -1,4 +1,5 @@
-"""The settings that must be equal on all seeds (the nodes in cluster.yaml) before they found a cluster."""
+"""The settings that must be equal on all seeds (the nodes in cluster.yaml) before they found a cluster, and
+those that should be equal on all nodes."""
 
 import hashlib
 from collections.abc import Mapping
@@ -7,6 +8,23 @@ from typing import Any
 import msgspec
 
 from kvstore.base.config.settings import Config
+from kvstore.base.config.writing import by_path
+
+_OF_A_MACHINE = (
+    "storage.",
+    "snapshot.bytes_per_s",
+    "timeouts.disk_",
+    "timeouts.founding_s",
+    "limits.answers_bytes_max",
+    "limits.cache_bytes_max",
+    "limits.connections_",
+    "limits.peer_outbox_bytes_max",
+    "limits.requests_bytes_max",
+    "limits.waiting_reads_max",
+    "limits.watchers_max",
+)
+"""Prefixes of the settings that may differ with a machine's memory, disk and network."""
+_SHOWN_CHARACTERS = 40
 
 
 def agreed_facts(config: Config) -> dict[str, Any]:
@@ -26,6 +44,25 @@ def agreed_facts(config: Config) -> dict[str, Any]:
         # Releases before 0.5 lack this setting, and must get the same hash.
         del facts["history.bytes"]
     return facts
+
+
+def common_settings(config: Config) -> dict[str, str]:
+    """Return the settings that should be equal on all nodes, by path, except those left at their defaults.
+
+    They become metrics. Of TLS they always say what is on, but name no file. A long value is hashed."""
+    tls = config.tls
+    found = {path: value for path, value in by_path(config).items() if not path.startswith(_OF_A_MACHINE)}
+    found |= {
+        "tls.client": tls.client is not None,
+        "tls.client.ca": tls.client is not None and tls.client.ca is not None,
+        "tls.peer": tls.peer is not None,
+        "tls.allow_plain": tls.allow_plain,
+    }
+    found |= {path: sorted(value) for path, value in found.items() if isinstance(value, list | tuple)}
+    return {
+        path: text if len(text) <= _SHOWN_CHARACTERS else f"#{hashlib.sha256(text.encode()).hexdigest()[:8]}"
+        for path, text in as_text(found).items()
+    }
 
 
 def as_text(facts: Mapping[str, Any]) -> dict[str, str]:

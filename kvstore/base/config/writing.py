@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import yaml
 
-from kvstore.base.config.settings import SECTIONS, Config, Tls
+from kvstore.base.config.settings import SECTIONS, SINGLE_VALUES, Config, Tls
 
 
 def as_tree(config: Config) -> dict[str, Any]:
@@ -28,6 +28,17 @@ def as_tree(config: Config) -> dict[str, Any]:
     if config.tls != Tls():
         tree["tls"] = {key: value for key, value in msgspec.to_builtins(config.tls).items() if value}
     return tree
+
+
+def by_path(config: Config) -> dict[str, Any]:
+    """The settings of `as_tree` that can change after the founding, by paths like `limits.key_bytes_max`."""
+    found: dict[str, Any] = {}
+    for name, value in as_tree(config).items():
+        if isinstance(value, dict):
+            found |= {f"{name}.{key}": each for key, each in value.items()}
+        elif name not in SINGLE_VALUES:
+            found[name] = value
+    return found
 
 
 def as_yaml(tree: dict[str, Any], comment: str) -> str:

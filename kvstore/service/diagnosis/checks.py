@@ -62,6 +62,7 @@ METRICS: Final = (
     "kv_scrub_agreement_age_seconds",
     "kv_scrub_compares",
     "kv_scrub_interval_seconds",
+    "kv_setting_info",
     "kv_tablet_damage_found_total",
     "kv_wal_fsync_duration_seconds",
     "process_max_fds",
@@ -647,10 +648,26 @@ def _interpreters(_before: ClusterSample, now: ClusterSample) -> Finding:
 
 
 def _settings(_before: ClusterSample, now: ClusterSample) -> Finding:
-    differing = _troubles(now, "member")
+    reported = {
+        node: {of["setting"]: of["value"] for of, _ in series}
+        for node, metrics in now.metrics()
+        if (series := metrics.of("kv_setting_info"))
+    }
+    differing = []
+    for path in sorted({path for settings in reported.values() for path in settings}):
+        groups: dict[str, list[str]] = {}
+        for node, settings in reported.items():
+            groups.setdefault(settings.get(path, "the default"), []).append(node)
+        if len(groups) > 1:
+            sides = (f"{value} on {_first_few([*by_machine(nodes)])}" for value, nodes in groups.items())
+            differing.append(f"{path} ({'; '.join(sides)})")
+    if reports := _troubles(now, "member"):
+        differing.insert(0, _first_few(reports))
     if differing:
         step = "give all nodes the same cluster.yaml, and restart those whose file changed"
-        return Finding("settings", WARNING, _first_few(differing), step)
+        return Finding("settings", WARNING, ", ".join(differing), step)
+    if others := [*by_machine(node for node in now.scrapes if node not in reported)]:
+        return Finding("settings", OK, f"none differs, but only a few are known of {_first_few(others)}")
     return Finding("settings", OK, "the same on all nodes")
 
 

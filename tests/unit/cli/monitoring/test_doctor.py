@@ -11,6 +11,8 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.backup.full.files import read_manifest
+from kvstore.base.config import parse_config
+from kvstore.base.config.agreement import common_settings
 from kvstore.cli.monitoring import doctor
 from kvstore.core.backup.manifest import encode
 from kvstore.service.diagnosis import checks as checkup
@@ -259,6 +261,27 @@ def test_each_nodes_interpreter_is_named_and_only_one_known_to_be_slow_warns(opt
         state,
         f"CPython 3.11.7{remark}: n1; not reported by this release: n2",
     )
+
+
+@pytest.mark.parametrize(
+    ("text", "state", "found"),
+    [
+        ("storage: {block_cache_bytes: 9}", OK, "the same on all nodes"),
+        ("limits: {key_bytes_max: 9}", WARNING, "limits.key_bytes_max (the default on n1; 9 on n2)"),
+        ("tls: {client: {certificate: a, key: secret}}", WARNING, "tls.client (false on n1; true on n2)"),
+        (None, OK, "none differs, but only a few are known of n2"),
+    ],
+)
+def test_settings_that_should_be_equal_are_compared(text: str | None, state: str, found: str) -> None:
+    def scrape(more: str | None) -> NodeScrape:
+        head = "cluster: c\nreplication: 1\nnodes: [{id: n1, client: 'a:1', peer: 'a:2'}]\n"
+        settings = {} if more is None else common_settings(parse_config(head + more))
+        return NodeScrape(
+            Metrics(("kv_setting_info", {"setting": k, "value": v}, 1) for k, v in settings.items())
+        )
+
+    now = survey()._replace(scrapes={"n1": scrape(""), "n2": scrape(text)})
+    assert findings(now, now)["settings"][1:3] == (state, found)
 
 
 def test_a_quantile_of_nothing_is_none() -> None:
