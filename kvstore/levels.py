@@ -87,6 +87,8 @@ ZONES_FIRST: Final = 6
 BORROWED_ROOM: Final = 6
 """The results kept for retries are charged to a user and an address, which may exceed their share while the
 shard has room (`store/sessions.py`)."""
+RESTORE_STATUS: Final = 6
+"""Every node answers the step `status` of a restore."""
 SHARD_REPORTS: Final = 6
 """Leaders tell all nodes of their shards (`node/replication/shard_facts.py`)."""
 DATED_MESSAGES: Final = 6

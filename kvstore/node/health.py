@@ -35,6 +35,7 @@ from kvstore.node.scrub.scrubber import Scrubber
 from kvstore.node.snapshots.host import SnapshotHost
 from kvstore.node.splits.driver import LocalSplits
 from kvstore.rules.access.directory import ON
+from kvstore.store.restore.apply import AWAITED
 from kvstore.store.results import read_only_error
 from kvstore.types import (
     NodeId,
@@ -303,6 +304,8 @@ class Health:
         closed = [replica.machine for replica in self._host.replicas.values() if replica.machine.is_closed]
         if any(machine.is_settling for machine in closed):
             return Check("restored", False, "shards are being recovered: `kvctl cluster recover` ends it")
+        if any(machine.awaits_restore for machine in closed):
+            return Check("restored", False, AWAITED)
         return Check("restored", not closed, "a backup is being restored" if closed else "")
 
     def _switchover(self) -> list[Check]:

@@ -20,6 +20,7 @@ import msgspec
 
 from kvstore.base.config import Config, ConfigError, NodeConfig, parse_config, split_address
 from kvstore.base.config.settings import PeerTlsFiles, Tls, TlsFiles
+from kvstore.base.config.writing import by_path
 from kvstore.base.http.single_request import request_once
 from kvstore.base.runtime import systemd
 from kvstore.base.tls.certificates import CertificateError, client_context
@@ -87,9 +88,10 @@ def configuration(
     given: dict[str, Any],
     environment: Mapping[str, str],
     certificates: str | None = None,
+    settings: Config | None = None,
 ) -> Config:
     """Join the cluster if the node has not done so, retrying until it answers, and return the configuration.
-    `given` holds the fields of `NodeConfig` that the command line sets.
+    `given` holds the fields of `NodeConfig` that the command line sets. `settings` replace the saved ones.
 
     Raises: ConfigError; Fatal, if the cluster refuses the node or the data directory is another's; OSError.
     """
@@ -97,12 +99,34 @@ def configuration(
     is_restart = has_entered(files, data)
     if not is_restart:
         _enter(files, contact, me, data, given, certificates)
-    config = saved_configuration(data, me, given, environment)
+    if settings is None:
+        config = saved_configuration(data, me, given, environment)
+    else:
+        config = following(settings, saved := saved_configuration(data, me, {}, {}), me, given)
+        _log_unused(saved, config, me)
     if is_restart and _is_same_cluster(config, contact):
         config = _with_present_addresses(config, contact, me)
-    if certificates is None:
+    if certificates is None or settings is not None:
         return config
     return msgspec.structs.replace(config, tls=_tls_with(certificates, config))
+
+
+def following(settings: Config, saved: Config, me: NodeId, given: dict[str, Any]) -> Config:
+    """Return `settings` with the nodes of `saved`. Of its own saved entry, this node keeps only what a join
+    detects. Raises `ConfigError`."""
+    if settings.cluster != saved.cluster:
+        problem = f"expected {saved.cluster!r}, which this node has joined, found {settings.cluster!r}"
+        raise ConfigError(settings.file, "cluster", problem)
+    kept = {name: getattr(saved.node(me), name) for name in ("id", "client", "peer", "host")}
+    nodes = (_described(kept | given) if each.id == me else each for each in saved.nodes)
+    return msgspec.structs.replace(settings, nodes=tuple(nodes))
+
+
+def _log_unused(saved: Config, config: Config, me: NodeId) -> None:
+    before, now = (by_path(each) | msgspec.structs.asdict(each.node(me)) for each in (saved, config))
+    for path, value in before.items():
+        if value not in (None, "", now.get(path)):
+            log.warning("%s: %s: %s is no longer used, because of --settings", saved.file, path, value)
 
 
 def _tls_with(certificates: str, config: Config) -> Tls:

@@ -62,8 +62,9 @@ def run(arguments: Sequence[str]) -> int:
     given = {name: value for name, value in about_itself.items() if value is not None}
     if options.tls is not None and not options.join:
         parser.error("--tls goes with --join; with --config, set it in the file")
-    if options.token is not None and not options.join:
-        parser.error("--token goes with --join")
+    for name in ("token", "settings"):
+        if getattr(options, name) is not None and not options.join:
+            parser.error(f"--{name} goes with --join")
     if not options.join and (misplaced := given.keys() - {"host", "zone"}):
         parser.error(
             f"--{min(misplaced).replace('_', '-')} goes with --join; with --config, set it in the file"
@@ -126,7 +127,7 @@ def run(arguments: Sequence[str]) -> int:
 
         print(summary(config, me or None, data))  # noqa: T201
         return 0
-    return machine.run(config, me, data, core_count)
+    return machine.run(replace(config, awaits_restore=options.await_restore), me, data, core_count)
 
 
 def command_line() -> argparse.ArgumentParser:
@@ -163,7 +164,17 @@ def command_line() -> argparse.ArgumentParser:
         metavar="LABEL",
         help="a group of machines that can fail together, such as a rack (default: `zone` in the file)",
     )
+    parser.add_argument(
+        "--await-restore",
+        action="store_true",
+        help="in a new cluster, refuse clients until a backup is restored; give it to every node",
+    )
     joining = parser.add_argument_group("with --join")
+    joining.add_argument(
+        "--settings",
+        metavar="FILE",
+        help="follow this cluster.yaml and these options, instead of what was saved at the join",
+    )
     joining.add_argument(
         "--client", metavar="HOST:PORT", help="address for clients (default: a free port from 7401)"
     )
@@ -254,12 +265,18 @@ def _is_founded(data: str) -> bool:
 def _join(options: argparse.Namespace, me: NodeId, data: str, given: dict[str, Any]) -> Config:
     from kvstore.server import join
 
+    settings = None
+    if options.settings is not None:
+        with open(options.settings, "rb") as file:
+            settings = parse_config(file.read(), file=file.name, environment=os.environ, is_founded=True)
+    if options.probe and settings is not None:
+        return join.following(settings, join.saved_configuration(data, me, {}, {}), me, given)
     if options.probe:
         return join.saved_configuration(data, me, given, os.environ)
     try:
         certificates = None if options.tls is None else os.path.abspath(options.tls)
         token = (options.token or os.environ.get("KVCTL_TOKEN", "")).strip() or None
         contact = join.contact_of(options.join, certificates, me, token)
-        return join.configuration(contact, me, data, given, os.environ, certificates)
+        return join.configuration(contact, me, data, given, os.environ, certificates, settings)
     except KeyboardInterrupt:
         raise Fatal("stopped before the cluster had answered") from None

@@ -30,7 +30,7 @@ import msgspec
 
 from kvstore.core.raft import membership
 from kvstore.core.raft.messages import CONFIGURATION, NORMAL, Configuration, Entry, SnapshotMeta
-from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal, ShardSealed, Unsupported
+from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal, NotReady, ShardSealed, Unsupported
 from kvstore.store import answer_size, commands, queries
 from kvstore.store.apply import NOWHERE, apply_once, run_ops
 from kvstore.store.counters import apply as counters
@@ -53,7 +53,7 @@ from kvstore.store.quotas.meters import Meters
 from kvstore.store.quotas.use import Use
 from kvstore.store.redis import staging
 from kvstore.store.redis.queries import CountRedisKeys
-from kvstore.store.restore.apply import SETTLING, Restoring
+from kvstore.store.restore.apply import AWAITED, SETTLING, Restoring, reads_keys
 from kvstore.store.results import SEALED, CommandResult, Result
 from kvstore.store.sessions import Sessions
 from kvstore.store.slices import BYTES_PER_WORK, SLICE_WORK, Steps
@@ -111,6 +111,8 @@ class Machine:
         self._restoring = Restoring(engine)
         self._applied_restoring = Restoring(engine)
         """The restore state that readers see. `_restoring` also has the changes of a partly applied entry."""
+        self.expects_restore = False
+        """Set by the node, and not replicated. So it must never change how an entry is applied."""
         self._paused: _Run | None = None
         self._failure: str | None = None
         meta, members, stored_limits, seal = engine.get_many(
@@ -197,9 +199,15 @@ class Machine:
         return self._deadlines.set_count
 
     @property
+    def awaits_restore(self) -> bool:
+        """Whether clients are refused until a restore begins, which raises the revision for good."""
+        return self.expects_restore and not self._meta.revision
+
+    @property
     def is_closed(self) -> bool:
         """Whether the shard is being restored from a backup, or recovered from a lost majority."""
-        return self._applied_restoring.is_closed
+        # A replica that has applied nothing may be a new copy of a shard that is open.
+        return self._applied_restoring.is_closed or (self.awaits_restore and self._meta.applied > 0)
 
     @property
     def is_standby(self) -> bool:
@@ -469,6 +477,8 @@ class Machine:
             raise ShardSealed("the shard has split")
         if self._applied_restoring.refuses_some:
             self._applied_restoring.check_query(name)
+        if self.expects_restore and self.awaits_restore and reads_keys(name):
+            raise NotReady(AWAITED, retry_after=5)
         if name == "wait" or (name == "get" and (query[-1] is None or len(query) == 2)):
             head = self._heads.get(b"h" + query[1])
             return None if head is None else records.item(head, self._engine)

@@ -26,6 +26,7 @@ from kvstore.backup.archive.catalog import Catalog
 from kvstore.backup.archive.layout import ChangeFile, Full
 from kvstore.backup.archive.moments import ms_of, text_of
 from kvstore.backup.archive.retention import Retention
+from kvstore.backup.archive.succession import EARLIER, is_restored, set_aside
 from kvstore.backup.archive.writing import ChangeWriter
 from kvstore.backup.change_stream import ChangeStream
 from kvstore.backup.errors import BackupError, Misuse, checked
@@ -59,6 +60,8 @@ class Options(NamedTuple):
     file_every_s: float
     rate: float | None
     """The most MB/s at which full backups are copied. None means no limit."""
+    awaits_restore: bool = False
+    """Whether to wait for a cluster that is away or new, and to go on with it once it is restored."""
 
 
 class _Base(NamedTuple):
@@ -108,9 +111,11 @@ class Archiver:
 
     def _identify(self, driver: Driver) -> None:
         """Refuses a directory that is not this cluster's archive, and chooses the archiver's name."""
+        if self._options.awaits_restore:
+            self._await_cluster(driver)
         directory = self._directory
         all_series = layout.series_in(directory)
-        if not all_series and {each.name for each in directory.iterdir()} - {LOCK, FOUND_BY_FSCK}:
+        if not all_series and {each.name for each in directory.iterdir()} - {LOCK, FOUND_BY_FSCK, EARLIER}:
             raise Misuse(f"{directory} is neither empty nor an archive", "name another directory")
         cluster = cluster_of(driver)
         place = f"{socket.gethostname()}:{directory.resolve()}".encode(errors="replace")
@@ -131,6 +136,38 @@ class Archiver:
             )
             raise BackupError(problem, "upgrade the nodes, and run `kvctl cluster upgrade`")
         self._name, self._cluster = self._options.name or name, cluster.name
+
+    def _await_cluster(self, driver: Driver) -> None:
+        told = ""
+        while True:
+            try:
+                if not (obstacle := self._admit(driver)):
+                    return
+            except KvError as error:
+                if not is_passing(error):
+                    raise
+                obstacle = error.detail
+            if obstacle != told:
+                self._warn(f"nothing is archived for now: {(told := obstacle)}")
+            time.sleep(AGAIN_S)
+
+    def _admit(self, driver: Driver) -> str:
+        """Returns why the cluster cannot be archived yet, or "". For a restored cluster, the series of other
+        clusters are set aside. The newest goes last, so that a crash leaves the newest moment in place."""
+        cluster = cluster_of(driver)
+        foreign = {
+            series: owner_id
+            for series in layout.series_in(self._directory)
+            for _, owner_id, _ in checked(partial(_writer_of, series))
+            if owner_id != cluster.id
+        }
+        if foreign and not is_restored(driver):
+            return f"{self._directory} is the archive of another cluster; waiting for `kvctl backup restore`"
+        for series, owner_id in foreign.items():
+            self._report(
+                Note(f"the cluster is restored: moved {series.name} to {set_aside(series, owner_id)}")
+            )
+        return "the cluster is unavailable" if cluster.health == "unavailable" else ""
 
     def _follow_through_outages(self, driver: Driver) -> None:
         lost = ""

@@ -144,9 +144,7 @@ class Restorer:
             plain if self._moment_s is None else keeping
         ) + manifest.created.encode() * self._is_of_archive
         highest = max(part.revision for part in manifest.shards)
-        # Revisions must not go back, and the old cluster may have issued more after the backup. So start at
-        # 2**20 times the Unix time in seconds, which no cluster can have reached.
-        revision = max(highest + 1, int(now.timestamp()) << 20)
+        revision = max(highest + 1, first_revision(now))
         age_s = max(1.0, (now - datetime.fromisoformat(manifest.created)).total_seconds())
         clock_ms = max(part.clock_ms for part in manifest.shards) + int(age_s * 1000 * CLOCK_RATE_MAX)
         step = restore_step("begin", id=backup_id, revision=revision, clock_ms=clock_ms)
@@ -254,6 +252,12 @@ class Restorer:
 
     def _rows(self, part: BackupFile) -> Iterator[list[Any]]:
         return chain.from_iterable(self._source.rows_of(part, no_progress))
+
+
+def first_revision(restored_at: datetime) -> int:
+    """Revisions must not go back, and the old cluster may have issued more after the backup. So a restore
+    starts at 2**20 times the Unix time in seconds, which no cluster can have reached."""
+    return int(restored_at.timestamp()) << 20
 
 
 def stand_ins_for(keys: list[KeyRow], granted: set[bytes], level: int) -> list[list[Any]]:

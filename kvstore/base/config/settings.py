@@ -344,6 +344,7 @@ class Config(SettingsGroup, frozen=True):
         "own_client",
         "own_host",
         "own_zone",
+        "awaits_restore",
     )
 
     cluster: Name
@@ -392,6 +393,8 @@ class Config(SettingsGroup, frozen=True):
     in `nodes`, because all seed nodes must have the same entries."""
     own_zone: str = ""
     """The value of `--zone`, which is used like `own_host`."""
+    awaits_restore: bool = False
+    """Whether `--await-restore` is given."""
 
     @property
     def is_supervised(self) -> bool:

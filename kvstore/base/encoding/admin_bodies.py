@@ -58,7 +58,7 @@ class Recover(msgspec.Struct, forbid_unknown_fields=True):
 class Restore(msgspec.Struct, forbid_unknown_fields=True):
     """One step of filling an empty store from a backup."""
 
-    step: Literal["begin", "leases", "keys", "etcd", "redis", "holds", "end", "abort"]
+    step: Literal["begin", "leases", "keys", "etcd", "redis", "holds", "end", "abort", "status"]
     id: Annotated[bytes, Meta(max_length=64)] = b""
     """For `begin`, the id of the backup. For later steps, the id of the restore that `begin` returned."""
     revision: Annotated[int, Meta(ge=0, le=INT64_MAX)] = 0

@@ -44,6 +44,8 @@ def _checked_name(context: click.Context, option: click.Parameter, name: str | N
               help="Time after which a file of changes is finished, and can be copied.")  # fmt: skip
 @click.option("--name", callback=_checked_name,
               help="Its name in the cluster's metrics; by default the one that it had before.")  # fmt: skip
+@click.option("--await-restore", "awaits_restore", is_flag=True, envvar="KVCTL_AWAIT_RESTORE",
+              help="Wait for a cluster that is away or new (or KVCTL_AWAIT_RESTORE=1).")  # fmt: skip
 @rate_option
 def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
     """Take a full backup into DIRECTORY, and then record every change, until the command is stopped. `kvctl
@@ -52,6 +54,9 @@ def follow(settings: Settings, /, directory: Path, **options: Any) -> None:
     After a stop or a crash, run it again: it resumes at the last moment that it recorded. If the cluster has
     compacted the later changes, it says so and begins with a new full backup. --rate applies to full backups
     only.
+
+    It refuses the archive of another cluster. With --await-restore it waits until this cluster is restored,
+    moves that archive to DIRECTORY/earlier/ID, where it is never pruned, and goes on.
 
     It connects only to the addresses that you give, so name several nodes in --endpoints.
 

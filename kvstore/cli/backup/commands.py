@@ -14,15 +14,17 @@ from typing import Any
 
 import click
 
+from kvstore import levels
 from kvstore.backup.archive import layout, moments
 from kvstore.backup.clocks import measure_skew_ms
+from kvstore.backup.errors import checked
 from kvstore.backup.full import files as backup_files
 from kvstore.backup.full import folder, sources
 from kvstore.backup.full.copying import Copier, write_directory
 from kvstore.backup.full.files import PartWriter
 from kvstore.backup.full.restoring import Restorer
 from kvstore.backup.full.sources import require_intact
-from kvstore.backup.requests import restore_step
+from kvstore.backup.requests import cluster_of, restore_step
 from kvstore.cli import exit_codes, output
 from kvstore.cli.backup.options import REQUEST_S, rate_option
 from kvstore.cli.command import LazyGroup, warn_unused
@@ -183,6 +185,7 @@ def _checked_time(context: click.Context, option: click.Parameter, text: str | N
 @click.option("--delete-new", is_flag=True, help="In a live cluster: delete the keys that the backup lacks.")
 @click.option("-y", "--yes", is_flag=True, help="In a live cluster: do not ask.")
 @click.option("--keep-deadlines", is_flag=True, help="Let keys expire when they would have originally.")
+@click.option("--once", is_flag=True, help="Do nothing if the cluster was ever restored, or made the backup.")
 @click.option("--abort", is_flag=True, help="Abort the restore that is under way, and empty the store.")
 @click.option("--partial", "is_partial", is_flag=True, help="Accept a backup that lacks some shards.")
 @rate_option
@@ -197,6 +200,7 @@ def restore(
     delete_new: bool,
     yes: bool,
     keep_deadlines: bool,
+    once: bool,
     abort: bool,
     is_partial: bool,
     rate: float | None,
@@ -210,7 +214,8 @@ def restore(
 
     DIRECTORY may also be a file with a backup stream, or - for stdin. A pipe is verified while it is
     restored, and the cluster opens only if all of it was intact. From the directory of `kvctl backup follow`,
-    it restores the last recorded moment at or before --at, and prints that moment.
+    it restores the last recorded moment at or before --at, and prints that moment. With --once, which
+    is for scripts that run at every start, DIRECTORY may be a folder of backups: the newest is restored.
 
     With --prefix or --redis the cluster stays open, and keeps its other keys. The command shows what it would
     change, and asks. It leaves alone a key that changes after that, and then exits with 4. Keys always keep
@@ -233,6 +238,11 @@ def restore(
     is_live = prefix is not None or database is not None
     if not is_live and (only_missing or delete_new):
         raise click.UsageError("--only-missing and --delete-new need --prefix or --redis")
+    if once:
+        if is_live or not isinstance(source, Path) or not source.is_dir():
+            raise click.UsageError("--once needs a directory that exists, and excludes --prefix and --redis")
+        if (source := _source_if_needed(settings, source)) is None:
+            return
     if source is None:
         if at_ms is not None or is_live:
             raise click.UsageError(
@@ -256,6 +266,30 @@ def restore(
             _warn_if_partial(found.manifest)
             with _resumable():
                 revert(settings, found, choices, yes, settings.timeout(REQUEST_S))
+
+
+def _source_if_needed(settings: Settings, directory: Path) -> Path | None:
+    from kvstore.backup.archive import succession
+    from kvstore.backup.archive.catalog import Catalog
+
+    with _driver(settings) as driver:
+        cluster = cluster_of(driver)
+        if cluster.feature_level < levels.RESTORE_STATUS:
+            problem = f"--once needs feature level {levels.RESTORE_STATUS}"
+            raise Failure(problem, exit_codes.CHECK_FAILED, levels.ADVICE)
+        if succession.is_restored(driver):
+            settings.tell("nothing was restored: the cluster has been restored before")
+            return None
+    source = succession.newest_source(directory)
+    if _is_archive(source):
+        manifests = [*checked(lambda: Catalog(source)).manifests.values()]
+    else:
+        manifests = [checked(lambda: sources.DirectorySource(source)).manifest]
+    if any(each.cluster_id == cluster.id for each in manifests):
+        settings.tell(f"nothing was restored: {source} was made from this cluster")
+        return None
+    settings.tell(f"restoring {source}")
+    return source
 
 
 @contextmanager

@@ -31,7 +31,16 @@ from kvstore.store.engine.interface import Engine, Engines, kinds_of
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
 from kvstore.store.machine import Machine, read_snapshot_meta
-from kvstore.types import Incarnation, NodeId, ReplicaId, ShardId, incarnation_of, node_of, replica_id
+from kvstore.types import (
+    META_SHARD,
+    Incarnation,
+    NodeId,
+    ReplicaId,
+    ShardId,
+    incarnation_of,
+    node_of,
+    replica_id,
+)
 
 log = logging.getLogger(__name__)
 
@@ -301,6 +310,11 @@ def directory_of(replica: RecoveredReplica) -> str | None:
     if replica.installed is not None:
         return replica.installed.directory
     return None if replica.created is None else replica.created.directory
+
+
+def is_of_meta_shard(engine: Engine) -> bool:
+    key = _key_of(engine.directory.rpartition("/")[2])
+    return key is not None and key[0] == META_SHARD
 
 
 def _key_of(directory: str) -> Key | None:

@@ -114,7 +114,7 @@ async def backup_release(exchange: Exchange, encoded_shard: str) -> None:
     audit="restore",
 )
 async def restore(exchange: Exchange) -> None:
-    """Run one step of a restore: begin, leases, keys, etcd, redis, end or abort. MessagePack only."""
+    """Run one step of a restore: begin, leases, keys, etcd, redis, end, abort or status. MessagePack only."""
     step = bodies.decoded(_RESTORE_DECODER, exchange.request.body, 'an object with a "step", in MessagePack')
     exchange.act.note(step=step.step)
     if step.step not in ("begin", "end", "abort"):

@@ -74,7 +74,7 @@ class RecordRow(NamedTuple):
 
 
 class RestoreProgress(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The answer to the step `begin`. The answers to the other steps are empty."""
+    """The answer to the steps `begin` and `status`. The answers to the other steps are empty."""
 
     id: bytes = b""
     state: str = ""
@@ -121,6 +121,8 @@ class Restores:
                 await shards.end(step.id, _rows(step, list[RecordRow]))
             case "abort":
                 await shards.abort()
+            case "status":
+                return await shards.status()
         return RestoreProgress()
 
 
@@ -161,6 +163,11 @@ class _AllShards:
         if any(each.state == COMPLETE for each in after.values()):
             return RestoreProgress(restore_id, "filled")
         return RestoreProgress(restore_id, "filling", merges_users=True)
+
+    async def status(self) -> RestoreProgress:
+        """The state is `open` if a restore has ever been completed here and none is under way, else empty."""
+        states = {each.state for each in (await self._states()).values()}
+        return RestoreProgress(state="open" if COMPLETE in states and states.isdisjoint(_CLOSED) else "")
 
     async def grant_leases(self, restore_id: bytes, rows: list[LeaseRow]) -> None:
         """Grant the leases that are missing, and renew those that exist."""

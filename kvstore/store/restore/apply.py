@@ -56,6 +56,7 @@ EMPTYING: Final = 3
 SETTLING: Final = 4
 """The shard continues from one surviving replica, and is closed until its open transactions are decided
 (`majority_loss/`)."""
+AWAITED: Final = "this new cluster waits for `kvctl backup restore`"
 
 
 class RestoreState(msgspec.Struct, frozen=True, array_like=True):
@@ -72,6 +73,14 @@ _decode = msgspec.msgpack.Decoder(RestoreState).decode
 def state_of(engine: Engine) -> RestoreState:
     record = engine.get(keys.RESTORE)
     return RestoreState() if record is None else _decode(record)
+
+
+def reads_keys(query: str) -> bool:
+    return query in QUERIES and QUERIES[query].READS_KEYS
+
+
+def all_run(when: Runs, ops: list[Packed]) -> bool:
+    return all(when in declared(op[0]).shape.SPEC.runs for op in ops)
 
 
 class Restoring:
@@ -116,10 +125,10 @@ class Restoring:
         return self.current.state == SETTLING and self.current.restore_id == recovery_id
 
     def refuses(self, ops: list[Packed]) -> bool:
-        if self.is_standby and any(Runs.ON_STANDBY not in declared(op[0]).shape.SPEC.runs for op in ops):
+        if self.is_standby and not all_run(Runs.ON_STANDBY, ops):
             return True
         needed = Runs.IN_RECOVERY if self.current.state == SETTLING else Runs.IN_RESTORE
-        return self.is_closed and any(needed not in declared(op[0]).shape.SPEC.runs for op in ops)
+        return self.is_closed and not all_run(needed, ops)
 
     def refusal(self) -> Result:
         """The result of each op in a command that the shard refuses."""
@@ -130,7 +139,7 @@ class Restoring:
     def check_query(self, name: str) -> None:
         """Raises NotReady if the query reads keys while the shard's data is incomplete: the shard is closed
         for a restore or a recovery, or it is a standby that has applied only a part of its source's state."""
-        if name in QUERIES and QUERIES[name].READS_KEYS:
+        if reads_keys(name):
             if self.is_closed:
                 require_ok(self.refusal())
             if self.standby.is_torn:

@@ -189,3 +189,19 @@ def test_what_goes_with_join_only_is_a_usage_error_without_it(capsys: pytest.Cap
 def test_what_can_never_work_is_not_waited_for(options, message, capsys, tmp_path) -> None:
     assert command.run([*options, "--node", "n4", "--data", str(tmp_path)]) == command.USAGE
     assert message in capsys.readouterr().err
+
+
+def test_given_settings_replace_all_saved_ones_and_the_unused_are_logged(restart, tmp_path, caplog) -> None:
+    restart("limits: {key_bytes_max: 9, txn_ops_max: 5}\ntls: {allow_plain: true}")
+    saved = tmp_path / "cluster.yaml"
+    saved.write_text(saved.read_text().replace("'b:2'", "'b:2', resp: 'a:3', etcd: 'a:4'"))
+    text = "cluster: demo\nnodes: [{id: n1, client: 'a:1', peer: 'b:1'}]\nlimits: {txn_ops_max: 5}"
+    settings = parse_config(text, is_founded=True)
+    config = join.configuration(
+        join.Contact("c:1"), N2, str(tmp_path), {"etcd": "a:4"}, {}, "/certs", settings
+    )
+    assert (config.limits, config.tls) == (settings.limits, settings.tls)
+    assert (config.node(N2).client, config.node(N2).resp, config.node(N2).etcd) == ("a:2", None, "a:4")
+    assert [each.args[1] for each in caplog.records] == ["limits.key_bytes_max", "tls.allow_plain", "resp"]
+    with pytest.raises(ConfigError, match="expected 'demo', which this node has joined"):
+        join.following(msgspec.structs.replace(settings, cluster="other"), config, N2, {})

@@ -1,0 +1,71 @@
+"""A directory of backups outlives its cluster. This decides when another cluster takes its place there."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from pathlib import Path
+from typing import Final
+
+from kvstore import levels
+from kvstore.backup.archive import layout
+from kvstore.backup.archive.catalog import Catalog
+from kvstore.backup.errors import Misuse, checked
+from kvstore.backup.full import files
+from kvstore.backup.full.restoring import first_revision
+from kvstore.backup.requests import cluster_of, restore_step
+from kvstore.client.blocking.driver import Driver
+from kvstore.core.backup.manifest import MANIFEST
+from kvstore.files import OsFiles
+
+EARLIER: Final = "earlier"
+"""The folder in an archive that has the archives of earlier clusters, each under its cluster's id."""
+
+
+def is_restored(driver: Driver) -> bool:
+    """Whether a restore was ever completed in the cluster. False if its feature level cannot tell."""
+    if cluster_of(driver).feature_level < levels.RESTORE_STATUS:
+        return False
+    return bool(driver.call(restore_step("status"), None).get("state") == "open")
+
+
+def set_aside(series: Path, cluster_id: str) -> Path:
+    """Moves a series into the archive of its cluster below `EARLIER`, and returns that archive."""
+    disk, archive = OsFiles(), series.parent / EARLIER / cluster_id
+    disk.mkdirs(str(archive))
+    series.rename(archive / series.name)
+    for directory in (archive, series.parent):
+        disk.sync_dir(str(directory))
+    return archive
+
+
+def newest_source(directory: Path) -> Path:
+    """Returns the backup or archive in `directory` from which a lost cluster should be restored."""
+    earlier = [series for each in directory.glob(f"{EARLIER}/*") for series in layout.series_in(each)]
+    if earlier:
+        catalog = checked(lambda: Catalog(directory))
+        if not catalog.runs and not catalog.problems:
+            # The restored cluster was lost too, before its first full backup.
+            return max(earlier, key=lambda series: series.name).parent
+    return checked(lambda: _newest_backup(directory))
+
+
+def _newest_backup(folder: Path) -> Path:
+    """A schedule also backs up a new cluster that was never restored. Its backups must not hide the data."""
+    found = [(files.read_manifest(each.parent), each.parent) for each in folder.glob(f"*/{MANIFEST}")]
+    found = sorted(
+        (each for each in found if not each[0].missing), key=lambda each: (each[0].created, each[1])
+    )
+    while found:
+        manifest, path = found.pop()
+        others = [each for each in found if each[0].cluster_id != manifest.cluster_id and each[0].keys]
+        if not others:
+            return path
+        other, other_path = others[-1]
+        floor = first_revision(datetime.fromisoformat(other.created))
+        was_restored = all(each.revision >= floor for each in manifest.shards)
+        if was_restored and manifest.keys:
+            return path
+        if was_restored or manifest.keys:
+            problem = f"{folder} has backups of several clusters, and the newest may lack the others' keys"
+            raise Misuse(problem, f"name one, such as {other_path} or {path}")
+    return folder

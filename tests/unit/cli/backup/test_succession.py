@@ -1,0 +1,81 @@
+"""A new cluster beside the backups or the archive of a lost one."""
+
+import shutil
+import subprocess
+import sys
+from contextlib import contextmanager
+
+import pytest
+
+from tests.support.kvctl import run_kvctl
+from tests.support.live_cluster import LiveCluster
+from tests.support.processes import until
+
+
+def kvctl(cluster, *arguments, code=0):
+    done = run_kvctl("--endpoints", cluster.endpoints[0], *map(str, arguments))
+    assert done.exit_code == code, done.stderr
+    return done.stderr
+
+
+def test_the_newest_backup_with_the_data_is_restored_once(tmp_path):
+    create, restore = ("backup", "create", tmp_path, "--keep", 5), ("backup", "restore", tmp_path, "--once")
+    with LiveCluster(seed=1) as lost:
+        for key in (b"a", b"b"):
+            lost.fill({key: b"1"})
+            kvctl(lost, *create)
+        assert "was made from this cluster" in kvctl(lost, *restore)
+    with LiveCluster(seed=2) as never_restored:
+        kvctl(never_restored, *create)
+    with LiveCluster(seed=3, awaits_restore=True) as second:
+        kvctl(second, *restore)
+        assert second.keys.keys() == {b"a", b"b"}
+        kvctl(second, "del", "a")
+        kvctl(second, *create)
+        kvctl(second, "del", "b")
+        assert "restored before" in kvctl(second, *restore)
+        assert not second.keys
+    with LiveCluster(seed=4) as third:
+        kvctl(third, *restore)
+        assert third.keys.keys() == {b"b"}
+    with LiveCluster(seed=5) as never_restored, LiveCluster(seed=6) as fourth:
+        never_restored.fill({b"stray": b"1"})
+        kvctl(never_restored, *create)
+        assert "several clusters" in kvctl(fourth, *restore, code=2)
+
+
+@pytest.mark.slow
+def test_an_archiver_goes_on_with_another_cluster_only_once_that_is_restored(tmp_path):
+    archive, log = tmp_path / "archive", tmp_path / "log"
+
+    @contextmanager
+    def following(cluster):
+        words = ["--endpoints", cluster.endpoints[0], "backup", "follow", archive, "--await-restore"]
+        with (
+            log.open("w") as file,
+            subprocess.Popen([sys.executable, "-m", "kvstore.cli", *words], stderr=file) as process,
+        ):
+            try:
+                yield
+            finally:
+                process.kill()
+
+    with LiveCluster(seed=1) as lost:
+        lost.fill({b"a": b"1"})
+        with following(lost):
+            until(lambda: "finished" in log.read_text())
+    [series] = archive.glob("series-*")
+    files = sorted(archive.rglob("*"))
+    with LiveCluster(seed=2) as second, following(second):
+        until(lambda: "waiting for `kvctl backup restore`" in log.read_text())
+        assert sorted(archive.rglob("*")) == files
+        kvctl(second, "backup", "restore", archive)
+        until(lambda: "finished" in log.read_text())
+    assert [each.name for each in archive.glob("earlier/*/*")] == [series.name]
+    # First from the new archive, and then as if its cluster had been lost before its first full backup.
+    for seed, is_earlier in ((3, False), (4, True)):
+        with LiveCluster(seed=seed) as later:
+            assert ("/earlier/" in kvctl(later, "backup", "restore", archive, "--once")) == is_earlier
+            assert later.keys.keys() == {b"a"}
+        for each in archive.glob("series-*"):
+            shutil.rmtree(each)
