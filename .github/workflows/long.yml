@@ -33,3 +33,17 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: .ci/long compose
+  kubernetes:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    env:
+      DRILL_KUBECONFIG: /tmp/kind.conf
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - run: git archive 7fd086c3 | docker build -t kvstore:0.6.0 -
+      - run: docker build -t kvstore:drill .
+      - run: kind create cluster --kubeconfig "$DRILL_KUBECONFIG" --wait 5m
+      - run: kind load docker-image kvstore:0.6.0 kvstore:drill
+      - run: .ci/long kubernetes

@@ -24,6 +24,7 @@ store:
     enabled: false
     label: topology.kubernetes.io/zone
   updateStrategy: RollingUpdate  # or OnDelete: a pod changes only when you delete it
+  stopped: []                # numbers of pods that start without their node, for commands that need it stopped
   tls:
     secret: ""               # a Secret with ca.crt, and NODE.crt and NODE.key for each pod
     allowPlain: false        # also accept plain connections, while switching a running cluster to TLS
@@ -85,6 +86,11 @@ archive:                     # a pod that runs `kvctl backup follow`, so that an
   podLabels: {}
   podAnnotations: {}
   pod: {}
+
+restore:                     # after all volumes of the store are lost. A cluster is never restored twice
+  from: ""                   # archive or backup. A new cluster then refuses clients until it is restored
+  at: ""                     # a moment of the archive, like 2026-03-01T14:05:00Z; default: the newest
+  directory: ""              # a backup or an earlier archive in the claim; default: the newest
 
 mirror:                      # a pod that runs `kvctl mirror`, which makes this release's empty store a standby
   enabled: false

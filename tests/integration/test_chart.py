@@ -98,7 +98,9 @@ def test_an_upgrade_keeps_the_shards_of_its_release(
 
     # Without the other templates, whose kinds this server does not know.
     chart = shutil.copytree(
-        CHART, tmp_path / "chart", ignore=shutil.ignore_patterns("store.yaml", "*network*", "checks.yaml")
+        CHART,
+        tmp_path / "chart",
+        ignore=shutil.ignore_patterns("store.yaml", "*network*", "checks.yaml", "test.yaml"),
     )
     (tmp_path / "kubeconfig").touch(0o600)
     with HTTPServer(("127.0.0.1", 0), Kubernetes) as server, ExitStack() as stack:
@@ -236,6 +238,10 @@ def test_settings_of_the_gateway_that_the_chart_overrides_are_named() -> None:
         ("mirror.enabled=true", "mirror.source: expected addresses"),
         (r"store.podLabels.app\.kubernetes\.io/name=x", "podLabels: expected another label"),
         ("mirror.enabled=true,mirror.source={a:7401},mirror.sourceCaSecret=ca", "expected https://"),
+        ("restore.from=archive", "restore.from: needs archive.enabled"),
+        ("restore.from=backup,backup.enabled=true,restore.at=2026-03-01T14:05:00Z", "restore.at: needs"),
+        ("restore.at=10m ago", "restore"),
+        ("store.stopped={3}", "store.stopped: expected numbers of pods, below 3"),
         ("store.cores=17", "cores"),
         ("store.replica=3", "replica"),
         ("store.antiAffinity=no", "antiAffinity"),
@@ -362,9 +368,55 @@ def test_pods_found_a_cluster_grow_it_and_replace_a_lost_volume(pods: Pods) -> N
     assert kvctl(pods, "get", "greeting") == "hello"
 
 
-def test_scaling_restarts_no_pod() -> None:
-    before, after = (rendered(store__replicas=count)["StatefulSet", "kvstore"]["spec"] for count in (3, 5))
+def test_scaling_stopping_and_restoring_restart_no_pod() -> None:
+    values = {
+        "store__replicas": 5,
+        "store__stopped": [1],
+        "archive__enabled": True,
+        "restore__from": "archive",
+    }
+    before, after = (rendered(**each)["StatefulSet", "kvstore"]["spec"] for each in ({}, values))
     assert before["template"] == after["template"]
+
+
+def started(place: Path, pod: str, volume: str, usage: str = "") -> list[str]:
+    """The options that the chart's script gives kvstored. `place` stands for /etc, and holds `data`."""
+    for name in ("kvstore", "data"):
+        (place / name).mkdir(exist_ok=True)
+    (place / "kvstore" / "cluster.yaml").write_text("- id: kvstore-0\n")
+    script = (CHART / "files" / "start").read_text().replace("exec kvstored", "exec echo")
+    script = f"kvstored() {{ echo {usage}; }}\n" + script.replace("/etc/", "./").replace("/data/", "./data/")
+    command = ["sh", "-c", script, "start", pod, "nodes", "all", "::1"]
+    return subprocess.check_output(command, cwd=place, env={"EMPTY_VOLUME": volume}, text=True).split()
+
+
+@pytest.mark.parametrize("usage", ["--settings", ""])
+def test_a_joined_pod_follows_the_values_if_its_image_can(tmp_path: Path, usage: str) -> None:
+    assert ("--settings" in started(tmp_path, "kvstore-1", "join", usage)) == bool(usage)
+
+
+def test_a_new_volume_tries_each_certificate_until_it_has_joined(tmp_path: Path) -> None:
+    (tmp_path / "kvstore-tls").mkdir()
+    for name in ("0", "0-b", "0-e8", "1-z"):
+        (tmp_path / "kvstore-tls" / f"kvstore-{name}.crt").touch()
+    assert [started(tmp_path, "kvstore-0", "join")[3] for _ in range(4)] == [
+        "kvstore-0-e8",
+        "kvstore-0-b",
+    ] * 2
+    (tmp_path / "data" / "kvstore-0-b" / "wal").mkdir(parents=True)
+    assert started(tmp_path, "kvstore-0", "")[3] == "kvstore-0-b"
+
+
+@pytest.mark.parametrize(("first", "later"), [("archive", "archive"), ("", "archive"), ("archive", "")])
+def test_only_a_cluster_that_was_founded_for_a_restore_awaits_it(
+    tmp_path: Path, first: str, later: str
+) -> None:
+    (tmp_path / "kvstore").mkdir()
+    (tmp_path / "kvstore" / "restore").write_text(first)
+    assert ("--await-restore" in started(tmp_path, "kvstore-0", "found")) == bool(first)
+    (tmp_path / "data" / "kvstore-0" / "wal").mkdir(parents=True)
+    (tmp_path / "kvstore" / "restore").write_text(later)
+    assert ("--await-restore" in started(tmp_path, "kvstore-0", "")) == (first == later)
 
 
 @pytest.mark.slow
@@ -410,7 +462,7 @@ def test_the_backup_job_makes_backups(tmp_path: Path) -> None:
     pod = made["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     [container] = pod["containers"]
     assert container["env"] == [{"name": "KVCTL_ENDPOINTS", "value": ",".join(PODS)}]
-    [mount] = container["volumeMounts"]
+    mount, _ = container["volumeMounts"]
     arguments = [str(tmp_path) if each == mount["mountPath"] else each for each in container["command"][1:]]
     with LiveCluster() as cluster:
         for _ in range(2):
@@ -424,7 +476,8 @@ def test_one_pod_follows_the_store_onto_its_own_claim() -> None:
     deployment = made["Deployment", "kvstore-archive"]["spec"]
     assert (deployment["replicas"], deployment["strategy"]) == (1, {"type": "Recreate"})
     [container] = deployment["template"]["spec"]["containers"]
-    assert container["env"] == [{"name": "KVCTL_ENDPOINTS", "value": ",".join(PODS)}]
+    variables = {each["name"]: each["value"] for each in container["env"]}
+    assert variables == {"KVCTL_ENDPOINTS": ",".join(PODS), "KVCTL_AWAIT_RESTORE": "1"}
     assert container["command"][:3] == ["kvctl", "backup", "follow"]
     given = follow.make_context("follow", container["command"][3:]).params
     assert (str(given["directory"]), given["full_every_s"]) == (
@@ -438,7 +491,7 @@ def test_the_backup_job_gets_the_authority_and_no_private_key() -> None:
     assert ("PersistentVolumeClaim", "kvstore-backup") not in made
     pod = made["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     assert pod["containers"][0]["env"][0]["value"] == ",".join(f"https://{each}" for each in PODS)
-    claim, authority = pod["volumes"]
+    claim, authority, _ = pod["volumes"]
     assert claim["persistentVolumeClaim"] == {"claimName": "nfs"}
     assert authority["secret"]["items"] == [{"key": "ca.crt", "path": "ca.crt"}]
 
@@ -449,7 +502,8 @@ def test_every_pod_takes_labels_and_annotations() -> None:
     made = rendered(**parts, gateway__config=GATEWAY, mirror__source=["paris:7401"])
     specs = [each["spec"].get("jobTemplate", each)["spec"] for each in made.values() if "spec" in each]
     pods = [each["template"]["metadata"] for each in specs if "template" in each]
-    assert [(each["labels"]["team"], each["annotations"]["note"]) for each in pods] == [("a", "b")] * 7
+    pods.append(made["Pod", "kvstore-test"]["metadata"])
+    assert [(each["labels"]["team"], each["annotations"]["note"]) for each in pods] == [("a", "b")] * 9
     assert "team" not in str([each.get("selector") for each in specs])
 
 

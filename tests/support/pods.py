@@ -132,7 +132,8 @@ class Pods:
     def content_of(self, volume: dict[str, Any]) -> dict[str, str]:
         if "configMap" in volume:
             return self.documents["ConfigMap", volume["configMap"]["name"]]["data"]
-        secret = volume["secret"]
+        if not (secret := volume.get("secret")):
+            return {}
         content = {file.name: file.read_text() for file in self.secrets[secret["secretName"]].iterdir()}
         return {each["path"]: content[each["key"]] for each in secret.get("items", ())} or content
 

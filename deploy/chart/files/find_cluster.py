@@ -15,6 +15,7 @@ import socket
 import sys
 import threading
 import time
+from collections.abc import Callable
 from http.client import HTTPConnection, HTTPException, HTTPResponse
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
@@ -31,7 +32,7 @@ FILES = Path(__file__).parent
 
 def decide(pod: str, nodes: str, clients: str, ip: str) -> str:
     if not is_founder(pod):
-        answer_as_empty(pod, ip)
+        answer(ip, lambda path: 503, {EMPTY: pod})
     rounds, logged = 0, ""
     # The Service routes only to ready nodes, so a node's response, even a 503, proves that a cluster exists.
     while (response := ask(clients)) is None or response.getheader(EMPTY):
@@ -80,14 +81,19 @@ def ask(host: str) -> HTTPResponse | None:
         connection.close()
 
 
-def answer_as_empty(pod: str, ip: str) -> None:
+def answer(ip: str, status_of: Callable[[str], int | None], headers: dict[str, str]) -> None:
     class Handler(BaseHTTPRequestHandler):
         timeout = ANSWER_S
 
         def do_GET(self) -> None:
-            self.send_response_only(503)
-            self.send_header(EMPTY, pod)
-            self.end_headers()
+            if status := status_of(self.path):
+                self.send_response_only(status)
+                for name, value in headers.items():
+                    self.send_header(name, value)
+                self.end_headers()
+
+        def send_error(self, *_: object, **__: object) -> None:
+            """Clients would take an error for the cluster's answer. After silence they try another node."""
 
     class Server(ThreadingTCPServer):
         allow_reuse_address = daemon_threads = True

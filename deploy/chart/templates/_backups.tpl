@@ -22,22 +22,23 @@ spec:
 {{- end }}
 {{- end }}
 
-{{- /* Their container and volumes. Also takes the arguments of `kvctl backup`. */}}
+{{- /* Their container and volumes. Also takes the command. */}}
 {{- define "kvstore.backupContainer" -}}
 {{- $root := first . }}
 {{- $name := index . 1 }}
-{{- $arguments := last . }}
+{{- $command := last . }}
 {{- $tls := include "kvstore.requiresTls" $root }}
 {{- $endpoints := include "kvstore.endpoints" (list $root $root.Values.store.replicas) }}
 {{- with index . 2 -}}
 containers:
   - name: backup
     {{- include "kvstore.container" $root | nindent 4 }}
-    command: {{ concat (list "kvctl" "backup") $arguments | toJson }}
+    command: {{ toJson $command }}
     env: {{- include "kvstore.kvctlVariables" (list $endpoints (and $tls "/etc/kvstore-ca/ca.crt") .environment) | nindent 6 }}
     resources: {{- toYaml .resources | nindent 6 }}
     volumeMounts:
       - {name: backups, mountPath: /backups}
+      - {name: scratch, mountPath: /var/tmp}
       {{- if $tls }}
       - {name: store-ca, mountPath: /etc/kvstore-ca}
       {{- end }}
@@ -47,5 +48,16 @@ volumes:
   {{- if $tls }}
   - {{ include "kvstore.caVolume" (list "store-ca" $root.Values.store.tls.secret) }}
   {{- end }}
+  - {name: scratch, emptyDir: {}}
+{{- end }}
+{{- end }}
+
+{{- /*
+A shell command that restores the claim into a new cluster, and tries until that is done or needless. It has the
+release's revision, so that each upgrade runs it again.
+*/}}
+{{- define "kvstore.restore" -}}
+: revision {{ .Release.Revision }};
+{{- with .Values.restore }} until kvctl backup restore /backups/{{ .directory }} --once{{ with .at }} --at {{ . }}{{ end }}; do sleep 5; done
 {{- end }}
 {{- end }}

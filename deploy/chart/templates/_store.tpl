@@ -6,9 +6,9 @@ updateStrategy: {type: OnDelete, rollingUpdate: null}
 updateStrategy: {type: RollingUpdate, rollingUpdate: {partition: 0}}
 {{- end }}
 template:
-  {{- /* Without the number of pods, so that scaling restarts none. */}}
+  {{- /* Without the entries whose change must restart no pod. */}}
   {{- $config := include (print .Template.BasePath "/store_config.yaml") . }}
-  {{- $checksum := dict "checksum/config" (regexReplaceAll "(?m)^  pods: .*$" $config "" | sha256sum) }}
+  {{- $checksum := dict "checksum/config" (regexReplaceAll "(?m)^  (pods|stopped|restore): .*$" $config "" | sha256sum) }}
   metadata: {{- include "kvstore.podMetadata" (list . "store" (merge (dict "podAnnotations" $checksum) .Values.store)) | nindent 4 }}
   spec:
     {{- $pod := include "kvstore.pod" (list . (include "kvstore.storePod" . | fromYaml) .Values.store.pod) }}
@@ -76,10 +76,12 @@ template:
         volumeMounts:
           - {name: data, mountPath: /data}
           - {name: config, mountPath: /etc/kvstore}
+          - {name: scratch, mountPath: /var/tmp}
           {{- if .tls.secret }}
           - {name: tls, mountPath: /etc/kvstore-tls}
           {{- end }}
     volumes:
+      - {name: scratch, emptyDir: {}}
       - name: config
         configMap: {name: {{ include "kvstore.name" $ }}-nodes}
       {{- if .tls.secret }}

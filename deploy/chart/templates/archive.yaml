@@ -23,7 +23,13 @@ spec:
     metadata: {{- include "kvstore.podMetadata" (list $ "archive" .) | nindent 6 }}
     spec:
       {{- include "kvstore.pod" (list $ dict .pod) | nindent 6 }}
-      {{- $command := list "follow" "/backups" "--keep" (int .keep | toString) "--full-every" .fullEvery }}
+      {{- $command := list "kvctl" "backup" "follow" "/backups" "--keep" (int .keep | toString) "--full-every" .fullEvery }}
+      {{- if eq (toString ($.Values.restore).from) "archive" }}
+      {{- /* In this pod, because the claim may be mounted on only one machine. */}}
+      {{- $command = list "sh" "-c" (printf "%s & exec %s" (include "kvstore.restore" $) (join " " $command)) }}
+      {{- end }}
+      {{- /* A variable, because older images would refuse the option. */}}
+      {{- $_ := set . "environment" (append (.environment | default list) (dict "name" "KVCTL_AWAIT_RESTORE" "value" "1")) }}
       {{- include "kvstore.backupContainer" (list $ $name . $command) | nindent 6 }}
 {{- end }}
 {{- end }}

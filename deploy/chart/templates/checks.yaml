@@ -38,28 +38,8 @@ spec:
   template:
     metadata: {{- include "kvstore.podMetadata" (list $ "check" $checks) | nindent 6 }}
     spec:
-      {{- $shared := pick ($store.pod | default dict) "securityContext" "imagePullSecrets" "nodeSelector" "tolerations" "dnsConfig" }}
-      {{- include "kvstore.pod" (list $ (dict "restartPolicy" "Never") $shared) | nindent 6 }}
-      containers:
-        - name: check
-          {{- include "kvstore.container" $ | nindent 10 }}
-          # The script is given as text, because a hook runs before the ConfigMap is updated.
-          command: [python, -c, {{ $.Files.Get "files/check.py" | toJson }}]
-          args: {{ concat (list $name (include "kvstore.nodes" $) $occasion) $numbers | toStrings | toJson }}
-          terminationMessagePolicy: FallbackToLogsOnError
-          {{- /* The nodes' KVCTL_CA would name a volume that this pod lacks. */}}
-          env:
-            - {name: KVCTL_CA, value: "{{ if include "kvstore.requiresTls" $ }}/etc/kvstore-ca/ca.crt{{ end }}"}
-            {{- range $store.environment }}
-            {{- if eq .name "KVCTL_TOKEN" }}
-            - {{ toJson . }}
-            {{- end }}
-            {{- end }}
-          resources: {{- toYaml ($checks.resources | default dict) | nindent 12 }}
-      {{- if include "kvstore.requiresTls" $ }}
-          volumeMounts: [{name: store-ca, mountPath: /etc/kvstore-ca}]
-      volumes:
-        - {{ include "kvstore.caVolume" (list "store-ca" $store.tls.secret) }}
-      {{- end }}
+      {{- /* The script is given as text, because a hook runs before the ConfigMap is updated. */}}
+      {{- $command := list "python" "-c" ($.Files.Get "files/check.py") $name (include "kvstore.nodes" $) $occasion }}
+      {{- include "kvstore.checkPod" (list $ (concat $command $numbers)) | nindent 6 }}
 {{- end }}
 {{- end }}

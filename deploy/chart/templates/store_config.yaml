@@ -6,16 +6,31 @@
 {{- if gt (int .replication) (int .founders) }}
 {{- fail (printf "store.replication: expected at most the %d founders, found %d" (int .founders) (int .replication)) }}
 {{- end }}
+{{- range .stopped }}
+{{- if ge (int .) (int $.Values.store.replicas) }}
+{{- fail (printf "store.stopped: expected numbers of pods, below %d, found %d" (int $.Values.store.replicas) (int .)) }}
+{{- end }}
+{{- end }}
+{{- with $.Values.restore }}
+{{- if and .from (not (index $.Values .from).enabled) }}
+{{- fail (printf "restore.from: needs %s.enabled, whose claim it reads" .from) }}
+{{- end }}
+{{- if and .at (eq (toString .from) "backup") }}
+{{- fail "restore.at: needs restore.from=archive. Choose a backup with restore.directory" }}
+{{- end }}
+{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
   name: {{ include "kvstore.name" $ }}-nodes
   labels: {{- include "kvstore.labels" $ | nindent 4 }}
 data:
-  {{- range list "start" "find_cluster.py" "find_zone.py" "check.py" }}
+  {{- range list "start" "find_cluster.py" "find_zone.py" "check.py" "stay_stopped.py" }}
   {{ . }}: {{ $.Files.Get (print "files/" .) | toYaml | indent 2 | trim }}
   {{- end }}
   pods: {{ int .replicas | quote }}
+  stopped: {{ join " " .stopped | quote }}
+  restore: {{ ($.Values.restore).from | default "" | quote }}
   cluster.yaml: |
     cluster: {{ include "kvstore.name" $ }}
     replication: {{ .replication }}

@@ -246,7 +246,7 @@ class Kubernetes(Pods):
         if "projected" in volume:
             token = self.api(f"{CORE}/serviceaccounts/kvstore/token", "POST", {"spec": {}})["status"]["token"]
             return {"token": token, "ca.crt": (self.directory / "ca.crt").read_text()}
-        return {} if "persistentVolumeClaim" in volume else super().content_of(volume)
+        return super().content_of(volume)
 
 
 def _is_ready(pod):
