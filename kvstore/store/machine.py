@@ -144,6 +144,8 @@ class Machine:
         self.on_write: Callable[[Mapping[bytes, bytes | None]], None] | None = None
         """Called after each write to the engine, with a mapping from each record's key to its new content, or
         to None if the record was deleted."""
+        self.delays_apply: Callable[[], bool] | None = None
+        """Called before each slice of an apply. True means that it has used up the slice for its own work."""
         self.on_overflow: Callable[[str], None] | None = None
         """Called with a policy that has no room for a new counter, but only where results are wanted."""
 
@@ -281,14 +283,16 @@ class Machine:
     ) -> list[list[CommandResult]]:
         """Applies committed entries until about `work` units (`slices.py`) are spent. The finished entries
         take effect in one engine write, and their results are returned. Call it again with the remaining
-        entries. If none was finished, `is_paused` is true, and the next call continues with the same entries
-        and options, whatever it is given.
+        entries. While `is_paused`, the next call continues with the same entries and options, whatever it is
+        given.
 
         With `wants_results` False, as on followers, each entry's list of results is empty.
 
         Raises: DiskFull (the next call begins anew), Fatal (the replica must stop)."""
         if self._failure is not None:
             raise Fatal(self._failure)
+        if self.delays_apply is not None and self.delays_apply():
+            return []
         run, self._paused = self._paused, None
         if run is None:
             if not entries:

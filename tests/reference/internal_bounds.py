@@ -206,7 +206,6 @@ store.quotas.use: PAGE_RECORDS_MAX PAGE_BYTES_MAX LOOKED_UP_BYTES_MAX
 store.fleeting_keys: KEYS_MAX
 store.sessions: CACHED_MAX
 store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX FOLLOWED_RECORDS_MAX FOLLOWED_BYTES_MAX
-store.splits.copier: OUTDATED_KEYS_MAX
 store.standby.apply: RECORDS_MAX BYTES_MAX
 store.standby.queries: LEASES_MAX
 store.txn.apply: GROUP_MAX

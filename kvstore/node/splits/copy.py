@@ -36,7 +36,8 @@ class Step(Enum):
     COPYING = auto()
     FLUSHING = auto()
     READY = auto()
-    """Both halves are complete and flushed, and receive the parent's writes until it is sealed."""
+    """Both halves are complete and flushed, and receive the parent's writes until it is sealed. A large
+    write leads back to COPYING, but the parent stays ready to seal."""
     FINISHING = auto()
     """The parent is sealed, and the completed halves are being flushed."""
     FINISHED = auto()
@@ -106,7 +107,9 @@ class Copy:
         if any(engine.is_stalled() for engine in self.engines.values()):
             return
         copier.step()
-        if copier.is_whole:
+        # Under a bulk load some write is always deferred, so the seal must not wait for a whole copy.
+        is_seal_waiting = self._machine.seal is None and not self.parent.is_ready_to_seal
+        if copier.is_whole or (copier.has_passed_all and is_seal_waiting):
             self._flush(copier)
 
     def advance(self) -> None:
@@ -119,7 +122,6 @@ class Copy:
         unflushed_count = self._machine.written_count - self._flushed_count
         if not copier.is_whole:
             self.step = Step.COPYING
-            self.parent.note_halves(are_ready=False)
             self._on_step(self)
         elif self._machine.seal is not None or unflushed_count > UNFLUSHED_RECORDS_MAX:
             self._flush(copier)

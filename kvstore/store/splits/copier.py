@@ -5,11 +5,14 @@ Writes behind the cursor are copied at once. Writes ahead of it make it advance,
 with appended records. The children's totals are updated with every write, so little is left to do when the
 parent is sealed.
 
+A large write would take too long to copy at once, so it is *deferred* to later slices. If another follows
+before it is copied, the parent applies nothing until it is. So writers cannot outrun the copy.
+
 The children depend only on the sealed tablet: not on when the copy began, or on how it was sliced."""
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Final
 
@@ -33,8 +36,9 @@ SLICE_BYTES_MAX: Final = 128 << 10
 """A slice ends with the record that reaches either bound. It then takes one or two milliseconds."""
 FOLLOWED_RECORDS_MAX: Final = 20_000
 FOLLOWED_BYTES_MAX: Final = 16 << 20
-OUTDATED_KEYS_MAX: Final = 1_000_000
-"""A larger write of the parent is left to the next slices, unless this many keys wait for them already."""
+"""A larger write of the parent is deferred."""
+SLICES_PER_APPLY: Final = 8
+"""This many slices of a deferred write take about as long as the slice of an apply that they replace."""
 CHANGE_WEIGHT: Final = 8
 """The bytes of a change record count this many times, because each of its changes is decoded and hashed."""
 FIRST_INDEX: Final = LogIndex(1)
@@ -63,27 +67,36 @@ class Copier:
         self._children = (_Child(low), _Child(high))
         self._cursor = b""
         """The records with lower keys have been copied."""
-        self._outdated: list[bytes] = []
-        """The keys of large writes that are still to be copied."""
+        self._deferred: deque[tuple[list[bytes], bytes]] = deque()
+        """For each of at most two large writes: the keys that are still to be copied, and the cursor then."""
         self._owed_slices = 0.0
         """How many extra slices must still be copied to make up for new writes that landed ahead of the
         cursor."""
         self.failure: DiskFull | Fatal | None = None
         self.copied_count = 0
         """The number of records that the cursor has passed."""
-        parent.on_write = self._follow
+        parent.on_write, parent.delays_apply = self._follow, self._delays_apply
+
+    @property
+    def has_passed_all(self) -> bool:
+        """Whether the cursor is at the end. Only deferred writes may then be left to copy."""
+        return self._cursor == _END
 
     @property
     def is_whole(self) -> bool:
-        """Whether the cursor has passed all records, and the copy has not failed. A large write of the parent
-        makes it false again."""
-        return self._cursor == _END and not self._outdated and self.failure is None
+        """Whether all records are copied. A large write of the parent makes it false again."""
+        return self.has_passed_all and not self._deferred and self.failure is None
 
     def step(self, records_max: int = SLICE_RECORDS_MAX) -> None:
-        """Copies the next slice, if there is one."""
+        """Copies the next slice of the deferred writes, and the next at the cursor, if there are any."""
         self._check()
-        if self._outdated:
+        if self._deferred:
             self._catch_up(records_max)
+        self._advance(records_max)
+
+    def _advance(self, records_max: int) -> None:
+        self._check()
+        if self.has_passed_all:
             return
         pairs: list[tuple[bytes, bytes]] = []
         following, count, byte_count = _END, 0, 0
@@ -106,12 +119,15 @@ class Copier:
 
     def _catch_up(self, records_max: int) -> None:
         found: Writes = {}
-        byte_count = 0
-        while self._outdated and len(found) < records_max and byte_count < SLICE_BYTES_MAX:
-            key = self._outdated.pop()
+        (oldest, cursor), byte_count = self._deferred[0], 0
+        while oldest and len(found) < records_max and byte_count < SLICE_BYTES_MAX:
+            key = oldest.pop()
             record = found[key] = self._parent.engine.get(key)
             byte_count += _weighted_bytes(key, record or b"")
+        if not oldest:
+            self._deferred.popleft()
         self._copy_passed(found)
+        self._keep_up(found, cursor)
         self._check()
 
     def finish(self) -> SnapshotMeta:
@@ -131,7 +147,7 @@ class Copier:
     def stop(self) -> None:
         """Stops following the parent. May be called repeatedly."""
         if self._parent.on_write == self._follow:
-            self._parent.on_write = None
+            self._parent.on_write = self._parent.delays_apply = None
 
     def _check(self) -> None:
         if self.failure is not None:
@@ -140,13 +156,22 @@ class Copier:
 
     def _follow(self, writes: Mapping[bytes, bytes | None]) -> None:
         sizes = map(len, filter(None, writes.values()))
-        is_large = len(writes) > FOLLOWED_RECORDS_MAX or sum(sizes) > FOLLOWED_BYTES_MAX
-        if is_large and len(self._outdated) < OUTDATED_KEYS_MAX:
-            self._outdated += writes
-            return
-        self._copy_passed(writes)
-        if self._cursor != _END:
-            self._keep_up(writes)
+        if len(writes) > FOLLOWED_RECORDS_MAX or sum(sizes) > FOLLOWED_BYTES_MAX:
+            self._deferred.append((list(writes), self._cursor))
+        else:
+            self._copy_passed(writes)
+            self._keep_up(writes, self._cursor)
+
+    def _delays_apply(self) -> bool:
+        if len(self._deferred) < 2:
+            return False
+        try:
+            for _ in range(SLICES_PER_APPLY):
+                if len(self._deferred) > 1:
+                    self._catch_up(SLICE_RECORDS_MAX)
+        except (DiskFull, Fatal) as error:
+            self._fail(error)
+        return True
 
     def _copy_passed(self, writes: Mapping[bytes, bytes | None]) -> None:
         # Copy the writes behind the cursor now; the cursor will reach the others. The exception is a lease's
@@ -155,18 +180,19 @@ class Copier:
         cursor = self._cursor
         self._copy(sorted(pair for pair in writes.items() if pair[0] < cursor or _is_registration(pair[0])))
 
-    def _keep_up(self, writes: Mapping[bytes, bytes | None]) -> None:
-        """Copies as much extra data as was just written ahead of the cursor, so that the copy ends even under
+    def _keep_up(self, writes: Mapping[bytes, bytes | None], cursor: bytes) -> None:
+        """Copies as much extra data as was written ahead of `cursor`, so that the copy ends even under
         constant writes. Only writes to the kind of record that the cursor is in (the same first byte) count.
         Kinds that sort later may grow freely until the cursor reaches them."""
-        cursor = self._cursor
+        if self.has_passed_all:
+            return
         for key, value in writes.items():
             if value is not None and key >= cursor and key[:1] == cursor[:1]:
                 self._owed_slices += 1 / SLICE_RECORDS_MAX + _weighted_bytes(key, value) / SLICE_BYTES_MAX
         try:
             while self._owed_slices >= 1:
                 self._owed_slices -= 1
-                self.step()
+                self._advance(SLICE_RECORDS_MAX)
         except (DiskFull, Fatal) as error:
             self._fail(error)
 

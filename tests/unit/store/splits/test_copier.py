@@ -96,6 +96,42 @@ def test_a_copy_ends_although_more_than_a_slice_is_appended_between_two_steps(is
     assert [child.pairs() for child in finish_copy(parent, copier, engines)] == copied_afterwards(parent)
 
 
+@pytest.mark.parametrize("is_overwrite", [False, True])
+def test_large_writes_neither_outrun_the_cursor_nor_leave_more_than_one_for_the_seal(is_overwrite):
+    parent, count = Tablet(MemoryEngines(SimFiles()), "tablet"), 200
+    copier, engines = start_copy(parent)
+    with patch.object(copying, "FOLLOWED_RECORDS_MAX", count - 1):
+        for turn in range(15):
+            first = 0 if is_overwrite else turn * count
+            parent.run(*(commands.put(b"k%05d" % (first + each), b"%d" % turn) for each in range(count)))
+            copier.step()
+    assert copier.has_passed_all
+    assert not copier.is_whole
+    seal(parent)
+    copier.step(2 * count)
+    assert copier.is_whole
+    assert [child.pairs() for child in finish_copy(parent, copier, engines)] == copied_afterwards(parent)
+
+
+def test_only_a_second_large_write_delays_the_parent_and_a_failed_copy_frees_it():
+    parent = new_tablet()
+    copier, engines = start_copy(parent)
+    copier.step()
+    with patch.object(copying, "FOLLOWED_RECORDS_MAX", 0):
+        with patch.object(engines[0], "write", side_effect=DiskFull("no room")):
+            for has_failed in (False, False, True):
+                parent.run(commands.put(b"k", b"v"))
+                assert (copier.failure is not None) == has_failed
+        assert parent.machine.revision == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(12))
+def test_deferred_writes_of_every_kind_give_the_same_children(seed):
+    with patch.object(copying, "FOLLOWED_RECORDS_MAX", 2 + seed % 6):
+        split_under_load(seed, new_tablet())
+
+
 @pytest.mark.slow
 def test_both_engines_make_the_same_children(make_tablet):
     on_rocks = split_under_load(5, make_tablet("rocks", LIMITS))
