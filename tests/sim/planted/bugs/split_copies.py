@@ -6,8 +6,10 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from unittest.mock import patch
 
+from kvstore.node.splits.copy import Copy, Step
 from kvstore.store.splits.copier import Copier
 from tests.sim.planted.plant import planted
+from tests.sim.runs.aim import Aim
 
 _TESTS = "tests/sim/stories/splits/test_copies.py"
 
@@ -40,4 +42,26 @@ def copy_misses_a_write() -> Iterator[None]:
 )
 def copy_misses_a_deletion() -> Iterator[None]:
     with _following_only(lambda value: value is not None):
+        yield
+
+
+@planted(
+    0,
+    "a shard is ready to seal only while no large write is left to copy",
+    aim=Aim("together", ("split",), fault_s=3.0, nodes=3),
+    sign="a split of shard .* does not end under load",
+)
+def bulk_load_starves_split() -> Iterator[None]:
+    advance, flush = Copy._advance, Copy._flush
+
+    def withdraw(copy: Copy, copier: Copier) -> None:
+        advance(copy, copier)
+        if copy.step is Step.COPYING:
+            copy.parent.note_halves(are_ready=False)
+
+    def flush_if_whole(copy: Copy, copier: Copier) -> None:
+        if copier.is_whole:
+            flush(copy, copier)
+
+    with patch.multiple(Copy, _advance=withdraw, _flush=flush_if_whole):
         yield

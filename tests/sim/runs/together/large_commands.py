@@ -7,12 +7,11 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.store.format import keys
-from tests.sim.runs.together.site import ANSWER_S, Site
+from tests.sim.runs.together.site import Site
 from tests.sim.runs.together.work import Copying
 from tests.sim.world.kvctl import endpoints
 from tests.sim.world.large_commands import small_parts
-from tests.sim.world.redis_link import ErrorReply, Link
-from tests.sim.world.threads import Future, sleep
+from tests.sim.world.threads import sleep
 
 NAMES = [f"whole{number}" for number in range(24)]
 REPLACE = """
@@ -83,13 +82,7 @@ class LargeCommands(Copying):
 
     def _ask(self, name: str, site: Site, *words: Any) -> str | None:
         """Returns the number that all values of the reply must have, or None without such a reply."""
-        if (process := site.cluster.processes.get(site.some_node())) is None:
-            return None
-        link = Link(process, self.rng, (answer := Future()).settle)
-        link.send(words)
-        values = answer.result() if answer.ended.wait(ANSWER_S) else None
-        link.close()
-        if values is None or isinstance(values, ErrorReply):
+        if (values := site.redis(self.rng, *words)) is None:
             return None
         if len(set(values)) > 1:
             self.harm.fail(f"{name} has a part of a large command: {[each and each[:6] for each in values]}")

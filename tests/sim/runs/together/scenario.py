@@ -1,5 +1,5 @@
 """Each seed draws some of `PARTS`, and lets them overlap. The verdict is that of any other seed
-(`../scenario.py`), and of the check of no harm (`harm.py`).
+(`../scenario.py`), and of the checks of no harm (`harm.py`) and of progress (`progress.py`).
 
     python -m tests.sim --together --seeds 1-50
 
@@ -38,6 +38,7 @@ from tests.sim.runs.together.harm import COLD, NoHarm
 from tests.sim.runs.together.large_commands import LargeCommands
 from tests.sim.runs.together.mending import MEND_S, Mending
 from tests.sim.runs.together.part import Part
+from tests.sim.runs.together.progress import BULK, PROGRESS_S, Progress
 from tests.sim.runs.together.site import Site
 from tests.sim.runs.together.tunnel import Tunnel
 from tests.sim.world.bad_blocks import RIGHT, WRONG, BlockEngines, mark_of
@@ -112,6 +113,7 @@ class Together(Scenario):
         }
         self._mending = Mending(self.site, self.harm, self.rng)
         self._overlaps = dict.fromkeys(map(" + ".join, combinations(PARTS, 2)), 0)
+        self._are_clients_paused = False
         self._running: list[str] = []
         if self.invariants is not None:
             self.invariants.is_altered = lambda replica: mark_of(replica, COLD[0]) == WRONG
@@ -179,9 +181,10 @@ class Together(Scenario):
             small_splits(self.rng),
             patch("kvstore.node.disk.chores.REST_S", 0.2),
             patch("kvstore.store.kv.large_values.MANY_KEYS", work.MANY_KEYS),
+            patch("kvstore.store.splits.copier.FOLLOWED_RECORDS_MAX", len(BULK) - 1),
             self.site.cleanup,
         ):
-            for phase in (self._prepare, self._overlap, self._mend, self._rest, self._finish):
+            for phase in (self._prepare, self._overlap, self._mend, self._progress, self._rest, self._finish):
                 if self.failures or self.errors or self._mending.needs_recovery:
                     self._check_history()
                     return
@@ -232,6 +235,8 @@ class Together(Scenario):
 
     def _look(self) -> None:
         self.harm.look()
+        if self._are_clients_paused:
+            self.cluster.lull_until = self.world.now + LOOK_S
         if not self.site.healing.is_set():
             active = [name for name, part in self.parts.items() if part.is_active()]
             self._overlaps |= dict.fromkeys(map(" + ".join, combinations(active, 2)), 1)
@@ -239,10 +244,20 @@ class Together(Scenario):
 
     def _mend(self) -> None:
         self.world.run_until(self.world.now + 2.0)
-        for client in self.clients:
-            client.is_stopped = True
+        self._are_clients_paused = True
         self._spawn("the repair", self._mending.run)
         self._join(2 * MEND_S)
+
+    def _progress(self) -> None:
+        self._heal()
+        self._are_clients_paused = False
+        self.world.run_until(self.world.now + LOOK_S)
+        if not self.failures:
+            progress = Progress(self.site, self.harm, Random(f"{self.seed}/progress"))
+            self._spawn("the check of progress", partial(progress.check, self.drawn))
+            self._join(2 * PROGRESS_S)
+        for client in self.clients:
+            client.is_stopped = True
 
     def _rest(self) -> None:
         self._heal()

@@ -19,6 +19,7 @@ from kvstore.types import NodeId, ShardId, node_of
 from tests.sim.world.bad_blocks import mark_of
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.kvctl import Kvctl, endpoints, exchange
+from tests.sim.world.redis_link import ErrorReply, Link
 from tests.sim.world.shape import Shape
 from tests.sim.world.threads import Event, Future, Program
 
@@ -68,6 +69,16 @@ class Site:
         """Empty unless the request succeeds."""
         response = self.ask(method, target, content)
         return msgspec.json.decode(response.body) if response else {}
+
+    def redis(self, rng: Random, *words: Any) -> Any:
+        """One command to any running node. None unless it succeeds."""
+        if (process := self.cluster.processes.get(self.some_node())) is None:
+            return None
+        link = Link(process, rng, (answer := Future()).settle)
+        link.send(words)
+        reply = answer.result() if answer.ended.wait(ANSWER_S) else None
+        link.close()
+        return None if isinstance(reply, ErrorReply) else reply
 
     def kvctl(self, *arguments: object) -> Kvctl:
         link = partial(exchange, self.clusters)
