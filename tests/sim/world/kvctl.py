@@ -112,7 +112,12 @@ class _Pool:
 
     def exchange(self, send: Send) -> Reply | Failure:
         threads.sleep(0.0)
-        return CLOSED if self.is_closed else this_program().link(send)
+        if self.is_closed:
+            return CLOSED
+        if isinstance(outcome := this_program().link(send), Failure):
+            # Just before its deadline a client retries without a pause, so a refusal must take time.
+            threads.sleep(0.001)
+        return outcome
 
     def close(self) -> None:
         self.is_closed = True
