@@ -84,15 +84,14 @@ class Progress(Part):
             yield
 
     def move(self, shard: ShardId) -> Job:
-        """The balancer may move a replica first, so each try chooses anew."""
-        while True:
-            holders = [*map(node_of, self.harm.voters[shard])]
-            target = self.rng.choice(sorted(self.cluster.machines.keys() - holders))
-            move = {"from": self.rng.choice(holders), "to": target}
-            if self.site.ask("POST", f"/v1/shards/{shard}/move", move):
-                break
-            yield
-        while target not in map(node_of, self.harm.voters[shard]) or unmet_placements(self.cluster):
+        """The balancer may take a move back, or begin one of its own."""
+        before = self.harm.voters[shard]
+        holders = [*map(node_of, before)]
+        others = sorted(self.cluster.machines.keys() - holders)
+        while self.harm.voters[shard] == before:
+            if not unmet_placements(self.cluster):
+                move = {"from": self.rng.choice(holders), "to": self.rng.choice(others)}
+                self.site.ask("POST", f"/v1/shards/{shard}/move", move)
             yield
 
     def repair(self, shard: ShardId) -> Job:
