@@ -1,8 +1,8 @@
 """Messages as JSON, the way etcd's gateway writes and reads them.
 
 Output has the table's names, 64-bit numbers as strings, bytes in base64, enums by name, and no zero fields.
-Input may also have names in camelCase, and numbers for integers and enums. As in etcd and in protobuf,
-unknown fields are skipped.
+Input may have all that protobuf's JSON mapping allows: names in camelCase, whole numbers in any notation,
+quoted or not, and base64 of either alphabet, padded or not. As in etcd, unknown fields are skipped.
 """
 
 from __future__ import annotations
@@ -11,6 +11,8 @@ import json
 import re
 from base64 import b64decode
 from collections.abc import Callable, Iterator
+from contextlib import suppress
+from decimal import Decimal, InvalidOperation
 from typing import Any, Final
 
 import msgspec
@@ -25,11 +27,10 @@ VALUES_MAX: Final = 20_000
 """A body may have this many JSON values, which limits how long parsing blocks the event loop."""
 PIECE_BYTES: Final = 1024
 _SPACE: Final = re.compile(r"[ \t\r\n]*")
-_INTEGER: Final = re.compile(r"-?[0-9]{1,20}")
+_NUMBER: Final = re.compile(r"-?[0-9]++(\.[0-9]++)?([eE][-+]?[0-9]++)?")
 _RANGES: Final = {INT: range(-(1 << 63), 1 << 63), UINT: range(1 << 64)}
 _ENUM_RANGE: Final = range(-(1 << 31), 1 << 31)
 encode = msgspec.json.Encoder().encode
-_decode = json.JSONDecoder().raw_decode
 
 
 def to_json(message: Message) -> dict[str, Any]:
@@ -111,12 +112,12 @@ def _scalar(name: str, kind: Any, value: Any) -> Any:
     if kind in (BYTES, STRING):
         try:
             encoded = value.encode()
-            return value if kind == STRING else b64decode(encoded.translate(None, b"\r\n"), b"-_", True)
+            return value if kind == STRING else _from_base64(encoded.translate(None, b"\r\n"))
         except (AttributeError, ValueError):
             raise _expected(name, "a string" if kind == STRING else "base64", value) from None
     names = getattr(kind, "__members__", {})
     if isinstance(value, str):
-        value = int(value) if _INTEGER.fullmatch(value) else names.get(value, value)
+        value = _number(value) if _NUMBER.fullmatch(value) else names.get(value, value)
     if (
         not isinstance(value, int)
         or isinstance(value, bool)
@@ -124,6 +125,20 @@ def _scalar(name: str, kind: Any, value: Any) -> Any:
     ):
         raise _expected(name, f"one of {', '.join(names)}" if names else f"an integer ({kind})", value)
     return value
+
+
+def _number(text: str) -> int | float:
+    """An `int` if the number is whole and may fit a field. A float would round 64-bit ids."""
+    with suppress(InvalidOperation):
+        exact = Decimal(text)
+        if -(1 << 64) <= exact <= 1 << 64 and exact == (whole := int(exact)):
+            return whole
+    return float(text)
+
+
+def _from_base64(text: bytes) -> bytes:
+    padding = b"" if text.endswith(b"=") else b"=" * (-len(text) % 4)
+    return b64decode(text + padding, b"-_", validate=True)
 
 
 def _expected(name: str, what: str, found: Any) -> Status:
@@ -152,6 +167,7 @@ def _camel_case(name: str) -> str:
     return re.sub("_(.)", lambda match: match[1].upper(), name)
 
 
+_decode: Final = json.JSONDecoder(parse_float=_number).raw_decode
 _WRITERS: Final = {
     getattr(pb, kind).DESCRIPTOR.fields_by_name[name]: (name, _writer(field))
     for kind, fields in TABLE.items()
