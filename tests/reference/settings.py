@@ -93,7 +93,10 @@ def sections(group, prefix, variable_of, headings, label=""):
         else:
             values = values_of(hint, field.name)
         assert text, f"{group.__name__}.{field.name} has no description"
-        rows.append((f"`{path}`", default_of(field), values, prose(text), variable_of.get(path, "")))
+        default = default_of(field)
+        if path in node.AUTO_SETTINGS:
+            default, values = "`auto`", f"{values}, or `auto`"
+        rows.append((f"`{path}`", default, values, prose(text), variable_of.get(path, "")))
     count = 5 if any(row[4] for row in rows) else 4
     yield table(COLUMNS[:count], (row[:count] for row in rows))
     for inner, inner_prefix in inner_groups:

@@ -12,7 +12,7 @@ from kvstore.base.config.auto_shards import AUTO, shards_for
 from kvstore.base.config.blanks import check_blanks
 from kvstore.base.config.checks import contradictions
 from kvstore.base.config.errors import ConfigError
-from kvstore.base.config.settings import SECTIONS, SINGLE_VALUES, Config, describe_settings
+from kvstore.base.config.settings import AUTO_SETTINGS, SECTIONS, SINGLE_VALUES, Config, describe_settings
 from kvstore.base.config.yaml_scalars import schema_of
 from kvstore.base.config.yaml_text import read_yaml, shown
 
@@ -69,6 +69,7 @@ def parse_config(
     sections = (*SECTIONS, "tls")
     tree = {name: value for name, value in tree.items() if name not in sections or value is not None}
     variables, unused = _apply_environment(tree, environment or {}, file)
+    _leave_out_auto(tree, variables, file)
     word = tree.pop("shards") if isinstance(tree.get("shards"), str) else None
     config: Config = conversion.convert(tree, Config, file)
     check_blanks(content, file, schema, tree, (*MAY_BE_EMPTY, *sections, "auth", *variables))
@@ -91,6 +92,16 @@ def parse_config(
     for path, problem in contradictions(config, is_founded=is_founded):
         raise ConfigError(file, path, problem + config.origin(path))
     return config
+
+
+def _leave_out_auto(tree: dict[str, Any], variables: Mapping[str, str], file: str) -> None:
+    for path in AUTO_SETTINGS:
+        section, _, name = path.partition(".")
+        if isinstance(given := tree.get(section), dict) and isinstance(word := given.get(name), str):
+            if word != AUTO:
+                where = (f"environment variable {variables[path]}", "") if path in variables else (file, path)
+                raise ConfigError(*where, f"expected an integer or {AUTO}, found {shown(word)}")
+            tree[section] = {each: value for each, value in given.items() if each != name}
 
 
 def _with_default_hosts(config: Config) -> Config:
@@ -130,7 +141,11 @@ def _apply_environment(
             variables[SETTABLE[name]] = variable
         elif path := SETTABLE.get(name):
             hints = get_type_hints(SECTIONS.get(section, Config), include_extras=True)
-            wanted = str if path == "shards" and text.isalpha() else hints[path.rpartition(".")[2]]
+            wanted = (
+                str
+                if path in ("shards", *AUTO_SETTINGS) and text.isalpha()
+                else hints[path.rpartition(".")[2]]
+            )
             value = conversion.convert_scalar(text, wanted, source, "", is_text=True)
             conversion.override(tree, path, value, file)
             variables[path] = variable

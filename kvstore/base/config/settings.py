@@ -84,7 +84,7 @@ class Limits(SettingsGroup, frozen=True):
     requests_bytes_max: Annotated[
         int,
         Meta(ge=0, le=1 << 50),
-        "bytes of a node's large requests; 0 is 384 MiB, and grows with the bounds of queues and answers",
+        "bytes of a node's large requests; auto or 0: 384 MiB, more with larger queues and answers",
     ] = 0
     header_bytes_max: Annotated[
         int, Meta(ge=KIB, le=MIB), "bytes of a request's head; percent-encoding can triple a key"
@@ -147,7 +147,7 @@ class Timeouts(SettingsGroup, frozen=True):
         Millis, "milliseconds; election timeouts are random up to this value, so votes rarely split"
     ] = 2000
     lease_ms: Annotated[
-        Millis, "milliseconds of a leader's lease, below election_ms_min; unless set, only its upper bound"
+        Millis, "milliseconds of a leader's lease, below election_ms_min; auto: by the round trip, up to 700"
     ] = 700
     founding_s: Annotated[
         float,
@@ -273,16 +273,18 @@ class RedisSettings(SettingsGroup, frozen=True):
     """Settings of the Redis port. They also count on a node without the port, which may lead a database."""
 
     reply_bytes_max: Annotated[
-        int, Meta(ge=KIB, le=8 * MIB), "bytes of a reply in database 16; if set, of every Redis reply"
+        int,
+        Meta(ge=KIB, le=8 * MIB),
+        "bytes of a Redis reply; auto: command_bytes_max, but 8 MiB in database 16",
     ] = 8 * MIB
     write_bytes_max: Annotated[
         int,
         Meta(ge=KIB, le=8 * MIB),
-        "bytes of a Redis command, MULTI or record; if set, also of all that one writes",
+        "bytes of a Redis command, MULTI or record, and of all its writes; auto: 8 MiB, more for writes",
     ] = 8 * MIB
     script_ms_max: Annotated[
         Millis,
-        "milliseconds that a Lua script may compute; if set, even to 1000, its commands count too",
+        "milliseconds of a Lua script with its commands; auto: 1000 without them",
     ] = 1000
     script_bytes_max: Annotated[int, Meta(ge=MIB, le=4 * GIB), "bytes of memory for a Lua script"] = 256 * MIB
     command_bytes_max: Annotated[
@@ -457,6 +459,14 @@ SECTIONS: dict[str, type[SettingsGroup]] = {
     "redis": RedisSettings,
 }
 SINGLE_VALUES = ("cluster", "replication", "shards", "virtual_nodes")
+AUTO_SETTINGS = (
+    "limits.requests_bytes_max",
+    "timeouts.lease_ms",
+    "redis.reply_bytes_max",
+    "redis.write_bytes_max",
+    "redis.script_ms_max",
+)
+"""Left out, these have no fixed value. So their default is printed, and may be written, as `auto`."""
 
 
 def describe_settings() -> Iterator[tuple[str, Any, str]]:

@@ -118,7 +118,7 @@ def _line(setting: str, comment: str) -> str:
 
 
 def _optional() -> Iterator[str]:
-    from kvstore.base.config import describe_settings
+    from kvstore.base.config.settings import AUTO_SETTINGS, describe_settings
 
     yield "# What follows are the defaults: to change one, remove the # before it."
     section = None
@@ -128,7 +128,7 @@ def _optional() -> Iterator[str]:
             section = head
             yield ""
             yield f"{head}:"
-        yield _line(f"  # {field}: {_scalar(default)}", description)
+        yield _line(f"  # {field}: {'auto' if path in AUTO_SETTINGS else _scalar(default)}", description)
     yield _TLS
 
 

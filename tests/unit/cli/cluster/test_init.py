@@ -3,7 +3,6 @@
 from pathlib import Path
 
 import pytest
-from msgspec.structs import replace
 
 from kvstore.base.config import Config, describe_settings, parse_config
 from kvstore.cli.cluster.init import render
@@ -40,16 +39,7 @@ def test_a_comment_removed_is_the_default_set() -> None:
     uncommented = "\n".join(line.replace("  # ", "  ", 1) if line.startswith("  # ") else line
                             for line in text.splitlines())  # fmt: skip
     plain, full = parse_config(text), parse_config(uncommented)
-    # The exceptions: written out, a script limit also bounds the commands, and a lease has a fixed length.
-    assert (
-        replace(
-            plain,
-            has_script_ms_max=True,
-            has_lease_ms=True,
-            set_redis_limits=("reply_bytes_max", "write_bytes_max"),
-        )
-        == full
-    )
+    assert plain == full
     assert plain.limits == Config.__struct_defaults__[-9] or plain.limits == full.limits
 
 
