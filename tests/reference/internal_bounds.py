@@ -38,7 +38,7 @@ cli.cluster.resize: UNAWARE_POLLS_MAX
 cli.cluster.shard: POLL_TIMEOUT_S_MIN
 cli.cluster.shard_count: SHARDS_MAX
 cli.keys.etcd_import: NAMED_MAX
-cli.keys.export: LEASES_KNOWN_MAX
+cli.keys.export: LEASES_KNOWN_MAX HELD_REFUSALS_MAX
 cli.keys.redis_copy.connection: _DEPTH_MAX _CONNECT_S_MAX
 cli.keys.redis_copy.database: _ATTEMPTS_MAX
 cli.monitoring.samples: THREADS_MAX

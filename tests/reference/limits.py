@@ -796,7 +796,11 @@ GROUPS = {
             "cli.keys.comparison:NAMED_MAX",
             "the rest is counted",
         ),
-        ("a dump of etcd for `kvctl import`", "cli.keys.etcd_dump:BYTES_MAX", "the import fails"),
+        (
+            "other input than JSON lines for `kvctl import`",
+            "cli.keys.json_input:BYTES_MAX",
+            "the import fails",
+        ),
         (
             "the time to live of an imported key, at least",
             "cli.keys.item_lines:TTL_MS_MIN",

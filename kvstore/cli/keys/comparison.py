@@ -26,6 +26,7 @@ _SPOOL_BYTES = 1 << 20
 class Pruning(NamedTuple):
     is_wanted: bool
     is_confirmed: bool
+    deletes_max: int | None = None
 
 
 class Differences:
@@ -81,6 +82,11 @@ class Differences:
         if not prunes:
             output.warn(f"kept {what}; after a complete copy, --prune lists and deletes them")
             return
+        if (most := self._pruning.deletes_max) is not None and self._surplus_count > most:
+            raise Failure(
+                f"the copy has ended, and kept {what}: --max-deletes is {most:,}",
+                next_step="check that the source is the right one, and complete",
+            )
         if not self._pruning.is_confirmed:
             _confirm(what)
         names = self._surplus_names()

@@ -1,21 +1,16 @@
-"""Reads the output of `etcdctl get --prefix '' -w json`, also after an editor, jq or PowerShell saved it."""
+"""Reads the output of `etcdctl get --prefix '' -w json`."""
 
 from __future__ import annotations
 
-import json
 import re
-from collections.abc import Iterator
 from typing import IO, Final
 
 import msgspec
 
+from kvstore.cli.keys import json_input
 from kvstore.errors import InvalidArgument
 
-_START_BYTES: Final = 256
-BYTES_MAX: Final = 4 << 30
-"""The input is held in memory."""
-_START: Final = re.compile(r'\s*\{\s*"(header|kvs|count|more)"')
-_SPACE: Final = re.compile(r"\s*")
+_START: Final = re.compile(rb'\s*\{\s*"(header|kvs|count|more)"')
 
 
 class DumpedKey(msgspec.Struct, frozen=True):
@@ -55,32 +50,15 @@ class Dump(msgspec.Struct, frozen=True):
     """The highest revision that the input names."""
 
 
-def start_of(file: IO[bytes], line_bytes_max: int) -> bytes:
-    """Reads lines until the name of the first field is complete, which is what `is_dump` needs."""
-    start = file.readline(line_bytes_max)
-    while start.count(b'"') < 2 and len(start) < _START_BYTES and (line := file.readline(line_bytes_max)):
-        start += line
-    return start
-
-
 def is_dump(start: bytes) -> bool:
-    return _START.match(start[:_START_BYTES].decode(json.detect_encoding(start), "ignore")) is not None
+    return _START.match(start) is not None
 
 
 def read(start: bytes, rest: IO[bytes]) -> Dump:
     """Reads one answer, or several in a row. Raises InvalidArgument, whose message never quotes a value."""
-    content = bytearray(start)
-    while piece := rest.read(1 << 20):
-        content += piece
-        if len(content) > BYTES_MAX:
-            raise InvalidArgument(f"it has more than {BYTES_MAX >> 30} GiB: import one prefix at a time")
     try:
-        answers = list(_answers(content.decode(json.detect_encoding(start))))
-    except json.JSONDecodeError as error:
-        raise InvalidArgument(
-            f"it is incomplete or not JSON: {error.msg}: line {error.lineno}, column {error.colno}"
-        ) from None
-    except (ValueError, RecursionError, msgspec.ValidationError) as error:
+        answers = [msgspec.convert(each, _Answer, strict=False) for each in json_input.values(start, rest)]
+    except (UnicodeError, msgspec.ValidationError) as error:
         raise InvalidArgument(str(error)) from None
     for answer in answers:
         kvs = answer.kvs or []
@@ -97,10 +75,3 @@ def read(start: bytes, rest: IO[bytes]) -> Dump:
     revisions = [each.header.revision for each in answers if each.header]
     revision = max([0, *revisions, *(each.mod_revision for each in found[-1:])])
     return Dump(found, answers[-1].is_partial, any(each.is_partial for each in answers), revision)
-
-
-def _answers(text: str) -> Iterator[_Answer]:
-    decoder, at = json.JSONDecoder(), 0
-    while (space := _SPACE.match(text, at)) and space.end() < len(text):
-        fields, at = decoder.raw_decode(text, space.end())
-        yield msgspec.convert(fields, _Answer, strict=False)

@@ -18,7 +18,7 @@ from kvstore.cli import exit_codes, failures, output
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.keys import etcd_dump, etcd_import, item_lines, left_out
+from kvstore.cli.keys import etcd_dump, etcd_import, item_lines, json_input, left_out
 from kvstore.cli.keys.comparison import Pruning
 from kvstore.cli.keys.item_lines import Line
 from kvstore.cli.keys.kv import key_of
@@ -46,11 +46,16 @@ LINES_AT_ONCE = 500
 LINE_BYTES_MAX = 100 << 20
 """Maximum length of an input line: enough for the largest configurable value with every byte escaped."""
 LEASES_KNOWN_MAX = 10_000
-FORMATS_HINT = "check that the input is the output of `kvctl export` or of `etcdctl get --prefix '' -w json`"
+HELD_REFUSALS_MAX = 10_000
+FORMATS_HINT = (
+    "check that the input is the output of `kvctl export` or of `etcdctl get --prefix '' -w json`, "
+    "or of `consul kv export`"
+)
 DOCUMENT_ROUTES = {prefix: RESERVED[prefix].routes + "/" for prefix in (CACHES, EXPERIMENTS, LIMITS)}
 """The API route for each reserved key prefix. The keys below these prefixes hold "documents" (caches,
 experiments, rate limit policies), which cannot be written with an ordinary put."""
 _FROM_REDIS = "start a redis-server with it, and run `kvctl import redis://HOST:PORT/0`"
+_HEAD_BYTES = 20
 _UNREADABLE = (
     (rb"\x1f\x8b", "compressed with gzip", "run `gunzip -c FILE | kvctl import`"),
     (rb"REDIS\d{4}|VALKEY\d{3}", "an RDB file of Redis", _FROM_REDIS),
@@ -69,6 +74,12 @@ _PRUNE = click.option(
     "--prune", is_flag=True, help="List the keys that only the target has, ask, and delete them."
 )
 _YES = click.option("-y", "--yes", is_flag=True, help="With --prune: do not ask.")
+_MAX_DELETES = click.option(
+    "--max-deletes",
+    type=click.IntRange(0),
+    metavar="N",
+    help="With --prune: if over N keys would go, delete none, and fail.",
+)
 
 
 @click.command(cls=Command)
@@ -86,6 +97,7 @@ _YES = click.option("-y", "--yes", is_flag=True, help="With --prune: do not ask.
 @click.option("--replace", is_flag=True, help="With --to: accept a target that has keys.")
 @_PRUNE
 @_YES
+@_MAX_DELETES
 def export(
     settings: Settings,
     prefix: str,
@@ -95,6 +107,7 @@ def export(
     replace: bool,
     prune: bool,
     yes: bool,
+    max_deletes: int | None,
 ) -> None:
     """Write the keys that begin with PREFIX (all by default) to stdout, one JSON object per line. The fields
     are key and value (key_b64 and value_b64 if they are not text), content_type, and ttl_ms, the remaining
@@ -113,7 +126,7 @@ def export(
       kvctl export user/ | kvctl --endpoints other:7401 import
       kvctl export --to redis://new-redis:6379/0
     """
-    pruning = _pruning(prune, yes)
+    pruning = _pruning(prune, yes, max_deletes)
     if to is not None:
         from kvstore.cli.keys.redis_copy import command
 
@@ -128,10 +141,12 @@ def export(
         _export_lines(settings, prefix)
 
 
-def _pruning(prune: bool, yes: bool) -> Pruning:
+def _pruning(prune: bool, yes: bool, max_deletes: int | None) -> Pruning:
     if yes and not prune:
         raise click.UsageError("--yes applies only with --prune")
-    return Pruning(prune, yes)
+    if max_deletes is not None and not prune:
+        raise click.UsageError("--max-deletes applies only with --prune")
+    return Pruning(prune, yes, max_deletes)
 
 
 def _export_lines(settings: Settings, prefix: str) -> None:
@@ -212,6 +227,7 @@ class _FileOrUrl(click.File):
 @click.option("--to", metavar="URL", help="With a URL: the Redis port to write to; default: any node's.")
 @_PRUNE
 @_YES
+@_MAX_DELETES
 def import_(
     settings: Settings,
     file: IO[bytes] | str,
@@ -220,10 +236,14 @@ def import_(
     to: str | None,
     prune: bool,
     yes: bool,
+    max_deletes: int | None,
 ) -> None:
     """Import the keys of FILE (default stdin): one JSON object per line, as written by `export` and `ls -o
     jsonl`. Existing keys of the same name are overwritten, and all others are kept. The same holds for rate
     limit policies, experiments and caches.
+
+    The objects may also be indented, in an array, or the output of `consul kv export`. Such input is held in
+    memory, and --from-line counts its objects. The encoding may be UTF-8, UTF-16 or UTF-32.
 
     A line that cannot be stored is reported on stderr and skipped, and the exit code is 1. If the cluster is
     unreachable for longer than --timeout (default 30s), the last message shows how to resume.
@@ -248,7 +268,7 @@ def import_(
       kvctl import redis://old-redis:6379/0 --database 2
       echo '{"key": "user/1", "value": "ann", "ttl_ms": 60000}' | kvctl import
     """
-    pruning = _pruning(prune, yes)
+    pruning = _pruning(prune, yes, max_deletes)
     if isinstance(file, str):
         from kvstore.cli.keys.redis_copy import command
 
@@ -258,10 +278,12 @@ def import_(
         return
     if database is not None or to is not None:
         raise click.UsageError("--database and --to apply only to the URL of a Redis")
-    start = etcd_dump.start_of(file, LINE_BYTES_MAX)
+    head = file.read(_HEAD_BYTES)
     for pattern, what, way_in in _UNREADABLE:
-        if re.match(pattern, start):
+        if re.match(pattern, head):
             raise Failure(f"the input is {what}, which kvctl cannot read", next_step=way_in)
+    file = json_input.as_utf_8(head, file)
+    start = json_input.start_of(file, LINE_BYTES_MAX)
     if etcd_dump.is_dump(start):
         if from_line > 1:
             raise click.UsageError("--from-line does not apply to the output of etcdctl: import it again")
@@ -269,14 +291,21 @@ def import_(
         return
     if prune:
         raise click.UsageError("--prune applies only to the URL of a Redis and the output of etcdctl")
+    if json_input.has_lines(start):
+        _import_items(settings, "line", _lines(start, file), from_line)
+    else:
+        _import_items(settings, "item", enumerate(_read_items(start, file), 1), from_line)
+
+
+def _import_items(settings: Settings, unit: str, items: Iterator[tuple[int, Any]], from_line: int) -> None:
     timeout_s = settings.timeout(REQUEST_S)
     with (
         settings.client(is_long=True) as client,
         Progress("imported", is_quiet=settings.is_quiet) as progress,
     ):
-        writer = _Writer(client, timeout_s, progress)
+        writer = _Writer(client, timeout_s, progress, unit)
         try:
-            writer.run(_lines(start, file), from_line)
+            writer.run(items, from_line)
         except KvError as error:
             failure = failures.of_error(error)
             failure.next_step = writer.next_step()
@@ -286,9 +315,22 @@ def import_(
             raise
     settings.show_on_request({"imported": progress.keys, "refused": writer.refused})
     settings.hint(progress.text())
+    if writer.flagged:
+        output.warn(f"Consul's flags of {writer.flagged:,} key(s) were not 0, and are not stored")
+    if writer.held:
+        found = f"none of the {writer.refused:,} {unit}s of the input can be read; {writer.held[0]}"
+        raise Failure(found, exit_codes.FAILURE, FORMATS_HINT)
     if writer.refused:
         next_step = None if progress.keys else FORMATS_HINT
-        raise Failure(f"{writer.refused} line(s) were skipped", exit_codes.FAILURE, next_step)
+        raise Failure(f"{writer.refused} {unit}(s) were skipped", exit_codes.FAILURE, next_step)
+
+
+def _read_items(start: bytes, rest: IO[bytes]) -> list[Any]:
+    try:
+        values = json_input.values(start, rest)
+        return [item for each in values for item in (each if isinstance(each, list) else [each])]
+    except InvalidArgument as error:
+        raise Failure(f"cannot read the input: {error.detail}", exit_codes.FAILURE, FORMATS_HINT) from error
 
 
 def _read_dump(start: bytes, rest: IO[bytes]) -> etcd_dump.Dump:
@@ -302,7 +344,8 @@ class _Writer:
     """Stores the input lines in batches, one batch at a time. Every line before `next_line` has been stored
     or rejected, so an interrupted import can resume there."""
 
-    def __init__(self, client: Client, timeout_s: float, progress: Progress) -> None:
+    def __init__(self, client: Client, timeout_s: float, progress: Progress, unit: str) -> None:
+        self._unit = unit
         self._client = client
         self._timeout_s = timeout_s
         self._progress = progress
@@ -312,18 +355,23 @@ class _Writer:
         batch, so that the later line wins."""
         self._batch_bytes = 0
         self.next_line = 1
-        self.refused = 0
+        self.refused = self.flagged = 0
+        self.held: list[str] | None = []
+        """The refusals so far, until a line can be read. If none can, the input has an unknown format."""
 
     def next_step(self) -> str:
         return f"resume with the same input: kvctl import --from-line {self.next_line}"
 
-    def run(self, lines: Iterator[tuple[int, bytes]], from_line: int) -> None:
+    def run(self, lines: Iterator[tuple[int, Any]], from_line: int) -> None:
+        """Each line is bytes, or JSON that is decoded already."""
         self.next_line, number = from_line, 0
         for number, text in lines:
-            if number < from_line or not text.strip():
+            if number < from_line or (isinstance(text, bytes) and not text.strip()):
                 continue
             try:
-                line = item_lines.parse(text)
+                line = item_lines.parse(text) if isinstance(text, bytes) else item_lines.from_fields(text)
+                self._say_held()
+                self.flagged += line.loses_flags
                 if self._put_document(line):
                     continue
                 if line.lease is not None and line.lease_ttl_ms is not None:
@@ -339,8 +387,10 @@ class _Writer:
             self._batch[line.put.key] = number, line
             self._batch_bytes += size
         self._send()
+        if self.refused == 1:
+            self._say_held()
         if from_line > number + 1:
-            output.warn(f"--from-line {from_line} is beyond the input, which has {number} line(s)")
+            output.warn(f"--from-line {from_line} is beyond the input, which has {number} {self._unit}(s)")
 
     def _put_document(self, line: Line) -> bool:
         """Writes a policy, experiment or cache through its route. Returns False for an ordinary key."""
@@ -399,7 +449,18 @@ class _Writer:
 
     def _refuse(self, number: int, error: KvError) -> None:
         self.refused += 1
-        self._progress.say(f"line {number}: {error.detail}")
+        refusal = f"{self._unit} {number}: {error.detail}"
+        if self.held is None:
+            self._progress.say(refusal)
+        elif len(self.held) < HELD_REFUSALS_MAX:
+            self.held.append(refusal)
+
+    def _say_held(self) -> None:
+        for refusal in self.held or ():
+            self._progress.say(refusal)
+        if self.held and self.refused > len(self.held):
+            self._progress.say(f"the next {self.refused - len(self.held):,} cannot be read either")
+        self.held = None
 
 
 def _lines(start: bytes, file: IO[bytes]) -> Iterator[tuple[int, bytes]]:

@@ -1,4 +1,4 @@
-"""The line format of `export` and `import`: one key as a JSON object."""
+"""The line format of `export` and `import`: one key as a JSON object. Consul's form is read too."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ TTL_MS_MIN = 1000
 """The minimum time to live of an imported key. Shorter ones are raised to it, because the store rejects a TTL
 of a few milliseconds."""
 _TEXTS = ("key", "key_b64", "value", "value_b64", "content_type", "lease")
+_EXPECTED = 'an object like {"key": "a", "value": "1"}'
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _NUMBERS = ("ttl_ms", "lease_ttl_ms")
 _IGNORED = ("revision", "create_revision", "version", "staleness_ms")
@@ -33,6 +34,8 @@ class Line(NamedTuple):
     lease: str | None = None
     lease_ttl_ms: int | None = None
     """TTL with which the lease is granted if it does not exist."""
+    loses_flags: bool = False
+    """Consul had a number attached to the key, for which the store has no place."""
 
 
 def fields_of(item: Item, lease_ttl_ms: int | None) -> dict[str, Any]:
@@ -48,7 +51,21 @@ def fields_of(item: Item, lease_ttl_ms: int | None) -> dict[str, Any]:
 
 def parse(text: bytes) -> Line:
     """Parses one line. Raises InvalidArgument, whose message never quotes a value: it may be a secret."""
-    fields = object_of(text, 'an object like {"key": "a", "value": "1"}')
+    try:
+        decoded = text.decode().removeprefix("\ufeff")  # Files that were joined may each have the mark.
+    except UnicodeDecodeError:
+        raise InvalidArgument("not UTF-8") from None
+    return from_fields(object_of(decoded, _EXPECTED))
+
+
+def from_fields(fields: Any) -> Line:
+    """Like `parse`, for JSON that is decoded already."""
+    if not isinstance(fields, dict):
+        raise InvalidArgument(f"expected {_EXPECTED}")
+    if fields.keys() == {"key", "flags", "value"}:
+        return _of_consul(**fields)
+    if "flags" in fields and fields.keys() & {"namespace", "partition"}:
+        raise InvalidArgument("Consul's namespace and partition have no place here: move them into the key")
     unknown = sorted(set(fields).difference(_TEXTS, _NUMBERS, _IGNORED))
     if unknown:
         known = ", ".join((*_TEXTS, *_NUMBERS))
@@ -72,7 +89,19 @@ def parse(text: bytes) -> Line:
     return Line(put, lease, given.get("lease_ttl_ms"))
 
 
-def object_of(text: bytes, expected: str) -> dict[str, Any]:
+def _of_consul(key: Any, flags: Any, value: Any) -> Line:
+    if type(flags) is not int:
+        raise InvalidArgument("flags: expected a whole number, as in Consul's export")
+    try:
+        line = from_fields({"key": key, "value_b64": "" if value is None else value})
+    except InvalidArgument as error:
+        raise InvalidArgument(
+            f"{error.detail.replace('value_b64', 'value')} (`flags` marks Consul's form)"
+        ) from None
+    return line._replace(loses_flags=flags != 0)
+
+
+def object_of(text: bytes | str, expected: str) -> dict[str, Any]:
     """Parses a JSON object. Raises InvalidArgument; `expected` describes the object in that error."""
     try:
         fields = json.loads(text, parse_float=json_number)

@@ -54,7 +54,7 @@ def watch(
       kvctl watch config --idle 1s
       kvctl watch --prefix user/ -o jsonl --idle 1s
       kvctl watch --prefix cfg/ --snapshot --limit 1 -o jsonl --idle 1s
-      kvctl watch config --idle 1s --exec 'cat > config.new && mv config.new config.now'
+      kvctl watch --prefix cfg/ --idle 1s --exec 'kvctl export cfg/ > new && mv new cfg.jsonl'
     """
     if command is not None:
         require_unix("kvctl watch --exec")

@@ -154,6 +154,14 @@ def test_keys_that_the_source_no_longer_has_are_named_and_deleted_on_request(run
     assert stored(cluster) == [(b"b\xff", b""), (b"a", b"1")]
 
 
+def test_nothing_is_pruned_if_more_keys_would_go_than_allowed(run, cluster):
+    run("import", stdin=json.dumps(answer(dumped(b"x", b"v", 3), dumped(b"y", b"v", 3))).encode())
+    assert run("import", "--max-deletes", "2", stdin=TEXT.encode()).exit_code == 2
+    for most, exit_code, key_count in (("0", 1, 4), ("1", 1, 4), ("2", 0, 2)):
+        done = run("import", "--prune", "-y", "--max-deletes", most, stdin=TEXT.encode())
+        assert (done.exit_code, len(stored(cluster))) == (exit_code, key_count), done.stderr
+
+
 def test_a_key_that_is_written_during_the_prompt_is_not_pruned(run, cluster, monkeypatch):
     def write(_what):
         cluster.ask("POST", "/v1/etcd/import", {"items": [["am9i", "dg=="]]})

@@ -1,0 +1,90 @@
+"""`kvctl import` reads each layout in each encoding, and refuses other input in one message."""
+
+import json
+from base64 import b64encode
+
+import pytest
+
+from kvstore.cli.keys import json_input
+
+# In UTF-16, some of these contain the byte of a line feed.
+VALUES = {"a": "YQ==", "Łódź": "5 € \u010a\u0a05\u2028 😀", "c/": "", "d": '[{"\n\ufeff'}
+ITEMS = [{"key": key, "value": value} for key, value in VALUES.items()]
+CONSUL = [
+    {"key": key, "flags": 0, "value": b64encode(value.encode()).decode()} for key, value in VALUES.items()
+]
+
+
+def text_of(*values, **how):
+    return "".join(json.dumps(each, ensure_ascii=False, **how) + "\n" for each in values)
+
+
+LAYOUTS = {
+    "lines": text_of(*ITEMS),
+    "joined files": text_of(*ITEMS[:2]) + "\ufeff" + text_of(*ITEMS[2:]).rstrip(),
+    "array": text_of(ITEMS),
+    "indented arrays": "\n\n" + text_of([], ITEMS[:1], ITEMS[1:], indent=2),
+    "indented objects": text_of(*ITEMS, indent=2),
+    "wrapped lines": text_of(*ITEMS, separators=(",\n ", ":")),
+    "consul": text_of(CONSUL, indent="\t"),
+    "consul as lines": text_of(*CONSUL),
+}
+
+
+def stored(cluster):
+    return {key.decode(): each.value.decode() for key, each in cluster.keys.items()}
+
+
+@pytest.mark.parametrize(
+    "encoding",
+    [
+        "utf-16-le",
+        *(
+            pytest.param(each, marks=pytest.mark.slow)
+            for each in ("utf-8", "utf-16-be", "utf-32-le", "utf-32-be")
+        ),
+    ],
+)
+def test_every_layout_gives_the_same_keys(run, cluster, monkeypatch, encoding):
+    monkeypatch.setattr(json_input, "_PIECE_BYTES", 7)
+    for name, text in LAYOUTS.items():
+        for saved in (text, "\ufeff" + text.replace("\n", "\r\n")):
+            done = run("import", "-o", "json", stdin=saved.encode(encoding))
+            assert (done.stderr, json.loads(done.stdout)["imported"], stored(cluster)) == ("", 4, VALUES), (
+                name
+            )
+
+
+def test_other_input_gets_one_message_and_stores_nothing(run, cluster):
+    for content, found in [
+        (b"a,s3cret\n" * 2000, "none of the 2,000 lines"),
+        (b"[section]\na = s3cret\n", "line 1: not JSON"),
+        (text_of(*[{"name": "s3cret"}] * 50).encode(), "line 1: unknown field 'name'"),
+        (text_of([{"Key": "s3cret"}] * 50, indent=1).encode(), "item 1: unknown field 'Key'"),
+        (text_of([each | {"flags": "0"} for each in CONSUL]).encode(), "flags: expected a whole number"),
+        (LAYOUTS["consul"].encode()[:-9], "incomplete"),
+        ('[\n{"key": "é", "value": "s3cret"}]'.encode("latin-1"), "line 2 is not UTF-8"),
+        (LAYOUTS["lines"].encode("utf-16")[:-1], "begins as UTF-16"),
+    ]:
+        done = run("import", stdin=content)
+        assert (done.exit_code, stored(cluster), found in done.stderr) == (1, {}, True), done.stderr
+        assert len(done.stderr.splitlines()) <= 2
+        assert "s3cret" not in done.stderr
+
+
+def test_bad_first_lines_are_named_and_the_rest_is_stored(run, cluster):
+    for first in (b"[INFO] start", b"[1]", b'{"key": "x",', b"\xff"):
+        other_encoding = '{"key": "y", "value": "1"}'.encode("utf-16")
+        done = run(
+            "import", "-o", "json", stdin=b"\n".join((first, other_encoding, LAYOUTS["lines"].encode()))
+        )
+        assert [line[:7] for line in done.stderr.splitlines()[:2]] == ["line 1:", "line 2:"]
+        assert (json.loads(done.stdout), stored(cluster)) == ({"imported": 4, "refused": 2}, VALUES)
+
+
+def test_the_items_of_an_array_are_numbered_and_lost_flags_are_reported(run, cluster):
+    items = [CONSUL[0], CONSUL[1] | {"flags": 42}, CONSUL[2] | {"value": None}, CONSUL[3] | {"value": "?"}, 7]
+    done = run("import", "--from-line", "2", stdin=text_of(items).encode())
+    assert (done.exit_code, stored(cluster)) == (1, {key: VALUES[key] for key in ("Łódź", "c/")})
+    for said in ("item 4: value: not base64", "item 5: expected an object", "flags of 1 key(s)"):
+        assert said in done.stderr
