@@ -74,7 +74,7 @@ _PRUNE = click.option(
     "--prune", is_flag=True, help="List the keys that only the target has, ask, and delete them."
 )
 _YES = click.option("-y", "--yes", is_flag=True, help="With --prune: do not ask.")
-_MAX_DELETES = click.option(
+_PRUNE_BOUND = click.option(
     "--max-deletes",
     type=click.IntRange(0),
     metavar="N",
@@ -97,7 +97,7 @@ _MAX_DELETES = click.option(
 @click.option("--replace", is_flag=True, help="With --to: accept a target that has keys.")
 @_PRUNE
 @_YES
-@_MAX_DELETES
+@_PRUNE_BOUND
 def export(
     settings: Settings,
     prefix: str,
@@ -227,7 +227,7 @@ class _FileOrUrl(click.File):
 @click.option("--to", metavar="URL", help="With a URL: the Redis port to write to; default: any node's.")
 @_PRUNE
 @_YES
-@_MAX_DELETES
+@_PRUNE_BOUND
 def import_(
     settings: Settings,
     file: IO[bytes] | str,
