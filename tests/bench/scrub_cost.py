@@ -33,7 +33,10 @@ def main() -> None:
     with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch, ExitStack() as stack:
         clusters = []
         for scrub_s in (0, 0.1):
-            settings = {"storage": {"scrub_s": scrub_s}, "placement": {"moves_max": 0}}
+            settings = {
+                "storage": {"scrub_s": scrub_s, "scrub_compares": False},
+                "placement": {"moves_max": 0},
+            }
             cluster = LocalCluster(Path(scratch, str(scrub_s)), 3, auto_shards(3, 3), settings)
             clusters.append(stack.enter_context(cluster))
             fill(clusters[-1], options.keys)
