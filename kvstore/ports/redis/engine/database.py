@@ -140,6 +140,8 @@ class Database:
         """Set when a command has exceeded a limit and was undone. The caller resets it."""
         self.is_large = False
         """True once a command has needed one of the limits of large commands."""
+        self.large_reply_bytes = 0
+        """The size of the largest reply that has needed them, finished or not."""
 
     # Keys
 
@@ -317,7 +319,7 @@ class Database:
                 raise TooLarge(
                     f"ERR the reply is larger than {name}, {bytes_max} bytes: ask for less at a time"
                 )
-            self.is_large = True
+            self.is_large, self.large_reply_bytes = True, max(self.large_reply_bytes, size_bytes)
         if count > REPLY_STRINGS_MAX and limits.large_reply_bytes_max:
             raise TooLarge(
                 f"ERR the reply has too many strings, and the limit is {REPLY_STRINGS_MAX}: ask for fewer"

@@ -26,6 +26,8 @@ class RedisCall(_Message, frozen=True):
     unread: Sequence[Sequence[bytes]] = []
     """In place of `words`: calls whose results the script ignores. They run up to the first error. The reply
     is an empty list, or the failed call's number, from 1, and its error."""
+    held_bytes: int = 0
+    """The script's memory, or 0 if that is little."""
 
 
 class Run(_Message, frozen=True):

@@ -20,6 +20,7 @@ _COMPILED_BYTES_MAX: Final = 4 << 20
 """The cache of compiled scripts is cleared when their sources exceed this size."""
 _COMPILED_OVERHEAD_BYTES: Final = 1024
 _GARBAGE_BYTES_MAX: Final = 1 << 20
+_LITTLE_BYTES: Final = 4 << 20
 _PROBLEM_BYTES_MAX: Final = 1024
 _NOT_CALLED: Final = "internal error: the node ran a command that the script did not call"
 
@@ -59,6 +60,8 @@ class Sandbox:
         """The calls that the node has run ahead of the script, with their replies. They are in reverse order,
         so the script's next call is at the end."""
         self._queued: list[tuple[bytes, ...]] = []
+        self._live_bytes = 0
+        """The running script's memory after the last collection of its garbage."""
         self._lua = lua = LuaRuntime(
             encoding=None,
             register_eval=False,
@@ -129,6 +132,7 @@ class Sandbox:
         """Resets the memory limit, so that garbage of earlier scripts does not count against the next."""
         lua = self._lua
         lua.set_max_memory(0)
+        self._live_bytes = 0
         if self._compiled_bytes > _COMPILED_BYTES_MAX:
             self._compiled.clear()
             self._compiled_bytes = 0
@@ -138,18 +142,28 @@ class Sandbox:
         lua.set_max_memory(lua.get_memory_used() + self._bytes_max)
 
     def _call(self, protocol: int, *words: bytes) -> bytes:
-        call = RedisCall(protocol, list(words))
         if self._answered:
             expected, reply = self._answered.pop()
-            if call != expected:
+            if RedisCall(protocol, list(words)) != expected:
                 self._host.kill(_NOT_CALLED)
         else:
-            reply = self._host.call(call)
+            reply = self._host.call(RedisCall(protocol, list(words), (), self._held_bytes()))
         return self._checked(reply)
 
     def _flush(self) -> bytes:
         queued, self._queued = self._queued, []
-        return self._checked(self._host.call(RedisCall(2, (), queued)))
+        return self._checked(self._host.call(RedisCall(2, (), queued, self._held_bytes())))
+
+    def _held_bytes(self) -> int:
+        """Lua's own collector lags far behind large strings, so this collects whenever the memory has
+        doubled. It does not near the limit, because collecting may allocate."""
+        byte_count: int = self._lua.get_memory_used() - self._kept_bytes
+        if byte_count <= _LITTLE_BYTES:
+            return 0
+        if 2 * self._live_bytes < byte_count < self._bytes_max // 2:
+            self._collect()
+            byte_count = self._live_bytes = max(0, self._lua.get_memory_used() - self._kept_bytes)
+        return byte_count
 
     def _checked(self, reply: bytes) -> bytes:
         if self._lua.get_memory_used() + 2 * len(reply) > self._lua.get_max_memory():

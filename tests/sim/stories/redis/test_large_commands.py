@@ -10,6 +10,7 @@ from kvstore import levels
 from kvstore.base.runtime.promises import sleep
 from kvstore.core.wire import peer
 from kvstore.ports.redis.service.execution import executor
+from kvstore.ports.redis.service.execution.large import MEMORY_TIMES
 from kvstore.ports.redis.service.leader import sequencer
 from kvstore.store.format import keys
 from kvstore.store.redis.space import prefix_of
@@ -117,8 +118,34 @@ def test_a_node_runs_one_at_a_time(script) -> None:
     read = script.begin(N1, "LRANGE q 0 -1")
     script.run(0.08)
     assert (read.is_done, write.is_done) == (False, False)
-    assert script.process(N1).node.router.budget.used_bytes >= 64 << 20
+    assert 2 * len(ALL) <= script.process(N1).node.router.budget.used_bytes / MEMORY_TIMES < 3 * len(ALL)
     assert (script.replies(read), script.replies(write)) == ([ALL], [b":40\r\n"])
+
+
+@pytest.mark.slow
+def test_commands_that_outgrow_the_budget_leave_half_of_it_and_all_end(script) -> None:
+    script.say(N1, PUSH)
+    budget = script.process(N1).node.router.budget
+    budget.bytes_max = 10_000
+    write = half_staged(script, PUSH.replace("q", "other"))
+    reads = [script.begin(N1, "LRANGE q 0 -1") for _ in range(2)]
+    script.run(0.05)
+    assert budget.used_bytes == 5000
+    assert [*map(script.replies, (write, *reads))] == [[b":40\r\n"], [ALL], [ALL]]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("place", "waits"), [(b"1", False), (b"i", True)])
+def test_a_script_waits_for_its_turn_only_if_it_keeps_what_it_reads(place, waits) -> None:
+    script = RedisScript(nodes=1)
+    script.say(N1, [b"SET", b"blob", bytes(1_000_000)])
+    source = b"local t = {} for i = 1, 20 do t[%b] = redis.call('GETRANGE', 'blob', i, -1) end return 7"
+    with patch.object(executor.LargeCommands, "admits", return_value=False):
+        sent = script.begin(N1, [b"EVAL", source % place, b"0"])
+        script.run(0.5)
+        assert sent.is_done != waits
+        assert (script.process(N1).node.router.budget.used_bytes > executor.COMMAND_BYTES_MAX) == waits
+    assert script.replies(sent) == [b":7\r\n"]
 
 
 @pytest.mark.slow

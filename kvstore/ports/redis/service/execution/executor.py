@@ -23,7 +23,7 @@ from kvstore.ports.redis.engine.replies import NULL_ARRAY, OK, CommandError, Too
 from kvstore.ports.redis.engine.table import COMMANDS, lookup
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.error_replies import OOM, error_reply
-from kvstore.ports.redis.service.execution.large import LargeCommands
+from kvstore.ports.redis.service.execution.large import OBJECT_BYTES, LargeCommands
 from kvstore.ports.redis.service.execution.overlay import Overlay, Stopped
 from kvstore.ports.redis.service.scripts import Scripts
 from kvstore.ports.redis.service.wire import (
@@ -131,6 +131,9 @@ class Executor:
         """Whether the batch is too large for one log entry."""
         self._database: Database | None = None
         self._lua_bytes = 0
+        """All that Lua has received and returned."""
+        self._lua_held_bytes = 0
+        """How much of that the last script may still hold."""
         self._work = self._freed_work = 0
         self._database_number = 0
         self.overlay = Overlay(backend, replica, census)
@@ -184,8 +187,12 @@ class Executor:
                     self._is_in_script = isinstance(answer, RedisCall)
                     if isinstance(yielded, Resume):
                         self._lua_bytes += len(yielded.reply)
-                    if isinstance(answer, Finished):
+                        self._lua_held_bytes += len(yielded.reply)
+                    if isinstance(answer, RedisCall):
+                        self._lua_held_bytes = min(answer.held_bytes, self._lua_bytes)
+                    elif isinstance(answer, Finished):
                         self._lua_bytes += len(answer.reply)
+                        self._lua_held_bytes += len(answer.reply)
                     elif isinstance(answer, Killed):
                         self._scripts.warn_of_stop(snapshot.replica.shard, answer.reason)
         except StopIteration as stop:
@@ -200,10 +207,16 @@ class Executor:
             self.overrun = _never
 
     def _needs_turn(self) -> bool:
-        if self._command_began_s is None or self._database is None or not self._allows_large:
+        """If the running command is large, reports its size to the line."""
+        database, overlay = self._database, self.overlay
+        if self._command_began_s is None or database is None or not self._allows_large:
             return False
-        byte_count = max(self._lua_bytes, self.overlay.held_bytes)
-        self.is_large |= self._database.is_large or byte_count > COMMAND_BYTES_MAX
+        byte_count = max(self._lua_held_bytes, overlay.held_bytes)
+        self.is_large |= database.is_large or byte_count > COMMAND_BYTES_MAX
+        if self.is_large:
+            count = len(overlay.guards) + len(overlay.snapshot.writes) + database.reply_count
+            byte_count = overlay.held_bytes + max(self._lua_held_bytes, database.large_reply_bytes)
+            self._large.hold(self, byte_count + count * OBJECT_BYTES)
         return self.is_large
 
     async def _wait_for_turn(self, term: int | None) -> str | None:
@@ -449,6 +462,7 @@ class Executor:
         if self._scripts is None and not self._is_local_read:
             raise Stopped(NotRun.WRITES)
         self.is_large = True
+        self._large.hold(self, byte_count)
         yield PAUSE  # `drive` now waits for the command's turn.
         self.needs_staging = True
 

@@ -13,7 +13,9 @@ from kvstore.ports.redis.engine.database import LARGE_RECORDS_MAX, Limits
 from kvstore.service.backend import Backend
 
 MEMORY_TIMES: Final = 3
-"""A large command is charged this many times `redis.command_bytes_max`, for the copies that it makes."""
+"""A large command is charged this many times what it holds, for the copies that it makes."""
+OBJECT_BYTES: Final = 40
+"""What a key, record or string of a reply takes in memory beside its bytes."""
 
 
 def _raised(config: Config, limits: Limits) -> Limits:
@@ -32,22 +34,35 @@ def _raised(config: Config, limits: Limits) -> Limits:
 
 
 class LargeCommands:
-    """A command joins the line when it turns out to be large, and grows further only as the first."""
+    """A command joins the line when it turns out to be large, and grows further only as the first. The first
+    never waits for memory, so two commands cannot wait for each other.
+
+    The line is charged what its commands hold, but at most half of the budget, so other requests go on."""
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
         self.limits = cache(partial(_raised, backend.config))
         """Turns the ordinary limits into those of large commands."""
-        self._line: dict[object, Reservation | None] = {}
+        self._line: dict[object, int] = {}
+        """The most bytes that each command has held."""
+        self._reservation: Reservation | None = None
+
+    def hold(self, owner: object, byte_count: int) -> None:
+        """Reports the size of `owner`, which must later call `leave`."""
+        if byte_count > self._line.setdefault(owner, 0):
+            self._line[owner] = byte_count
+            self._charge()
 
     def admits(self, owner: object) -> bool:
         """Whether it is the turn of `owner`, which must later call `leave` in either case."""
-        line, backend = self._line, self._backend
-        if line.setdefault(owner) is None and next(iter(line)) is owner:
-            byte_count = MEMORY_TIMES * backend.config.redis.command_bytes_max
-            line[owner] = backend.router.budget.charge("large command", byte_count)
-        return line[owner] is not None
+        self._line.setdefault(owner, 0)
+        return next(iter(self._line)) is owner
 
     def leave(self, owner: object) -> None:
-        if (reservation := self._line.pop(owner, None)) is not None:
-            reservation.release()
+        if self._line.pop(owner, 0):
+            self._charge()
+
+    def _charge(self) -> None:
+        budget = self._backend.router.budget
+        self._reservation = self._reservation or budget.charge("large command", 0)
+        self._reservation.resize(min(MEMORY_TIMES * sum(self._line.values()), budget.bytes_max // 2))
