@@ -24,6 +24,8 @@ PROGRESS_S = 30.0
 PAUSE_S = 0.2
 """Between two commands of the loader, and between two looks at the job."""
 BULK = [f"bulk{number}" for number in range(24)]
+SPLIT_SHARDS_MAX = 2
+"""Splitting more would take as much processor time as the rest of the seed."""
 _STEP = Copier.step
 
 Job = Iterator[None]
@@ -36,7 +38,11 @@ class Progress(Part):
     def check(self, drawn: list[str]) -> None:
         shard = self.cluster.shard_map.shard_of(prefix_of(0))
         count = len(self.harm.voters[shard])
-        is_possible = {"move": count < len(self.cluster.machines), "repair": count >= 3}
+        is_possible = {
+            "move": count < len(self.cluster.machines),
+            "repair": count >= 3,
+            "split": self.cluster.shard_map.count <= SPLIT_SHARDS_MAX,
+        }
         if not (names := [each for each in JOBS if each in drawn and is_possible.get(each, True)]):
             return
         name, until = self.rng.choice(names), self.world.now + PROGRESS_S
