@@ -213,17 +213,28 @@ class RocksEngine:
             if not start and (newest := next((each for each in tables if each["level"] == 0), None)):
                 # Each table of level 0 spans nearly all keys. So first compact level 0 into tables with
                 # narrow key ranges, which later calls can rewrite one at a time.
-                self._database.compact_range(newest["start_key"], newest["start_key"])
+                self._compact(newest["start_key"], newest["start_key"])
                 return b"\x00"
             upper = [each for each in tables if 0 < each["level"] < _LAST_LEVEL and each["end_key"] >= start]
             if not upper:
                 return None
             table = min(upper, key=lambda each: each["end_key"])
             end: bytes = table["end_key"]
-            self._database.compact_range(table["start_key"], end)
+            self._compact(table["start_key"], end)
         except Exception as error:
             raise _translated(error, f"cannot rewrite tablet {self.directory}") from error
         return end + b"\x00"
+
+    def _compact(self, first: bytes, last: bytes) -> None:
+        """Raises if the compaction fails, which the binding does not."""
+        error_count = self._property("rocksdb.background-errors")
+        self._database.compact_range(first, last)
+        if self._property("rocksdb.background-errors") != error_count:
+            # RocksDB keeps a grave error, and fails a flush with it.
+            self._database.flush()
+            raise OSError(
+                "a compaction has failed, most likely for lack of room; the file LOG there says why"
+            )
 
     def deleted_share(self) -> float:
         tables = self._database.live_files()

@@ -275,6 +275,20 @@ def test_a_rewrite_goes_in_pieces_and_drops_the_deleted_records(engines, tmp_pat
     assert _table_bytes(tmp_path / "t") < 40_000
 
 
+def test_a_rewrite_whose_compaction_fails_says_why(engines, tmp_path) -> None:
+    engine, start = engines.open(str(tmp_path / "t")), b""
+    engine.write({b"%03d" % number: os.urandom(1000) for number in range(100)})
+    engine.flush()
+    with next((tmp_path / "t").glob("*.sst")).open("r+b") as table:
+        table.seek(50_000)
+        table.write(b"damage")
+    engine.write({b"000": None} | {b"z%d" % number: b"" for number in range(100)})
+    engine.flush()
+    with pytest.raises(Corrupt, match=r"cannot rewrite.*checksum"):
+        engine.rewrite(start)
+    engine.close()
+
+
 def test_a_rewrite_can_drop_overwritten_records(engines, tmp_path) -> None:
     engine, start = engines.open(str(tmp_path / "t")), b""
     for length in (5000, 10):
