@@ -84,6 +84,11 @@ LARGE_COMMANDS: Final = 5
 
 ZONES_FIRST: Final = 6
 """The cluster's settings may have `zones_first`. Earlier releases would drop it, and undo its placement."""
+LONG_KEYS: Final = 6
+"""A batch gets and deletes stored keys above `key_bytes_max`. Earlier releases leave such ops out, and so
+would number the writes of a retry differently."""
+LEFTOVERS: Final = 6
+"""A shard in which users see no key is empty for a restore or a mirror (`store/restore/leftovers.py`)."""
 BORROWED_ROOM: Final = 6
 """The results kept for retries are charged to a user and an address, which may exceed their share while the
 shard has room (`store/sessions.py`)."""

@@ -20,6 +20,7 @@ from kvstore.backup.errors import BackupError, CheckFailed, TargetError
 from kvstore.backup.events import Notice, OnEvent
 from kvstore.backup.full.copying import Copier
 from kvstore.backup.full.files import PartWriter
+from kvstore.backup.long_keys import LongKeys
 from kvstore.backup.requests import cluster_of
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
@@ -49,6 +50,7 @@ class Mirror:
         self._target = target
         self._may_recopy = may_recopy
         self._report = report
+        self._long_keys = LongKeys(target, report)
         self._reader_name = ""
         """The name under which this mirror is registered at the source as a reader of its changes."""
         self._refused_cuts = 0
@@ -164,7 +166,7 @@ class Mirror:
 
     def _follow(self, stream: ChangeStream, feeder: Feeder) -> None:
         for item in stream:
-            for step in feeder.steps(item):
+            for step in self._steps(feeder, item):
                 self._send(step, may_give_up=self._refused_cuts < NEWER_CUTS)
             if isinstance(item, Cut):
                 stream.confirm(item)
@@ -175,8 +177,13 @@ class Mirror:
 
     def _feed(self, feeder: Feeder, items: Iterable[Item]) -> None:
         for item in items:
-            for step in feeder.steps(item):
+            for step in self._steps(feeder, item):
                 self._send(step)
+
+    def _steps(self, feeder: Feeder, item: Item) -> Iterable[Step]:
+        if isinstance(item, Keys):
+            self._long_keys.check(item.rows)
+        return feeder.steps(item)
 
     def _send(self, step: Step, *, may_give_up: bool = False) -> dict[str, Any]:
         """Repeats the step until the standby has done it.

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable
+from functools import cached_property
 from typing import Final
+
+from msgspec.structs import replace
 
 from kvstore import levels
 from kvstore.base.config import Limits
+from kvstore.base.config.settings import LONGEST_KEY_BYTES
 from kvstore.base.encoding.api import INT64_MAX, check_content_type, check_key, too_large
 from kvstore.errors import InvalidArgument, NotReady, TooLarge, Unsupported
 from kvstore.node.meta.access import Access
@@ -73,6 +77,20 @@ class Guard:
 
     def check_key(self, key: bytes, where: str = "the key") -> None:
         check_key(key, self._limits.key_bytes_max, where)
+
+    def for_stored(self, key: bytes) -> Guard:
+        """The guard for a get or a delete. A key above the limit may be stored, after a restore or since the
+        limit was lowered. If it turns out to be absent, answer with `long_key`."""
+        return self._for_long_keys if len(key) <= LONGEST_KEY_BYTES else self
+
+    @cached_property
+    def _for_long_keys(self) -> Guard:
+        return Guard(
+            replace(self._limits, key_bytes_max=LONGEST_KEY_BYTES), self._access, self._feature_level
+        )
+
+    def long_key(self, key: bytes, where: str = "the key") -> TooLarge:
+        return too_large(where, "key_bytes_max", self._limits.key_bytes_max, len(key))
 
     def check_ttl(self, ttl_ms: int, where: str) -> None:
         check_duration(ttl_ms, where, self._limits.ttl_ms_min, self._limits.ttl_ms_max)

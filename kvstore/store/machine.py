@@ -212,6 +212,11 @@ class Machine:
         return self._applied_restoring.is_closed or (self.awaits_restore and self._meta.applied > 0)
 
     @property
+    def restore_id(self) -> bytes:
+        """The id of the latest restore or recovery."""
+        return self._applied_restoring.current.restore_id
+
+    @property
     def is_standby(self) -> bool:
         """Whether only a mirror changes the shard's keys."""
         return self._applied_restoring.is_standby

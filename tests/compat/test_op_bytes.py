@@ -105,6 +105,15 @@ STRICT_OPS: dict[str, commands.Op] = {
         1, 300, tuple((group, b"bob", op_samples.BUCKET) for group in (b"o", b"p")), strict=(b"p",)
     ),
 }
+LEFTOVER_OPS: dict[str, commands.Op] = {
+    "leftover-put": commands.put(b"_redis/{db0}/n", bytes(8)),
+    "leftover-standby": standby.StandbyOverLeftovers(b"id", "paris"),
+    "leftover-no-standby": standby.EndStandby(b"id", None, []),
+    "leftover-claim": standby.ClaimOverLeftovers(b"next", "5f", "paris", "pid 1", 7),
+    "leftover-no-claim": standby.EndStandby(b"next", None, []),
+    "leftover-begin": backup_commands.BeginOverLeftovers(b"id", 900),
+    "leftover-clear": backup_commands.ClearLeftovers(b"id"),
+}
 COUNT = tree.Range(b"a", b"z", limit=1)
 INDEX_OPS: dict[str, commands.Op] = {
     "index-absent": EtcdCountingTxn(tree.Txn([], [*(tree.Put(b"k%d" % n) for n in range(40)), COUNT], [])),
@@ -131,6 +140,7 @@ def current() -> dict[str, str]:
         ADVANCE_OPS,
         INDEX_OPS,
         STRICT_OPS,
+        LEFTOVER_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

@@ -42,7 +42,7 @@ from kvstore.store.queues.queries import DeadLetters, Decided, Front, HeldItems
 from kvstore.store.quotas.queries import QuotaUse, Sizes
 from kvstore.store.redis.queries import AnswerPiece, CountRedisKeys
 from kvstore.store.request_identity import RequestIdentity
-from kvstore.store.restore.queries import FindRestore
+from kvstore.store.restore.queries import FindRestore, HasVisibleKeys
 from kvstore.store.standby.queries import FindStandby, UsedLeases
 from kvstore.store.stream.queries import ChangedLeases, Commits, LeasesAt
 from kvstore.store.stream.rows import ChangedRows, VersionedRows
@@ -88,6 +88,7 @@ SENT = [
     (AnswerPiece(b"s", 7, 2), ("redis_answer", b"s", 7, 2)),
     (CountRedisKeys(b"p", b"a", b"z", 7, 5), ("redis_keys", b"p", b"a", b"z", 7, 5)),
     (FindRestore(), ("restore",)),
+    (HasVisibleKeys(), ("has_visible_keys",)),
     (FindStandby(), ("standby",)),
     (UsedLeases(b"l"), ("standby_leases", b"l")),
     (EtcdRead(RANGE), ("etcd", RANGE)),

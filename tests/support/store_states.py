@@ -93,8 +93,8 @@ def standby(cluster):
     """It is promoted at the end. A mirror takes only an empty cluster, so those checks are removed here, and
     the cluster's data stands for what the mirror has copied."""
 
-    def begin(batch, standby_id, source):
-        batch.restoring.write_standby(batch, Standby(standby_id, FOLLOWING, source, WHOLE))
+    def begin(batch, op):
+        batch.restoring.write_standby(batch, Standby(op.id, FOLLOWING, op.source, WHOLE))
         return True
 
     def send(step):

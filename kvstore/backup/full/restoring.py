@@ -18,6 +18,7 @@ from kvstore import levels
 from kvstore.backup.errors import CheckFailed, Misuse
 from kvstore.backup.events import Copied, Notice, OnEvent
 from kvstore.backup.full.sources import Source, no_progress
+from kvstore.backup.long_keys import LongKeys
 from kvstore.backup.requests import (
     IN_FLIGHT_MAX,
     TTL_MS_MIN,
@@ -178,10 +179,12 @@ class Restorer:
         granted = {LeaseRow(*row).lease_id for row in chain.from_iterable(leases)}
         stand_ins: list[list[Any]] = []
         holds: list[list[Any]] = []
+        long_keys = LongKeys(self._driver, self._report)
         with ThreadPoolExecutor(IN_FLIGHT_MAX, "kvctl-restore") as threads:
             sent = deque[Future[None]]()
             for part in self._manifest.shards:
                 for block in self._source.rows_of(part, on_block):
+                    long_keys.check(block)
                     keys = list(starmap(KeyRow, block))
                     if lacking := stand_ins_for(keys, granted, level):
                         send("leases", lacking)

@@ -61,11 +61,16 @@ class NodeConfig(SettingsGroup, frozen=True):
     default 17400 with the client port 7401, 17600 with 7402, and so on."""
 
 
+LONGEST_KEY_BYTES = 16 * KIB
+
+
 class Limits(SettingsGroup, frozen=True):
     """Bounds on requests, and on the memory and work that they may take."""
 
     key_bytes_max: Annotated[
-        int, Meta(ge=1, le=16 * KIB), "bytes of a key; keys are part of request lines and of every index"
+        int,
+        Meta(ge=1, le=LONGEST_KEY_BYTES),
+        "bytes of a key; keys are part of request lines and of every index",
     ] = 4 * KIB
     value_bytes_max: Annotated[
         int, Meta(ge=1, le=15 * MIB), "bytes of a value; each is held in memory and is one log entry"

@@ -16,7 +16,9 @@ from contextlib import suppress
 from typing import Annotated, Any, Final, NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.base.encoding.admin_bodies import Restore, check_fields
 from kvstore.base.runtime.promises import gather, spawn
 from kvstore.errors import InvalidArgument, KvError, NotFound, ShardSealed, Unavailable
@@ -41,15 +43,18 @@ from kvstore.store.ops import BaseOp, Key, R
 from kvstore.store.queues.layout import hold_in
 from kvstore.store.redis.restore import RedisRestore, RedisRow
 from kvstore.store.restore import ops
-from kvstore.store.restore.apply import COMPLETE, EMPTYING, FILLING
-from kvstore.store.restore.queries import FindRestore, RestoreAnswer
+from kvstore.store.restore.apply import CLAIMED, CLEARING, COMPLETE, EMPTYING, FILLING
+from kvstore.store.restore.queries import FindRestore, HasVisibleKeys, RestoreAnswer
 from kvstore.store.results import REFUSED, code_of
+from kvstore.store.standby.queries import StandbyAnswer
 from kvstore.types import ShardId
 
 _Row = TypeVar("_Row")
+_State = TypeVar("_State", RestoreAnswer, StandbyAnswer)
 _TtlMs = Annotated[int, msgspec.Meta(ge=1, le=1 << 51)]
 """A TTL in a backup. Its upper bound exceeds any `limits.ttl_ms_max`, but cannot make a deadline overflow."""
-_CLOSED: Final = (FILLING, EMPTYING)
+_UNDER_WAY: Final = (CLAIMED, CLEARING, FILLING)
+_CLOSED: Final = (*_UNDER_WAY, EMPTYING)
 _ETCD_LEASE_ID: Final = re.compile(re.escape(TAG) + rb"[0-9a-f]{16}")
 
 
@@ -139,16 +144,18 @@ class _AllShards:
         nothing, if the store holds other keys."""
         if not step.id:
             raise InvalidArgument("$.id must be the id of the backup")
-        before = await self._states()
+        before = await without_leftovers(self._backend, await self._states(), self._deadline)
         earlier = [each for each in before.values() if each.restore_id.startswith(step.id)]
         has_keys = any(each.key_count for each in before.values())
         if has_keys and earlier and all(each.state == COMPLETE for each in before.values()):
             return RestoreProgress(earlier[0].restore_id, "open")
         # Each restore gets a new id, so that delayed ops of an aborted restore do not apply to this one.
-        unfinished = [each.restore_id for each in earlier if each.state == FILLING]
+        unfinished = [each.restore_id for each in earlier if each.state in _UNDER_WAY]
         restore_id = unfinished[0] if unfinished else step.id + self._backend.fresh_bytes(8)
         _check_free(restore_id, before)
-        after = await self._write_all(ops.BeginRestore(restore_id, step.revision, step.clock_ms))
+        takes_leftovers = self._backend.view.feature_level() >= levels.LEFTOVERS
+        begin = ops.BeginOverLeftovers if takes_leftovers else ops.BeginRestore
+        after = await self._write_all(begin(restore_id, step.revision, step.clock_ms))
         try:
             _check_free(restore_id, after)
         except KvError:
@@ -156,9 +163,11 @@ class _AllShards:
             await gather(
                 spawn(self._empty(shard, restore_id))
                 for shard, each in after.items()
-                if (each.restore_id, each.state, each.key_count) == (restore_id, FILLING, 0)
+                if each.restore_id == restore_id
+                and (each.state == CLAIMED or (each.state, each.key_count) == (FILLING, 0))
             )
             raise
+        await gather(spawn(self._clear(shard, restore_id, each.state)) for shard, each in after.items())
         # No shard is opened before all are filled, so one open shard proves that all keys have arrived.
         if any(each.state == COMPLETE for each in after.values()):
             return RestoreProgress(restore_id, "filled")
@@ -168,6 +177,11 @@ class _AllShards:
         """The state is `open` if a restore has ever been completed here and none is under way, else empty."""
         states = {each.state for each in (await self._states()).values()}
         return RestoreProgress(state="open" if COMPLETE in states and states.isdisjoint(_CLOSED) else "")
+
+    async def _clear(self, shard: ShardId, restore_id: bytes, state: int) -> None:
+        """Delete the shard's leftovers, whose ids would collide with the backup's."""
+        while state in (CLAIMED, CLEARING):
+            state = (await self._write(shard, ops.ClearLeftovers(restore_id))).state
 
     async def grant_leases(self, restore_id: bytes, rows: list[LeaseRow]) -> None:
         """Grant the leases that are missing, and renew those that exist."""
@@ -316,14 +330,28 @@ class _AllShards:
         return await self._router.run(shard, op, self._deadline)
 
 
+async def without_leftovers(
+    backend: Backend, states: dict[ShardId, _State], deadline: float
+) -> dict[ShardId, _State]:
+    """Return the states with a `key_count` of 0 for the shards in which users see no key."""
+    router, shards = backend.router, [shard for shard, each in states.items() if each.key_count]
+    if not shards or backend.view.feature_level() < levels.LEFTOVERS:
+        return states
+    found = await read_shards(router, shards, HasVisibleKeys(), deadline)
+    used = {shard for shard, answer in found.items() if answer.value}
+    if not used <= states.keys():  # A shard has just split, and a child has keys.
+        return states
+    return {shard: each if shard in used else replace(each, key_count=0) for shard, each in states.items()}
+
+
 def _check_free(restore_id: bytes, states: Mapping[ShardId, RestoreAnswer | ops.BeginRestoreResult]) -> None:
     """Raise InvalidArgument unless every shard is empty and open, or belongs to this restore."""
     for shard, each in states.items():
-        if each.restore_id == restore_id and each.state in (FILLING, COMPLETE):
+        if each.restore_id == restore_id and each.state in (*_UNDER_WAY, COMPLETE):
             continue
         if each.state in _CLOSED:
             detail = "another restore is under way, or was given up: end it with --abort"
-            raise InvalidArgument(detail, restore=each.restore_id.hex() if each.state == FILLING else None)
+            raise InvalidArgument(detail, restore=each.restore_id.hex() if each.state in _UNDER_WAY else None)
         if each.key_count:
             detail = f"the store is not empty: shard {shard} holds {each.key_count} keys"
             raise InvalidArgument(detail, shard=shard)

@@ -22,6 +22,7 @@ from kvstore.rules.access import directory
 from kvstore.rules.access.directory import EMPTY, ON, Directory
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
+from kvstore.service.backup.restore import without_leftovers
 from kvstore.service.cluster.quotas import quotas_in
 from kvstore.service.context import Context
 from kvstore.service.coordination.queues import check_copied
@@ -98,11 +99,9 @@ class Standbys:
         if step.source_id == self._backend.view.cluster_id().hex():
             raise StandbyRefused("the source and the target are the same cluster", reason="same-cluster")
         before = await shards.states()
-        _check_target(before)
+        _check_target(await without_leftovers(self._backend, before, context.deadline))
         now_ms = int(self._backend.runtime.wall_s() * 1000)
-        claim = ops.ClaimEpoch(
-            self._backend.fresh_bytes(16), step.source_id, step.source, step.mirror, now_ms
-        )
+        claim = shards.claim(self._backend.fresh_bytes(16), step.source_id, step.source, step.mirror, now_ms)
         ledger = _granted(await shards.write_ledger(claim), step)
         if any(standby_of(each.standby).phase == OFF for each in before.values()):
             await shards.join(ledger)
@@ -208,6 +207,8 @@ class _AllShards:
         self._until = backend.runtime.now() + WORK_S
         self._level = backend.view.feature_level()
         self.drain = ops.DrainGrouped if self._allows(ops.DrainGrouped) else ops.Drain
+        self.claim = ops.ClaimOverLeftovers if self._level >= levels.LEFTOVERS else ops.ClaimEpoch
+        self._begin = ops.StandbyOverLeftovers if self._level >= levels.LEFTOVERS else ops.BeginStandby
 
     @property
     def _is_late(self) -> bool:
@@ -219,7 +220,7 @@ class _AllShards:
     async def join(self, ledger: StandbyLedger) -> None:
         """Make all shards standbys. If a client has meanwhile written to one, make the others ordinary shards
         again, and raise StandbyRefused."""
-        found = await self.repeat(ops.BeginStandby(ledger.id, ledger.source))
+        found = await self.repeat(self._begin(ledger.id, ledger.source))
         if any((each.id, each.phase) != (ledger.id, FOLLOWING) for each in found or ()):
             if ledger.cut is None:
                 # The shard of HOME_KEY stores the standby's progress. It is reset last, so that the next

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 from kvstore.base.runtime.promises import then
 from kvstore.errors import Denied, InvalidArgument, ShardSealed, TooLarge
+from kvstore.levels import LONG_KEYS
 from kvstore.node.replication.calls import Answer, ReadAnswer, in_doubt
 from kvstore.node.replication.routing.parts import Part, numbered
 from kvstore.reserved import GATEWAY_TOKENS
@@ -34,6 +35,7 @@ from kvstore.service.keys.key_ops import (
     Outcome,
     check_get,
     checked_write,
+    is_absent,
     outcome_of,
     uses_of,
     value_bytes,
@@ -78,7 +80,9 @@ class Batches:
             backend.guard.require_user(context)
         self.check_count(len(ops))
         run = _Run(backend, context, ops, done)
-        levels = run.levels = _plan(backend, context.caller, ops, run.members, run.result.outcomes)
+        levels = run.levels = _plan(
+            backend, context.caller, ops, run.members, run.result.outcomes, run.long_keys
+        )
         shards = {*levels[0].writes, *levels[0].reads}
         for level in levels[1:]:
             shards.update(level.writes, level.reads)
@@ -140,9 +144,15 @@ class _Level:
 
 
 def _plan(
-    backend: Backend, caller: Caller, ops: Sequence[Operation], members: list[Any], outcomes: list[Outcome]
+    backend: Backend,
+    caller: Caller,
+    ops: Sequence[Operation],
+    members: list[Any],
+    outcomes: list[Outcome],
+    long_keys: list[int],
 ) -> list[_Level]:
-    """Check the ops and cut them into levels. Fills in `members`, and `outcomes` for refused ops."""
+    """Check the ops and cut them into levels. Fills in `members`, `outcomes` for refused ops, and `long_keys`
+    with the positions of the gets and deletes whose keys are above the limit."""
     guard, shard_of = backend.guard, backend.router.shard_map.shard_of
     key_bytes_max, is_restricted = backend.limits.key_bytes_max, caller is not UNRESTRICTED
     kinds = set(map(type, ops))
@@ -153,12 +163,20 @@ def _plan(
     for position, op in enumerate(ops):
         key = op.key
         member: Any = key
+        own = guard
+        if (
+            len(key) > key_bytes_max
+            and type(op) in (Get, Delete)
+            and backend.view.feature_level() >= LONG_KEYS
+        ):
+            own = guard.for_stored(key)
+            long_keys.append(position)
         try:
             if not isinstance(op, Get):
-                member = checked_write(guard, caller, op, f"$.ops[{position}].")
+                member = checked_write(own, caller, op, f"$.ops[{position}].")
                 byte_count += len(getattr(op, "value", b""))
             elif is_restricted or op.revision is not None or not 0 < len(key) <= key_bytes_max:
-                check_get(guard, caller, op, f"$.ops[{position}].")
+                check_get(own, caller, op, f"$.ops[{position}].")
             elif key[0] == UNDERSCORE:
                 guard.check_readable(key, f"$.ops[{position}].key")
         except (TooLarge, Denied) as error:
@@ -203,6 +221,7 @@ class _Run:
         self.members: list[Any] = [None] * len(ops)
         """What is sent for the op at each position: the checked write, or the key to read."""
         self.levels: list[_Level] = []
+        self.long_keys: list[int] = []
         self.next_level = 0
         self.waiting = 0
         self.written: dict[ShardId, int] = {}
@@ -239,6 +258,11 @@ class _Run:
             if self.next_level == len(self.levels):
                 if len(self.answered) == 1:
                     [self.context.shard] = self.answered
+                for at in self.long_keys:
+                    if is_absent(self.result.outcomes[at]):
+                        self.result.outcomes[at] = self.backend.guard.long_key(
+                            self.ops[at].key, f"$.ops[{at}].key"
+                        )
                 self.done(self.result, None)
                 return
             level = self.levels[self.next_level]

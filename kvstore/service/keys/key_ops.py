@@ -11,7 +11,7 @@ from kvstore.reserved import MARKERS
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.service.guard import UNDERSCORE, Guard, check_revision
 from kvstore.store import commands
-from kvstore.store.kv.ops import Delete, ExpiringIncr, Incr, Item, Put, Touch
+from kvstore.store.kv.ops import Delete, DeleteResult, ExpiringIncr, Incr, Item, Put, Touch
 from kvstore.store.ops import INT64_MAX, INT64_MIN, KeyOp, R
 from kvstore.store.results import Result, RevisionResult, error_of, foreign_result
 
@@ -91,6 +91,11 @@ def outcome_of(kind: type[KeyOp[R]], result: Result) -> R | KvError:
     except (TypeError, msgspec.ValidationError):
         return foreign_result()
     return named
+
+
+def is_absent(outcome: Outcome) -> bool:
+    """Whether a get or a delete has found no key."""
+    return outcome is None or (isinstance(outcome, DeleteResult) and not outcome.deleted)
 
 
 def uses_of(op: Operation) -> tuple[tuple[bytes, bool]]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -17,7 +17,7 @@ from kvstore.service.audit import with_token_audit
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import UNDERSCORE, check_duration, check_revision
-from kvstore.service.keys.key_ops import checked_write, outcome_of
+from kvstore.service.keys.key_ops import checked_write, is_absent, outcome_of
 from kvstore.service.lease_grants import attachments_of
 from kvstore.store import commands
 from kvstore.store.kv.ops import Delete, Item, Put
@@ -35,6 +35,8 @@ WAIT_ANSWER_S: Final = 5.0
 Read = ReadAnswer[Item | None]
 """The answer to a get. Its value is None if the key is absent, and its clock is the one by which the shard's
 keys expire."""
+
+T = TypeVar("T")
 
 
 class Written(msgspec.Struct, frozen=True):
@@ -64,7 +66,8 @@ class Keys:
         max_staleness_s: float | None = None,
     ) -> None:
         if not 0 < len(key) <= self._key_bytes_max:
-            self._guard.check_key(key)
+            self._guard.for_stored(key).check_key(key)
+            done = self._only_if_stored(key, done, lambda it: it.value is None)
         shard = context.shard = self._router.shard_map.shard_of(key)
         if context.caller is not UNRESTRICTED or key[0] == UNDERSCORE:
             self._guard.read(context.caller, key)
@@ -106,9 +109,11 @@ class Keys:
         return None if call is None else partial(self._router.cancel, call)
 
     def write_then(self, context: Context, op: KeyOp[RevisionResult], done: Done[Written]) -> None:
-        key = op.key
+        key, guard = op.key, self._guard
         if not 0 < len(key) <= self._key_bytes_max:
-            self._guard.check_key(key)
+            guard = guard.for_stored(key) if type(op) is Delete else guard
+            guard.check_key(key)
+            done = self._only_if_stored(key, done, lambda it: is_absent(it.outcome))
         shard = context.shard = self._router.shard_map.shard_of(key)
         plain = None
         # A fast path for a put without options. `checked_write` does the same but takes four times as long.
@@ -121,7 +126,7 @@ class Keys:
             if context.caller is not UNRESTRICTED:
                 context.caller.write(key)
             plain = [commands.PUT, key, op.value]
-        checked = plain or checked_write(self._guard, context.caller, op, "the ")
+        checked = plain or checked_write(guard, context.caller, op, "the ")
         identity = context.identity
         self._backend.route(context, shard)
         self._note(key, True)
@@ -138,6 +143,14 @@ class Keys:
             then(authorized, partial(_on_authorized, write, done))
         else:
             self._write(shard, key, checked, context, on_written)
+
+    def _only_if_stored(self, key: bytes, done: Done[T], finds_nothing: Callable[[T], bool]) -> Done[T]:
+        def on_answer(answer: T | None, error: BaseException | None) -> None:
+            if answer is not None and finds_nothing(answer):
+                answer, error = None, self._guard.long_key(key)
+            done(answer, error)
+
+        return on_answer
 
     def _write(
         self,

@@ -26,9 +26,12 @@ from kvstore.store.leases.ops import STAND_IN_MS, STAND_IN_TTL_MS
 from kvstore.store.ops import Packed, Runs, applies, apply_op, declared
 from kvstore.store.queries import QUERIES
 from kvstore.store.queues.stored import adopt_hold
+from kvstore.store.restore.leftovers import has_visible_keys
 from kvstore.store.restore.ops import (
+    BeginOverLeftovers,
     BeginRestore,
     BeginRestoreResult,
+    ClearLeftovers,
     EndRestore,
     PinHistory,
     PinNamed,
@@ -56,6 +59,10 @@ EMPTYING: Final = 3
 SETTLING: Final = 4
 """The shard continues from one surviving replica, and is closed until its open transactions are decided
 (`majority_loss/`)."""
+CLAIMED: Final = 5
+"""The shard is closed, and still has all its leftovers (`leftovers.py`). An abort keeps them."""
+CLEARING: Final = 6
+"""Some leftovers are deleted. FILLING follows when all are."""
 AWAITED: Final = "this new cluster waits for `kvctl backup restore`"
 
 
@@ -102,7 +109,7 @@ class Restoring:
 
     def _set(self, current: RestoreState, standby: Standby) -> None:
         self.current, self.standby = current, standby
-        self.is_closed = current.state in (FILLING, EMPTYING, SETTLING)
+        self.is_closed = current.state not in (OPEN, COMPLETE)
         self.is_standby = standby.phase == FOLLOWING
         self.refuses_some = self.is_closed or self.is_standby
 
@@ -165,18 +172,31 @@ def _apply_pin_named(batch: WriteBatch, op: PinNamed) -> Result:
     return PinResult(OK, batch.compacted, batch.revision).as_list()
 
 
+@applies(BeginOverLeftovers)
 @applies(BeginRestore)
 def _apply_begin(batch: WriteBatch, op: BeginRestore) -> Result:
     restoring = batch.restoring
     current = restoring.current
     is_known = current.restore_id == op.restore_id and current.state != OPEN
-    if not is_known and not restoring.is_closed and batch.key_count == 0:
-        restoring.write(batch, op.restore_id, FILLING)
+    has_keys = batch.key_count and (not isinstance(op, BeginOverLeftovers) or has_visible_keys(batch.scan))
+    if not is_known and not restoring.is_closed and not has_keys:
+        restoring.write(batch, op.restore_id, CLAIMED if batch.key_count else FILLING)
         batch.skip_to(op.revision)
         if op.clock_ms:
             batch.clock_ms = max(batch.clock_ms, op.clock_ms + batch.limits.session_lifetime_ms)
     current = restoring.current
     return BeginRestoreResult(OK, current.state, current.restore_id, batch.key_count).as_list()
+
+
+@applies(ClearLeftovers)
+def _apply_clear(batch: WriteBatch, op: ClearLeftovers) -> Steps[Result]:
+    restoring = batch.restoring
+    if restoring.current.restore_id != op.restore_id:
+        return [CLOSED]
+    if restoring.current.state in (CLAIMED, CLEARING):
+        deleted = yield from apply_op(batch, [DELETE_RANGE, b"", None])
+        restoring.write(batch, op.restore_id, CLEARING if DeleteRangeResult(*deleted).has_more else FILLING)
+    return StateResult(OK, restoring.current.state).as_list()
 
 
 @applies(Restore)
@@ -237,6 +257,8 @@ def _apply_end(batch: WriteBatch, op: EndRestore) -> Steps[Result]:
     if op.is_complete:
         if restoring.is_filled_by(op.restore_id):
             restoring.write(batch, op.restore_id, COMPLETE)
+    elif restoring.current == RestoreState(op.restore_id, CLAIMED):
+        restoring.write(batch, op.restore_id, OPEN)
     elif restoring.is_closed and restoring.current.restore_id == op.restore_id:
         deleted = yield from apply_op(batch, [DELETE_RANGE, b"", None])
         restoring.write(batch, op.restore_id, EMPTYING if DeleteRangeResult(*deleted).has_more else OPEN)

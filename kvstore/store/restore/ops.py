@@ -19,6 +19,8 @@ PIN_NAMED: Final = 61
 RESTORE_HOLDS: Final = 97
 RESTORE_VERSIONS: Final = 110
 START_STAND_INS: Final = 111
+BEGIN_OVER_LEFTOVERS: Final = 108
+CLEAR_LEFTOVERS: Final = 109
 
 
 BACKUP_ID_BYTES_MAX: Final = 64
@@ -74,6 +76,19 @@ class BeginRestore(BaseOp[BeginRestoreResult], frozen=True, tag=BEGIN_RESTORE):
     """The shard's revision is raised to at least this value."""
     clock_ms: Annotated[int, Meta(ge=0, le=1 << 48)] = 0
     """An upper bound of the shard clocks in the cluster that was backed up; 0 if unknown."""
+
+
+class BeginOverLeftovers(BeginRestore, frozen=True, tag=BEGIN_OVER_LEFTOVERS):
+    """Like `BeginRestore`, and also closes a shard that has only leftovers. It deletes none of them."""
+
+    SPEC = BeginRestore.SPEC._replace(level=6)
+
+
+class ClearLeftovers(BaseOp[StateResult], frozen=True, tag=CLEAR_LEFTOVERS):
+    """Deletes some leftovers of a shard that this restore has closed. Once all are gone, it can be filled."""
+
+    SPEC = Spec(level=6, runs=Runs.WHILE_CLOSED, copies=True)
+    restore_id: RestoreId
 
 
 class RestoreResult(Ok):

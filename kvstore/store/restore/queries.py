@@ -1,4 +1,4 @@
-"""The query of a shard's restore state."""
+"""The queries of a shard's restore state, and of whether it is empty."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from kvstore.store.format.records import Meta
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, since_level
 from kvstore.store.restore.apply import state_of
+from kvstore.store.restore.leftovers import has_visible_keys
 from kvstore.store.results import Fields
 
 
@@ -21,3 +22,9 @@ class FindRestore(Query[RestoreAnswer], frozen=True, tag="restore"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         record = state_of(engine)
         return RestoreAnswer(record.restore_id, record.state, meta.key_count).as_list()
+
+
+@since_level(6)
+class HasVisibleKeys(Query[bool], frozen=True, tag="has_visible_keys"):
+    def answer(self, engine: Engine, meta: Meta) -> bool:
+        return bool(meta.key_count) and has_visible_keys(engine.scan)

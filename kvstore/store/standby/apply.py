@@ -31,6 +31,7 @@ from kvstore.store.leases.ops import ATTACH, STAND_IN_TTL_MS
 from kvstore.store.ops import applies, apply_op
 from kvstore.store.queues.layout import HOLDS
 from kvstore.store.queues.stored import adopt_hold
+from kvstore.store.restore.leftovers import has_visible_keys
 from kvstore.store.results import OK, Result
 from kvstore.store.slices import BYTES_PER_WORK, Steps
 from kvstore.store.standby import revisions, state
@@ -38,6 +39,7 @@ from kvstore.store.standby.ops import (
     Adopt,
     BeginStandby,
     ClaimEpoch,
+    ClaimOverLeftovers,
     Commit,
     CutFacts,
     Drain,
@@ -49,6 +51,7 @@ from kvstore.store.standby.ops import (
     Row,
     Stage,
     StageNext,
+    StandbyOverLeftovers,
     mark_of,
 )
 from kvstore.store.standby.state import FOLLOWING, Standby, StandbyLedger, StoredCut, generation_of, ledger_of
@@ -70,10 +73,11 @@ _decode_row = msgspec.msgpack.Decoder(Row).decode
 # ---- the ledger ----------------------------------------------------------------------------------
 
 
+@applies(ClaimOverLeftovers)
 @applies(ClaimEpoch)
 def _apply_claim(batch: WriteBatch, op: ClaimEpoch) -> Result:
     ledger = ledger_of(batch.get(keys.LEDGER))
-    if ledger is None and _begin(batch, op.id, op.source):
+    if ledger is None and _begin(batch, op):
         ledger = StandbyLedger(batch.restoring.standby.id, op.source_id, op.source, op.mirror)
     if ledger is not None and may_claim(ledger, op, batch.clock_ms):
         epoch = max(ledger.epoch + 1, op.epoch_min)
@@ -124,18 +128,21 @@ def _pass_clock(batch: WriteBatch, facts: CutFacts) -> None:
 # ---- each shard ----------------------------------------------------------------------------------
 
 
+@applies(StandbyOverLeftovers)
 @applies(BeginStandby)
 def _apply_begin(batch: WriteBatch, op: BeginStandby) -> Result:
-    _begin(batch, op.id, op.source)
+    _begin(batch, op)
     return _result(batch)
 
 
-def _begin(batch: WriteBatch, standby_id: bytes, source: str) -> bool:
+def _begin(batch: WriteBatch, op: BeginStandby | ClaimEpoch) -> bool:
     """Makes an unused shard a standby. Returns whether the shard is a standby now."""
     own = batch.restoring.standby
-    is_used = batch.key_count or batch.intents.locks or batch.restoring.has_barrier
-    if own.phase == state.OFF and own.id != standby_id and not is_used:
-        batch.restoring.write_standby(batch, Standby(standby_id, FOLLOWING, source))
+    takes_leftovers = isinstance(op, StandbyOverLeftovers | ClaimOverLeftovers)
+    has_keys = batch.key_count and (not takes_leftovers or has_visible_keys(batch.scan))
+    is_used = has_keys or batch.intents.locks or batch.restoring.has_barrier
+    if own.phase == state.OFF and own.id != op.id and not is_used:
+        batch.restoring.write_standby(batch, Standby(op.id, FOLLOWING, op.source))
     return batch.restoring.standby.phase == FOLLOWING
 
 

@@ -27,6 +27,8 @@ ADOPT: Final = 95
 END_STANDBY: Final = 96
 DRAIN_GROUPED: Final = 112
 STAGE_NEXT: Final = 113
+STANDBY_OVER_LEFTOVERS: Final = 98
+CLAIM_OVER_LEFTOVERS: Final = 99
 
 Mark = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StandbyId = Annotated[bytes, Meta(min_length=1, max_length=64)]
@@ -125,6 +127,18 @@ class ClaimEpoch(BaseOp[LedgerResult], frozen=True, tag=CLAIM):
     epoch_min: Millis
     """A lower bound for the new epoch. The sender sets it to the Unix time, so that epochs keep growing even
     if a recovery has made this shard forget the latest epoch."""
+
+
+class StandbyOverLeftovers(BeginStandby, frozen=True, tag=STANDBY_OVER_LEFTOVERS):
+    """Like `BeginStandby`, and also takes a shard that has only leftovers. The first cut deletes them."""
+
+    SPEC = BeginStandby.SPEC._replace(level=6)
+
+
+class ClaimOverLeftovers(ClaimEpoch, frozen=True, tag=CLAIM_OVER_LEFTOVERS):
+    """Like `ClaimEpoch`, and also takes a shard that has only leftovers."""
+
+    SPEC = ClaimEpoch.SPEC._replace(level=6)
 
 
 class Stage(BaseOp[StandbyResult], frozen=True, tag=STAGE):

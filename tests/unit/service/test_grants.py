@@ -437,9 +437,9 @@ def test_a_write_that_reveals_the_previous_state_also_needs_read(op: Any, way: s
 FULL = Put(KEY, b"v" * LIMITS.value_bytes_max)
 TOO_LARGE: dict[str, list[Call]] = {
     "key_bytes_max": [
-        lambda s, c: promised(s.keys.get_then, c, LONG_KEY),
+        lambda s, c: promised(s.keys.get_then, c, 4 * LONG_KEY),
         lambda s, c: promised(s.keys.wait_then, c, LONG_KEY, 0, 0),
-        lambda s, c: in_batch(s, c, Get(LONG_KEY)),
+        lambda s, c: in_batch(s, c, Get(4 * LONG_KEY)),
         lambda s, c: s.txns.run(c, [Compare(LONG_KEY, 0, 0, 0)], [], []),
         lambda s, c: s.txns.run(c, [], [Get(LONG_KEY)], []),
         lambda s, c: s.watches.plan(c, [LONG_KEY], b"", None),

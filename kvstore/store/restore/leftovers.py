@@ -1,0 +1,35 @@
+"""Tells the keys that users see from *leftovers*: the records that stay after all such keys are deleted.
+
+These are Redis' counters, scripts, settings and messages, what it has yet to sweep, and the summaries of
+empty queues. Ops depend on the answer, so it is part of the log's format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from kvstore.store.format.keys import HEAD, HEAD_END
+from kvstore.store.queues.layout import SUMMARIES
+from kvstore.store.redis.space import FLUSHING, KEYS, PREFIXES, database_of
+
+
+def has_visible_keys(scan: Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]) -> bool:
+    """Reads a few records of each Redis database, however many leftovers there are."""
+    start = b""
+    while first := next(scan(HEAD + start, HEAD_END), None):
+        key = first[0][1:]
+        if key.startswith(SUMMARIES):
+            start = _after(SUMMARIES)
+        elif (database := database_of(key)) is None or key.startswith(PREFIXES[database] + KEYS):
+            return True
+        else:
+            prefix = PREFIXES[database]
+            if key == prefix + FLUSHING or key > prefix + KEYS:
+                start = _after(prefix)
+            else:
+                start = prefix + (FLUSHING if key < prefix + FLUSHING else KEYS)
+    return False
+
+
+def _after(prefix: bytes) -> bytes:
+    return prefix[:-1] + bytes([prefix[-1] + 1])
