@@ -90,7 +90,7 @@ ports.redis.lua.process: _BLOCKING_S_MAX _FRAME_BYTES_MAX
 ports.redis.lua.sandbox: _COMPILED_BYTES_MAX _GARBAGE_BYTES_MAX _MARKED_BYTES_MAX _PROBLEM_BYTES_MAX
 node.backup.cut: OPEN_S_MAX
 node.disk.full_nodes: LAG_ENTRIES_MAX
-node.replication.disk_guard: HELD_MAX HELD_BYTES_MAX
+node.replication.disk_guard: KEPT_BYTES_MIN HELD_MAX HELD_BYTES_MAX
 node.disk.layouts: INDEXED_KEYS_MIN
 node.disk.overdue: LOOK_S_MIN LOOK_S_MAX
 node.disk.reclaim: RUNS_MAX
@@ -110,6 +110,8 @@ ports.redis.resp.shared_pipelines: CONNECTIONS_MIN
 ports.redis.service.key_counts: SKIPPED_MAX
 store.redis.expiring: LISTED_MAX SKIPPED_MAX
 store.redis.queries: PAGE_KEYS_MAX PAGE_BYTES_MAX
+ports.redis.engine.commands.tidy: WORK_MAX
+ports.redis.service.tidying: NAMES_MAX SENT_NAMES_MAX TICK_WORK_MAX
 ports.redis.service.sweeps: SLICE_KEYS_MAX SLICE_BYTES_MAX SKIPPED_MAX HALVINGS_MAX
 node.repair.lineage: UNKNOWN_MAX
 node.replication.log_writer: INLINE_BYTES_MAX

@@ -45,12 +45,19 @@ READ_BYTES: Final = 32 << 20
 KEY_BYTES: Final = 4096
 """Estimating the size of deletes may read `READ_BYTES` per tick. Each key counts `KEY_BYTES` extra, for the
 time of its lookup."""
+KEPT_SHARE: Final = 4
+"""Moves on a full disk leave this fraction (one in so many) of its remaining room to deletes."""
+KEPT_BYTES_MIN: Final = 1024
 
 
 class _Credit(msgspec.Struct):
     allowance: DeleteAllowance
     heard_at: float
     left_bytes: int
+    kept_bytes: int = KEPT_BYTES_MIN
+    """The room that moves must leave. It does not fall while the disk is full."""
+    moved_bytes: int = 0
+    """What moves have written since the disk was measured."""
 
     def covers(self, byte_count: int) -> bool:
         """Whether a delete of this size may run. It may use more than `left_bytes`, since a delete that is
@@ -99,7 +106,11 @@ class DiskGuard:
         # the node may have measured its disk before it applied those deletes.
         overdraft = min(0, self._credits[node].left_bytes) if node in self._credits else 0
         left_bytes = max(0, allowance.byte_count + overdraft)
-        self._credits[node] = _Credit(allowance, self._host.runtime.now(), left_bytes)
+        kept_bytes = KEPT_BYTES_MIN
+        if node in self._host.full_nodes:
+            earlier = self._credits[node].kept_bytes if node in self._credits else kept_bytes
+            kept_bytes = max(earlier, allowance.delete_bytes_max // KEPT_SHARE)
+        self._credits[node] = _Credit(allowance, self._host.runtime.now(), left_bytes, kept_bytes)
         self.update()
 
     def has_room_to_copy(self, byte_count: int) -> bool:
@@ -150,6 +161,18 @@ class DiskGuard:
                 host.mark_dirty(replica)
 
     # ---- writes that add data --------------------------------------------------------------------
+
+    def admits_move(self, replica: Replica, byte_count: int) -> bool:
+        """Whether a full shard has room for a write that hands stored items to a worker, and if so counts it.
+        Without such writes, some queues could not be drained."""
+        byte_count *= 2  # in the log, and in the tablet
+        charged = self._credits_of(replica).values()
+        rooms = (each.allowance.delete_bytes_max - each.kept_bytes - each.moved_bytes for each in charged)
+        if byte_count > min(rooms, default=0):
+            return False
+        for each in charged:
+            each.moved_bytes += byte_count
+        return True
 
     def _frees(self, replica: Replica, op: BaseOp[Ok]) -> bool:
         if isinstance(op, Stage):

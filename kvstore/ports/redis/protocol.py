@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from kvstore.ports.redis.service.master import Master
     from kvstore.ports.redis.service.scripts import Interpreter
     from kvstore.ports.redis.service.service import Redis
+    from kvstore.ports.redis.service.tidying import Tidying
 
 LOOK_FOR_KEYS_S: Final = 0.5
 
@@ -56,7 +57,13 @@ class RedisProtocol:
     def service(self) -> Redis:
         from kvstore.ports.redis.service.service import Redis
 
-        return Redis(self._backend, self.start_interpreter, self.census, self.master)
+        return Redis(self._backend, self.start_interpreter, self.census, self.master, self.tidying.note)
+
+    @cached_property
+    def tidying(self) -> Tidying:
+        from kvstore.ports.redis.service.tidying import Tidying
+
+        return Tidying(self._backend, lambda: self.service.sender)
 
     @cached_property
     def census(self) -> Census:
@@ -105,6 +112,7 @@ class RedisProtocol:
 
             sweeps = RedisSweeps(node.host, node.router)
             node.on_tick.append(lambda: sweeps.sweep())
+            node.on_tick.append(lambda: self.tidying.on_tick())
         else:
             node.runtime.call_later(LOOK_FOR_KEYS_S, self._look_for_keys, node)
 

@@ -34,12 +34,12 @@ class Size(NamedTuple):
 
 
 class MeteredNode:
-    def __init__(self):
+    def __init__(self, edit=lambda config: config):
         self.last = None
         """The name of the last operation, and its cost."""
         self.counts_calls = False
         self._cost = Counter()
-        self.script = Script(seed=1, nodes=1)
+        self.script = Script(seed=1, nodes=1, edit=edit)
         self.script.world.after_event = lambda: None
         machine = self.script.cluster.machines[N1]
         machine.engines = lambda: CountingEngines(machine.files, self._cost)

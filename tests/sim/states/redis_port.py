@@ -18,6 +18,7 @@ from tests.sim.states.table import (
     FREES,
     FULL,
     LOCAL,
+    MOVES,
     OK,
     QUOTA,
     READS,
@@ -71,13 +72,15 @@ LINES = {
         set NEW v | setnx NEW v | setex NEW 99 v | psetex NEW 99999 v | mset NEW v | msetnx NEW v
         getset NEW v | append K v | setrange K 9 v | setbit K 99 1 | bitfield NEW set u8 0 1 | bitop not NEW K
         incr NEW | decr NEW | incrby NEW 2 | decrby NEW 2 | incrbyfloat NEW 1 | pfadd NEW m | pfmerge NEW P
-        copy K NEW | rename K NEW | renamenx K NEW | sort L store NEW | hset H n v | hmset H n v
+        copy K NEW | sort L store NEW | hset H n v | hmset H n v
         hsetnx H n v | hincrby H n 1 | hincrbyfloat H n 1 | rpush L v | rpushx L v | lpush L v | lpushx L v
-        lset L 0 longer | linsert L before 1 v | lmove L NEW left left
-        rpoplpush L NEW | sadd S v | smove S NEW m | sinterstore NEW S
+        lset L 0 longer | linsert L before 1 v | sadd S v | sinterstore NEW S
         sdiffstore NEW S | sunionstore NEW S | zadd Z 0 v | zincrby Z 1 v | zrangestore NEW Z 0 1
         zinterstore NEW 1 Z | zdiffstore NEW 1 Z | zunionstore NEW 1 Z | xadd X 3 f v | xgroup|create X n 0
         xgroup|createconsumer X g n | multi; set NEW v; exec | eval return(redis.call('incr',KEYS[1])) 1 NEW
+    """,
+    MOVES: """
+        rename K NEW | renamenx K NEW | lmove L NEW left left | rpoplpush L NEW | smove S NEW m
         xreadgroup group g c streams X > | xclaim X g n 0 1 | xautoclaim X g n 0 0
     """,
     LOCAL.but("standby", SHUT): "wait 0 0 | waitaof 0 0 0",
@@ -89,7 +92,7 @@ LINES = {
     FREES.but("no majority", WAITS): """
         blpop L 1 | brpop L 1 | blmpop 1 1 L left | bzpopmin Z 1 | bzpopmax Z 1 | bzmpop 1 1 Z min
     """,
-    ADDS.but("no majority", WAITS): """
+    MOVES.but("no majority", WAITS): """
         blmove L NEW left left 1 | brpoplpush L NEW 1 | xreadgroup group g c block 1 streams X >
     """,
     CLAIMS: """

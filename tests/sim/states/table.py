@@ -38,6 +38,10 @@ KINDS = [
         (DOWN, OK, OK, BUSY, SHUT, SHUT, SHUT),
     ),
     ADDS := Kind("writes that add keys, bytes or items", (DOWN, FULL, QUOTA, BUSY, SHUT, SHUT, SHUT)),
+    MOVES := Kind(
+        "Redis' moves and deliveries, which have [margins](operations.md#quotas)",
+        (DOWN, OK, QUOTA, BUSY, SHUT, SHUT, SHUT),
+    ),
     CLAIMS := Kind(
         "new locks, leases, policies, flags and scripts; limit checks by HTTP; `PUBLISH`",
         (DOWN, FULL, OK, BUSY, SHUT, SHUT, SHUT),

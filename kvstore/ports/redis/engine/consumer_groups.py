@@ -13,7 +13,7 @@ Numbers have 6 bytes and are never used twice. Times are in milliseconds of the 
 shard clock without the jumps that a restore or a standby gives it.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import Final, Generic, TypeVar
 
@@ -347,6 +347,8 @@ class Group(_Part[_GroupRecord]):
     def save(self) -> Work[None]:
         if self.record.leaving and self.database.written_bytes < _PURGING_BYTES_MAX:
             yield from self._purge()
+        if self.record.leaving:
+            self.database.note_untidy(self.stream.header.name)
         yield from self._close_consumers()
         yield from super().save()
 
@@ -395,6 +397,12 @@ class PendingWalk:
         self._low = self._page[-1].id + 1
         yield from self._group.pace(2)
         return self._page.pop()
+
+
+def has_leaving_consumers(key: bytes, value_of: Callable[[bytes], bytes]) -> bool:
+    """Whether this record of a stream is a group that still has pending entries of deleted consumers."""
+    is_group = layout.without_id(key)[:-_NUMBER_BYTES] == layout.MEMBERS + b"g"
+    return is_group and bool(msgpack.decode(value_of(key), type=_GroupRecord).leaving)
 
 
 def _items(tree: IdTree, low: int, high: int, count_max: int) -> list[bytes]:

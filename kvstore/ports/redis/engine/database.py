@@ -96,6 +96,11 @@ def is_value(value: bytes) -> bool:
     return value.startswith(_STRING) or (len(value) >= _HEADER.size and value[0] <= max(Kind))
 
 
+def header_of(name: bytes, value: bytes) -> Collection:
+    kind, id_, size, removed, first, last = _HEADER.unpack_from(value)
+    return Collection(name, Kind(kind), id_, None, size, removed, first, last, value[_HEADER.size :])
+
+
 def size_of(record: Record | None) -> int:
     """Returns the number of members in the record of a collection's key, or 0 if there is no record."""
     return 0 if record is None else int(_HEADER.unpack_from(record[0])[2])
@@ -131,6 +136,8 @@ class Database:
         """The work spent in this Raft log entry on deleting B+ tree pages left over by commands like LTRIM.
         That cleanup stops at `tree.FREED_WORK_MAX`. Each tree edit lowers this counter, which allows more
         cleanup, so that the cleanup keeps up with the edits."""
+        self.untidy: dict[tuple[int, bytes], None] = {}
+        """The keys that may need the command `tidy`, each with its database's number."""
         self.written_bytes = 0
         self._counted_bytes: dict[bytes, int] = {}
         """For each written key, the bytes that it has added to `written_bytes`."""
@@ -236,6 +243,9 @@ class Database:
             return
         value = _HEADER.pack(header.kind, header.id, header.size, header.removed, header.first, header.last)
         self.store(header.name, value + header.extra, header.deadline_ms)
+
+    def note_untidy(self, name: bytes) -> None:
+        self.untidy[self.number, name] = None
 
     def check_member(self, member: bytes, what: str = "field or member") -> None:
         if len(member) > MEMBER_BYTES_MAX:

@@ -73,26 +73,23 @@ class SortedSet:
     def remove(self, start: int, stop: int) -> None:
         """Removes the members with `start <= rank < stop`."""
         for item in self.tree.replace(start, stop):
-            self._delete(item[SCORE_BYTES:])
+            self.database.delete(self._key(item[SCORE_BYTES:]))
+        self.header.removed += stop - start
 
     def save(self) -> Work[None]:
-        return self.tree.save(self._release)
+        return self.tree.save(self.release)
 
-    def _release(self, item: bytes) -> None:
+    def release(self, item: bytes) -> None:
         """Deletes the record of a member that was removed from the tree, unless it was added again."""
         member = item[SCORE_BYTES:]
         value = self.database.get(self._key(member)) or b""
         if value[:SCORE_BYTES] == item[:SCORE_BYTES] and not self._has(item):
-            self._delete(member)
+            self.database.delete(self._key(member))
 
     def _has(self, item: bytes) -> bool:
         self.database.work += 1
         rank = self.tree.rank(item)
         return rank < self.tree.size and self.tree.item(rank) == item
-
-    def _delete(self, member: bytes) -> None:
-        self.database.delete(self._key(member))
-        self.header.removed += 1
 
     def _key(self, member: bytes) -> bytes:
         if len(member) > NAMED_BYTES_MAX:

@@ -5,8 +5,8 @@ position touches one page of each level, and nothing is ever scanned. The root l
 header, so a small collection has no other page. Pages split when they are full and go when they are empty;
 they are never merged.
 
-Removing a range only unlinks the subtrees within it. They become *garbage*, of which later writes of the
-collection each delete a bounded part.
+Removing a range only unlinks the subtrees within it. They become *garbage*, of which each write of the
+collection deletes a bounded part, and `commands/tidy.py` the rest.
 """
 
 from bisect import bisect_left, bisect_right
@@ -18,7 +18,7 @@ from typing import Final
 from msgspec import Struct, msgpack
 
 from kvstore.ports.redis.engine import layout
-from kvstore.ports.redis.engine.database import Collection, Database
+from kvstore.ports.redis.engine.database import Collection, Database, header_of
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Work
 
@@ -72,6 +72,7 @@ class _Place(Enum):
 _encode: Final = msgpack.Encoder().encode
 _decode_page: Final = msgpack.Decoder(Page).decode
 _decode_top: Final = msgpack.Decoder(_Top).decode
+EMPTY_PAGE: Final = _encode(Page())
 
 
 class Tree:
@@ -279,15 +280,8 @@ class Tree:
         """Writes the changed pages and the header. It also deletes some of the pages that range removals have
         unlinked from the tree, and calls `release` for each item in those."""
         database, header, top, garbage = self.database, self.header, self._top, self._top.garbage
-        while garbage and database.freed_work < FREED_WORK_MAX:
-            work_before = database.work
-            page = self._unlink(garbage.pop())
-            garbage += page.children
-            if release is not None and not page.children:
-                for item in page.entries:
-                    release(item)
-            database.freed_work += max((database.work - work_before) // 2, 1)
-            yield from database.pace()
+        if garbage:
+            yield from self._free(garbage, FREED_WORK_MAX, release)
         if garbage and not header.size and header.kind != Kind.STREAM:
             database.remove(header.name)
             return
@@ -298,6 +292,44 @@ class Tree:
         header.extra = _encode((*fields, self.note) if self.note else fields)
         if not self._is_nested:
             database.save(header)
+            if garbage:
+                database.note_untidy(header.name)
+
+    def empty_garbage(self, work_max: int, release: Callable[[bytes], None] | None) -> Work[bool]:
+        """Frees garbage until `Database.freed_work` reaches `work_max`, and returns whether all is freed.
+
+        The header is not written, so the pages that it lists must stay until the next `save`. Each keeps only
+        the numbers of the pages that are left below it."""
+        database = self.database
+        for number in self._top.garbage:
+            if database.freed_work >= work_max:
+                return False
+            work_before = database.work
+            page = self._page(number, is_kept=False)
+            if page.entries or page.children:
+                self._release(page, release, work_before)
+                yield from self._free(page.children, max(work_max, database.freed_work + 1), release)
+                database.put(self._key(number), _encode(Page(children=page.children)))
+                if page.children:
+                    return False
+            yield from database.pace()
+        return True
+
+    def _free(self, numbers: list[int], work_max: int, release: Callable[[bytes], None] | None) -> Work[None]:
+        """Deletes unlinked subtrees, and leaves the roots of what remains in `numbers`."""
+        database = self.database
+        while numbers and database.freed_work < work_max:
+            work_before = database.work
+            page = self._unlink(numbers.pop())
+            numbers += page.children
+            self._release(page, release, work_before)
+            yield from database.pace()
+
+    def _release(self, page: Page, release: Callable[[bytes], None] | None, work_before: int) -> None:
+        if release is not None and not page.children:
+            for item in page.entries:
+                release(item)
+        self.database.freed_work += max((self.database.work - work_before) // 2, 1)
 
     def _write(self, number: int, page: Page) -> None:
         if (encoded := _encode(page)) != self._stored.get(number):
@@ -307,6 +339,22 @@ class Tree:
 def tree_of(database: Database, name: bytes, kind: Kind) -> Tree | None:
     header = database.collection(name, kind)
     return None if header is None else Tree(database, header)
+
+
+def tree_header(name: bytes, value: bytes) -> Collection | None:
+    """Decodes a key's value, without its deadline, if it has a tree. The stage of an undo has none."""
+    header = header_of(name, value) if value and value[0] in _KEY_BYTES else None
+    return header if header and header.extra else None
+
+
+def garbage_keys(header: Collection) -> list[bytes]:
+    return [header.order + number.to_bytes(8) for number in _decode_top(header.extra).garbage]
+
+
+def note_moved(database: Database, name: bytes, value: bytes) -> None:
+    """Call this when a key gets another key's value, whose cleanup must go on under the new name."""
+    if (header := tree_header(name, value)) and (header.kind is Kind.STREAM or garbage_keys(header)):
+        database.note_untidy(name)
 
 
 def positions(first: int, last: int, size: int) -> tuple[int, int]:

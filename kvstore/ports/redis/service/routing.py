@@ -7,6 +7,7 @@ if it has one, and otherwise at the leader.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -33,12 +34,19 @@ READ_S_MAX: Final = 60.0
 
 
 class Routing:
-    def __init__(self, backend: Backend, scripts: Scripts, census: Census) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        scripts: Scripts,
+        census: Census,
+        on_untidy: Callable[[Iterable[tuple[int, bytes]]], None],
+    ) -> None:
         self._backend = backend
         self._router = backend.router
         self._now = backend.runtime.now
         self._scripts = scripts
         self._census = census
+        self._on_untidy = on_untidy
         self._large = LargeCommands(backend)
         self._sequencers: dict[ShardId, Sequencer] = {}
         self._shortcut = Shortcut(
@@ -107,6 +115,7 @@ class Routing:
                 self._scripts,
                 self._census,
                 self._large,
+                self._on_untidy,
                 partial(self._sequencers.pop, shard),
             )
         self._sequencers[shard].take(call)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
 
 from msgspec.structs import replace
@@ -37,14 +37,15 @@ class Redis:
         start_interpreter: Callable[[], Interpreter | None],
         census: Census,
         master: Master,
+        on_untidy: Callable[[Iterable[tuple[int, bytes]]], None] = lambda _: None,
     ) -> None:
         self._backend = backend
         self.census = census
         self.master = master
         self._checks = Checks(backend)
-        routing = self._routing = Routing(backend, Scripts(backend, start_interpreter), census)
+        routing = self._routing = Routing(backend, Scripts(backend, start_interpreter), census, on_untidy)
         self.on_forwarded = routing.on_forwarded
-        sender = Sender(backend, routing)
+        sender = self.sender = Sender(backend, routing)
         self._script_store = ScriptStore(backend, sender)
         self.undo = Undo(backend, sender)
         self._native = NativeSender(backend, sender)

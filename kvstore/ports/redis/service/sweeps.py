@@ -85,11 +85,12 @@ class RedisSweeps:
                     del self._sweeps[sweep.prefix]
                     return
                 writes = sweep.next_slice(lambda: now() >= until)
+                guards = _guard_of(machine, [sweep.prefix + FLUSHING, *writes])
             except Fatal as error:
                 replica.read_failed(error)
             else:
                 if writes:
-                    command = commands.encode(None, [WriteShrink(sweep.term, 0, {}, writes, [])])
+                    command = commands.encode(None, [WriteShrink(sweep.term, 0, guards, writes, [])])
                     done = partial(self._on_answer, sweep)
                     # Wait for the outcome without a deadline. Deletions that we gave up on could still be
                     # applied after the FLUSHDB has ended, and remove keys that clients have written since.
@@ -170,23 +171,36 @@ class _Sweep:
             yield dropped, None, 0
 
     def _rest_of(self, machine: Machine, prefix: bytes) -> Iterator[tuple[bytes, bytes] | None]:
-        """Yields the keys with this prefix and their stored values, continuing where the last call stopped.
+        """Yields the keys with this prefix and their stored values, from where the last call stopped."""
+        return walk(machine, self._bounds.setdefault(prefix, [prefix_end(prefix) or b"", prefix]))
 
-        A scan cannot be interrupted while it skips tombstones, so a range with many is halved. None is
-        yielded between the subranges, where the caller may end its batch."""
-        bounds = self._bounds.setdefault(prefix, [prefix_end(prefix) or b"", prefix])
-        while len(bounds) > 1:
-            start, end = keys.HEAD + bounds[-1], keys.HEAD + bounds[-2]
-            skipped_max = SKIPPED_MAX if len(bounds) < HALVINGS_MAX else None
-            try:
-                for record_key, head in machine.engine.scan(start, end, skipped_max=skipped_max):
-                    key = bounds[-1] = record_key[1:]
-                    yield key, head
-                bounds.pop()
-            except TooManyDeleted:
-                bounds.insert(-1, _middle(bounds[-1], bounds[-2]))
-            if len(bounds) > 1:
-                yield None
+
+def walk(machine: Machine, bounds: list[bytes]) -> Iterator[tuple[bytes, bytes] | None]:
+    """Yields the keys from the last of `bounds` up to the first, and keeps its position in that list.
+
+    A scan cannot be interrupted while it skips tombstones, so a range with many is halved. None is
+    yielded between the subranges, where the caller may end its batch."""
+    while len(bounds) > 1:
+        start, end = keys.HEAD + bounds[-1], keys.HEAD + bounds[-2]
+        skipped_max = SKIPPED_MAX if len(bounds) < HALVINGS_MAX else None
+        try:
+            for record_key, head in machine.engine.scan(start, end, skipped_max=skipped_max):
+                key = bounds[-1] = record_key[1:]
+                yield key, head
+            bounds.pop()
+        except TooManyDeleted:
+            bounds.insert(-1, _middle(bounds[-1], bounds[-2]))
+        if len(bounds) > 1:
+            yield None
+
+
+def _guard_of(machine: Machine, candidates: list[bytes]) -> dict[bytes, int]:
+    """Guards a slice by the first of these keys that exists. A restore uses the same ids again, and a slice
+    that was delayed until after one must be void."""
+    for key in candidates:
+        if (head := machine.head(keys.HEAD + key)) is not None:
+            return {key: records.unpack_head(head)[1]}
+    return {}
 
 
 def _deletion(key: bytes, head: bytes) -> _Change:

@@ -40,6 +40,7 @@ from tests.sim.runs.together.mending import MEND_S, Mending
 from tests.sim.runs.together.part import Part
 from tests.sim.runs.together.progress import BULK, PROGRESS_S, Progress
 from tests.sim.runs.together.site import Site
+from tests.sim.runs.together.trimming import Trimming
 from tests.sim.runs.together.tunnel import Tunnel
 from tests.sim.world.bad_blocks import RIGHT, WRONG, BlockEngines, mark_of
 from tests.sim.world.cluster import Process, SimCluster
@@ -75,6 +76,7 @@ PARTS: dict[str, type[Part]] = {
     "stop": people.Stop,
     "advice": people.Advice,
     "staging": LargeCommands,
+    "trimming": Trimming,
     "switchovers": switchover.Switchover,
     # Last, because its switchover closes the cluster.
     "mirror": work.Mirror,

@@ -181,3 +181,42 @@ def test_a_node_is_not_ready_while_a_replica_cannot_apply() -> None:
     assert (answer.status, b"shards [0] cannot apply" in answer.body) == (503, True)
     script.run(1.0)
     assert script.ask(N1, "GET", "/readyz").status == 200
+
+
+@pytest.mark.slow
+def test_queues_are_drained_on_a_full_disk() -> None:
+    script = SmallDisks()
+    script.say(N1, "XGROUP CREATE x g 0 MKSTREAM")
+    for number in range(1, 11):
+        script.replies(script.begin(N1, f"RPUSH l {number}", f"XADD x {number} f v"))
+    script.leave_free(FREE_BYTES_MIN - 1)
+    for number in range(1, 11):
+        moves = [
+            "BLMOVE l own LEFT LEFT 1",
+            f"LREM own 1 {number}",
+            "XREADGROUP GROUP g a COUNT 1 STREAMS x >",
+        ]
+        claims = [
+            f"XCLAIM x g b 0 {number}",
+            "XAUTOCLAIM x g c 0 0",
+            f"XACK x g {number}",
+            f"XDEL x {number}",
+        ]
+        assert not [each for each in script.replies(script.begin(N2, *moves, *claims)) if each[:1] == b"-"]
+    assert script.replies(script.begin(N2, "EXISTS l own", "XLEN x")) == [b":0\r\n"] * 2
+    assert script.say(N2, "RPUSH l new").startswith(b"-OOM")
+
+
+@pytest.mark.slow
+def test_endless_moves_leave_room_for_deletes() -> None:
+    script = SmallDisks(nodes=1)
+    script.say(N1, "RPUSH 0 " + "v" * 1900)
+    script.leave_free(FREE_BYTES_MIN - 1)
+    count, replies = 0, []
+    for _ in range(800):
+        replies.append(script.say(N1, f"LMOVE {count} {count + 1} LEFT LEFT")[:4])
+        count += replies[-1] != b"-OOM"
+        script.run(0.05)
+    assert (replies[0], set(replies[-50:])) == (b"$190", {b"-OOM"})
+    assert script.say(N1, f"DEL {count}") == b":1\r\n"
+    assert not has_run_out(script.cluster)

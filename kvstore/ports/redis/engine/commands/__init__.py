@@ -14,6 +14,7 @@ from kvstore.ports.redis.engine.commands import (
     sorting,
     streams,
     strings,
+    tidy,
     undo,
 )
 
@@ -31,5 +32,6 @@ __all__ = [
     "sorting",
     "streams",
     "strings",
+    "tidy",
     "undo",
 ]

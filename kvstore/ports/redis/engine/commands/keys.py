@@ -13,6 +13,7 @@ from kvstore.ports.redis.engine.outcomes import Outcome, Unfinished, Work
 from kvstore.ports.redis.engine.records import Record, Row
 from kvstore.ports.redis.engine.replies import OK, CommandError, Reply, Status
 from kvstore.ports.redis.engine.table import ALL_KEYS, NO_KEYS, TWO_KEYS, Arguments, command, quoted
+from kvstore.ports.redis.engine.tree import note_moved
 
 _KIND_NAMES: Final = {kind.value: kind.name.lower().encode() for kind in Kind}
 _FLUSHED_BYTES_MAX: Final = 4 << 20
@@ -70,6 +71,7 @@ def _rename(database: Database, source: bytes, target: bytes, *, may_replace: bo
         return False
     # A collection's members are stored under its id, not its name, so they need not move.
     database.delete(layout.key_of(source))
+    note_moved(database, target, record[0])
     return True
 
 

@@ -62,7 +62,8 @@ _NO_TURN: Final = "TRYAGAIN the node was busy with other large commands; nothing
 _MOVES: Final = frozenset(
     b"lmove blmove rpoplpush brpoplpush smove rename renamenx xreadgroup xclaim xautoclaim".split()
 )
-"""These commands move data that is already stored, so they may exceed a quota by a margin."""
+"""These commands move data that is already stored, so they may use a margin beyond a quota or on a
+full disk."""
 _PLAIN_HANDLERS: Final[dict[tuple[bytes, int], Callable[..., Any] | None]] = {
     (spelling, word_count): COMMANDS[name].handler
     for name, word_count in ((b"get", 2), (b"set", 3), (b"set", 5), (b"setex", 4))
@@ -130,6 +131,7 @@ class Executor:
         self.needs_staging = False
         """Whether the batch is too large for one log entry."""
         self._database: Database | None = None
+        self.untidy: dict[tuple[int, bytes], None] = {}
         self._lua_bytes = 0
         """All that Lua has received and returned."""
         self._lua_held_bytes = 0
@@ -334,7 +336,7 @@ class Executor:
             else:
                 database = Database(overlay, limits, pipeline.protocol)
             database.keeps_scripts = pipeline.database == 0
-        database.number = pipeline.database
+        database.number, database.untidy = pipeline.database, self.untidy
         database.is_read_only = overlay.snapshot.machine.is_read_only
         return database
 
@@ -434,7 +436,9 @@ class Executor:
             overlay.put(FLUSHING, b"")
             self._is_flushing[self._database_number] = True
             reply = encode(OK, database.protocol)
-        elif self.is_disk_full and (yield from overlay.adds_data(mark)):
+        elif (
+            self.is_disk_full and (yield from overlay.adds_data(mark)) and not self._may_move(command, reply)
+        ):
             overlay.undo(mark)
             reply, database.is_refused = error_reply(OOM), True
         elif self._quotas is not None and overlay.mark() > mark:
@@ -452,6 +456,13 @@ class Executor:
                 reply = FLUSHED + reply
         self._reply_bytes += len(reply) + REPLY_OVERHEAD_BYTES
         return reply
+
+    def _may_move(self, command: CommandOrMulti, reply: bytes) -> bool:
+        """Whether a full disk accepts the command that has just run, although it adds data."""
+        if self._database_number == NATIVE_DB or not _only_moves(command):
+            return False
+        byte_count = max(0, self.overlay.held_bytes - self._bytes_before_command) + len(reply)
+        return self._backend.router.disk_guard.admits_move(self.overlay.snapshot.replica, byte_count)
 
     def _admit_large(self, byte_count: int) -> Work[None]:
         """Decides on a finished command that may not fit into one log entry or message. Raises: TooLarge."""

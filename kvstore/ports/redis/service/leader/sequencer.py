@@ -13,7 +13,7 @@ import itertools
 import logging
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, Final
 
@@ -68,6 +68,7 @@ class Sequencer:
         scripts: Scripts,
         census: Census,
         large: LargeCommands,
+        on_untidy: Callable[[Iterable[tuple[int, bytes]]], None],
         on_end: Callable[[], Any],
     ) -> None:
         assert replica.led_term is not None, "only a leader runs commands that write"
@@ -79,6 +80,7 @@ class Sequencer:
         self._scripts = scripts
         self._census = census
         self._large = large
+        self._on_untidy = on_untidy
         self._on_end = on_end
         self._requests: dict[tuple[bytes, int], PendingRequest] = {}
         self._numbers = itertools.count()
@@ -234,6 +236,7 @@ class Sequencer:
             log.exception("shard=%d a group of Redis commands failed unexpectedly", self._replica.shard)
             failure = KvError(f"internal error ({type(error).__name__})")
         executor.end()
+        self._on_untidy(executor.untidy)
         if not is_valid and (failure is None or isinstance(failure, NotApplied)):
             self._is_proposed = False
         if self.check_term():
