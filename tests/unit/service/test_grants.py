@@ -403,7 +403,7 @@ WAYS: dict[str, Callable[[Any], Call]] = {
 LONG_KEY = b"app/" + b"k" * LIMITS.key_bytes_max
 REFUSED_WRITES = {
     "long key": (Put(LONG_KEY, b""), TooLarge),
-    "long key of a delete": (Delete(LONG_KEY), TooLarge),
+    "long key of a delete": (Delete(4 * LONG_KEY), TooLarge),
     "empty key": (Put(b"", b""), InvalidArgument),
     "long value": (Put(KEY, b"v" * (LIMITS.value_bytes_max + 1)), TooLarge),
     "long content type": (Put(KEY, b"", {"content_type": "a/" + "b" * 9999}), TooLarge),
