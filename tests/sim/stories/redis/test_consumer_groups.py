@@ -77,7 +77,7 @@ def test_readers_fail_when_their_key_or_group_goes(script, command, reply) -> No
     assert not plain.is_done
 
 
-def test_on_a_full_disk_entries_are_acknowledged_and_deleted_but_not_delivered(script) -> None:
+def test_without_a_margin_entries_are_acknowledged_and_deleted_but_not_delivered(script) -> None:
     script.replies(script.begin(N1, "XADD s 1 f v", "XADD s 2 f v", read("a")))
     with patch.object(script.process(N1).node.router, "refuses_growth", lambda _: True):
         assert script.say(N1, read("a")).startswith(b"-OOM")
