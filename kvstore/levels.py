@@ -88,7 +88,7 @@ LONG_KEYS: Final = 6
 """A batch gets and deletes stored keys above `key_bytes_max`. Earlier releases leave such ops out, and so
 would number the writes of a retry differently."""
 LEFTOVERS: Final = 6
-"""A shard in which users see no key is empty for a restore or a mirror (`store/restore/leftovers.py`)."""
+"""A shard in which users see no key is empty for a restore or a mirror (`store/leftovers.py`)."""
 BORROWED_ROOM: Final = 6
 """The results kept for retries are charged to a user and an address, which may exceed their share while the
 shard has room (`store/sessions.py`)."""

@@ -39,6 +39,7 @@ Int64 = Annotated[int, Meta(ge=INT64_MIN, le=INT64_MAX)]
 Count = Annotated[int, Meta(ge=0, le=INT64_MAX)]
 Positive = Annotated[int, Meta(ge=1, le=INT64_MAX)]
 Key = Annotated[bytes, Meta(min_length=1)]
+RestoreId = Annotated[bytes, Meta(min_length=1, max_length=64)]
 
 Packed = list[Any]
 R = TypeVar("R", bound=Ok, covariant=True)

@@ -10,8 +10,7 @@ from kvstore.store.etcd.space import PREFIX
 from kvstore.store.format import keys, records
 from kvstore.store.kv import attachments, large_values
 from kvstore.store.leases.ops import LeaseId
-from kvstore.store.ops import INT64_MAX, BaseOp, Key, Runs, Spec, applies
-from kvstore.store.restore.ops import RestoreId
+from kvstore.store.ops import INT64_MAX, BaseOp, Key, RestoreId, Runs, Spec, applies
 from kvstore.store.results import CLOSED, IN_FUTURE, OK, Ok, Result
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch

@@ -9,9 +9,8 @@ from msgspec import Meta
 from kvstore.store.format import keys
 from kvstore.store.format.records import Attributes
 from kvstore.store.kv.mvcc import write_head
-from kvstore.store.ops import INT64_MAX, BaseOp, Key, Runs, Spec, applies
+from kvstore.store.ops import INT64_MAX, BaseOp, Key, RestoreId, Runs, Spec, applies
 from kvstore.store.redis.space import PREFIXES, dropped_key
-from kvstore.store.restore.ops import RestoreId
 from kvstore.store.results import CLOSED, OK, Ok, Result
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch

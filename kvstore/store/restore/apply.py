@@ -23,10 +23,10 @@ from kvstore.store.kv import compaction, mvcc
 from kvstore.store.kv.attachments import find_lease, write_lease
 from kvstore.store.kv.ops import DELETE_RANGE, PUT, DeleteRangeResult
 from kvstore.store.leases.ops import STAND_IN_MS, STAND_IN_TTL_MS
+from kvstore.store.leftovers import has_visible_keys
 from kvstore.store.ops import Packed, Runs, applies, apply_op, declared
 from kvstore.store.queries import QUERIES
 from kvstore.store.queues.stored import adopt_hold
-from kvstore.store.restore.leftovers import has_visible_keys
 from kvstore.store.restore.ops import (
     BeginOverLeftovers,
     BeginRestore,
@@ -60,7 +60,7 @@ SETTLING: Final = 4
 """The shard continues from one surviving replica, and is closed until its open transactions are decided
 (`majority_loss/`)."""
 CLAIMED: Final = 5
-"""The shard is closed, and still has all its leftovers (`leftovers.py`). An abort keeps them."""
+"""The shard is closed, and still has all its leftovers (`store/leftovers.py`). An abort keeps them."""
 CLEARING: Final = 6
 """Some leftovers are deleted. FILLING follows when all are."""
 AWAITED: Final = "this new cluster waits for `kvctl backup restore`"

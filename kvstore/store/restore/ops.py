@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from kvstore.store.kv.ops import PUT, Origin, Put
 from kvstore.store.leases.ops import GRANT, RENEW, Grant, LeaseId, Renew
-from kvstore.store.ops import BaseOp, Count, Key, Runs, Spec, checked_among
+from kvstore.store.ops import BaseOp, Count, Key, RestoreId, Runs, Spec, checked_among
 from kvstore.store.results import Ok, Result
 
 BEGIN_RESTORE: Final = 28
@@ -25,7 +25,6 @@ CLEAR_LEFTOVERS: Final = 109
 
 BACKUP_ID_BYTES_MAX: Final = 64
 
-RestoreId = Annotated[bytes, Meta(min_length=1, max_length=64)]
 
 _RESTORING: Final[dict[int, type[BaseOp[Ok]]]] = {PUT: Put, GRANT: Grant, RENEW: Renew}
 

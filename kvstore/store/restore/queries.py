@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import Meta
+from kvstore.store.leftovers import has_visible_keys
 from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, since_level
 from kvstore.store.restore.apply import state_of
-from kvstore.store.restore.leftovers import has_visible_keys
 from kvstore.store.results import Fields
 
 

@@ -28,10 +28,10 @@ from kvstore.store.kv import attachments, large_values, mvcc
 from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
 from kvstore.store.leases import apply as leases
 from kvstore.store.leases.ops import ATTACH, STAND_IN_TTL_MS
+from kvstore.store.leftovers import has_visible_keys
 from kvstore.store.ops import applies, apply_op
 from kvstore.store.queues.layout import HOLDS
 from kvstore.store.queues.stored import adopt_hold
-from kvstore.store.restore.leftovers import has_visible_keys
 from kvstore.store.results import OK, Result
 from kvstore.store.slices import BYTES_PER_WORK, Steps
 from kvstore.store.standby import revisions, state
