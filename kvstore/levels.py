@@ -85,8 +85,7 @@ LARGE_COMMANDS: Final = 5
 ZONES_FIRST: Final = 6
 """The cluster's settings may have `zones_first`. Earlier releases would drop it, and undo its placement."""
 LONG_KEYS: Final = 6
-"""A batch gets and deletes stored keys above `key_bytes_max`. Earlier releases leave such ops out, and so
-would number the writes of a retry differently."""
+"""A batch gets and deletes stored keys above `key_bytes_max`. Earlier releases would refuse the retry."""
 LEFTOVERS: Final = 6
 """A shard in which users see no key is empty for a restore or a mirror (`store/leftovers.py`)."""
 BORROWED_ROOM: Final = 6

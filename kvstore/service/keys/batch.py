@@ -152,7 +152,8 @@ def _plan(
     long_keys: list[int],
 ) -> list[_Level]:
     """Check the ops and cut them into levels. Fills in `members`, `outcomes` for refused ops, and `long_keys`
-    with the positions of the gets and deletes whose keys are above the limit."""
+    with the positions of the gets and deletes whose keys are above the limit. Those run last: an attempt
+    at a lower feature level has left them out, and a retry must give the other writes the same indexes."""
     guard, shard_of = backend.guard, backend.router.shard_map.shard_of
     key_bytes_max, is_restricted = backend.limits.key_bytes_max, caller is not UNRESTRICTED
     kinds = set(map(type, ops))
@@ -160,6 +161,7 @@ def _plan(
     latest: dict[bytes, tuple[int, bool]] = {}
     levels = [level := _Level()]
     byte_count = 0
+    last_levels: list[_Level] = []
     for position, op in enumerate(ops):
         key = op.key
         member: Any = key
@@ -184,13 +186,14 @@ def _plan(
             continue
         byte_count += len(key)
         is_write = member is not key
-        if is_mixed:
+        if is_mixed or long_keys:
             number, was_write = latest.get(key, (0, is_write))
             number += was_write != is_write
             latest[key] = (number, is_write)
-            if number == len(levels):
-                levels.append(_Level())
-            level = levels[number]
+            chain = levels if own is guard else last_levels
+            if number == len(chain):
+                chain.append(_Level())
+            level = chain[number]
         shard = shard_of(key)
         if type(op) is Get and op.revision is not None:
             level.history.append((shard, position, op))
@@ -202,7 +205,7 @@ def _plan(
         else:
             parts[shard] = [position]
     guard.check_bytes("the batch", "batch_bytes_max", byte_count)
-    return levels
+    return levels + last_levels
 
 
 class _Run:

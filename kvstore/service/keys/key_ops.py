@@ -6,7 +6,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.errors import InvalidArgument, KvError
+from kvstore.errors import Conflict, InvalidArgument, KvError
 from kvstore.reserved import MARKERS
 from kvstore.rules.access.caller import UNRESTRICTED, Caller
 from kvstore.service.guard import UNDERSCORE, Guard, check_revision
@@ -95,6 +95,8 @@ def outcome_of(kind: type[KeyOp[R]], result: Result) -> R | KvError:
 
 def is_absent(outcome: Outcome) -> bool:
     """Whether a get or a delete has found no key."""
+    if isinstance(outcome, Conflict):
+        return not outcome.fields["current_revision"]
     return outcome is None or (isinstance(outcome, DeleteResult) and not outcome.deleted)
 
 

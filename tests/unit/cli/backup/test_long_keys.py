@@ -9,7 +9,7 @@ from kvstore.backup.mirroring import Mirror
 from kvstore.base.config.settings import Limits
 from kvstore.client import Client
 from kvstore.core.backup.mirror import Feeder
-from kvstore.errors import TooLarge, Unavailable
+from kvstore.errors import Conflict, TooLarge, Unavailable
 from tests.sim.stages.standby import keys
 from tests.support.live_cluster import LiveCluster
 
@@ -25,8 +25,10 @@ def test_a_restore_warns_and_they_can_be_read_and_deleted_but_not_written(cluste
         with pytest.raises(TooLarge):
             kv.put(A, "new")
         assert kv.get(A).value == b"1"
+        with pytest.raises(Conflict):
+            kv.delete(A, if_revision=1)
         assert kv.delete(A)
-        for call in (kv.get, kv.delete):
+        for call in (kv.get, kv.delete, lambda key: kv.delete(key, if_revision=1)):
             with pytest.raises(TooLarge):
                 call(A)
         ops = [{"op": op, "key": B} for op in ("incr", "get", "delete", "get", "delete")]
