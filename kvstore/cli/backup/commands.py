@@ -239,8 +239,8 @@ def restore(
     if not is_live and (only_missing or delete_new):
         raise click.UsageError("--only-missing and --delete-new need --prefix or --redis")
     if once:
-        if is_live or not isinstance(source, Path) or not source.is_dir():
-            raise click.UsageError("--once needs a directory that exists, and excludes --prefix and --redis")
+        if is_live or not isinstance(source, Path) or source.is_file():
+            raise click.UsageError("--once needs a directory, and excludes --prefix and --redis")
         if (source := _source_if_needed(settings, source)) is None:
             return
     if source is None:

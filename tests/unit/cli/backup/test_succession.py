@@ -28,6 +28,9 @@ def test_the_newest_backup_with_the_data_is_restored_once(tmp_path):
     with LiveCluster(seed=2) as never_restored:
         kvctl(never_restored, *create)
     with LiveCluster(seed=3, awaits_restore=True) as second:
+        assert "typo does not exist" in kvctl(
+            second, "backup", "restore", tmp_path / "typo", "--once", code=7
+        )
         kvctl(second, *restore)
         assert second.keys.keys() == {b"a", b"b"}
         kvctl(second, "del", "a")
