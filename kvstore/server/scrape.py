@@ -81,6 +81,7 @@ def scraper(
         metrics.scrub_interval_seconds.of().value = node.config.storage.scrub_s
         metrics.scrub_compares.of().value = int(node.patrol.period_s > 0)
         metrics.scrub_agreement_age_seconds.cells.clear()
+        metrics.scrub_uncompared_seconds.cells.clear()
         metrics.forget_replicas()
         fill_peers(metrics, node)
         for replica in host.replicas.values():
@@ -91,6 +92,8 @@ def scraper(
             age_s = findings.agreement_age_s(replica)
             if age_s is not None and len(replica.core.configuration.voters) > 1:
                 metrics.scrub_agreement_age_seconds.of(str(replica.shard)).value = age_s
+            if waited_s := findings.uncompared_s(replica):
+                metrics.scrub_uncompared_seconds.of(str(replica.shard)).value = waited_s
         metrics.state_hash_comparisons.of().value = node.state_hashes.compared_count
 
     return fill

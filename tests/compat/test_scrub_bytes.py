@@ -9,9 +9,10 @@ from kvstore.node.scrub.findings import MAGIC, Finding, packed
 
 
 def test_findings_are_written_as_the_golden_bytes() -> None:
-    content = packed({"3-1-aa": Finding(1.5e9, True, "bad", False, 1.5e9)})
+    content = packed({"3-1-aa": Finding(1.5e9, True, "bad", False, 1.5e9, 1.5e9)})
     assert (
-        content.hex() == "4b565343902f9aff81a6332d312d616195cb41d65a0bc0000000c3a3626164c2cb41d65a0bc0000000"
+        content.hex() == "4b5653439f008d8181a6332d312d616196cb41d65a0bc0000000c3a3626164c2"
+        "cb41d65a0bc0000000cb41d65a0bc0000000"
     )
 
 

@@ -37,6 +37,8 @@ class Finding(msgspec.Struct, array_like=True):
     replica: if a majority agreed against it, `damage` says so."""
     agreed_s: float | None = None
     """The Unix time at which all voters last had the same records, as a comparison has shown."""
+    awaited_s: float | None = None
+    """The Unix time since which periodic comparisons have been expected to set `agreed_s` a first time."""
 
 
 def packed(by_directory: dict[str, Finding]) -> bytes:
@@ -79,6 +81,18 @@ class Findings:
     def agreement_age_s(self, replica: Replica) -> float | None:
         agreed_s = self.of(replica).agreed_s
         return None if agreed_s is None else abs(self._host.runtime.wall_s() - agreed_s)
+
+    def expect_agreement(self, replica: Replica, is_expected: bool) -> None:
+        """Start or end the wait for a first agreement. The next scrub saves it."""
+        finding = self.of(replica)
+        if not is_expected or finding.agreed_s is not None:
+            finding.awaited_s = None
+        elif finding.awaited_s is None:
+            finding.awaited_s = self._host.runtime.wall_s()
+
+    def uncompared_s(self, replica: Replica) -> float:
+        awaited_s = self.of(replica).awaited_s
+        return 0 if awaited_s is None else abs(self._host.runtime.wall_s() - awaited_s)
 
     def save(self, then: Callable[[], None] = lambda: None) -> None:
         """Write the file, and call `then`. If that fails, `is_saved` becomes False."""

@@ -95,6 +95,9 @@ class Patrol:
         host = self._host
         if host.ticks.count % CHECK_TICKS or not host.features.has(levels.VERIFY):
             return
+        for replica in host.replicas.values():
+            has_peers = len(replica.core.configuration.voters) > 1
+            self._scrubber.findings.expect_agreement(replica, has_peers and self.period_s > 0)
         now, led = host.runtime.now(), [*filter(_may_compare, host.replicas.values())]
         for schedule, is_due in (self._urgent, self._has_mismatch), (self._background, self._is_due):
             for replica in sorted(led, key=schedule.ended_at):

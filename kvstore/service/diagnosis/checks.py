@@ -62,6 +62,7 @@ METRICS: Final = (
     "kv_scrub_agreement_age_seconds",
     "kv_scrub_compares",
     "kv_scrub_interval_seconds",
+    "kv_scrub_uncompared_seconds",
     "kv_setting_info",
     "kv_tablet_damage_found_total",
     "kv_wal_fsync_duration_seconds",
@@ -402,20 +403,23 @@ def _scrubs(_before: ClusterSample, now: ClusterSample) -> Finding:
 def _agreement(now: ClusterSample) -> tuple[list[str], bool]:
     """Says when the replicas last agreed, and whether periodic comparisons should have shown it since."""
     ages_s: dict[int, float] = {}
-    periods_s = []
+    periods_s, waits = [], []
     for _, metrics in now.metrics():
         periods_s.append(metrics.total("kv_scrub_interval_seconds") * metrics.total("kv_scrub_compares"))
         for of, age_s in metrics.of("kv_scrub_agreement_age_seconds"):
             ages_s[int(of["shard"])] = min(age_s, ages_s.get(int(of["shard"]), age_s))
-    shards = [row.id for row in _all_shards(now) if len(row.replicas) > 1]
-    found, is_overdue = [], False
+        waits += [(wait_s, int(of["shard"])) for of, wait_s in metrics.of("kv_scrub_uncompared_seconds")]
+    shards = {row.id for row in _all_shards(now) if len(row.replicas) > 1}
+    found, age_s, wait_s = [], 0.0, 0.0
     if known := [(ages_s[shard], shard) for shard in shards if shard in ages_s]:
         age_s, oldest = max(known)
         found.append(f"replicas last agreed up to {age_s / 3600:,.1f} h ago (shard {shard_name(oldest)})")
-        is_overdue = all(periods_s) and age_s > 2 * max(periods_s) + SCRUB_GRACE_S
-    if len(known) < len(shards):
-        found.append(f"{len(shards) - len(known)} shard(s) not yet compared in full")
-    return found, is_overdue
+    if uncompared := shards - ages_s.keys():
+        found.append(f"{len(uncompared)} shard(s) not yet compared in full")
+        if waits := [each for each in waits if each[1] in uncompared]:
+            wait_s, longest = max(waits)
+            found[-1] += f", for up to {wait_s / 3600:,.1f} h (shard {shard_name(longest)})"
+    return found, all(periods_s) and max(age_s, wait_s) > 2 * max(periods_s, default=0) + SCRUB_GRACE_S
 
 
 def _copies(_before: ClusterSample, now: ClusterSample) -> Finding:

@@ -57,6 +57,9 @@ class Story(Script):
     def agreed_s(self, node: NodeId) -> float | None:
         return self.process(node).node.scrubber.findings.of(self.replica(node)).agreed_s
 
+    def uncompared_s(self, node: NodeId) -> float:
+        return self.process(node).node.scrubber.findings.uncompared_s(self.replica(node))
+
 
 @contextmanager
 def readings(background_s: float = 0.0) -> Iterator[list[tuple[str, int]]]:
@@ -128,8 +131,24 @@ def test_a_wrong_value_that_is_never_written_is_found_within_a_period() -> None:
 @pytest.mark.parametrize("how", [{"level": 5}, {"scrub_compares": False}, {"nodes": 1}], ids=str)
 def test_scrubs_go_on_where_nothing_is_compared(how: dict) -> None:
     with readings() as seen:
-        Story(scrub_s=5, **how).run(12.0)
+        story = Story(scrub_s=5, **how)
+        story.run(12.0)
     assert {*seen} == {("checksums", reading.BACKGROUND)}
+    assert story.uncompared_s(N1) == 0
+
+
+@slow
+def test_the_wait_for_a_first_agreement_outlasts_scrubs_and_restarts() -> None:
+    story = Story(scrub_s=10)
+    story.kill(N3)
+    story.run(25.0)
+    story.kill(N1)
+    story.restart(N1)
+    story.run(3.0)
+    assert story.uncompared_s(N1) > 25
+    story.restart(N3)
+    story.run_until(lambda: not any(map(story.uncompared_s, (N1, N2))), 30.0, "the end of the wait")
+    assert story.agreed_s(N1)
 
 
 @slow

@@ -76,6 +76,12 @@ def agreed(*hours: int, compares: int = 1) -> ClusterSample:
     return survey(n1, n2=NodeScrape(Metrics.parse(HEALTHY + n2)))
 
 
+def uncompared(hours: int, on_n2: str = 'kv_scrub_uncompared_seconds{shard="0"} 1\n') -> ClusterSample:
+    settings = "kv_scrub_interval_seconds 86400\nkv_scrub_compares 1\n"
+    n1 = f'{settings}kv_scrub_uncompared_seconds{{shard="0"}} {3600 * hours}\n'
+    return survey(n1, n2=NodeScrape(Metrics.parse(HEALTHY + settings + on_n2)))
+
+
 def is_unchecked(finding: Finding) -> bool:
     return finding.found.startswith("not checked")
 
@@ -87,6 +93,9 @@ def is_unchecked(finding: Finding) -> bool:
         (survey("kv_scrub_interval_seconds 86400\nkv_scrub_age_seconds 360000\n"), WARNING, "n1 for 100.0 h"),
         (survey("kv_scrub_interval_seconds 0\nkv_scrub_age_seconds 360000\n"), OK, "no node scrubs"),
         (survey(), OK, "1 shard(s) not yet compared"),
+        (uncompared(30), OK, "not yet compared in full, for up to 30.0 h"),
+        (uncompared(100), WARNING, "not yet compared in full, for up to 100.0 h (shard 0)"),
+        (uncompared(100, 'kv_scrub_agreement_age_seconds{shard="0"} 7200\n'), OK, "2.0 h ago"),
         (agreed(2, 100), OK, "replicas last agreed up to 2.0 h ago"),
         (agreed(100, 100), WARNING, "100.0 h ago (shard 0)"),
         (agreed(100, 100, compares=0), OK, "100.0 h ago"),
