@@ -21,6 +21,7 @@ TTL_MS_MIN = 1000
 of a few milliseconds."""
 _TEXTS = ("key", "key_b64", "value", "value_b64", "content_type", "lease")
 _EXPECTED = 'an object like {"key": "a", "value": "1"}'
+_CONSUL_SCOPES = frozenset({"namespace", "partition"})
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 _NUMBERS = ("ttl_ms", "lease_ttl_ms")
 _IGNORED = ("revision", "create_revision", "version", "staleness_ms")
@@ -62,10 +63,12 @@ def from_fields(fields: Any) -> Line:
     """Like `parse`, for JSON that is decoded already."""
     if not isinstance(fields, dict):
         raise InvalidArgument(f"expected {_EXPECTED}")
-    if fields.keys() == {"key", "flags", "value"}:
-        return _of_consul(**fields)
-    if "flags" in fields and fields.keys() & {"namespace", "partition"}:
-        raise InvalidArgument("Consul's namespace and partition have no place here: move them into the key")
+    if fields.keys() - _CONSUL_SCOPES == {"key", "flags", "value"}:
+        if any(fields.get(name, "default") != "default" for name in _CONSUL_SCOPES):
+            raise InvalidArgument(
+                "Consul's namespace and partition must be `default`: move others into the key"
+            )
+        return _of_consul(fields["key"], fields["flags"], fields["value"])
     unknown = sorted(set(fields).difference(_TEXTS, _NUMBERS, _IGNORED))
     if unknown:
         known = ", ".join((*_TEXTS, *_NUMBERS))
