@@ -19,6 +19,11 @@ from kvstore.ports.redis.engine.replies import (
 from kvstore.ports.redis.engine.table import Arguments, lookup
 
 _SCALAR_TYPES: Final = frozenset({bytes, int, Status, Encoded, NoneType})
+_TAKES: Final = frozenset(
+    {"lpop", "rpop", "lmpop", "lmove", "rpoplpush", "lrem", "spop", "smove", "srem"}
+    | {"zpopmin", "zpopmax", "zmpop", "zrem", "xreadgroup", "xclaim", "xautoclaim", "xack"}
+)
+"""With these, workers take or finish jobs. Trims are left out, because producers and limiters use them."""
 
 
 def call(database: Database, words: Arguments) -> Work[Outcome]:
@@ -53,6 +58,8 @@ def call(database: Database, words: Arguments) -> Work[Outcome]:
         return error.reply
     if not database.is_atomic:
         return outcome
+    if command.name in _TAKES and database.records.mark() > mark:
+        database.has_taken = True
     database.records.merge()
     return outcome.reply_at_once if isinstance(outcome, Blocked) else outcome
 

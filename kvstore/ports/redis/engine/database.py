@@ -118,6 +118,8 @@ class Database:
         """True while a MULTI or a script is running."""
         self.is_in_script = False
         self.is_flushed_by_script = False
+        self.has_taken = False
+        """True once the current MULTI or script has taken an item from a collection, as a worker does."""
         self.is_woken = False
         """True while a command that was blocked runs again."""
         self.has_run_script = False

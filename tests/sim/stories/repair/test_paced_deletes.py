@@ -14,7 +14,7 @@ from kvstore.store.stream import rows
 from kvstore.types import NodeId
 from tests.sim.clients.stream_clients import ChangeReader, full_backup
 from tests.sim.runs.bad_day.full_disks import FREE_BYTES_MIN, has_run_out, leave_free, prepare
-from tests.sim.stages.redis_stages import OK
+from tests.sim.stages.redis_stages import OK, multi
 from tests.sim.stages.script import N1, N2, N3
 from tests.sim.stages.standby import Standby, cut, keys
 from tests.sim.world.large_values import values_in_heads
@@ -205,6 +205,23 @@ def test_queues_are_drained_on_a_full_disk() -> None:
         assert not [each for each in script.replies(script.begin(N2, *moves, *claims)) if each[:1] == b"-"]
     assert script.replies(script.begin(N2, "EXISTS l own", "XLEN x")) == [b":0\r\n"] * 2
     assert script.say(N2, "RPUSH l new").startswith(b"-OOM")
+
+
+@pytest.mark.slow
+def test_a_script_or_multi_may_add_data_on_a_full_disk_only_if_it_takes_an_item() -> None:
+    script = SmallDisks(nodes=1)
+    script.replies(script.begin(N1, "RPUSH l 1 2 3 4 5 6", "ZADD z 1 a 2 b", "SADD s a"))
+    script.leave_free(FREE_BYTES_MIN - 1)
+    note = "APPEND notes " + "v" * 500
+    fetch = "EVAL return(redis.call('sadd','own',redis.call('lpop','l'))) 0"
+    takes = ("RPOPLPUSH l active", "ZPOPMIN z", "ZREM z b", "SREM s a")
+    for step in (fetch, *(multi(take, note) for take in takes)):
+        taken, added = script.replies(script.begin(N1, step, note))
+        assert (taken[:2], added[:4]) == (b":1" if step is fetch else b"*2", b"-OOM"), step
+    for other in ("LPOP missing", "LREM l 1 missing", "LTRIM l 1 -1", "RENAME notes new"):
+        assert script.say(N1, multi(note, other)).startswith(b"-OOM"), other
+    assert script.say(N1, multi("LPOP l", f"SETRANGE large {FREE_BYTES_MIN} v")).startswith(b"-OOM")
+    assert script.say(N1, "LLEN l") == b":4\r\n"
 
 
 @pytest.mark.slow

@@ -396,7 +396,7 @@ class Executor:
             overlay.read_clocks()
         self._has_run = True
         self._command_began_s, self._bytes_before_command = self._now(), overlay.held_bytes
-        self._database = database
+        self._database, database.has_taken = database, False
         record_count, needed_staging = len(overlay.snapshot.writes), self.needs_staging
         reply: bytes | Blocked | Unfinished
         try:
@@ -437,7 +437,9 @@ class Executor:
             self._is_flushing[self._database_number] = True
             reply = encode(OK, database.protocol)
         elif (
-            self.is_disk_full and (yield from overlay.adds_data(mark)) and not self._may_move(command, reply)
+            self.is_disk_full
+            and (yield from overlay.adds_data(mark))
+            and not self._may_move(database, command, reply)
         ):
             overlay.undo(mark)
             reply, database.is_refused = error_reply(OOM), True
@@ -457,9 +459,9 @@ class Executor:
         self._reply_bytes += len(reply) + REPLY_OVERHEAD_BYTES
         return reply
 
-    def _may_move(self, command: CommandOrMulti, reply: bytes) -> bool:
+    def _may_move(self, database: Database, command: CommandOrMulti, reply: bytes) -> bool:
         """Whether a full disk accepts the command that has just run, although it adds data."""
-        if self._database_number == NATIVE_DB or not _only_moves(command):
+        if self._database_number == NATIVE_DB or not (database.has_taken or _only_moves(command)):
             return False
         byte_count = max(0, self.overlay.held_bytes - self._bytes_before_command) + len(reply)
         return self._backend.router.disk_guard.admits_move(self.overlay.snapshot.replica, byte_count)
