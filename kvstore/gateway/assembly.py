@@ -160,7 +160,7 @@ def _through(upstream: Upstream, page: str, section: str, parts: Parts) -> list[
     """The steps of a section. An optional section has its own view of the backend."""
     backend, shedder = upstream
     own = parts.registry.section_backends.get((page, section))
-    admit = shedder if own is None else partial(shedder.lend, f"{section} of {page}")
+    admit = shedder if own is None else partial(shedder.lend, f"{section} of {page}", own.timeout_s)
     return [admit, Proxy(own or backend, parts.now, shedder.offer)]
 
 

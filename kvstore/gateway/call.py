@@ -82,7 +82,7 @@ class GatewayCall:
     """The shadow policies that would have rejected this call."""
     sent_bytes: int = 0
     is_displaced: bool = False
-    """True if this call fetches an optional section, and another request has taken its slot."""
+    """True if this call fetches an optional or late section, and another request has taken its slot."""
     on_gone: Callable[[], None] | None = None
     """Called if the caller disconnects. A step that waits sets this callback, to stop waiting."""
     on_maybe_gone: Callable[[], None] | None = None

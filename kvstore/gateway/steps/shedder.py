@@ -10,7 +10,17 @@ class Shedder:
     """Has `limit` slots, one per running request. There is no queue: a request that finds no slot gets a
     503."""
 
-    __slots__ = ("_borrowers", "_late", "_offered", "limit", "name", "running", "shed_count")
+    __slots__ = (
+        "_aborted",
+        "_borrowers",
+        "_late",
+        "_offered",
+        "_slow",
+        "limit",
+        "name",
+        "running",
+        "shed_count",
+    )
 
     def __init__(self, name: str, limit: int) -> None:
         self.limit = limit
@@ -22,6 +32,11 @@ class Shedder:
         """Sections whose page has been answered without them."""
         self._borrowers: dict[GatewayCall, str] = {}
         """The calls of optional sections, each with its section's name."""
+        self._aborted: dict[str, float] = {}
+        """By optional section, until when workers may still be busy with its displaced requests."""
+        self._slow: set[str] = set()
+        """The optional sections that were late, or were displaced before another request was. An answer in
+        time removes a section from here and from `_aborted`."""
 
     def acquire(self) -> None:
         """Take a slot, if necessary by aborting a request that was passed to `offer` or `lend`.
@@ -31,7 +46,9 @@ class Shedder:
             # Abort the newest, so that the oldest can time out and count as a failure for the circuit
             # breaker. A caller that has half-closed may still be reading, so it comes last.
             if self._late:
-                self._late.popitem()[0].leave()
+                call = self._late.popitem()[0]
+                call.is_displaced = True
+                call.leave()
             elif self._borrowers:
                 self.shed_count += 1
                 call = self._borrowers.popitem()[0]
@@ -43,23 +60,42 @@ class Shedder:
                 raise self._shed()
         self.running += 1
 
-    def lend(self, section: str, call: GatewayCall) -> None:
+    def lend(self, section: str, timeout_s: float, call: GatewayCall) -> None:
         """Give an optional section a slot until another request needs it. It displaces no late request,
         because the backend's worker usually stays busy with an aborted one. Raises: Shed."""
         if self.running >= self.limit:
             raise self._shed()
-        if 2 * len(self._late) >= self.limit and section in map(self._borrowers.get, self._late):
+        late = self._late
+        if section in self._slow:
+            if call.started_s < self._aborted.get(section, 0.0):
+                self.shed_count += 1
+                raise Shed(f"{self.name} may still be busy with its aborted requests", retry_after=1)
+            # Its new requests will be late too, and could take all workers before their budget shows it.
+            late = late | {each: None for each, name in self._borrowers.items() if name in self._slow}
+        if 2 * len(late) >= self.limit and section in map(self._borrowers.get, late):
             self.shed_count += 1
             raise Shed(f"late requests hold half of the {self.limit} slots of {self.name}", retry_after=1)
         self(call)
         self._borrowers[call] = section
-        call.at_end(lambda: self._borrowers.pop(call, None))
+        call.at_end(lambda: self._take_back(section, timeout_s, call))
+
+    def _take_back(self, section: str, timeout_s: float, call: GatewayCall) -> None:
+        self._borrowers.pop(call, None)
+        if call.is_displaced:
+            self._aborted[section] = max(call.started_s + timeout_s, self._aborted.get(section, 0.0))
+        if call.is_late:
+            self._slow.add(section)
+        elif call.status and not call.is_displaced:
+            self._slow.discard(section)
+            self._aborted.pop(section, None)
 
     def release(self) -> None:
         self.running -= 1
 
     def offer(self, call: GatewayCall) -> None:
         """Mark a call whose caller has probably left, to be aborted when another call needs its slot."""
+        if call.is_late:
+            self._slow.update(self._aborted)
         calls = self._late if call.is_late else self._offered
         calls[call] = None
         call.at_end(lambda: calls.pop(call, None))

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import struct
 from contextlib import asynccontextmanager
+from socket import SO_LINGER, SOL_SOCKET
 
 import pytest
 
@@ -140,6 +142,62 @@ async def test_its_late_requests_leave_half_of_the_slots_to_others():
         assert await codes(running, "/home") == {}
         running.reconfigure(running.config)
         assert await codes(running, "/extra") == {"news": "shed"}
+
+
+async def test_once_late_it_gets_half_of_the_slots_until_it_answers_in_time():
+    answers = {"/news": GOOD[:-1]}
+    async with site(answers, "concurrent: 4") as running:
+        shedder = running.parts.registry.upstreams["b"].shedder
+
+        async def slots_of_a_crowd() -> int:
+            shed_count = shedder.shed_count
+            writers = [(await running.connect())[1] for _ in range(4)]
+            for writer in writers:
+                writer.write(get("/extra"))
+            await until(lambda: shedder.running + shedder.shed_count - shed_count == 4)
+            count = shedder.running
+            for writer in writers:
+                writer.get_extra_info("socket").setsockopt(SOL_SOCKET, SO_LINGER, struct.pack("ii", 1, 0))
+                writer.close()
+            await until(lambda: not shedder.running)
+            return count
+
+        running.reconfigure(running.config.replace("{budget: 60s", "{budget: 10ms"))
+        assert await codes(running, "/extra") == {"news": "backend-timeout"}
+        await until(lambda: not shedder.running)
+        running.reconfigure(running.config)
+        answers["/news"] = b""
+        assert [await slots_of_a_crowd() for _ in range(2)] == [2, 2]
+        answers["/news"] = GOOD
+        assert await codes(running, "/extra") == {}
+        answers["/news"] = b""
+        assert await slots_of_a_crowd() == 4
+
+
+async def test_it_pauses_while_a_worker_may_be_busy_with_its_aborted_late_request():
+    async with site({"/news": b""}, "concurrent: 1") as running:
+        running.reconfigure(running.config.replace("{budget: 60s", "{budget: 10ms"))
+        assert await codes(running, "/extra") == {"news": "backend-timeout"}
+        assert status_of(await ask(running, "/other")) == 200
+        shedder = running.parts.registry.upstreams["b"].shedder
+        assert (await codes(running, "/extra"), shedder.running) == ({"news": "shed"}, 0)
+        shedder._aborted["news of /extra"] -= 3600
+        assert await codes(running, "/extra") == {"news": "backend-timeout"}
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_displaced_within_its_budget_it_pauses_only_if_the_backend_is_then_late(is_late):
+    answers = {"/news": b"", "/me": b""}
+    async with site(answers, "concurrent: 1") as running:
+        hanging = asyncio.create_task(codes(running, "/extra"))
+        await until(lambda: running.service.requests)
+        await ask(running, "/other")
+        assert await hanging == {"news": "shed"}
+        if is_late:
+            running.reconfigure(running.config.replace(" budget: 60s", " budget: 10ms"))
+            assert [status_of(await ask(running, path)) for path in ("/home", "/other")] == [503, 200]
+        answers.clear()
+        assert await codes(running, "/extra") == ({"news": "shed"} if is_late else {})
 
 
 async def test_it_avoids_a_url_that_is_busy_with_other_requests():
