@@ -73,7 +73,7 @@ def test_other_input_gets_one_message_and_stores_nothing(run, cluster):
 
 
 def test_bad_first_lines_are_named_and_the_rest_is_stored(run, cluster):
-    for first in (b"[INFO] start", b"[1]", b'{"key": "x",', b"\xff"):
+    for first in (b"[INFO] start", b"[1]", b'{"key": "x",', b"\xff", bytes(512)):
         other_encoding = '{"key": "y", "value": "1"}'.encode("utf-16")
         done = run(
             "import", "-o", "json", stdin=b"\n".join((first, other_encoding, LAYOUTS["lines"].encode()))
