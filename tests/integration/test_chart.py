@@ -415,8 +415,18 @@ def test_only_a_cluster_that_was_founded_for_a_restore_awaits_it(
     (tmp_path / "kvstore" / "restore").write_text(first)
     assert ("--await-restore" in started(tmp_path, "kvstore-0", "found")) == bool(first)
     (tmp_path / "data" / "kvstore-0" / "wal").mkdir(parents=True)
-    (tmp_path / "kvstore" / "restore").write_text(later)
-    assert ("--await-restore" in started(tmp_path, "kvstore-0", "")) == (first == later)
+    for value in (later, "archive"):
+        (tmp_path / "kvstore" / "restore").write_text(value)
+        assert ("--await-restore" in started(tmp_path, "kvstore-0", "")) == (first == later)
+
+
+@pytest.mark.parametrize("source", ["archive", "backup"])
+@pytest.mark.parametrize(("directory", "path"), [(None, ""), ("a/b", "a/b"), ("/backups/a/b", "a/b")])
+def test_a_restore_reads_the_chosen_directory(source: str, directory: str | None, path: str) -> None:
+    """None removes a default, as `--reuse-values` does after an older chart."""
+    restore = {"from": source, "directory": directory, "at": None}
+    made = rendered(restore=restore, archive__enabled=True, backup__enabled=True)
+    assert f"kvctl backup restore /backups/{path} --once;" in str(made)
 
 
 @pytest.mark.slow
