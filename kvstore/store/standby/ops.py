@@ -28,7 +28,7 @@ END_STANDBY: Final = 96
 DRAIN_GROUPED: Final = 112
 STAGE_NEXT: Final = 113
 STANDBY_OVER_LEFTOVERS: Final = 98
-CLAIM_OVER_LEFTOVERS: Final = 99
+CLAIM_OVER_LEFTOVERS: Final = 101
 
 Mark = Annotated[bytes, Meta(min_length=16, max_length=16)]
 StandbyId = Annotated[bytes, Meta(min_length=1, max_length=64)]
