@@ -1,5 +1,5 @@
-"""What users of redis-cli and etcdctl type out of habit, with kvctl's closest equivalents. These are only
-suggested, because they differ too much to be run instead.
+"""What users of redis-cli, etcdctl and other tools type out of habit, with kvctl's closest equivalents. These
+are only suggested, because they differ too much to be run instead.
 
 This module is imported only after a usage error, so that correct commands start quickly."""
 
@@ -32,6 +32,7 @@ _COMMANDS = {
     "alarm": ("doctor",),
     "move-leader": ("shard transfer",),
     "make-mirror": ("mirror",),
+    "flag flags feature feature-flag toggle": ("experiment",),
 }
 COMMANDS = {word: ours for words, ours in _COMMANDS.items() for word in words.split()}
 """For each foreign command, our candidates. A group suggests the first candidate that it has."""

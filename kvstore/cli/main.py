@@ -32,7 +32,7 @@ _SECTIONS = {
     "Applications": {
         "limit": ("kvstore.cli.apps.rate_limit:limit", "Manage and check rate limits."),
         "cache": ("kvstore.cli.apps.cache:cache", "Manage shared caches."),
-        "experiment": ("kvstore.cli.apps.experiment:experiment", "Manage experiments."),
+        "experiment": ("kvstore.cli.apps.experiment:experiment", "Manage feature flags and experiments."),
         "gateway": ("kvstore.cli.apps.gateway:gateway", "Manage the API gateway's tokens."),
     },
     "Trying it out": {

@@ -253,7 +253,14 @@ def test_a_habitual_spelling_is_the_same_command(run, typed, meant):
 
 @pytest.mark.parametrize(
     ("typed", "meant"),
-    [("lease delete", "revoke"), ("limit set", "apply"), ("status", "cluster status"), ("SET", "put")],
+    [
+        ("lease delete", "revoke"),
+        ("limit set", "apply"),
+        ("status", "cluster status"),
+        ("SET", "put"),
+        ("flag", "experiment"),
+        ("flags ls", "experiment"),
+    ],
 )
 def test_a_word_of_another_tool_suggests_the_closest_command(run, typed, meant):
     assert f"Did you mean {meant!r}?" in run(*typed.split()).stderr
