@@ -5,13 +5,13 @@ from typing import Annotated, Any, Required, TypedDict
 import msgspec
 from msgspec import Meta
 
-from kvstore.rules.limits.policy import ALGORITHMS
+from kvstore.rules.limits.policy import ALGORITHM_ALIASES, ALGORITHMS
 
 
 class Numbers(TypedDict, total=False):
     rate: Required[int | str | None]
     period: Annotated[str | float, Meta(description='second, minute, hour, day or like "10s".')]
-    algorithm: Annotated[str, Meta(extra_json_schema={"enum": list(ALGORITHMS)})]
+    algorithm: Annotated[str, Meta(extra_json_schema={"enum": [*ALGORITHMS, *ALGORITHM_ALIASES]})]
     burst: int
 
 

@@ -197,3 +197,27 @@ def test_a_rate_with_its_own_period_keeps_the_burst_that_it_can_use(rate, burst)
     parsed = parse_policy({"by": "key", "rate": "100/second", "algorithm": "token-bucket", "burst": 20})
     assert parsed.limit(1, rate, 86_400_000).burst == burst
     assert parsed.limit(1, 50).burst == 10
+
+
+@pytest.mark.parametrize(
+    ("usual", "stored"),
+    [
+        ("sliding-window-log", "sliding-log"),
+        ("moving_window", "sliding-log"),
+        ("Sliding Window Counter", "sliding-counter"),
+        ("fixed-window-counter", "fixed-window"),
+    ],
+)
+def test_an_algorithm_is_accepted_by_its_usual_name_and_stored_by_the_released_one(usual, stored):
+    given, released = ({"rate": "5/s", "algorithm": name} for name in (usual, stored))
+    own = {"name": "a", "subject": "b"}
+    assert parse_limit(given) == parse_limit(released)
+    assert parse_own_limit(own | given) == parse_own_limit(own | released)
+    policy = parse_policy({"by": "user", **given})
+    assert stored_form(policy)["algorithm"] == document_of(policy)["algorithm"] == stored
+
+
+@pytest.mark.parametrize("name", ["sliding", "sliding-window", "Rolling_Window"])
+def test_a_name_that_fits_both_sliding_windows_is_refused_with_the_choice(name):
+    with pytest.raises(InvalidArgument, match=r"sliding-log \(an exact .* or sliding-counter \(an approx"):
+        parse_limit({"rate": "5/s", "algorithm": name})
