@@ -2,6 +2,15 @@
 Every copy that a change reader then yields must be a state that the bank had (`checkers/moments.py`).
 
 To add a kind of change reader, subclass `ChangeReader` and list it in `READERS`.
+
+The run opens 50 random moments with the code of `restore --at`, and restores three of them into real
+clusters with other numbers of shards. Each write creates a receipt. Each moment must have the exact total,
+the balances that its receipts imply, every write that was acknowledged before its cut, and none that began
+after it. The archive must be one unbroken series.
+
+With `--reader switchover`, the run ends with a switchover that is killed and repeated, and may lose no
+write. With `--reader standby`, `kvctl mirror` feeds a standby, whose node is killed too. It is promoted
+while the transfers go on, with the mirror dead or alive, and must pass the same checks.
 """
 
 import json

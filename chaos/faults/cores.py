@@ -1,4 +1,10 @@
-"""Faults of machines with several cores: a node or the supervisor dies, or the number of cores changes."""
+"""Faults of machines with several cores: a node or the supervisor dies, or the number of cores changes.
+
+With `--cores`, all other faults strike whole machines. `slow-disk`, `fail-disk`, `clock` and `grow` are
+refused, and left out of `--nemesis all`. After healing, each machine must have one running member for each
+core, and at most one replica of each shard. A node that outlives its supervisor is a violation. So is one
+that crashes or hangs, in a run without `power` and `full-disk`.
+"""
 
 import os
 import random

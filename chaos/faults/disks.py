@@ -3,6 +3,8 @@
 A `LoopDisk` is an ext4 file system in a file. Cutting its power is one ioctl on the mounted file system
 (`EXT4_IOC_SHUTDOWN` without flushing the journal): unsynced data is lost, every later write fails, and the
 next mount replays the journal as after a power failure. Needs only root and loop devices.
+
+`tests/integration/test_disks.py` shows that the test of a power cut fails when syncs do nothing.
 """
 
 import contextlib

@@ -1,4 +1,13 @@
-"""Changes of the number of shards and of replicas, made while other faults are active."""
+"""Changes of the number of shards and of replicas, made while other faults are active.
+
+`split` only gives the order, so the splits go on during the next faults.
+
+`grow` (on `local`, `hosts` and `netns`) does not wait for a step to end before it orders the next. It is
+not part of `--nemesis all`, and cannot be combined with `resize`, `split`, `power`, `full-disk` or
+`clock-jump`.
+
+For both, a change that has not ended by itself `heal_s` after the last fault is a violation.
+"""
 
 import json
 import random

@@ -1,4 +1,8 @@
-"""Membership changes: nodes join and are removed while other faults are active."""
+"""Membership changes: nodes join and are removed while other faults are active.
+
+`resize` leaves none of the original nodes. A removal that has not finished `heal_s` after the last fault
+is a violation. Clients follow the changing membership.
+"""
 
 import json
 import random

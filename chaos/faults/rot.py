@@ -1,4 +1,13 @@
-"""Bit rot: flipped bits or wrong values in the files of one node at a time, which the cluster must repair."""
+"""Bit rot: flipped bits or wrong values in the files of one node at a time, which the cluster must repair.
+
+`flip-bits` flips bits in the tables and manifests of one running node, and every third time in its log,
+with a restart. It takes a backup, and goes on to another node once the damaged files are replaced. Combine
+it with `resize` and `split`. In the end every shard must have three intact, equal copies, and they and all
+backups must have 4,000 keys that no client has touched. It shortens `storage.scrub_s`, and is not part of
+`--nemesis all`.
+
+`wrong-value` changes one of those keys under a valid checksum. The nodes must replace that tablet unasked.
+"""
 
 import json
 import random

@@ -1,4 +1,8 @@
-"""The loss of a whole zone."""
+"""The loss of a whole zone.
+
+If it is the only fault and the layout allows it, a shard that stays without a leader is a violation:
+`chaos/scenarios/lose-each-zone`.
+"""
 
 import random
 

@@ -1,4 +1,7 @@
-"""The log on a disk that fails, lies about a sync, or fills up."""
+"""The log on a disk that fails, lies about a sync, or fills up.
+
+A failed sync stops the node; a hung or full disk loses nothing.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The Helm chart in `deploy/chart`: the values it refuses, the documents it renders, and their pods."""
+"""The Helm chart in `deploy/chart`: the values it refuses, the documents it renders, and their pods.
+
+The pods of the Helm chart create a cluster in whatever order they start, join it, and replace a lost
+volume.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,10 @@
-"""The console in Chromium, on real nodes."""
+"""The console in Chromium, on real nodes.
+
+An edit overwrites nothing unseen; any key and value stays text and keeps its bytes; pages outlive their
+node's restart.
+
+Another site can neither write nor frame the console.
+"""
 
 from __future__ import annotations
 

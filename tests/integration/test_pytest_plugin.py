@@ -1,4 +1,7 @@
-"""The pytest plugin, in runs of pytest as users start them."""
+"""The pytest plugin, in runs of pytest as users start them.
+
+The pytest plugin gives each test an empty node, and leaves no process behind; the shop example runs.
+"""
 
 import os
 import signal

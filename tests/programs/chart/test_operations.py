@@ -1,4 +1,7 @@
-"""The Helm chart under Kubernetes' real controllers."""
+"""The Helm chart under Kubernetes' real controllers.
+
+Upgrades, rollbacks and scaling with Helm cost no write, and no shard its majority.
+"""
 
 import os
 import time

@@ -1,4 +1,8 @@
-"""Short chaos runs through the Redis port. The long ones are in `tests/integration/test_mutants.py`."""
+"""Short chaos runs through the Redis port. The long ones are in `tests/integration/test_mutants.py`.
+
+Registers and counters are linearizable through the Redis port, and a queue loses, doubles and reorders
+nothing.
+"""
 
 import asyncio
 

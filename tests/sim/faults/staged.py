@@ -2,6 +2,9 @@
 
 Other faults usually pause meanwhile. Nodes, delays and steps are drawn at random, so no sequence is tailored
 to a particular bug. The probers (`probers.py`) then query the affected shard.
+
+*Resets* take links down as TCP does: what is in flight is lost, and both ends notice. They hit a leader
+that uses its lease, or random pairs of nodes.
 """
 
 from __future__ import annotations

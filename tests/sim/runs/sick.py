@@ -3,6 +3,10 @@ every node that reports ready must serve every kind of operation (`clients/check
 throughout, and get the verdict of any other seed (`scenario.py`).
 
     python -m tests.sim --sick --seeds 1-30 [--fault slow_disk]
+
+Each fault sets how soon that is, and what else must hold. The waits, watches and leases of the first
+checkup are older than the fault. Healthy nodes must be ready, and the bytes sent are bounded. No backup
+runs, because it pauses transactions.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Seeds of the bad day (`bad_day/scenario.py`)."""
+"""Seeds of the bad day (`bad_day/scenario.py`).
+
+A recovery uses the best copy on any survivor, and deletes no replica.
+"""
 
 from __future__ import annotations
 

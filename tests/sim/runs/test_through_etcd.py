@@ -1,4 +1,7 @@
-"""Seeds whose clients use the etcd port."""
+"""Seeds whose clients use the etcd port.
+
+Calls of the etcd port are linearizable, and its watches get every change once.
+"""
 
 import pytest
 

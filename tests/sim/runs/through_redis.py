@@ -2,6 +2,8 @@
 verdict is that of any other seed (`scenario.py`), and of the checks of queues, deadlines and subscriptions.
 
     python -m tests.sim --redis --seeds 1-20
+
+Lua scripts run in the real sandbox but in virtual time, and their interpreter sometimes hangs or dies.
 """
 
 from __future__ import annotations

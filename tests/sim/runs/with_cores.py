@@ -4,6 +4,9 @@
 
 The last machine also loses the directories of cores, and if it is the fourth, it is drained, removed or lost.
 The verdict is that of any other seed (`scenario.py`), and every machine must end with a node on each core.
+
+The nodes of a machine share a disk (`world/shared_disk.py`), and `world/supervisor.py` replaces the
+supervisor. Shared ports are not simulated.
 """
 
 from __future__ import annotations

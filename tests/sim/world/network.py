@@ -2,6 +2,9 @@
 
 A *link* leads from one node to another, and may be cut, reset, refused, thin, or pass only small frames. It
 has one *connection* for each lane.
+
+Connections share a limited bandwidth equally, and queue. One that is silent, or was given a frame too
+large for its link, delivers nothing until it is dialled again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""Coalescing of concurrent single calls: both clients on real sockets, then groups and funnels alone."""
+"""Coalescing of concurrent single calls: both clients on real sockets, then groups and funnels alone.
+
+Concurrent calls share requests, but not errors or delays.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Leases, locks and elections: the plans that acquire and renew them, and how long they are safely held."""
+"""Leases, locks and elections: the plans that acquire and renew them, and how long they are safely held.
+
+A client never believes that it holds a lock after the store has ended it, and releases a lock whose caller
+has gone.
+"""
 
 from __future__ import annotations
 

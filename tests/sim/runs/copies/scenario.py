@@ -4,6 +4,8 @@ backup, restored moments of the archive and the promoted standby must each equal
     python -m tests.sim --copies --seeds 1-20
 
 An `Aim` names as its clients any of `backup`, `archive` and `standby`, and actions of `workload.py`.
+
+No write races with a cut that is compared. `stories/backup/` checks that such cuts split no transaction.
 """
 
 from __future__ import annotations

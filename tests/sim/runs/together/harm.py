@@ -3,6 +3,26 @@ favour of a wrong one, nor stop a shard that was serving.
 
 It knows where the flaws are (`world/bad_blocks.py`), and excuses only what the nodes could not have known. A
 *blow* is such an event: a lasting condition begins, or a replica halts at damage that was too new to find.
+
+It demands:
+
+- A shard stops taking writes only when a condition begins, or a replica halts at damage that no node could
+  know of. Its leadership does not go back and forth.
+- No conversion halts a replica at damage that was known, or that a scrub would have found.
+- A voter is given up only if its rebuild fits, and a right majority remains. A rebuild, a move or a lower
+  replication never prefers a wrong copy.
+- Once `cluster verify` has found a wrong value, it reaches no other voter. Once a majority contradicts it,
+  it reaches no reader or backup either.
+
+Four things are excused:
+
+- A snapshot for a lagging voter copies a wrong value that no comparison has found yet. It may then win the
+  majority.
+- Damage leaves no right majority. After the healing, the simulator makes the records readable again.
+- A dispute lasts. The operator then takes the wrong tablet away. If that would need a recovery, the run
+  ends with the check of linearizability.
+- A shard stops while one disk needs 0.8 s for a sync and a second condition holds. Elections that need
+  such a disk mostly time out.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@
     python -m tests.sim --together --seeds 1-50
 
 An `Aim` names as its faults the parts that a run has.
+
+The summary counts the pairs of parts that were seen at work in the same quarter of a second, and names
+those that never were.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""A backup never contains half of a transaction, whatever happens meanwhile."""
+"""A backup never contains half of a transaction, whatever happens meanwhile.
+
+A backup has each transaction completely or not at all; a store serves no request during a restore, and no
+unauthenticated one afterwards if the backup had authentication on.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,9 @@
 """etcd's watches and leases on whole clusters. `tests/sim/planted/bugs/etcd_watches.py` has the bugs that
-these show."""
+these show.
+
+etcd's watches are told at once on every node and miss nothing across a split; a lease's keys go at one
+revision.
+"""
 
 from __future__ import annotations
 

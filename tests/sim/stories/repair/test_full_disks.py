@@ -1,4 +1,7 @@
-"""Full disks, history that ends without writes, and the reclaim. `bad_day/full_disks.py` has random runs."""
+"""Full disks, history that ends without writes, and the reclaim. `bad_day/full_disks.py` has random runs.
+
+One full disk of three refuses no write, and a cluster whose keys are deleted accepts writes again.
+"""
 
 from __future__ import annotations
 

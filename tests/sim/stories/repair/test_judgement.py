@@ -1,4 +1,8 @@
-"""Repairs, moves, conversions and operators' commands do no harm when replicas are wrong, damaged or full."""
+"""Repairs, moves, conversions and operators' commands do no harm when replicas are wrong, damaged or full.
+
+A replica that a majority contradicts serves nothing and is rebuilt; without a majority, no copy is
+dropped.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Two of three nodes are lost permanently, and the shards are recovered from the third node's replicas."""
+"""Two of three nodes are lost permanently, and the shards are recovered from the third node's replicas.
+
+After the loss of a majority all shards continue from the copies that are left, but not before transactions
+are resolved; torn transactions are listed.
+"""
 
 from __future__ import annotations
 

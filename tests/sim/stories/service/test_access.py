@@ -1,4 +1,8 @@
-"""Users and grants change while nodes stop and are cut off."""
+"""Users and grants change while nodes stop and are cut off.
+
+A change of users and roles takes effect on every connected node within a second, and responses are
+authorized against the newest copy.
+"""
 
 from __future__ import annotations
 

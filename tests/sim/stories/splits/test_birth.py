@@ -1,4 +1,8 @@
-"""A node's part in a split: the copy, the birth of the children, their election, and the parent's end."""
+"""A node's part in a split: the copy, the birth of the children, their election, and the parent's end.
+
+A split ends after a power cut at any step; a child is never born twice; a failed copy does not harm its
+shard.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Reads, writes, locks and caches that are under way when their shard is sealed."""
+"""Reads, writes, locks and caches that are under way when their shard is sealed.
+
+Batches, range deletes and rate limit checks apply once across a split; no caller sees the seal.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The ASGI, WSGI and aiohttp middlewares, and how they identify the caller to count."""
+"""The ASGI, WSGI and aiohttp middlewares, and how they identify the caller to count.
+
+A caller cannot make a rate limit count it as another caller.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The directory of `backup follow`: crashes, copies, damage, and what is kept."""
+"""The directory of `backup follow`: crashes, copies, damage, and what is kept.
+
+Each moment of an archive is a state that the cluster had, after kills, in a partial copy, and before
+damage; `--prefix` overwrites no key that changed after its comparison.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Every public call is interrupted, cancelled, or loses its client at each of its steps."""
+"""Every public call is interrupted, cancelled, or loses its client at each of its steps.
+
+A call that is interrupted, cancelled or closed at any step hangs no other, and nothing is applied twice.
+"""
 
 import inspect
 import re

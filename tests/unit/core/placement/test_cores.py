@@ -1,4 +1,7 @@
-"""Plans and steps for machines that run a node on each of several cores."""
+"""Plans and steps for machines that run a node on each of several cores.
+
+The cores of a machine get even shares, and never two replicas of a shard.
+"""
 
 from collections import Counter
 from collections.abc import Collection, Sequence

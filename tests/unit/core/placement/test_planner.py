@@ -1,4 +1,7 @@
-"""The planner's rules, checked on clusters of every shape that hypothesis finds."""
+"""The planner's rules, checked on clusters of every shape that hypothesis finds.
+
+Placement is balanced, moves as little as possible, and keeps replicas on different hosts.
+"""
 
 import hashlib
 from collections import Counter

@@ -1,4 +1,7 @@
-"""The first-boot agreement: scripted cases, and a random search with loss, duplicates, crashes and wipes."""
+"""The first-boot agreement: scripted cases, and a random search with loss, duplicates, crashes and wipes.
+
+An emptied node creates no second cluster.
+"""
 
 from __future__ import annotations
 

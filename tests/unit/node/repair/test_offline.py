@@ -1,4 +1,7 @@
-"""Which quarantines may be lifted, and the state of the cluster afterwards."""
+"""Which quarantines may be lifted, and the state of the cluster afterwards.
+
+A quarantine is lifted only if nothing was lost.
+"""
 
 from __future__ import annotations
 

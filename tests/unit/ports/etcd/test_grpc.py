@@ -1,4 +1,8 @@
-"""gRPC and HTTP/2 without a socket: calls, flow control, stopping, and peers that misbehave."""
+"""gRPC and HTTP/2 without a socket: calls, flow control, stopping, and peers that misbehave.
+
+Bad frames, floods and slow peers cost only their own connection to the etcd port, and no client is told to
+repeat a write.
+"""
 
 import gc
 import gzip

@@ -1,4 +1,7 @@
-"""The records of the Redis port in backups and restores."""
+"""The records of the Redis port in backups and restores.
+
+A backup has every database with its deadlines, and no published message.
+"""
 
 import msgpack
 import pytest

@@ -1,5 +1,9 @@
 """The queue of locks and semaphores against a model of plain lists: the same answers, also to ops that come
-late or twice."""
+late or twice.
+
+A semaphore has at most as many holders as permits, admits waiters in order, and takes back a dead holder's
+permit.
+"""
 
 from __future__ import annotations
 
