@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.gateway.call import GatewayCall
 
-GATHER_S: Final = 0.1
+LINGER_S: Final = 0.1
 
 
 class RequestRecord(NamedTuple):
@@ -30,7 +30,7 @@ class RequestRecord(NamedTuple):
 
 
 class Journal:
-    """Passes the collected records to `publish`, at most `GATHER_S` after the first of them."""
+    """Passes the collected records to `publish`, at most `LINGER_S` after the first of them."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Journal:
 
     def note(self, call: GatewayCall, now_s: float) -> None:
         if not self._records:
-            self._call_later(GATHER_S, self.flush)
+            self._call_later(LINGER_S, self.flush)
         principal = call.principal
         fields = (
             self._wall_s(),

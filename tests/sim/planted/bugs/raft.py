@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from kvstore.base.runtime import gathering
+from kvstore.base.runtime import batching
 from kvstore.core.raft import candidate, leader, quorum, replication, rounds
 from kvstore.core.raft.core import Core
 from kvstore.core.raft.messages import AppendReply, HardState
@@ -189,12 +189,12 @@ def rest_without_a_quorum() -> Iterator[None]:
 
 @planted(
     22,
-    "writes wait for the previous wave without a timeout",
-    shown_by=SHORTCUTS + "test_a_wave_that_is_stuck_in_one_shard_holds_up_no_other",
+    "writes wait for the previous batch without a timeout",
+    shown_by=SHORTCUTS + "test_a_batch_that_is_stuck_in_one_shard_holds_up_no_other",
     sign="it is held up",
 )
-def wave_without_an_end() -> Iterator[None]:
-    with patch.object(gathering, "HOLD_S", 3600.0):
+def batch_without_an_end() -> Iterator[None]:
+    with patch.object(batching, "HOLD_S", 3600.0):
         yield
 
 

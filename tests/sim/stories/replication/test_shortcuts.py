@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from kvstore.base.runtime.gathering import HOLD_S, WRITES_MIN
+from kvstore.base.runtime.batching import HOLD_S, WRITES_MIN
 from kvstore.core.raft.messages import AppendReply, AppendRequest, Heartbeat, VoteRequest
 from kvstore.core.wire import peer
 from kvstore.types import NodeId
@@ -94,7 +94,7 @@ def test_a_resting_leader_that_is_cut_off_steps_down() -> None:
     assert script.replica(N1).led_term is None, "it still leads"
 
 
-def test_a_wave_that_is_stuck_in_one_shard_holds_up_no_other() -> None:
+def test_a_batch_that_is_stuck_in_one_shard_holds_up_no_other() -> None:
     script = led_by_n1(shards=2)
     stuck, healthy = (
         next(key for key in "bcdefgh" if script.cluster.shard_of(key) == shard) for shard in (0, 1)

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 import kvstore.ports.redis.engine.commands  # noqa: F401 - fills the table of commands
 from kvstore.base.budget import LARGE_BYTES, LONG_BYTES
-from kvstore.base.runtime.gathering import GATHER_S, Gatherer, Waves
+from kvstore.base.runtime.batching import LINGER_S, Batcher, BatchGate
 from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.turns import detach
 from kvstore.errors import (
@@ -142,10 +142,10 @@ class Sender:
         # A shard recognizes a resent request by its session and sequence number. Each request in flight gets
         # its own session, so that a long-blocked request does not delay acknowledging others' answers.
         self._identities = Identities(backend, REDIS_PRINCIPAL, 1)
-        self._waves: dict[Mode, Waves[_Pending]] = {}
+        self._batch_gates: dict[Mode, BatchGate[_Pending]] = {}
         for mode in (Mode.READS, Mode.WRITES):
-            gatherer = Gatherer(backend.runtime, self._send_all, GATHER_S)
-            self._waves[mode] = Waves(gatherer, gatherer.add)
+            batcher = Batcher(backend.runtime, self._send_all, LINGER_S)
+            self._batch_gates[mode] = BatchGate(batcher, batcher.add)
 
     def run(
         self,
@@ -181,8 +181,8 @@ class Sender:
             pending.end_attempt(None, self._backend.router.budget.refusal())
         elif is_large and pending.mode is Mode.WRITES:
             self._admit_large(pending)
-        elif pending.mode in self._waves:
-            self._waves[pending.mode].admit(pending)
+        elif pending.mode in self._batch_gates:
+            self._batch_gates[pending.mode].admit(pending)
         else:
             self._send_all([pending])
 
@@ -199,7 +199,7 @@ class Sender:
         return reservation is not None
 
     def _admit_large(self, pending: _Pending) -> None:
-        router, send = self._backend.router, self._waves[Mode.WRITES].admit
+        router, send = self._backend.router, self._batch_gates[Mode.WRITES].admit
         shard = router.shard_of(pending.pipeline.routing_key or prefix_of(pending.pipeline.database))
         refuse = partial(pending.end_attempt, None)
         ticket = router.admission.admit_write(Patient(shard), pending.byte_count, pending, send, refuse)

@@ -1,7 +1,7 @@
-"""Gathers small writes, so that under load they share log entries, frames and syncs.
+"""Batches small writes, so that under load they share log entries, frames and syncs.
 
 A log entry costs several times as much as one write in it. There are two mechanisms, and neither delays a
-lone caller. `Gatherer` collects writes for as long as each turn of the event loop brings more. `Waves` holds
+lone caller. `Batcher` collects writes for as long as each turn of the event loop brings more. `BatchGate` holds
 new writes back while many earlier ones are unanswered.
 """
 
@@ -14,13 +14,13 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from kvstore.base.runtime.protocols import Runtime
 
-GATHER_S = 0.005
+LINGER_S = 0.005
 """Work is postponed for at most this long because more keeps arriving."""
 WRITES_MIN = 8
-"""A *wave* is a group of writes that are released together. It holds back new writes only while at least this
+"""The writes of a batch are released together. A batch holds back new writes only while at least this
 many of its own writes are unanswered."""
 HOLD_S = 0.02
-"""A wave holds back new writes for at most this long, in case one of its shards is slow."""
+"""A batch holds back new writes for at most this long, in case one of its shards is slow."""
 
 _Done = Callable[[Any, BaseException | None], None]
 
@@ -30,7 +30,7 @@ class _Write(Protocol):
 
 
 class _Passes(Protocol):
-    """The replica host or a `Gatherer`. Both collect work, and then handle all of it in one run, called a
+    """The replica host or a `Batcher`. Both collect work, and then handle all of it in one run, called a
     pass."""
 
     runtime: Runtime
@@ -54,7 +54,7 @@ def when_quiet(passes: _Passes, run_pass: Callable[[], None], until: float, seen
         run_pass()
 
 
-class Gatherer(Generic[T]):
+class Batcher(Generic[T]):
     """Collects the items that arrive in one turn of the event loop, and passes them to `send` as one list.
     With `wait_s`, it goes on collecting for up to that long, until a turn brings no new item."""
 
@@ -80,59 +80,59 @@ class Gatherer(Generic[T]):
 
 
 @dataclass(slots=True, eq=False)
-class _Wave:
+class _Batch:
     ends_at: float
     pass_count: int
-    """The value of `_Passes.pass_count` when the wave began. New writes join the wave for as long as that
+    """The value of `_Passes.pass_count` when the batch began. New writes join the batch for as long as that
     count is unchanged."""
     open_count: int = 0
 
 
-class Waves(Generic[W]):
-    """Releases writes in groups, called waves, so that they share log entries. Without waves, clients that
+class BatchGate(Generic[W]):
+    """Releases writes in batches, so that they share log entries. Without the gate, clients that
     are answered at different times would also send their next writes at different times, each in a small
     entry.
 
-    While many writes of a wave are unanswered, new writes wait. They are released once there are twice as
+    While many writes of a batch are unanswered, new writes wait. They are released once there are twice as
     many waiting writes as unanswered writes, or after `HOLD_S` at the latest."""
 
     def __init__(self, passes: _Passes, dispatch: Callable[[W], None]) -> None:
         self._passes = passes
         self._dispatch = dispatch
-        self._wave = _Wave(0.0, 0)
+        self._batch = _Batch(0.0, 0)
         self._waiting: list[W] = []
 
     def admit(self, write: W) -> None:
-        wave, passes = self._wave, self._passes
-        if wave.pass_count == passes.pass_count and not self._waiting:
+        batch, passes = self._batch, self._passes
+        if batch.pass_count == passes.pass_count and not self._waiting:
             self._send(write)
             return
         self._waiting.append(write)
-        left_s = wave.ends_at - passes.runtime.now()
-        if left_s <= 0 or not self._holds_up(wave):
-            self._release(wave)
+        left_s = batch.ends_at - passes.runtime.now()
+        if left_s <= 0 or not self._holds_up(batch):
+            self._release(batch)
         elif len(self._waiting) == 1:
-            passes.runtime.call_later(left_s, self._release, wave)
+            passes.runtime.call_later(left_s, self._release, batch)
 
-    def _holds_up(self, wave: _Wave) -> bool:
-        return wave.open_count >= WRITES_MIN and 2 * wave.open_count > len(self._waiting)
+    def _holds_up(self, batch: _Batch) -> bool:
+        return batch.open_count >= WRITES_MIN and 2 * batch.open_count > len(self._waiting)
 
-    def _release(self, wave: _Wave) -> None:
-        """Start the next wave with the waiting writes, unless a newer wave has already replaced `wave`."""
-        if wave is self._wave:
-            self._wave = _Wave(self._passes.runtime.now() + HOLD_S, self._passes.pass_count)
+    def _release(self, batch: _Batch) -> None:
+        """Start the next batch with the waiting writes, unless a newer batch has already replaced `batch`."""
+        if batch is self._batch:
+            self._batch = _Batch(self._passes.runtime.now() + HOLD_S, self._passes.pass_count)
             waiting, self._waiting = self._waiting, []
             for write in waiting:
                 self._send(write)
 
     def _send(self, write: W) -> None:
         assert write.done is not None, "a write cannot be answered before it is dispatched"
-        self._wave.open_count += 1
-        write.done = partial(self._on_answer, self._wave, write.done)
+        self._batch.open_count += 1
+        write.done = partial(self._on_answer, self._batch, write.done)
         self._dispatch(write)
 
-    def _on_answer(self, wave: _Wave, done: _Done, answer: Any, error: BaseException | None) -> None:
-        wave.open_count -= 1
-        if self._waiting and not self._holds_up(wave):
-            self._release(wave)
+    def _on_answer(self, batch: _Batch, done: _Done, answer: Any, error: BaseException | None) -> None:
+        batch.open_count -= 1
+        if self._waiting and not self._holds_up(batch):
+            self._release(batch)
         done(answer, error)

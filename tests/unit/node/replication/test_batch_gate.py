@@ -2,20 +2,20 @@
 
 import pytest
 
-from kvstore.base.runtime.gathering import WRITES_MIN
+from kvstore.base.runtime.batching import WRITES_MIN
 from kvstore.core.wire import peer
 from kvstore.store import commands
 from tests.support.host_group import N1, N2, HostGroup, result_of
 
 
-def after_a_wave_of(count: int):
-    """n2 has sent a wave of writes that is not answered yet."""
+def after_a_batch_of(count: int):
+    """n2 has sent a batch of writes that is not answered yet."""
     group = HostGroup()
     group.lead(N1)
     group.network.faults.delay_low = group.network.faults.delay_high = 0.002
-    wave = [group.write(N2, commands.incr(b"n")) for _ in range(count)]
+    batch = [group.write(N2, commands.incr(b"n")) for _ in range(count)]
     group.run(0.0005)
-    return group, wave, group.watch(peer.ForwardWrite)
+    return group, batch, group.watch(peer.ForwardWrite)
 
 
 @pytest.mark.parametrize(
@@ -27,21 +27,21 @@ def after_a_wave_of(count: int):
     ],
 )
 def test_writes_wait_behind_many_until_they_are_twice_as_many(under_way, more, leaving) -> None:
-    group, _, forwards = after_a_wave_of(under_way)
+    group, _, forwards = after_a_batch_of(under_way)
     for _ in range(more):
         group.write(N2, commands.incr(b"n"))
     group.run(0.0005)
     assert len(forwards) == leaving
 
 
-def test_waiting_writes_leave_with_the_answer_to_the_wave_as_one_entry_and_in_their_order() -> None:
-    group, wave, forwards = after_a_wave_of(WRITES_MIN)
+def test_waiting_writes_leave_with_the_answer_to_the_batch_as_one_entry_and_in_their_order() -> None:
+    group, batch, forwards = after_a_batch_of(WRITES_MIN)
     before = group[N1].replica().core.last_index
     later = []
     for _ in range(3):
         later.append(group.write(N2, commands.incr(b"n")))
         group.run(0.001)
-    wave[-1].wait()
+    batch[-1].wait()
     group.run(0.0005)
     assert len(forwards) == 3
     assert [result_of(write.wait())[2] for write in later] == [WRITES_MIN + 1, WRITES_MIN + 2, WRITES_MIN + 3]
