@@ -1,8 +1,8 @@
 """Batches small writes, so that under load they share log entries, frames and syncs.
 
 A log entry costs several times as much as one write in it. There are two mechanisms, and neither delays a
-lone caller. `Batcher` collects writes for as long as each turn of the event loop brings more. `BatchGate` holds
-new writes back while many earlier ones are unanswered.
+lone caller. `Batcher` collects writes for as long as each turn of the event loop brings more. `BatchGate`
+holds new writes back while many earlier ones are unanswered.
 """
 
 from __future__ import annotations
