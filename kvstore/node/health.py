@@ -11,7 +11,9 @@ from collections.abc import Callable
 
 import msgspec
 
+from kvstore import phrases
 from kvstore.base.config import Config
+from kvstore.base.encoding.cluster_status import TroubleCode
 from kvstore.node.boot.agreement import Boot
 from kvstore.node.cores.extra_nodes import ExtraNodes
 from kvstore.node.cores.siblings import Siblings
@@ -60,6 +62,7 @@ class Check(msgspec.Struct, frozen=True):
     detail: str = ""
     is_warning: bool = False
     """The check passes, but an operator should read `detail`."""
+    codes: tuple[TroubleCode, ...] = ()
 
 
 class Health:
@@ -86,6 +89,7 @@ class Health:
         aside: Aside,
         extra_nodes: ExtraNodes,
         certificate_warning: Callable[[], str],
+        has_invalid_certificate: Callable[[], bool],
     ) -> None:
         self._host = host
         self._config = config
@@ -108,6 +112,7 @@ class Health:
         self._aside = aside
         self._extra_nodes = extra_nodes
         self._certificate_warning = certificate_warning
+        self._has_invalid_certificate = has_invalid_certificate
         self._has_known_leaders = False
         self.is_leaving = False
         """A clean stop has begun. The node still serves, but reports that it is not ready."""
@@ -161,6 +166,7 @@ class Health:
             _warning(
                 "state_hash",
                 "; ".join(filter(None, (*self._scrubber.differences(), self._state_hashes.findings()))),
+                *self._scrubber.difference_codes(),
             ),
             *([_warning("damaged_tablets", damage)] if (damage := self._repair.describe()) else []),
             *([_warning("no_room", room)] if (room := self._snapshots.lacks_room()) else []),
@@ -168,11 +174,8 @@ class Health:
             self._disk_space(),
             self._log_disk(),
             _warning("transactions", self._oldest_intents()),
-            _warning(
-                "placement",
-                "; ".join(filter(None, (self._balancer.waits_for(), *self._local_splits.problems()))),
-            ),
-            _warning("certificates", self._certificate_warning()),
+            self._placement(),
+            self._certificates(),
             _warning("strangers", self._strangers()),
             *([_warning(PUT_ASIDE, aside)] if (aside := self._aside.describe()) else []),
             *([_warning("cores", self._extra_nodes.problem)] if self._extra_nodes.problem else []),
@@ -189,6 +192,20 @@ class Health:
             for check in self._own_readiness()
             if check.is_warning or not check.is_ok
         )
+
+    def trouble_codes(self) -> tuple[tuple[str, str], ...]:
+        return tuple((check.name, code.value) for check in self._own_readiness() for code in check.codes)
+
+    def _placement(self) -> Check:
+        uncopied = self._local_splits.problems()
+        codes = [TroubleCode.COPY_FAILED] if uncopied else []
+        if self._balancer.reports_stalled_splits():
+            codes.append(TroubleCode.SPLITS_STALLED)
+        return _warning("placement", "; ".join(filter(None, (self._balancer.waits_for(), *uncopied))), *codes)
+
+    def _certificates(self) -> Check:
+        codes = [TroubleCode.INVALID_CERTIFICATE] if self._has_invalid_certificate() else []
+        return _warning("certificates", self._certificate_warning(), *codes)
 
     def _member(self) -> Check:
         if self._is_joining() and not self._access.is_known:
@@ -303,7 +320,8 @@ class Health:
     def _restored(self) -> Check:
         closed = [replica.machine for replica in self._host.replicas.values() if replica.machine.is_closed]
         if any(machine.is_settling for machine in closed):
-            return Check("restored", False, "shards are being recovered: `kvctl cluster recover` ends it")
+            detail = f"shards are being recovered: `kvctl cluster {phrases.RECOVER}` ends it"
+            return Check("restored", False, detail, codes=(TroubleCode.RECOVERING,))
         if any(machine.awaits_restore for machine in closed):
             return Check("restored", False, AWAITED)
         return Check("restored", not closed, "a backup is being restored" if closed else "")
@@ -333,16 +351,19 @@ class Health:
 
     def _disk_space(self) -> Check:
         """Fails while a replica is stuck, because the reads and watches that it serves would wait."""
-        free = self._maintenance.free_bytes or 0
+        free_mib = (self._maintenance.free_bytes or 0) >> 20
+        free, codes = phrases.MIB_FREE.format(free_mib), [] if free_mib else [TroubleCode.NO_SPACE]
         if stuck := [shard for shard, replica in self._host.replicas.items() if replica.is_stuck]:
-            detail = f"the disk has run out: shards {stuck} cannot apply writes ({free >> 20} MiB free)"
-            return Check("disk_space", False, detail)
+            detail = f"the disk {phrases.RUN_OUT}: shards {stuck} cannot apply writes {free})"
+            return Check("disk_space", False, detail, codes=(TroubleCode.REPLICAS_STUCK, *codes))
         if not self._router.is_read_only:
             return Check("disk_space", True)
         wanted = self._config.storage.free_bytes_min
-        outcome = "only deletes are accepted" if self.disk_stops_writes() else "other nodes take the writes"
-        detail = f"nearly full: {outcome} ({free >> 20} MiB free, expected {wanted >> 20})"
-        return _warning("disk_space", detail)
+        outcome = f"{phrases.OTHERS_TAKE} the writes"
+        if self.disk_stops_writes():
+            outcome = f"{phrases.ONLY_DELETES} are accepted"
+            codes.append(TroubleCode.ONLY_DELETES)
+        return _warning("disk_space", f"nearly full: {outcome} {free}, expected {wanted >> 20})", *codes)
 
     def disk_stops_writes(self) -> bool:
         """Whether a replica here is stuck for lack of space, or its shard takes only deletes."""
@@ -360,10 +381,11 @@ class Health:
         if busy_s < config.timeouts.disk_stall_ms / 1000:
             return Check("log_disk", True, detail)
         if log.is_disk_full:
-            detail = f"the disk is full: {detail}"
+            detail = f"{phrases.DISK_FULL}: {detail}"
         is_behind = any(each.core.commit > each.machine.applied for each in self._host.replicas.values())
         is_ok = log.is_disk_full and not is_behind
-        return Check("log_disk", is_ok, detail, is_warning=is_ok)
+        codes = (TroubleCode.NO_SPACE,) if log.is_disk_full else ()
+        return Check("log_disk", is_ok, detail, is_warning=is_ok, codes=codes)
 
     def _oldest_intents(self) -> str:
         """Describe old undecided transactions. They lock keys while they wait for unreachable shards."""
@@ -376,5 +398,5 @@ class Health:
         return "; ".join(old)
 
 
-def _warning(name: str, detail: str) -> Check:
-    return Check(name, True, detail, is_warning=bool(detail))
+def _warning(name: str, detail: str, *codes: TroubleCode) -> Check:
+    return Check(name, True, detail, is_warning=bool(detail), codes=codes)

@@ -20,7 +20,8 @@ import msgspec
 
 from kvstore.core.raft.quorum import majority
 from kvstore.core.wire.peer import LedShard, StatusReply
-from kvstore.core.wire.scrub_messages import DISPUTED, WRONG, ScrubReply
+from kvstore.core.wire.scrub_messages import ScrubReply
+from kvstore.phrases import DISPUTED, WRONG
 from kvstore.types import LogIndex, NodeId, ReplicaId, node_of, shard_name
 
 LAG_ENTRIES_MAX: Final = 256

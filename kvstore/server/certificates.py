@@ -44,6 +44,9 @@ class NodeCertificates:
         # Both ports often use the same certificate, so drop duplicate warnings.
         return "; ".join(dict.fromkeys(filter(None, (each.warning(now) for each in self.by_port.values()))))
 
+    def is_any_invalid(self) -> bool:
+        return not all(each.shown.dates.are_valid(self._wall_clock()) for each in self.by_port.values())
+
     def seconds_left(self) -> dict[str, float]:
         """For each port, the time until its certificate or one of its authorities expires."""
         now = self._wall_clock()

@@ -35,6 +35,7 @@ from kvstore.errors import (
     TooLarge,
     TxnConflict,
 )
+from kvstore.phrases import QUOTA
 
 OK: Final = 0
 PRECONDITION_FAILED: Final = 1
@@ -154,7 +155,7 @@ def _txn_error(position: int, cause: Result, succeeded: bool) -> KvError:
 
 
 def _quota_error(name: str, unit: str, limit: int, used: int, added: int) -> KvError:
-    detail = f"quota {name} allows {limit} {unit}: {used} are in use, and this write would add {added}"
+    detail = f"{QUOTA} {name} allows {limit} {unit}: {used} are in use, and this write would add {added}"
     return QuotaExceeded(detail, quota=name, limit=f"max_{unit}", max=limit, used=used, size=added)
 
 

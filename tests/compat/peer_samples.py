@@ -199,11 +199,13 @@ GROWN: list[peer.PeerMessage] = [
         disputed_tablets=(SHARD,),
         room_bytes=-5,
         disk_stops_writes=True,
+        trouble_codes=(("disk_space", "only-deletes"),),
         vitals=Vitals(900, 200, 350, (N1,), (N2,)),
         penalties=(Penalty("bad_link", (N1, N2), 60.0, 1.5),),
         standby=("paris", 1_800_000_000_000),
     ),
     replace(_by_kind[ScrubRequest], differs=True, is_wrong=True, is_background=True, is_unanimous=True),
+    replace(_by_kind[peer.Refusal], runs_twice=False),
     replace(_by_kind[ScrubReply], is_disputed=True),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1, zones_first=True)),
     peer.RaftMessages(

@@ -23,6 +23,7 @@ def current() -> dict[str, str]:
 
 
 def golden() -> dict[str, str]:
+    """Of several lines for one message, the last has today's fields."""
     return dict(line.split() for line in GOLDEN.read_text().splitlines())
 
 
@@ -111,6 +112,12 @@ def test_messages_of_the_sixth_release_are_not_dated() -> None:
         "6e322f3391a46e312f3191a46e322f3390099608a46e312f31a46e322f3305cd012c05c3cca7"
     )
     assert [decode(bytes.fromhex(each))[0].sent_at for each in (heartbeat, envelope)] == [None, None]
+
+
+def test_a_status_of_the_sixth_release_has_no_codes() -> None:
+    lines = map(str.split, GOLDEN.read_text().splitlines())
+    [old], [new] = (decode(bytes.fromhex(frame)) for name, frame in lines if name == "StatusReply")
+    assert old == replace(new, trouble_codes=None)
 
 
 def test_a_status_of_the_fourth_release_names_no_damaged_tablets() -> None:

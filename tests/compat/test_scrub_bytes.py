@@ -3,9 +3,9 @@
 import msgspec
 
 from kvstore.core.wire.peer import decode
-from kvstore.core.wire.scrub_messages import WRONG
 from kvstore.node.boot.sealed import unseal
 from kvstore.node.scrub.findings import MAGIC, Finding, packed
+from kvstore.phrases import WRONG
 
 
 def test_findings_are_written_as_the_golden_bytes() -> None:

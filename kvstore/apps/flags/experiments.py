@@ -100,7 +100,7 @@ class _Copy:
         if error is not None and is_refusal(error):
             raise copy(error)
         cause = "" if error is None else f": {error}"
-        raise Unavailable(f"the experiments could not be read in time{cause}")
+        raise Unavailable(f"the experiments could not be read in time{cause}") from error
 
     def on_change(self, change: Change) -> None:
         self.experiments.apply(change)

@@ -141,22 +141,20 @@ def _decoder(kind: type, is_packed: bool) -> Any:
     return msgspec.msgpack.Decoder(kind) if is_packed else msgspec.json.Decoder(kind)
 
 
-def decoded(decoder: Any, body: bytes, expected: str) -> Any:
+def decoded(decoder: Any, body: bytes, expected: str, what: str = "the body") -> Any:
     if not body:
-        raise InvalidArgument(f"the body is empty; expected {expected}")
+        raise InvalidArgument(f"{what} is empty; expected {expected}")
     try:
         if not isinstance(decoder, msgspec.json.Decoder):
             return decoder.decode(body)
         is_marked = body[0] in _MARKS or body[1:2] == b"\0"
         return _from_json(decoder, body.decode(json.detect_encoding(body)) if is_marked else body)
     except msgspec.ValidationError as error:
-        raise InvalidArgument(f"the body is not {expected}: {error}", **_named_in(error)) from None
+        raise InvalidArgument(f"{what} is not {expected}: {error}", **_named_in(error)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as error:
-        raise InvalidArgument(
-            f"the body cannot be decoded: {error}{_line_of(error, decoder, body)}"
-        ) from None
+        raise InvalidArgument(f"{what} cannot be decoded: {error}{_line_of(error, decoder, body)}") from None
     except RecursionError:
-        raise InvalidArgument("the body is nested too deeply") from None
+        raise InvalidArgument(f"{what} is nested too deeply") from None
 
 
 def _from_json(decoder: Any, text: bytes | str) -> Any:

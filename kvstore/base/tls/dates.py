@@ -6,10 +6,10 @@ import ssl
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
+from kvstore.phrases import EXPIRED, NOT_YET_VALID
+
 WARNING_S: Final = 14 * 86_400.0
 """Warn this long before a certificate expires."""
-EXPIRED: Final = "has expired"
-NOT_YET_VALID: Final = "is not valid yet"
 
 Described = Mapping[str, Any]
 """A certificate in the form that `getpeercert` returns."""
@@ -42,6 +42,9 @@ class Dates(NamedTuple):
     def warning(self, now: float) -> str:
         """Return the warnings of all certificates in one line, or an empty string."""
         return "; ".join(filter(None, (each.warning(now) for each in self._in_force(now))))
+
+    def are_valid(self, now: float) -> bool:
+        return all(each.begins_at <= now < each.ends_at for each in self.periods if each.is_needed)
 
     def seconds_left(self, now: float) -> float:
         """Return the seconds until the earliest expiry among the certificates; negative if that has

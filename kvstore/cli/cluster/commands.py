@@ -61,6 +61,7 @@ def status(settings: Settings) -> None:
     # Build the table from the raw answer, so that it shows every field that the node has sent, even if the
     # node runs another release.
     state, shown = decode_status(found, ClusterRow), dict(found)
+    shown.pop("waiting_for", None)
     if "troubles" in found:
         shown["troubles"] = [f"{each.node} {each.name}: {each.detail}" for each in state.troubles]
     if "moving" in found:

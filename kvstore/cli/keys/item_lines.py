@@ -73,14 +73,7 @@ def from_fields(fields: Any) -> Line:
     if unknown:
         known = ", ".join((*_TEXTS, *_NUMBERS))
         raise InvalidArgument(f"unknown field {unknown[0]!r:.80}; known: {known}")
-    given = {name: value for name, value in fields.items() if value is not None}
-    for name, value in given.items():
-        if name in _TEXTS and not isinstance(value, str):
-            raise InvalidArgument(f"{name}: expected text")
-        if name in _TEXTS and _SURROGATE.search(value):
-            raise InvalidArgument(f"{name}: half of a surrogate pair is not valid text")
-        if name in _NUMBERS and (type(value) is not int or not 0 <= value <= INT64_MAX):
-            raise InvalidArgument(f"{name}: expected a number of milliseconds")
+    given = _checked(fields)
     ttl_ms, lease = given.get("ttl_ms"), given.get("lease")
     put = op.put(
         _octets(given, "key"),
@@ -92,16 +85,28 @@ def from_fields(fields: Any) -> Line:
     return Line(put, lease, given.get("lease_ttl_ms"))
 
 
+def _checked(fields: dict[str, Any]) -> dict[str, Any]:
+    """Returns the fields that are not null, after checking their types."""
+    given = {name: value for name, value in fields.items() if value is not None}
+    for name, value in given.items():
+        if name in _TEXTS and not isinstance(value, str):
+            raise InvalidArgument(f"{name}: expected text")
+        if name in _TEXTS and _SURROGATE.search(value):
+            raise InvalidArgument(f"{name}: half of a surrogate pair is not valid text")
+        if name in _NUMBERS and (type(value) is not int or not 0 <= value <= INT64_MAX):
+            raise InvalidArgument(f"{name}: expected a number of milliseconds")
+    return given
+
+
 def _of_consul(key: Any, flags: Any, value: Any) -> Line:
     if type(flags) is not int:
         raise InvalidArgument("flags: expected a whole number, as in Consul's export")
     try:
-        line = from_fields({"key": key, "value_b64": "" if value is None else value})
+        given = _checked({"key": key, "value": value})
+        put = op.put(_octets(given, "key"), _from_base64(given.get("value", ""), "value"))
     except InvalidArgument as error:
-        raise InvalidArgument(
-            f"{error.detail.replace('value_b64', 'value')} (`flags` marks Consul's form)"
-        ) from None
-    return line._replace(loses_flags=flags != 0)
+        raise InvalidArgument(f"{error.detail} (`flags` marks Consul's form)") from None
+    return Line(put, None, None, loses_flags=flags != 0)
 
 
 def object_of(text: bytes | str, expected: str) -> dict[str, Any]:
@@ -127,7 +132,11 @@ def _octets(given: dict[str, Any], name: str) -> bytes:
         raise InvalidArgument(f"expected either {name} or {name_b64}")
     if name in given:
         return str(given[name]).encode()
+    return _from_base64(given[name_b64], name_b64)
+
+
+def _from_base64(text: str, name: str) -> bytes:
     try:
-        return b64decode(given[name_b64], validate=True)
+        return b64decode(text, validate=True)
     except ValueError:
-        raise InvalidArgument(f"{name_b64}: not base64") from None
+        raise InvalidArgument(f"{name}: not base64") from None

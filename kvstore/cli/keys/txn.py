@@ -162,11 +162,13 @@ def _op_of_words(words: list[str], value_of: Callable[[str], bytes]) -> Operatio
 
 def _of_document(content: bytes) -> _Parts:
     """Parses a JSON transaction with the node's own parser, so that kvctl accepts what a node accepts."""
-    from kvstore.base.encoding.bodies import decode
+    import msgspec
+
+    from kvstore.base.encoding.bodies import decoded
     from kvstore.base.encoding.txn_bodies import EXPECTED, Txn, tests_of
 
     try:
-        found = decode(Txn, {}, text_of(content).encode(), EXPECTED)
+        found = decoded(msgspec.json.Decoder(Txn), text_of(content).encode(), EXPECTED, "the document")
         return (
             [_document_compare(each) for each in tests_of(found)],
             [_document_op(each, f"$.then[{number}]") for number, each in enumerate(found.then)],
@@ -175,7 +177,7 @@ def _of_document(content: bytes) -> _Parts:
     except ValueError as error:
         raise click.UsageError(f"the document: {error}") from None
     except InvalidArgument as error:
-        raise click.UsageError(error.detail.replace("the body", "the document", 1)) from None
+        raise click.UsageError(error.detail) from None
 
 
 def _document_compare(test: Test) -> Compare:

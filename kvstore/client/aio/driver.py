@@ -17,7 +17,18 @@ from weakref import WeakSet
 from kvstore.base import forks
 from kvstore.client.aio.http import Connections, Stream
 from kvstore.client.base.driver import FINISH_LOOK_S, BaseDriver, check_pause
-from kvstore.client.transport.exchange import CLOSED, Event, Failure, Open, Receive, Reply, Send, Sleep, Spawn
+from kvstore.client.transport.exchange import (
+    CLIENT_CLOSED,
+    CLOSED,
+    Event,
+    Failure,
+    Open,
+    Receive,
+    Reply,
+    Send,
+    Sleep,
+    Spawn,
+)
 from kvstore.client.transport.plan import ApiCall, Plan, execute
 from kvstore.client.transport.session import BACKGROUND_S_MAX, end_session
 from kvstore.client.transport.sharing import SharedPlan
@@ -134,7 +145,7 @@ class Driver(BaseDriver):
                         result = await self.drive(plan)
                     if not self.is_closing:
                         return result
-            raise Unavailable(CLOSED.detail)
+            raise Unavailable(CLOSED.detail, reason=CLIENT_CLOSED)
         except BaseException:
             if (undoing := give_up()) is not None:
                 self.in_background(undoing)
@@ -215,7 +226,7 @@ class Driver(BaseDriver):
         # its callers the outcome.
         if self.connections.is_closed and effect is None:
             plan.close()
-            raise Unavailable(CLOSED.detail)
+            raise Unavailable(CLOSED.detail, reason=CLIENT_CLOSED)
         self.check_loop()
         began_in, has_paused = self._process, False
         try:

@@ -14,7 +14,17 @@ from kvstore.client.base.watch import BaseWatch, Effect
 from kvstore.client.changes import Change, elected
 from kvstore.client.results import Leader
 from kvstore.client.transport import probes
-from kvstore.client.transport.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
+from kvstore.client.transport.exchange import (
+    CLIENT_CLOSED,
+    CLOSED,
+    Event,
+    Failure,
+    Fault,
+    Open,
+    Receive,
+    Send,
+    Sleep,
+)
 from kvstore.client.watching import Emit, optional_seconds
 from kvstore.errors import Unavailable
 
@@ -93,7 +103,7 @@ class Watch(BaseWatch[Stream], AsyncIterator[Change]):
         self._driver.check_loop()
         if self._driver.connections.is_closed:
             self.close()
-            raise Unavailable("the client is closed")
+            raise Unavailable(CLOSED.detail, reason=CLIENT_CLOSED)
         with self._reader:
             happened = None if self._effect is None else await self._perform(self._effect)
         if self._is_over:  # another task has closed the watch meanwhile

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from kvstore.base import forks
 from kvstore.client import arguments
-from kvstore.client.transport.exchange import CLOSED, Event, Send, Sleep
+from kvstore.client.transport.exchange import CLIENT_CLOSED, CLOSED, Event, Send, Sleep
 from kvstore.client.transport.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Sessions
@@ -178,5 +178,5 @@ def check_pause(effect: Send | Sleep, has_paused: bool) -> bool:
     if not isinstance(effect, Sleep) or not effect.seconds:
         return has_paused
     if has_paused:
-        raise Unavailable(CLOSED.detail)
+        raise Unavailable(CLOSED.detail, reason=CLIENT_CLOSED)
     return True

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from kvstore.base.forks import now_s
 from kvstore.client.steps import Steps
-from kvstore.client.transport.exchange import CLOSED
+from kvstore.client.transport.exchange import CLIENT_CLOSED
 from kvstore.client.transport.plan import ClientCore
 from kvstore.errors import KvError, Locked, LockLost, TxnConflict, is_store_at_fault, is_unwritable
 
@@ -58,11 +58,16 @@ class Supervisor:
 
 
 def is_outage(error: BaseException | None) -> bool:
-    if not isinstance(error, KvError) or isinstance(error, TxnConflict) or CLOSED.detail in error.detail:
+    if not isinstance(error, KvError) or isinstance(error, TxnConflict) or _is_from_closed_client(error):
         return False
     if error.fields.get("reason") == "failed-after-commit":  # `transact` has wrapped the real error
         return is_outage(error.__cause__)
     return is_store_at_fault(error)
+
+
+def _is_from_closed_client(error: KvError) -> bool:
+    errors = (each for each in (error, error.__cause__) if isinstance(each, KvError))
+    return any(each.fields.get("reason") == CLIENT_CLOSED for each in errors)
 
 
 def is_excused(error: BaseException | None, core: ClientCore | None = None, depth: int = 8) -> bool:

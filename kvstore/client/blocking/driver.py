@@ -18,6 +18,7 @@ from kvstore.client.base.driver import FINISH_LOOK_S, BaseDriver, check_pause
 from kvstore.client.blocking.http import Pool, Stream
 from kvstore.client.imports import prepare_requests
 from kvstore.client.transport.exchange import (
+    CLIENT_CLOSED,
     CLOSED,
     Event,
     Failure,
@@ -189,7 +190,7 @@ class Driver(BaseDriver):
                 if not self.is_closing:
                     raise
             if self.is_closing:
-                raise Unavailable(CLOSED.detail)
+                raise Unavailable(CLOSED.detail, reason=CLIENT_CLOSED)
             end()
             return result
         except BaseException:
@@ -377,7 +378,7 @@ class Driver(BaseDriver):
         # its callers the outcome.
         if pool.is_closed and effect is None:
             plan.close()
-            raise Unavailable(CLOSED.detail)
+            raise Unavailable(CLOSED.detail, reason=CLIENT_CLOSED)
         began_in, happened, has_paused = self._process, None, False
         try:
             while True:

@@ -15,7 +15,17 @@ from kvstore.client.changes import Change, elected
 from kvstore.client.imports import prepare_requests
 from kvstore.client.results import Leader
 from kvstore.client.transport import probes
-from kvstore.client.transport.exchange import Event, Failure, Fault, Open, Receive, Send, Sleep
+from kvstore.client.transport.exchange import (
+    CLIENT_CLOSED,
+    CLOSED,
+    Event,
+    Failure,
+    Fault,
+    Open,
+    Receive,
+    Send,
+    Sleep,
+)
 from kvstore.client.watching import Emit, Watched, WatchOptions, optional_seconds
 from kvstore.errors import KvError, Unavailable
 
@@ -103,7 +113,7 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         outcome. Raises _OutOfTime if the caller's deadline comes first."""
         if self._driver.pool.is_closed:
             self.close()
-            raise Unavailable("the client is closed")
+            raise Unavailable(CLOSED.detail, reason=CLIENT_CLOSED)
         prepare_requests()
         self._reader.enter()
         try:

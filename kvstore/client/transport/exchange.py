@@ -44,6 +44,8 @@ class Failure(NamedTuple):
 
 CLOSED = Failure(Fault.NOT_SENT, "the client is closed")
 """The answer to every request of a closed client. It ends the call that made the request."""
+CLIENT_CLOSED = "client-closed"
+"""The field `reason` of the error with which such a call ends."""
 QUIET = Failure(Fault.TIMED_OUT, "the request is still open")
 OVERDUE = Failure(Fault.TIMED_OUT, "although the node answers probes")
 

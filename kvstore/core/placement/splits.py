@@ -8,14 +8,16 @@ their ids, so one number per step says how far they are.
 These are pure functions of one observation, so any node can continue where another has stopped.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping, Sequence
+from typing import Literal, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
+from kvstore import phrases
 from kvstore.core.placement.balancer import Observation, is_moving
 from kvstore.core.placement.hashing import ShardMap
-from kvstore.types import ShardId
+from kvstore.types import NodeId, ShardId
 
 
 class Splits(msgspec.Struct, frozen=True):
@@ -90,39 +92,50 @@ def to_retire(splits: Splits, shard_map: ShardMap, observed: Observation) -> lis
     return shards
 
 
+class Wait(NamedTuple):
+    """What a split waits for: in words, and for programs."""
+
+    words: str
+    code: Literal["leader", "nodes", "backup", "other"] = "other"
+    nodes: Sequence[NodeId] = ()
+
+
 def waiting(
     splits: Splits, shard_map: ShardMap, observed: Observation, refusals: Mapping[ShardId, str]
-) -> Iterator[str]:
-    """Describe for operators what each running split waits for. `refusals` says why a seal was refused."""
+) -> dict[str, Wait]:
+    """Return what each running split waits for, by its message. `refusals` says why a seal was refused."""
     shards = under_way(splits, shard_map)
     has_moves = any(is_moving(shard, observed) for shard in observed.groups)
     if has_moves and not shards and is_splitting(splits, shard_map):
-        yield "the splits wait for the moves that are under way"
+        moves = Wait("the moves that are under way")
+        return {f"the splits wait for {moves.words}": moves}
+    waits = {}
     for shard in shards:
         if shard_map.is_sealed(shard):
-            reason = retirement_waits_for(shard, shard_map, observed)
-        else:
-            reason = seal_waits_for(shard, observed) or refusals.get(shard, "")
-        if reason:
-            yield f"the split of shard {shard} waits for {reason}"
+            wait = retirement_waits_for(shard, shard_map, observed)
+        elif not (wait := seal_waits_for(shard, observed)) and (refusal := refusals.get(shard)):
+            wait = Wait(refusal, "backup" if refusal == phrases.END_OF_BACKUP else "other")
+        if wait:
+            waits[f"the split of shard {shard} waits for {wait.words}"] = wait
+    return waits
 
 
-def seal_waits_for(shard: ShardId, observed: Observation) -> str:
-    """Return what keeps a shard from being sealed, or "" if its seal may be proposed."""
+def seal_waits_for(shard: ShardId, observed: Observation) -> Wait | None:
+    """Return what keeps a shard from being sealed, or None if its seal may be proposed."""
     group = observed.groups.get(shard)
     if group is None:
-        return "a leader"
+        return Wait(phrases.A_LEADER, "leader")
     if group.lost:
-        return f"its replica on {', '.join(group.lost)}, which is down or damaged"
+        return Wait(f"its replica on {', '.join(group.lost)}, which is down or damaged", "nodes", group.lost)
     if is_moving(shard, observed):
-        return "a change of its members"
+        return Wait("a change of its members")
     if copying := sorted({*group.voters} - group.ready):
-        return f"the copy on {', '.join(copying)}"
-    return ""
+        return Wait(f"the copy on {', '.join(copying)}", "nodes", copying)
+    return None
 
 
-def retirement_waits_for(shard: ShardId, shard_map: ShardMap, observed: Observation) -> str:
-    """Return what keeps a sealed shard from being retired, or "" if nothing does.
+def retirement_waits_for(shard: ShardId, shard_map: ShardMap, observed: Observation) -> Wait | None:
+    """Return what keeps a sealed shard from being retired, or None if nothing does.
 
     A majority is not enough: a voter that has missed the seal can get it only from the sealed shard."""
     # The descendants are normally the shard's two children. A child can already have split again only if the
@@ -130,7 +143,7 @@ def retirement_waits_for(shard: ShardId, shard_map: ShardMap, observed: Observat
     for child in shard_map.descendants_of(shard):
         group = observed.groups.get(child)
         if group is None:
-            return f"a leader of shard {child}"
+            return Wait(f"{phrases.A_LEADER} of shard {child}", "leader")
         if group.lost:
-            return f"the replica of shard {child} on {', '.join(group.lost)}"
-    return ""
+            return Wait(f"the replica of shard {child} on {', '.join(group.lost)}", "nodes", group.lost)
+    return None

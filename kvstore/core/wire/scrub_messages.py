@@ -9,11 +9,6 @@ from kvstore.types import LogIndex, ReplicaId, ShardId
 
 DETAIL_CHARS_MAX = 1024
 Detail = Annotated[str, Meta(max_length=DETAIL_CHARS_MAX)]
-WRONG = "its records are not those of a majority"
-"""The damage of a replica that a comparison has condemned. Nodes recognise this text in replies, in the file
-`scrubs` and as the reason of a quarantine, so it never changes."""
-DISPUTED = "no majority of the replicas agrees"
-"""`doctor` recognises this text in the nodes' health reports."""
 
 
 class ScrubRequest(msgspec.Struct, frozen=True, array_like=True, tag=120):

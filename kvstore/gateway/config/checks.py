@@ -56,7 +56,7 @@ def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
     for number, route in enumerate(parsed.routes):
         where = f"routes[{number}]"
         if problem := _error_of(Pattern, route.match):
-            yield f"{where}.match", problem.replace("a pattern must be", "expected a pattern")
+            yield f"{where}.match", problem
         else:
             yield from wrong_in_route(where, route, has_cors=bool(route.cors or parsed.cors))
         if route.idempotency is not None and (parsed.auth_of(route) == "none" or not parsed.store):

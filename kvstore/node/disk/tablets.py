@@ -20,6 +20,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from kvstore import phrases
 from kvstore.core.raft import Core, RaftSettings, Restored
 from kvstore.core.raft.messages import Configuration, SnapshotMeta
 from kvstore.core.wal import Key, Recovered, RecoveredReplica, ShardCreated
@@ -224,7 +225,7 @@ class Tablets:
         if replica.created is None or directory is None:
             raise Corrupt(f"the log holds entries of shard {shard} but not how it was created")
         if needs_tablet(replica) and not self._is_present(replica):
-            raise Corrupt(f"tablet {directory} is gone")
+            raise Corrupt(phrases.TABLET_GONE.format(directory))
         if engine is None:
             # Check the tablet before opening it for writing: if it has lost its newest state, the engine
             # would delete the files that belong to that state.
@@ -265,7 +266,7 @@ def _opening(directory: str) -> Iterator[None]:
     try:
         yield
     except Corrupt as error:
-        raise Corrupt(f"tablet {directory} does not open: {error}") from error
+        raise Corrupt(phrases.TABLET_UNOPENED.format(directory) + str(error)) from error
     except DiskFull as error:
         raise DiskFailed(f"{error}: {REMEDIES[errno.ENOSPC]}") from error
 
@@ -276,10 +277,10 @@ def check_fit(applied: int, replica: RecoveredReplica) -> None:
     Raises: Corrupt."""
     entries, installed = replica.entries, replica.installed
     if installed is not None and applied < installed.meta.index:
-        raise Corrupt(f"tablet is at {applied}, below the snapshot at {installed.meta.index} it came from")
+        raise Corrupt(phrases.TABLET_TOO_OLD.format(applied, installed.meta.index))
     first = entries[0].index if entries else replica.first
     if first > applied + 1:
-        raise Corrupt(f"entries {applied + 1}..{first - 1} are missing")
+        raise Corrupt(phrases.ENTRIES_MISSING.format(applied + 1, first - 1))
     last = entries[-1].index if entries else max(first - 1, installed.meta.index if installed else 0)
     if last < applied:
         raise Corrupt(f"log ends at {last}, the tablet is at {applied}")

@@ -12,6 +12,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from kvstore import phrases
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.core.placement import Placement, ShardMap
@@ -43,7 +44,7 @@ POLL_S: Final = 0.01
 OBSTACLES: Final = {
     IS_CLOSED: "the end of a restore or recovery",
     OTHER_MEMBERS: "a change of its members",
-    IS_PINNED: "the end of a backup",
+    IS_PINNED: phrases.END_OF_BACKUP,
     HAS_PREPARED: "the end of a transaction",
 }
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
+from kvstore import phrases
 from kvstore.core.wire.peer import Hello
 from kvstore.types import NodeId
 
@@ -55,7 +56,8 @@ class InLinks:
         for in_link in self._by_node.get(theirs.node, ()):
             if in_link.hello.epoch != theirs.epoch and now - in_link.heard_at < self._silence_s:
                 first, second = in_link.hello.address.peer, theirs.address.peer
-                return f"{runs_twice(theirs.node)}: at {first}, and as a second process at {second}"
+                twice = phrases.RUNS_TWICE.format(theirs.node)
+                return f"{twice}: at {first}, and as a second process at {second}"
         return None
 
     def add(self, in_link: InLink) -> None:
@@ -91,9 +93,3 @@ class InLinks:
         for in_link in in_links:
             self.remove(in_link)
             in_link.abort()
-
-
-def runs_twice(node: NodeId) -> str:
-    """Return the first words of the refusal that a second process of `node` gets. That process recognises the
-    refusal by these exact words."""
-    return f"node {node} runs twice"

@@ -18,6 +18,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
+from kvstore import phrases
 from kvstore.core.raft import NO_SNAPSHOT, Core, RaftSettings
 from kvstore.core.wal import Key, Quarantined, Recovered, RecoveredReplica, Wal, WalSettings
 from kvstore.core.wal.recovery import recover
@@ -36,13 +37,10 @@ from kvstore.node.repair.doubts import forget_doubts_if_outdated
 from kvstore.store import Engines, read_snapshot_meta
 from kvstore.types import ReplicaId, replica_id
 
-_NOT_OPENED: Final = re.compile(r"tablet \S+ does not open: ")
-_NOT_THERE: Final = re.compile(
-    r"tablet \S+ is gone|entries \d+\.\.\d+ are missing"
-    r"|tablet is at \d+, below the snapshot at \d+ it came from"
-)
+_NOT_OPENED: Final = phrases.pattern_of(phrases.TABLET_UNOPENED)
+_NOT_THERE: Final = phrases.pattern_of(phrases.TABLET_GONE, phrases.ENTRIES_MISSING, phrases.TABLET_TOO_OLD)
 """Quarantine reasons that an unmounted disk can cause, as opposed to real damage."""
-_INCOMPLETE: Final = re.compile(r"it is incomplete: |\.(sst|ldb): No such file")
+_INCOMPLETE: Final = re.compile(rf"{phrases.INCOMPLETE}|\.(sst|ldb): No such file")
 """Matches the quarantine reasons of a tablet whose files were copied only in part."""
 
 
@@ -167,7 +165,7 @@ def missing(files: Files, engines: Engines, directory: DataDirectory) -> dict[Ke
         planned = tablets.planned(identity.accepted.plan, recovered)
         return {(each.shard, each.incarnation): "its log is lost" for each in planned}
     return {
-        key: f"tablet {directory_of(replica)} is gone"
+        key: phrases.TABLET_GONE.format(directory_of(replica))
         for key, replica in sorted(recovered.replicas.items())
         if _lacks_tablet(files, directory, replica)
     }

@@ -8,9 +8,10 @@ from functools import partial
 from msgspec.structs import replace
 
 from kvstore.core.raft.quorum import majority
-from kvstore.core.wire.scrub_messages import DISPUTED, WRONG, ScrubReply
+from kvstore.core.wire.scrub_messages import ScrubReply
 from kvstore.node import judgement
 from kvstore.node.scrub.exchange import ScrubExchange
+from kvstore.phrases import DISPUTED, WRONG
 from kvstore.types import ReplicaId, ShardId
 
 

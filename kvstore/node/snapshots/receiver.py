@@ -53,7 +53,6 @@ ChunkId = tuple[int, int]
 
 FREE_BYTES_MIN = 64 << 20
 """Disk space that must remain free after the snapshot has been fetched."""
-NO_ROOM = "do not fit on the disk"
 SYNC_EVERY_BYTES = 1 << 20
 """The number of bytes after which a file being fetched is synced. One huge sync at the end would delay the
 log's syncs."""
@@ -125,10 +124,14 @@ class Fetch:
         return (self.manifest, self.written) if self.manifest is not None else self.leftovers
 
 
+class _NoRoom(OSError):
+    """The snapshot is larger than the free space allows."""
+
+
 class SnapshotReceiver:
     """Fetches snapshots. `on_complete(shard, meta, directory)` hands over a finished directory.
-    `on_failed(shard, reason)` reports an abandoned fetch, whose directory is removed. The leader repeats its
-    offer, which starts a new fetch. A fetch also ends once `is_needed(shard, meta)` is false.
+    `on_failed(shard, reason, lacks_room)` reports an abandoned fetch, whose directory is removed. The leader
+    repeats its offer, which starts a new fetch. A fetch also ends once `is_needed(shard, meta)` is false.
 
     `verify(directory, is_wanted)` raises Fatal or DiskFull unless it could read everything.
     `on_damaged(shard, node)` reports that a node's snapshot has a wrong checksum."""
@@ -140,7 +143,7 @@ class SnapshotReceiver:
         files: Files,
         settings: SnapshotSettings,
         on_complete: Callable[[ShardId, SnapshotMeta, str], None],
-        on_failed: Callable[[ShardId, str], None] = lambda shard, reason: None,
+        on_failed: Callable[[ShardId, str, bool], None] = lambda shard, reason, lacks_room: None,
         yielding: Yielding | None = None,
         is_needed: Callable[[ShardId, SnapshotMeta], bool] = lambda shard, meta: True,
         *,
@@ -402,11 +405,11 @@ class SnapshotReceiver:
         )
         self._on_complete(fetch.shard, fetch.meta, fetch.directory)
 
-    def _fail(self, fetch: Fetch, reason: str) -> None:
+    def _fail(self, fetch: Fetch, reason: str, *, lacks_room: bool = False) -> None:
         log.warning("shard=%d snapshot index=%d given up: %s", fetch.shard, fetch.meta.index, reason)
         del self._fetches[fetch.shard]
         self._discard(fetch)
-        self._on_failed(fetch.shard, reason)
+        self._on_failed(fetch.shard, reason, lacks_room)
 
     def _discard(self, fetch: Fetch) -> None:
         """Remove the fetch's directory, after any of its disk work that is still queued."""
@@ -505,7 +508,7 @@ class SnapshotReceiver:
                 then()
             elif isinstance(error, OSError):
                 full = "the disk is full: " if is_full(error) else ""
-                self._fail(fetch, f"{full}{error}")
+                self._fail(fetch, f"{full}{error}", lacks_room=isinstance(error, _NoRoom))
             else:
                 raise error
 
@@ -536,7 +539,7 @@ def _prepare(files: Files, fetch: Fetch, manifest: SnapshotManifest, keep: set[s
         fetch.created.add(directory)
     files.mkdirs(directory)
     if files.free_bytes(directory) < needed + FREE_BYTES_MIN:
-        raise OSError(f"{needed} bytes of snapshot {NO_ROOM} of {directory}")
+        raise _NoRoom(f"{needed} bytes of snapshot do not fit on the disk of {directory}")
     for name in files.list(directory):
         if name not in keep:
             files.remove(join(directory, name))

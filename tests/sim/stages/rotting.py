@@ -11,6 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from chaos.faults.rot import flip
+from kvstore import phrases
 from kvstore.errors import Corrupt
 from kvstore.files import OsFiles
 from kvstore.store import RocksEngines
@@ -66,7 +67,11 @@ class Rotting(Script):
         return {each["node"]: each["state"] for each in answer["replicas"]}
 
     def trouble(self, node: NodeId, name: str = "damaged_tablets") -> str:
-        return dict(self.process(node).node.health.troubles()).get(name, "")
+        health = self.process(node).node.health
+        troubles, codes = dict(health.troubles()), health.trouble_codes()
+        for code, words in (("wrong", phrases.WRONG), ("disputed", phrases.DISPUTED)):
+            assert (("state_hash", code) in codes) == (words in troubles.get("state_hash", ""))
+        return troubles.get(name, "")
 
     def close(self) -> None:
         for machine in self.cluster.machines.values():

@@ -20,6 +20,7 @@ def errors_at_close(kv, calls, are_waiting):
         kv.close()
         errors = [each.exception() for each in running]
     assert all("the client is closed" in str(error) for error in errors), errors
+    assert all(error.fields["reason"] == "client-closed" for error in errors)
     return [type(error) for error in errors]
 
 

@@ -85,6 +85,8 @@ def test_full_disks_on_all_nodes_keep_no_request_away(script: Script) -> None:
     for name in script.cluster.config.node_ids():
         assert failed(script, name) == {}
         assert "0 MiB free, expected 256" in warned(script, name)["disk_space"]
+        codes = script.process(name).node.status.mine().trouble_codes
+        assert codes == (("disk_space", "no-space"), ("disk_space", "only-deletes"))
 
 
 @pytest.mark.slow

@@ -7,9 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.core.wire.peer import LedShard, StatusReply
-from kvstore.core.wire.scrub_messages import DISPUTED, WRONG, ScrubReply
+from kvstore.core.wire.scrub_messages import ScrubReply
 from kvstore.node import judgement
 from kvstore.node.scrub.exchange import SILENCE
+from kvstore.phrases import DISPUTED, WRONG
 
 REPLIES = {
     **{digit: ScrubReply(0, 9, digit.encode()) for digit in "123"},

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any, TypeVar
 
+from kvstore import phrases
 from kvstore.cli import exit_codes
 from kvstore.cli.failures import Failure
 from kvstore.cli.keys.redis_copy.connection import Connection, Error, Unavailable, Words, fields_of
@@ -177,7 +178,7 @@ class Database:
         text = f"{self.server}: {error.text}"
         error = Error(error.text.removeprefix("EXECABORT Transaction discarded because of: "))
         if error.code in ("TRYAGAIN", "LOADING", "BUSY") or error.text.startswith(
-            ("ERR outcome unknown", "ERR max number of clients")
+            (phrases.OUTCOME_UNKNOWN, "ERR max number of clients")
         ):
             raise Unavailable(text)
         if error.code in ("NOAUTH", "NOPERM", "WRONGPASS"):

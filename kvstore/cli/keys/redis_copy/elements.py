@@ -11,6 +11,7 @@ from functools import cache, partial
 from itertools import chain, groupby
 from typing import Any, NamedTuple, TypeVar
 
+from kvstore import phrases
 from kvstore.cli.keys.redis_copy.connection import OVERSIZED, Error, Words, fields_of
 from kvstore.cli.keys.redis_copy.source import Readable
 
@@ -172,7 +173,7 @@ def _checked(reply: Any) -> Any:
 
 
 def _is_too_large(reply: Any) -> bool:
-    return isinstance(reply, Error) and (reply == OVERSIZED or "reply_bytes_max" in reply.text)
+    return isinstance(reply, Error) and (reply == OVERSIZED or phrases.names_reply_limit(reply.text))
 
 
 class _Pages:

@@ -72,6 +72,10 @@ class CommandError(Exception):
         self.reply = Error(text.encode() if isinstance(text, str) else text)
 
 
+class WrongArity(CommandError):
+    """The command has too many or too few arguments."""
+
+
 class TooLarge(CommandError):
     """The command exceeded a limit that Redis does not have. Clients do not expect such an error halfway, so
     the whole MULTI or script around the command is undone."""

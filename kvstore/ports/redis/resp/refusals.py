@@ -8,6 +8,7 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
+from kvstore import phrases
 from kvstore.service.backend import Backend
 
 log = logging.getLogger("kvstore.ports.redis.refusals")
@@ -17,12 +18,7 @@ FORGET_S: Final = 600.0
 """Refusals are *repeated* from `REPEATED_COUNT` on, until there has been none for this long."""
 WARN_AGAIN_S: Final = 60.0
 _TEXT_BYTES: Final = 300
-_LIMIT: Final = re.compile(
-    rb"-ERR (?:the|this|a|with|SORT) .*?(?:(redis\.(?:(?:command|reply|write|script)_bytes|script_ms)_max"
-    rb"|timeouts\.request_s|(?:key|value)_bytes_max)|no setting raises|the limit is \d|its limit of \d)"
-)
-"""The refusal may come from a leader of any release, so only its text tells the limit."""
-_TIMED_OUT: Final = re.compile(rb"-ERR outcome unknown: .* before its deadline")
+_TIMED_OUT: Final = re.compile(f"{phrases.OUTCOME_UNKNOWN}: .* {phrases.PAST_DEADLINE}")
 """A command that is too slow gets this if the leader's refusal comes too late."""
 
 
@@ -53,10 +49,10 @@ class Refusals:
 
     def on_error(self, command: str, database: int, reply: bytes) -> None:
         """Takes an encoded reply, and ignores it unless it names a limit or is a timeout."""
-        if found := _LIMIT.match(reply, 0, _TEXT_BYTES):
-            limit = (found[1] or b"fixed").decode()
-            limit = f"limits.{limit}" if found[1] and "." not in limit else limit
-        elif _TIMED_OUT.match(reply, 0, _TEXT_BYTES):
+        text = reply[1:_TEXT_BYTES].decode(errors="replace").rstrip() if reply.startswith(b"-") else ""
+        if found := phrases.limit_in(text):
+            limit = found
+        elif _TIMED_OUT.match(text):
             limit = "timeouts.request_s"
         else:
             return
@@ -74,7 +70,7 @@ class Refusals:
                 series.count,
                 database,
                 limit,
-                reply[1:_TEXT_BYTES].decode(errors="replace").rstrip(),
+                text,
             )
 
     def _fill_metrics(self) -> None:

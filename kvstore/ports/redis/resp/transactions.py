@@ -14,6 +14,7 @@ from kvstore.ports.redis.engine.replies import (
     Reply,
     TooLarge,
     Verbatim,
+    WrongArity,
     encode,
 )
 from kvstore.ports.redis.engine.requests import ARGUMENT_BYTES
@@ -62,7 +63,7 @@ class Transaction:
             self.clear()
             return Error(b"%b: %b" % (_DISCARDED.encode(), error.reply.text.removeprefix(b"ERR ")))
         self.has_errors = self.is_open
-        if name == b"watch" and not error.reply.text.startswith(b"ERR wrong number"):
+        if name == b"watch" and not isinstance(error, WrongArity):
             self.is_watch_broken = True
         return error.reply
 

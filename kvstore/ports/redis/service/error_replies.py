@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore import phrases
 from kvstore.errors import DiskFull, NotApplied, OutcomeUnknown, ReadOnly
 from kvstore.node.telemetry.audit import OK, UNKNOWN
 from kvstore.ports.redis.engine.database import READ_ONLY
 from kvstore.ports.redis.engine.replies import Error, encode
 
 OOM: Final = "OOM the disk is nearly full: only commands that free space are accepted"
+UNKNOWN_PREFIX: Final = f"-{phrases.OUTCOME_UNKNOWN}".encode()
 ABORTED: Final = (b"*-1\r\n", b"_\r\n")
 """The reply of EXEC, in either protocol, if a watched key has changed."""
 
@@ -25,15 +27,15 @@ def reply_for(error: BaseException) -> bytes:
     if isinstance(error, ReadOnly):
         return error_reply(READ_ONLY)
     if isinstance(error, OutcomeUnknown):
-        return error_reply(f"ERR outcome unknown: {error}")
+        return error_reply(f"{phrases.OUTCOME_UNKNOWN}: {error}")
     code = "TRYAGAIN" if isinstance(error, NotApplied) and error.retryable else "ERR"
     return error_reply(f"{code} {error}")
 
 
 def outcome_of(reply: bytes) -> str:
     """Returns the outcome for the audit line of a command. An empty `reply` means that no reply arrived."""
-    if not reply or reply.startswith(b"-ERR outcome unknown"):
+    if not reply or reply.startswith(UNKNOWN_PREFIX):
         return UNKNOWN
-    if reply.startswith(b"-ERR only databases"):
+    if reply.startswith(f"-{phrases.PARTLY_FLUSHED}".encode()):
         return "partial"
     return "failed" if reply.startswith(b"-") else OK

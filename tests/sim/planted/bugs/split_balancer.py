@@ -22,8 +22,9 @@ TESTS = "tests/sim/stories/splits/test_balancer.py"
     sign="the parent is gone",
 )
 def retired_at_a_majority() -> Iterator[None]:
-    def leaders_only(shard: Any, shard_map: Any, observed: Any) -> str:
-        return "" if observed.groups.keys() >= {*shard_map.descendants_of(shard)} else "a leader"
+    def leaders_only(shard: Any, shard_map: Any, observed: Any) -> splits.Wait | None:
+        have_leaders = observed.groups.keys() >= {*shard_map.descendants_of(shard)}
+        return None if have_leaders else splits.Wait("a leader")
 
     with patch.object(splits, "retirement_waits_for", leaders_only):
         yield

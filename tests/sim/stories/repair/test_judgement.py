@@ -11,10 +11,11 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from kvstore.core.wire.scrub_messages import DISPUTED, ScrubRequest
+from kvstore.core.wire.scrub_messages import ScrubRequest
 from kvstore.node.disk.layouts import Conversion
 from kvstore.node.features import SUPPORTED
 from kvstore.node.scrub.repair import Repair
+from kvstore.phrases import DISPUTED
 from kvstore.service.diagnosis.checks import FAILED, Finding
 from kvstore.types import NodeId
 from tests.sim.runs.bad_day.full_disks import leave_free

@@ -183,6 +183,7 @@ def test_a_nearly_full_disk_drops_the_copy_and_says_so() -> None:
     assert not stray_tablets(script, N3)
     assert script.cluster.shard_map.sealed == 0
     assert "shard 0 cannot be copied to split: the disk has" in dict(node.health.troubles())["placement"]
+    assert ("placement", "copy-failed") in node.health.trouble_codes()
     files.capacity_bytes = None
     check_end(script, written)
     assert not node.health.troubles()

@@ -164,6 +164,47 @@ def test_the_advice_on_a_full_disk_fits_the_cluster(level: int, detail: str, ver
     assert (found.found.startswith(verdict), step in found.next) == (True, True)
 
 
+@pytest.mark.parametrize(
+    ("name", "code", "old_words"),
+    [
+        ("restored", "recovering", "shards are being recovered"),
+        ("state_hash", "wrong", "its records are not those of a majority"),
+        ("state_hash", "disputed", "no majority of the replicas agrees"),
+        ("disk_space", "replicas-stuck", "the disk has run out"),
+        ("disk_space", "only-deletes", "only deletes are accepted"),
+        ("disk_space", "no-space", "nearly full (0 MiB free)"),
+        ("log_disk", "no-space", "the disk is full"),
+        ("placement", "copy-failed", "shard 0 cannot be copied to split"),
+        ("placement", "splits-stalled", "no split has advanced"),
+        ("certificates", "invalid-certificate", "ca.crt is not valid yet"),
+    ],
+)
+def test_advice_follows_the_code_and_only_without_codes_the_words(
+    name: str, code: str, old_words: str
+) -> None:
+    def advice(detail: str, **more: Any) -> list[tuple[str, ...]]:
+        now = survey(feature_level=6, troubles=[{"node": "n2", "name": name, "detail": detail, **more}])
+        return [
+            (each.state, each.found.replace(detail, ""), each.next) for each in findings(now, now).values()
+        ]
+
+    assert advice("reworded", codes=[code, "of-a-later-release"]) == advice(old_words)
+    assert advice(old_words) != advice(old_words, codes=[]) == advice("reworded")
+
+
+@pytest.mark.parametrize(
+    ("wait", "verdict"),
+    [
+        ({"code": "nodes", "nodes": ["n2"]}, "stuck"),
+        ({"code": "leader"}, "stuck"),
+        ({"code": "backup"}, "held back"),
+    ],
+)
+def test_a_split_is_judged_by_its_code(wait: dict[str, Any], verdict: str) -> None:
+    now = survey(waiting=["reworded"], waiting_for=[wait], shards_without_leader=[0], **trouble("disk_space"))
+    assert findings(now, now)["splits"].found == f"{verdict}: reworded"
+
+
 def test_a_log_that_waits_for_room_is_not_blamed_on_the_hardware() -> None:
     now = survey(troubles=[{"node": "n2", "name": "log_disk", "detail": "the disk is full: 9 s old"}])
     assert findings(now, now)["syncs"].next == "see the check `disk space`"

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from kvstore import phrases
 from kvstore.core.placement import ShardMap
 from kvstore.core.placement.balancer import Observation, ObservedShard
 from kvstore.core.placement.splits import Splits, advanced, goal_of, is_splitting, to_retire, to_seal, waiting
@@ -84,6 +85,21 @@ def test_a_shard_is_retired_only_when_all_voters_have_both_children(
     observed = observation(shard_map, 7, change)
     assert to_retire(splits, shard_map, observed) == [0]
     assert list(waiting(splits, shard_map, observed, {})) == [f"the split of shard 1 waits for {reason}"]
+
+
+@pytest.mark.parametrize(
+    ("change", "code", "nodes"),
+    [
+        (None, "leader", []),
+        ({"live": TWO}, "nodes", ["n3"]),
+        ({"ready": TWO}, "nodes", ["n3"]),
+        ({}, "backup", []),
+    ],
+)
+def test_a_wait_has_a_code(change: dict[str, Any] | None, code: str, nodes: list[str]) -> None:
+    shard_map, refusals = ShardMap(4), {ShardId(1): phrases.END_OF_BACKUP}
+    [wait] = waiting(Splits(8, copy_below=4), shard_map, observation(shard_map, 1, change), refusals).values()
+    assert (wait.code, [*wait.nodes]) == (code, nodes)
 
 
 def test_a_refused_seal_and_moves_that_go_first_are_explained() -> None:

@@ -358,13 +358,13 @@ class TestReads:
         desk = Desk()
         full = DiskFull("/data/tablets/a: No space left on device")
         for _ in range(3):
-            desk.replica.hindered("cannot apply", full)
-            desk.replica.hindered("cannot flush", full)
+            desk.replica.hindered("cannot apply", full, is_write=True)
+            desk.replica.hindered("cannot flush", full, is_write=True)
         assert len(caplog.messages) == 2
         desk.write(put())
         desk.replica.propose_queue(0.0)
         desk.take()
-        desk.replica.hindered("cannot apply", full)
+        desk.replica.hindered("cannot apply", full, is_write=True)
         assert caplog.messages[-1] == f"shard=0 replica={desk.core.me} cannot apply for now: {full}"
         assert len(caplog.messages) == 3
 

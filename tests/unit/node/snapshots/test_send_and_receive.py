@@ -102,7 +102,7 @@ class Transfer:
             self.files,
             settings,
             on_complete=lambda *arguments: self.completed.append(arguments),
-            on_failed=lambda shard, reason: self.failed.append(reason),
+            on_failed=lambda shard, reason, lacks_room: self.failed.append(reason),
             yielding=self.yielding.get(FOLLOWER),
             verify=lambda directory, is_wanted: gather([]),
             on_damaged=lambda shard, node: None,

@@ -20,7 +20,7 @@ from kvstore.ports.redis.engine.lua_messages import (
     Run,
 )
 from kvstore.ports.redis.engine.outcomes import Work
-from kvstore.ports.redis.engine.replies import OK, CommandError, Encoded, Error, Reply, TooLarge
+from kvstore.ports.redis.engine.replies import OK, CommandError, Encoded, Error, Reply, TooLarge, WrongArity
 from kvstore.ports.redis.engine.table import NO_KEYS, Arguments, command, lookup, quoted
 
 _NO_SCRIPT: Final = "NOSCRIPT No matching script. Please use EVAL."
@@ -160,7 +160,7 @@ def _refusal(words: Arguments, is_read_only: bool) -> Error | None:
     try:
         found = lookup(words)
     except CommandError as error:
-        if error.reply.text.startswith(b"ERR wrong number"):
+        if isinstance(error, WrongArity):
             return Error(b"ERR Wrong number of args calling Redis command from script")
         return Error(b"ERR Unknown Redis command called from script")
     if "noscript" in found.flags or "admin" in found.flags or found.handler is None:

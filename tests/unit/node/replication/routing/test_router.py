@@ -11,7 +11,6 @@ import pytest
 from kvstore import levels
 from kvstore.core.raft import Core
 from kvstore.core.wire import peer
-from kvstore.core.wire.scrub_messages import WRONG
 from kvstore.errors import (
     DiskFull,
     InvalidArgument,
@@ -27,6 +26,7 @@ from kvstore.node.replication.replica import ReplicaLimits
 from kvstore.node.replication.routing import forwarding
 from kvstore.node.replication.routing.read_indexes import RETRY_S
 from kvstore.node.replication.routing.router import Router
+from kvstore.phrases import WRONG
 from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import commands
 from kvstore.store.commands import RequestIdentity

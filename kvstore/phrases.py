@@ -1,0 +1,75 @@
+"""The parts of messages that programs read. They are a format, and `tests/compat/test_phrases.py` pins them.
+
+Decide by an error's type, a field or a code, so that its message is free to change. Words belong here only if
+an earlier release sends or reads no code, or if a stored format has no room for one. Whatever writes such a
+message takes the words from here.
+"""
+
+import re
+from typing import Final
+
+# ---- beside a code: releases before 0.7 send and read only the words -----------------------------
+
+DISPUTED: Final = "no majority of the replicas agrees"
+RECOVER: Final = "recover"
+RUN_OUT: Final = "has run out"
+MIB_FREE: Final = "({} MiB free"
+ONLY_DELETES: Final = "only deletes"
+OTHERS_TAKE: Final = "other nodes take"
+DISK_FULL: Final = "the disk is full"
+NOT_COPIED: Final = "cannot be copied"
+SPLITS_STALLED: Final = "no split has advanced"
+EXPIRED: Final = "has expired"
+NOT_YET_VALID: Final = "is not valid yet"
+A_LEADER: Final = "a leader"
+RUNS_TWICE: Final = "node {} runs twice"
+"""Begins the refusal that a second process of a node gets."""
+ADMIN_PORT: Final = "admin port"
+
+# ---- whole values, which serve as their own code -------------------------------------------------
+
+WRONG: Final = "its records are not those of a majority"
+"""The damage of a replica that a majority contradicts: in replies, in the file `scrubs` and in the log."""
+END_OF_BACKUP: Final = "the end of a backup"
+"""What the seal of a pinned shard waits for, in the balancer's status report."""
+
+# ---- the reasons of a quarantine, which the log stores as text -----------------------------------
+
+TABLET_GONE: Final = "tablet {} is gone"
+TABLET_TOO_OLD: Final = "tablet is at {}, below the snapshot at {} it came from"
+ENTRIES_MISSING: Final = "entries {}..{} are missing"
+TABLET_UNOPENED: Final = "tablet {} does not open: "
+INCOMPLETE: Final = "it is incomplete: "
+
+
+def pattern_of(*templates: str) -> re.Pattern[str]:
+    """Match any of the templates, with one word in the place of each `{}`."""
+    return re.compile("|".join(r"\S+".join(map(re.escape, each.split("{}"))) for each in templates))
+
+
+# ---- Redis errors, which leaders store and forward as the one line that the client gets ----------
+
+OUTCOME_UNKNOWN: Final = "ERR outcome unknown"
+PAST_DEADLINE: Final = "before its deadline"
+PARTLY_FLUSHED: Final = "ERR only databases"
+QUOTA: Final = "quota"
+"""Begins the message of `QuotaExceeded`, and so follows `OOM`."""
+_LIMIT: Final = (
+    r"ERR (?:the|this|a|with|SORT) .*?(?:(redis\.(?:(?:command|reply|write|script)_bytes|script_ms)_max"
+    r"|timeouts\.request_s)|((?:key|value)_bytes_max)|no setting raises|the limit is \d|its limit of \d)"
+)
+
+
+def limit_in(error: str) -> str | None:
+    """Return the setting that a Redis error names as exceeded, or "fixed" for a limit without a setting."""
+    if (found := re.match(_LIMIT, error)) is None:
+        return None
+    return f"limits.{found[2]}" if found[2] else found[1] or "fixed"
+
+
+def names_size_setting(error: str) -> bool:
+    return "_bytes_max" in error
+
+
+def names_reply_limit(error: str) -> bool:
+    return "reply_bytes_max" in error

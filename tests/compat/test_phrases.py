@@ -1,0 +1,94 @@
+"""The words that earlier releases write into their messages and files, or look for in ours."""
+
+import ast
+from pathlib import Path
+
+import pytest
+
+from kvstore import phrases
+from kvstore.core.wire.peer import Refusal
+from kvstore.ports import redis
+from kvstore.types import NodeId
+
+RELEASED = {
+    "DISPUTED": "no majority of the replicas agrees",
+    "RECOVER": "recover",
+    "RUN_OUT": "has run out",
+    "MIB_FREE": "({} MiB free",
+    "ONLY_DELETES": "only deletes",
+    "OTHERS_TAKE": "other nodes take",
+    "DISK_FULL": "the disk is full",
+    "NOT_COPIED": "cannot be copied",
+    "SPLITS_STALLED": "no split has advanced",
+    "EXPIRED": "has expired",
+    "NOT_YET_VALID": "is not valid yet",
+    "A_LEADER": "a leader",
+    "RUNS_TWICE": "node {} runs twice",
+    "ADMIN_PORT": "admin port",
+    "WRONG": "its records are not those of a majority",
+    "END_OF_BACKUP": "the end of a backup",
+    "TABLET_GONE": "tablet {} is gone",
+    "TABLET_TOO_OLD": "tablet is at {}, below the snapshot at {} it came from",
+    "ENTRIES_MISSING": "entries {}..{} are missing",
+    "TABLET_UNOPENED": "tablet {} does not open: ",
+    "INCOMPLETE": "it is incomplete: ",
+    "OUTCOME_UNKNOWN": "ERR outcome unknown",
+    "PAST_DEADLINE": "before its deadline",
+    "PARTLY_FLUSHED": "ERR only databases",
+    "QUOTA": "quota",
+}
+
+
+def test_every_phrase_is_as_it_was_released() -> None:
+    assert {
+        name: words for name, words in vars(phrases).items() if name.isupper() and name[0] != "_"
+    } == RELEASED
+
+
+@pytest.mark.parametrize(
+    ("refusal", "is_second"),
+    [
+        (Refusal("node n1 runs twice: at a:1, and as a second process at b:1"), True),
+        (Refusal("node n1 is not known to this node"), False),
+        (Refusal("reworded", runs_twice=True), True),
+        (Refusal("node n1 runs twice as fast", runs_twice=False), False),
+    ],
+)
+def test_the_words_of_a_refusal_count_only_without_its_flag(refusal: Refusal, is_second: bool) -> None:
+    assert refusal.is_for_second_process(NodeId("n1")) == is_second
+
+
+@pytest.mark.parametrize(
+    ("error", "limit"),
+    [
+        ("ERR the key has 9000 bytes, and key_bytes_max is 4096", "limits.key_bytes_max"),
+        ("ERR the reply is larger than redis.reply_bytes_max, 9 bytes", "redis.reply_bytes_max"),
+        ("ERR the command ran past timeouts.request_s, 5 s; nothing was written", "timeouts.request_s"),
+        ("ERR the command ran longer than its limit of 1 s", "fixed"),
+        ("ERR SORT needs at least 9 bytes, and the limit is 8", "fixed"),
+        ("ERR unknown command 'key_bytes_max'", None),
+    ],
+)
+def test_the_limit_is_found_in_a_released_redis_error(error: str, limit: str | None) -> None:
+    assert phrases.limit_in(error) == limit
+
+
+def test_and_in_each_that_the_redis_engine_raises_today() -> None:
+    samples = {
+        "name": "redis.reply_bytes_max",
+        "setting": "write_bytes_max",
+        "answer.reason": "the script is over redis.script_ms_max",
+    }
+    errors = [
+        "".join(
+            part.value if isinstance(part, ast.Constant) else samples.get(ast.unparse(part.value), "1")
+            for part in getattr(call.args[0], "values", call.args)
+        )
+        for file in Path(redis.__file__).with_name("engine").rglob("*.py")
+        for call in ast.walk(ast.parse(file.read_text()))
+        if isinstance(call, ast.Call)
+        and getattr(call.func, "id", "") == "TooLarge"
+        and isinstance(call.args[0], ast.JoinedStr | ast.Constant)
+    ]
+    assert len(errors) > 10
+    assert [each for each in errors if phrases.limit_in(each) is None] == []
