@@ -12,6 +12,7 @@ from tests.reference.markdown import explained_in, link, number, page, paragraph
 INTRODUCTION = """Every command of `kvctl`, with its options. `kvctl COMMAND --help` adds examples, and
 [kvctl](kvctl.md) describes what all commands share: output, contexts and exit codes. A DURATION is seconds,
 or text like `750ms` or `5m`."""
+COLUMNS = ("option", "meaning")
 
 EXPLAINED_IN = {
     "txn": "kvctl.md#transactions-in-scripts",
@@ -43,38 +44,39 @@ EXPLAINED_IN = {
 
 
 def write():
-    index, blocks = [], []
+    index, blocks, earlier = [], [], {}
     for title, names in cli.sections.items():
         index.append((link(title), ", ".join(f"[`{name}`](#kvctl-{name})" for name in names)))
         blocks.append(f"## {title}")
         for name in names:
-            blocks += describe(cli.get_command(click.Context(cli), name), f"kvctl {name}", "###")
+            blocks += describe(cli.get_command(click.Context(cli), name), f"kvctl {name}", "###", earlier)
     return page(
         "Commands of kvctl",
         paragraph(INTRODUCTION),
         table(("for", "commands"), index),
         "## Global options",
         "All but `--version` may stand before or after the command.",
-        options_of(cli),
+        table(COLUMNS, options_of(cli)),
         *blocks,
     )
 
 
-def describe(command, path, level):
+def describe(command, path, level, earlier):
     yield f"{level} {path}"
-    if not isinstance(command, click.Group):
-        arguments = [usage_of(each) for each in command.params if isinstance(each, click.Argument)]
-        yield "    " + " ".join((path, *(["[OPTIONS]"] if options_of(command) else []), *arguments))
+    if arguments := [usage_of(each) for each in command.params if isinstance(each, click.Argument)]:
+        yield "    " + " ".join((path, *arguments))
     assert command.help, f"{path} has no help"
     for text in inspect.cleandoc(command.help).split("\n\n"):
         text = text.removeprefix("\b\n")
         if not text.startswith("Example"):
             yield textwrap.indent(text, "    ") if "\n " in text else paragraph(prose(text))
-    yield options_of(command)
+    yield from options_beside(command, path, earlier)
     if target := EXPLAINED_IN.get(path.removeprefix("kvctl ")):
         yield explained_in(target)
     for name in (*command.commands, *command.table) if isinstance(command, click.Group) else ():
-        yield from describe(command.get_command(click.Context(command), name), f"{path} {name}", "####")
+        yield from describe(
+            command.get_command(click.Context(command), name), f"{path} {name}", "####", earlier
+        )
 
 
 def usage_of(argument):
@@ -84,9 +86,20 @@ def usage_of(argument):
     return (name if argument.required else f"[{name}]") + ("..." if argument.nargs != 1 else "")
 
 
+def options_beside(command, path, earlier):
+    """The command's options. Several that it shares with one of the `earlier` commands are only named."""
+    rows = options_of(command)
+    for other, described in earlier.items():
+        if len(shared := [row for row in rows if row in described]) > 1:
+            rows = [row for row in rows if row not in shared]
+            yield paragraph(f"It takes {', '.join(name for name, _ in shared)} like {link(f'`{other}`')}.")
+    earlier[path] = rows
+    yield table(COLUMNS, rows)
+
+
 def options_of(command):
     shown = (each for each in command.params if isinstance(each, click.Option) and not each.hidden)
-    return table(("option", "meaning"), map(row_of, shown))
+    return list(map(row_of, shown))
 
 
 def row_of(option):

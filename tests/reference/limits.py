@@ -9,12 +9,13 @@ from tests.reference.markdown import duration, link, number, page, paragraph, si
 
 INTRODUCTION = """The limits that a program or an operator can meet. Where a row names a
 [setting](settings.md), the value is its default, and you can [change it](../operations/configure.md).
+The other limits are fixed. On the Redis port, an error usually names the limit.
 Numbers like 413 are [statuses of HTTP](errors.md). A request that is refused for a limit changes nothing."""
 
 TOO_LARGE, INVALID, OVERLOADED = "413 `too-large`", "400 `invalid-argument`", "429 `overloaded`"
 CROWDED = "a slow or idle one is dropped, or else the new one gets 503"
 ENDED = "the call ends with status 14"
-REFUSED = "an error that names the limit"
+REFUSED = "an error"
 
 # What is limited; a setting, or `module:CONSTANT` below `kvstore`; and what happens beyond it. Two sources
 # are the ends of a range.
@@ -855,7 +856,7 @@ LAST_WORDS = """The limits on a backend's concurrent requests, its time and a ro
 def write():
     blocks = []
     for title, rows in GROUPS.items():
-        blocks += [f"## {title}", table(("what", "limit", "setting", "beyond it"), map(row_of, rows))]
+        blocks += [f"## {title}", table(("what", "limit", "beyond it"), map(row_of, rows))]
     index = paragraph(" · ".join(map(link, GROUPS)))
     return page("Limits", paragraph(INTRODUCTION), index, *blocks, paragraph(LAST_WORDS))
 
@@ -863,7 +864,8 @@ def write():
 def row_of(limit):
     what, sources, beyond = limit
     settings = ", ".join(f"`{source}`" for source in sources.split() if ":" not in source)
-    return what, " to ".join(map(value_of, sources.split())), settings or "fixed", beyond
+    value = " to ".join(map(value_of, sources.split()))
+    return what, f"{value} ({settings})" if settings else value, beyond
 
 
 def value_of(source):

@@ -22,7 +22,16 @@ from tests.reference.source import attribute_texts, definition_of
 
 INTRODUCTION = """The signatures and docstrings of all that `kvstore.client`, `kvstore.apps` and
 `kvstore.testing` export. [The Python clients](client.md) explains them with examples. A `Duration` is
-seconds, text like `"30s"`, or a `timedelta`."""
+seconds, text like `"30s"`, or a `timedelta`. Where a signature shows no type, the parameter has its usual one:"""
+USUAL_TYPES = {
+    "str | bytes": "key value name",
+    "str | bytes | None": "prefix start end",
+    "Duration | None": "timeout ttl wait max_staleness",
+    "int | None": "revision if_revision limit min max",
+    "str | None": "lease content_type user ip endpoint tier",
+    "bool": "prev if_absent",
+}
+"""For each type, the parameters that have it in many signatures."""
 GROUPS = {
     "Clients": (client, "Client AsyncClient"),
     "Results": (client, "Item Scan PutResult DeleteResult IncrResult TouchResult"),
@@ -88,6 +97,10 @@ def write():
     return page(
         "The Python interface",
         paragraph(INTRODUCTION),
+        table(
+            ("parameters", "type"),
+            ((codes(names.split()), f"`{kind}`") for kind, names in USUAL_TYPES.items()),
+        ),
         table(("for", "package", "names"), index),
         *blocks,
         *describe_errors(errors),
@@ -114,13 +127,14 @@ def describe(module, name):
 
 
 def describe_class(name, kind, twin=None):
-    """Of an asyncio class, only the members whose parameters differ from those of its blocking `twin`."""
+    """Of an asyncio class, only the paragraphs and members that differ from those of its blocking `twin`."""
     members = members_of(kind)
     constructor = members.pop("__init__", None)
     is_made_by_callers = MADE_BY_CALLERS.fullmatch(name)
     if is_made_by_callers:
         yield signature(name, constructor).replace("kv: C,", f"kv: {'Async' if twin else ''}Client,")
-    yield from docstring_of(definition_of(kind), name)
+    said = set(docstring_of(definition_of(twin))) if twin else set()
+    yield from (block for block in docstring_of(definition_of(kind), name) if block not in said)
     if twin:
         twins = members_of(twin)
         same = [
@@ -128,8 +142,8 @@ def describe_class(name, kind, twin=None):
         ]
         awaited = [each for each in same if is_awaited(kind, each)]
         members = {each: node for each, node in members.items() if each not in same}
-        text = f"It has the members of {link(f'`{twin.__name__}`')}"
-        text += ", and those below differ or are added." if members else "."
+        text = f"It works like {link(f'`{twin.__name__}`')}"
+        text += ", except for the members below." if members else "."
         yield paragraph(text + (f" Await {codes(awaited)}." if awaited else ""))
     else:
         if is_made_by_callers and ast.get_docstring(constructor):
@@ -207,6 +221,9 @@ def signature(name, node):
 
 def parameters(node):
     def shown(argument, default=None, stars=""):
+        kind = argument.annotation and ast.unparse(argument.annotation)
+        if argument.arg in USUAL_TYPES.get(kind, "").split():
+            return f"{argument.arg}={ast.unparse(default)}" if default else stars + argument.arg
         text = stars + ast.unparse(argument)
         return f"{text} = {ast.unparse(default)}" if default else text
 
@@ -218,7 +235,7 @@ def parameters(node):
     parts += map(shown, given.kwonlyargs, given.kw_defaults)
     if given.kwarg:
         parts.append(shown(given.kwarg, stars="**"))
-    return [part.replace("'", '"') for part in parts if part != "self"]
+    return [part.replace("'", '"') for part in parts if part not in ("self", "cls")]
 
 
 def docstring_of(node, name=""):

@@ -89,6 +89,8 @@ def sections(group, prefix, variable_of, headings, label=""):
             if inner not in headings:
                 headings[inner] = f"{label}`{path}`"
                 inner_groups.append((inner, f"{path}{suffix}."))
+                if not (text or suffix or field.required):
+                    continue  # The row would only repeat the heading and summary of the section.
             text, values = text or summary_of(inner), link(headings[inner], SHAPES[suffix])
         else:
             values = values_of(hint, field.name)
