@@ -12,9 +12,9 @@ GROUPS = (
     ("Keys and transactions", "http.md", "/v1/kv /v1/batch /v1/requests /v1/txn"),
     ("Watches, leases and locks", "http_coordination.md", "/v1/watch /v1/leases /v1/locks /v1/elections"),
     ("Work queues", "http_queues.md", "/v1/queues"),
-    ("Rate limits", "../limiter/http.md", "/v1/limits"),
-    ("Shared caches", "../caches/http.md", "/v1/caches"),
-    ("Flags and experiments", "../flags/http.md", "/v1/exp /ofrep"),
+    ("Rate limits", "../limiter/reference.md#over-http", "/v1/limits"),
+    ("Shared caches", "../caches/reference.md#over-http", "/v1/caches"),
+    ("Flags and experiments", "../flags/reference.md#over-http", "/v1/exp /ofrep"),
     ("Nodes and shards", "http_cluster.md", "/v1/cluster /v1/nodes /v1/shards /v1/routes /v1/keys"),
     (
         "Backups and imports",
