@@ -1,4 +1,7 @@
-"""A client of the chaos runs that uses the etcd port, by JSON."""
+"""A client of the chaos runs that uses the etcd port, by JSON.
+
+An increment is a read and a conditional write, and no write has an identity.
+"""
 
 import asyncio
 import json

@@ -1,4 +1,8 @@
-"""A client of the chaos runs that uses the Redis port."""
+"""A client of the chaos runs that uses the Redis port.
+
+Each command is sent alone, in MULTI or from a script, and some increments use WATCH. A few scripts also
+write 15 MiB.
+"""
 
 import asyncio
 from contextlib import suppress

@@ -1,6 +1,9 @@
 """Random commands get the same replies from us as from a real redis-server 7.0.
 
 KVSTORE_REDIS_SEEDS=FIRST:END chooses other seeds. Odd seeds speak RESP3.
+
+Valid and invalid commands are sent alone, in pipelines, in MULTI and from scripts. Error texts must be
+equal too. The default suite uses records in memory; the slow one uses three nodes, and WATCH.
 """
 
 import os

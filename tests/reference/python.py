@@ -22,7 +22,8 @@ from tests.reference.source import attribute_texts, definition_of
 
 INTRODUCTION = """The signatures and docstrings of all that `kvstore.client`, `kvstore.apps` and
 `kvstore.testing` export. [The Python clients](client.md) explains them with examples. A `Duration` is
-seconds, text like `"30s"`, or a `timedelta`. Where a signature shows no type, the parameter has its usual one:"""
+seconds, text like `"30s"`, or a `timedelta`. Where a signature shows no type, the parameter has its
+usual one:"""
 USUAL_TYPES = {
     "str | bytes": "key value name",
     "str | bytes | None": "prefix start end",

@@ -1,6 +1,16 @@
-"""Chooses the tests of a release that show what its users rely on. `docs/internals/testing.md` has the rules.
+"""Chooses the tests of a release that show what its users rely on.
 
 A test counts together with all statements of its file that it needs: imports, helpers, fixtures, constants.
+
+A test in `FOLDERS` is taken if:
+
+- It imports only `kvstore.client`, `.apps`, `.errors` and `.testing`, uses no private attribute, and
+  patches nothing. Its helpers obey the same rule for imports, except `live_cluster.py`, for which it gets
+  today's helpers.
+- It was in the default suite, does not sleep for a fixed time, and does not measure processor time. All
+  pages count, also the slow ones.
+- Neither today's tree nor a later release has it byte for byte, the marker `slow` aside. A page runs
+  unless a later one has all its examples.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Finds out in the background which of the nodes' announced addresses the client can reach.
 
 Behind a tunnel or a load balancer, packets to these addresses may vanish, or arrive at another cluster. So
-calls prefer the endpoints, and the announced addresses that have answered.
+calls prefer the endpoints, and the announced addresses that have answered. One that never has is left out
+while its probes time out or meet another cluster.
 """
 
 from __future__ import annotations

@@ -4,6 +4,10 @@ Entries belong to one term of their shard's leader, and are lost when that term 
 leader answers only under its lease with all committed entries applied, or after a quorum has confirmed its
 leadership (`Shortcut`). So a get returns the last acknowledged put or nothing. A late duplicate of an earlier
 put has no effect (`kvstore.rules.caches.dedup`).
+
+A miss has a *fill token*: the shard, its term, the revision of the cache's settings, and the node's count
+of deletes. The leader refuses the fill if one of the first three has changed, or if the key has a later
+delete.
 """
 
 from __future__ import annotations

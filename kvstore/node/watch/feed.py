@@ -7,6 +7,8 @@ cursor. So many subscriptions share each read of the log. Each subscription trac
 never receives a change twice.
 
 A node with a replica of the shard reads it after each apply. Other nodes long-poll a node that has one.
+
+An index by key and prefix length finds the subscriptions of a change.
 """
 
 from __future__ import annotations

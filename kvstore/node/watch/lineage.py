@@ -4,6 +4,8 @@ A child shard inherits the value of its parent. Positions and cursors hold such 
 ids: it has one entry for each of 2^d equal ranges of the hash tokens, where d is the depth of the narrowest
 shard. A wider shard repeats its entry. So the first d bits of a key's token are the index of its entry,
 whichever shards are split. Clients rely on that.
+
+A node that gets a list from a newer map than its own asks the shards before it refuses it.
 """
 
 from __future__ import annotations

@@ -1,7 +1,10 @@
 """Real nodes under a cap on their memory, and what the cases of all ports share.
 
 The cap is held against the kernel's record of a process's peak (`VmHWM`). That needs no privileges, and
-unlike a cgroup it tells by how much a request has missed."""
+unlike a cgroup it tells by how much a request has missed.
+
+The small size finds what holds each value twice; only the full one finds what holds each once.
+"""
 
 import re
 import resource

@@ -3,6 +3,15 @@
 A patch that no longer fits the code raises an exception. The node may catch it and answer 500, or stop, and
 then some check fails although it never saw the bug. So a run in which such an exception was raised anywhere
 has no verdict.
+
+That includes an `assert` of the node. These are accidents too:
+
+- A node's own alarm, such as its report of differing state hashes. It fails an ordinary seed, but it is
+  part of the code under test, and a real bug may silence it. The simulator compares the replicas itself.
+- A verdict that does not match the bug's `sign`, or a seed that also fails without the bug.
+
+A node that stops or quarantines a replica on purpose is neither. The checks judge what follows, such as a
+shard that stays without a leader, or a quarantine on a disk that was never damaged.
 """
 
 from __future__ import annotations

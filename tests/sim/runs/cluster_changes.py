@@ -1,6 +1,10 @@
 """Some runs split their shards during the faults, and some of these also change the replication factor.
 
 Each change is requested until it is accepted. The cluster must do the rest by itself.
+
+Some seeds with splits also change the replication to 1 or 5, and back. Copies take many small slices, and
+a backup's pins last 2 s. Further clients increment counters of many shards in batches, and list them in
+small pages.
 """
 
 from __future__ import annotations

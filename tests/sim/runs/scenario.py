@@ -2,6 +2,16 @@
 
 Everything is drawn from the seed. Phase one runs clients and faults together; phase two heals all, waits
 until every shard serves again, and compares what clients saw and what replicas hold.
+
+The load varies:
+
+
+- *Probers* (`probers.py`) send requests only during staged faults, to every node at once and with short
+  deadlines. Other clients speed up after an event, some keep using a node that has lost its leadership,
+  and at times all pause, so that shards become quiet.
+- Log lengths, snapshot rates, history and the size of appends differ from seed to seed, down to one entry
+  per message.
+- Seeds that are multiples of 3 apply entries in tiny slices, with waits between them.
 """
 
 from __future__ import annotations

@@ -11,6 +11,11 @@ an id prefix, and one record can mark all of it for deletion in the background.
 
 Numbers have 6 bytes and are never used twice. Times are in milliseconds of the group's clock, which is the
 shard clock without the jumps that a restore or a standby gives it.
+
+These records change without the stream's header: only commands write them, and an acknowledgement must not
+wake the blocked readers. The entries of a deleted consumer stay in the group's tree, where they no longer
+count, and each later write, poll or `tidy` removes 200 of them. A group notices a jump of the shard clock
+by comparing it with the wall clock.
 """
 
 from collections.abc import Callable, Iterator, Sequence

@@ -1,4 +1,10 @@
-"""Cuts a write that is too large for one log entry into the ops that stage it (`store/redis/staging.py`)."""
+"""Cuts a write that is too large for one log entry into the ops that stage it (`store/redis/staging.py`).
+
+Above 14 MiB or 50,000 records, the leader *stages* its op in hidden records, 1 MiB an entry. A last entry
+checks all guards, and applies it at one revision. Reads that are under way start again. The origin reads a
+large reply from the shard, in pieces; so at a node without a replica, even a large read goes through the
+log. Expiry waits while an op with many guards commits or runs again, or it could void every run.
+"""
 
 from __future__ import annotations
 
