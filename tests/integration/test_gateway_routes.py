@@ -74,7 +74,7 @@ async def test_timeout_body_and_headers():
 
 async def test_health_checks_and_the_breaker():
     async with web_service() as first, web_service() as second:
-        config = example("Health checks and the breaker", first, second).replace("5s", "5ms")
+        config = example("Health checks and the circuit breaker", first, second).replace("5s", "5ms")
         async with caller_of(config) as (running, caller):
             breaker = running.parts.registry.targets[0].breaker
             first.health = 503
@@ -94,7 +94,7 @@ async def test_the_process_checks_health_from_its_start_and_after_a_reload(tmp_p
 
     async with web_service() as first, web_service() as second, web_service() as third:
         first.health = third.health = 503
-        config = example("Health checks and the breaker", first, second).replace("5s", "20ms")
+        config = example("Health checks and the circuit breaker", first, second).replace("5s", "20ms")
         with gateway_process.gateway(tmp_path, config) as process:
             await until_reported(first)
             process.file.write_text(config.replace(first.url, third.url))

@@ -10,8 +10,8 @@ That includes an `assert` of the node. These are accidents too:
   part of the code under test, and a real bug may silence it. The simulator compares the replicas itself.
 - A verdict that does not match the bug's `sign`, or a seed that also fails without the bug.
 
-A node that stops or quarantines a replica on purpose is neither. The checks judge what follows, such as a
-shard that stays without a leader, or a quarantine on a disk that was never damaged.
+A node that stops or quarantines a replica on purpose is no accident. The checks judge what follows, such as
+a shard that stays without a leader, or a quarantine on a disk that was never damaged.
 """
 
 from __future__ import annotations

@@ -5,7 +5,6 @@ until every shard serves again, and compares what clients saw and what replicas 
 
 The load varies:
 
-
 - *Probers* (`probers.py`) send requests only during staged faults, to every node at once and with short
   deadlines. Other clients speed up after an event, some keep using a node that has lost its leadership,
   and at times all pause, so that shards become quiet.
