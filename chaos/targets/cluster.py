@@ -5,6 +5,7 @@
 """
 
 import json
+import ssl
 import time
 import urllib.request
 from collections.abc import Callable, Sequence
@@ -39,6 +40,8 @@ class Cluster:
         self.paused: set[str] = set()
         self.token: str | None = None
         """An administrator's token, if authentication is on."""
+        self.tls: ssl.SSLContext | None = None
+        """Set this if the client ports need TLS."""
 
     def __enter__(self) -> Self:
         return self
@@ -102,12 +105,12 @@ class Cluster:
     # ---- queries ---------------------------------------------------------------------------------
 
     def url(self, name: str, target: str = "") -> str:
-        return f"http://{self.client[name]}{target}"
+        return f"{'https' if self.tls else 'http'}://{self.client[name]}{target}"
 
     def _open(self, name: str, target: str, timeout_s: float) -> Any:
         headers = {} if self.token is None else {"Authorization": f"Bearer {self.token}"}
         request = urllib.request.Request(self.url(name, target), headers=headers)
-        return urllib.request.urlopen(request, timeout=timeout_s)
+        return urllib.request.urlopen(request, timeout=timeout_s, context=self.tls)
 
     def get(self, name: str, target: str, timeout_s: float = 2.0) -> Any:
         """GET a JSON document from one node. Raises OSError if the request fails."""

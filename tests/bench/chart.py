@@ -1,42 +1,47 @@
-"""Draws the rates of two stores as pairs of bars, in SVG."""
+"""Draws the ratios of our rates to another store's as bars with their spread, in SVG."""
 
 from html import escape
-from typing import NamedTuple
 
-COLOURS = "#1f6feb", "#9aa4af"
-WIDTH, LEFT, BAR_MAX, TOP, ROW_HEIGHT = 720, 190, 390, 64, 38
+from tests.bench.etcd_compare import Ratio
 
-
-class Row(NamedTuple):
-    label: str
-    ours: float
-    theirs: float
-    ratio: float
+BAR_COLOUR, LINE_COLOUR = "#79b8ff", "#24292f"
+WIDTH, LEFT, BAR_MAX, TOP, ROW_HEIGHT = 720, 190, 380, 70, 24
 
 
-def draw(title: str, names: tuple[str, str], sections: dict[str, list[Row]]) -> str:
-    rows: list[Row | str] = [each for heading, own in sections.items() for each in (heading, *own)]
-    height = TOP + ROW_HEIGHT * len(rows)
-    scale = BAR_MAX / max(max(row.ours, row.theirs) for row in rows if isinstance(row, Row))
-    parts = [_box(0, 0, WIDTH, height, "white"), _text(12, 22, title, "bold")]
-    for x, name, colour in zip((LEFT, LEFT + 100), names, COLOURS, strict=True):
-        parts += [_box(x, 37, 12, 12, colour), _text(x + 18, 48, name)]
-    for number, row in enumerate(rows):
-        top = TOP + number * ROW_HEIGHT
-        if isinstance(row, str):
-            parts.append(_text(12, top + 24, row, "bold"))
-            continue
-        parts += [_text(12, top + 19, row.label), _text(WIDTH - 70, top + 19, f"{row.ratio:.2f} x", "bold")]
-        for y, rate, colour in zip((top, top + 15), (row.ours, row.theirs), COLOURS, strict=True):
-            width = max(1, round(rate * scale))
-            parts += [_box(LEFT, y, width, 13, colour), _text(LEFT + width + 5, y + 11, f"{rate:,.0f}")]
-    frame = f'width="{WIDTH}" height="{height}" font-family="sans-serif" font-size="13"'
-    return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" {frame}>', *parts, "</svg>\n"])
+def draw(other: str, round_count: int, sections: dict[str, dict[str, Ratio]]) -> str:
+    scale = BAR_MAX / max(1, *(each.highest for rows in sections.values() for each in rows.values()))
+    parts = [
+        _text(12, 22, f"kvstore's operations a second, times those of {other}", "bold"),
+        _text(12, 42, f"Median, lowest and highest of {round_count} rounds. 64 callers unless noted."),
+    ]
+    top, one = TOP, LEFT + scale
+    for heading, rows in sections.items():
+        parts.append(_text(12, top, heading, "bold"))
+        first = top = top + 8
+        for label, ratio in rows.items():
+            parts += _row(top, label, ratio, scale)
+            top += ROW_HEIGHT
+        parts += [_box(one, first, 1, top - first + 3), _text(one - 4, top + 16, f"1 = {other}")]
+        top += 36
+    frame = f'width="{WIDTH}" height="{top}" font-family="sans-serif" font-size="13"'
+    background = _box(0, 0, WIDTH, top, "white")
+    return "\n".join([f'<svg xmlns="http://www.w3.org/2000/svg" {frame}>', background, *parts, "</svg>\n"])
 
 
-def _box(x: int, y: int, width: int, height: int, colour: str) -> str:
-    return f'<rect x="{x}" y="{y}" width="{width}" height="{height}" fill="{colour}"/>'
+def _row(top: int, label: str, ratio: Ratio, scale: float) -> list[str]:
+    left, right = LEFT + ratio.lowest * scale, LEFT + ratio.highest * scale
+    return [
+        _text(12, top + 17, label),
+        _box(LEFT, top + 4, ratio.median * scale, 17, BAR_COLOUR),
+        _box(left, top + 12, right - left, 1),
+        *(_box(x, top + 8, 1, 9) for x in (left, right)),
+        _text(LEFT + BAR_MAX + 20, top + 17, str(ratio)),
+    ]
 
 
-def _text(x: int, y: int, text: str, weight: str = "normal") -> str:
-    return f'<text x="{x}" y="{y}" font-weight="{weight}">{escape(text)}</text>'
+def _box(x: float, y: int, width: float, height: int, colour: str = LINE_COLOUR) -> str:
+    return f'<rect x="{x:.0f}" y="{y}" width="{width:.0f}" height="{height}" fill="{colour}"/>'
+
+
+def _text(x: float, y: int, text: str, weight: str = "normal") -> str:
+    return f'<text x="{x:.0f}" y="{y}" font-weight="{weight}">{escape(text)}</text>'

@@ -19,6 +19,7 @@ import argparse
 import json
 import os
 import platform
+import ssl
 import statistics
 import subprocess
 import tempfile
@@ -36,6 +37,7 @@ from kvstore.base import interpreter
 from tests.bench.load import Load, Measured
 from tests.bench.processes import cpu_s
 from tests.bench.revisions import checked_out
+from tests.support.certificates import Certificates
 
 CASES = {
     "put": ("put", 64),
@@ -46,6 +48,7 @@ CASES = {
 }
 """Maps each case to (kind of request, number of callers)."""
 
+COMPARED = {"rate": "per_s", "p99": "p99_ms", "CPU": "cpu_us", "busiest": "busiest_us"}
 ETCD_PORTS = range(23_790, 23_800)
 WARM_UP_S = 0.5
 
@@ -64,6 +67,17 @@ class Sample(NamedTuple):
         return f"{self.per_s:>8,.0f}/s  {latency}  {self.cpu_us:5.0f} us CPU, busiest {self.busiest_us:4.0f}"
 
 
+class Ratio(NamedTuple):
+    """Of one system's figure to another's, over the rounds."""
+
+    median: float
+    lowest: float
+    highest: float
+
+    def __str__(self) -> str:
+        return f"{self.median:.2f} ({self.lowest:.2f}-{self.highest:.2f})"
+
+
 @dataclass(frozen=True)
 class Running:
     """A running system under test: its address and its processes."""
@@ -71,6 +85,7 @@ class Running:
     address: str
     pids: tuple[int, ...]
     etcd_ports: dict[str, str] = field(default_factory=dict)
+    http_url: str = ""
 
     def cpu_s(self) -> dict[int, float]:
         """Processor time that each of its processes has used so far."""
@@ -89,39 +104,51 @@ class System:
     """The systems against which this system's rates are reported as ratios."""
     samples: dict[str, list[Sample]] = field(default_factory=dict)
 
+    def ratio(self, peer: "System", case: str, figure: str = "per_s") -> Ratio:
+        pairs = zip(self.samples[case], peer.samples[case], strict=True)
+        ratios = [getattr(own, figure) / getattr(theirs, figure) for own, theirs in pairs]
+        return Ratio(statistics.median(ratios), min(ratios), max(ratios))
+
 
 @contextmanager
-def etcd_cluster(binary: str, directory: Path) -> Iterator[Running]:
+def etcd_cluster(binary: str, directory: Path, tls: Certificates | None = None) -> Iterator[Running]:
     """Three members with default settings. Requests go to the leader."""
-    names = ["e1", "e2", "e3"]
+    names, scheme = ["e1", "e2", "e3"], "https" if tls else "http"
     client = {name: f"127.0.0.1:{ETCD_PORTS[2 * i]}" for i, name in enumerate(names)}
-    peer = {name: f"http://127.0.0.1:{ETCD_PORTS[2 * i + 1]}" for i, name in enumerate(names)}
+    peer = {name: f"{scheme}://127.0.0.1:{ETCD_PORTS[2 * i + 1]}" for i, name in enumerate(names)}
     seeds = ",".join(f"{name}={address}" for name, address in peer.items())
     processes = []
     try:
         for name in names:
             command = [
                 binary, "--name", name, "--data-dir", str(directory / name),
-                "--listen-client-urls", f"http://{client[name]}",
-                "--advertise-client-urls", f"http://{client[name]}",
+                "--listen-client-urls", f"{scheme}://{client[name]}",
+                "--advertise-client-urls", f"{scheme}://{client[name]}",
                 "--listen-peer-urls", peer[name], "--initial-advertise-peer-urls", peer[name],
                 "--initial-cluster", seeds, "--initial-cluster-state", "new",
             ]  # fmt: skip
+            if tls:
+                own = tls.node(name)
+                command += [
+                    "--cert-file", own.certificate, "--key-file", own.key,
+                    "--peer-cert-file", own.certificate, "--peer-key-file", own.key,
+                    "--peer-trusted-ca-file", tls.ca, "--peer-client-cert-auth",
+                ]  # fmt: skip
             with (directory / f"{name}.log").open("wb") as log:
                 processes.append(subprocess.Popen(command, stdout=log, stderr=log))
-        yield Running(_etcd_leader(client), tuple(process.pid for process in processes), client)
+        yield Running(_etcd_leader(client, tls), tuple(process.pid for process in processes), client)
     finally:
         for process in processes:
             process.kill()
             process.wait()
 
 
-def _etcd_leader(client: dict[str, str]) -> str:
+def _etcd_leader(client: dict[str, str], tls: Certificates | None) -> str:
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline:
         for address in client.values():
             try:
-                status = _post(f"http://{address}/v3/maintenance/status", {})
+                status = _etcd_status(address, tls)
             except OSError:
                 continue
             if status.get("leader") and status["leader"] == status["header"]["member_id"]:
@@ -130,23 +157,38 @@ def _etcd_leader(client: dict[str, str]) -> str:
     raise SystemExit("etcd elected no leader within 30 s")
 
 
-def _post(url: str, document: Any) -> Any:
-    request = urllib.request.Request(url, json.dumps(document).encode(), {"Content-Type": "application/json"})
-    with urllib.request.urlopen(request, timeout=2) as reply:
+def _etcd_status(address: str, tls: Certificates | None) -> Any:
+    scheme, context = ("https", ssl.create_default_context(cafile=tls.ca)) if tls else ("http", None)
+    url = f"{scheme}://{address}/v3/maintenance/status"
+    request = urllib.request.Request(url, b"{}", {"Content-Type": "application/json"})
+    with urllib.request.urlopen(request, timeout=2, context=context) as reply:
         return json.load(reply)
 
 
 @contextmanager
-def our_cluster(shards: int, source: Path, directory: Path, etcd: bool = False) -> Iterator[Running]:
+def our_cluster(
+    shards: int, source: Path, directory: Path, etcd: bool = False, tls: Certificates | None = None
+) -> Iterator[Running]:
     """Three nodes with default settings. Requests go to the leader; with many shards, to any node."""
-    with LocalCluster(directory, shards=shards, etcd=etcd) as cluster:
+    settings = {}
+    if tls:
+        stem = tls.directory / "{node}"
+        files = {"certificate": f"{stem}.crt", "key": f"{stem}.key", "ca": tls.ca}
+        settings["tls"] = {"client": files, "peer": files}
+    with LocalCluster(directory, shards=shards, settings=settings, etcd=etcd) as cluster:
+        if tls:
+            cluster.tls = ssl.create_default_context(cafile=tls.ca)
+            for name in cluster.names:
+                if not (tls.directory / f"{name}.crt").exists():
+                    tls.node(name)
         cluster.python_path = [source]
         cluster.start()
         cluster.wait_until_served(60)
         leader = cluster.leader_of(0) if shards == 1 else cluster.names[0]
         assert leader is not None, "served clusters have leaders"
         addresses = cluster.etcd if etcd else cluster.client
-        yield Running(addresses[leader], tuple(map(cluster.pid, cluster.names)), addresses if etcd else {})
+        pids = tuple(map(cluster.pid, cluster.names))
+        yield Running(addresses[leader], pids, cluster.etcd, cluster.url(leader))
 
 
 def measure(
@@ -170,17 +212,15 @@ def sample(system: System, running: Running, case: str, run: Callable[[], Measur
 
 
 def report(systems: Sequence[System], cases: Sequence[str]) -> None:
-    """Medians over the rounds, and the ratios of the rates in each round, with their spread."""
+    """Medians over the rounds, and the ratios in each round, with their spread."""
     for case in cases:
         print(f"\n{case}")
         for system in (each for each in systems if case in each.samples):
             samples = system.samples[case]
-            line = f"  {system.name:<14} {Sample(*map(statistics.median, zip(*samples, strict=True)))}"
+            print(f"  {system.name:<14} {Sample(*map(statistics.median, zip(*samples, strict=True)))}")
             for peer in (each for each in system.peers if case in each.samples):
-                pairs = zip(samples, peer.samples[case], strict=True)
-                ratios = sorted(own.per_s / theirs.per_s for own, theirs in pairs)
-                line += f"  {statistics.median(ratios):.2f} ({ratios[0]:.2f}-{ratios[-1]:.2f}) of {peer.name}"
-            print(line)
+                ratios = (f"{name} {system.ratio(peer, case, figure)}" for name, figure in COMPARED.items())
+                print(f"    times {peer.name}: {', '.join(ratios)}", flush=True)
 
 
 def machine(directory: Path) -> str:

@@ -18,6 +18,7 @@ import (
 	"sync"
 	"time"
 
+	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
@@ -26,7 +27,11 @@ const (
 	timeout   = 10 * time.Second
 )
 
-var value = strings.Repeat("x", 64)
+var (
+	value  = strings.Repeat("x", 64)
+	caFile = flag.String("ca", "", "makes etcd's client use TLS, and trust this authority")
+	login  = flag.String("user", "", "NAME:PASSWORD, for etcd's client")
+)
 
 type store interface {
 	put(key string) error
@@ -118,7 +123,14 @@ func connect(api, address string, callers int) store {
 		transport := &http.Transport{MaxIdleConnsPerHost: callers, DisableCompression: true}
 		return kvstore{&http.Client{Timeout: timeout, Transport: transport}, "http://" + address}
 	}
-	client, err := clientv3.New(clientv3.Config{Endpoints: strings.Split(address, ","), DialTimeout: timeout})
+	config := clientv3.Config{Endpoints: strings.Split(address, ","), DialTimeout: timeout}
+	config.Username, config.Password, _ = strings.Cut(*login, ":")
+	if *caFile != "" {
+		tls, err := transport.TLSInfo{TrustedCAFile: *caFile}.ClientConfig()
+		must(err)
+		config.TLS = tls
+	}
+	client, err := clientv3.New(config)
 	must(err)
 	return etcd{client}
 }

@@ -52,13 +52,16 @@ class Load:
     def fill(self, api: str, address: str) -> None:
         self._run(api, address, "-kind=fill")
 
-    def age(self, address: str, seconds: float) -> None:
+    def age(self, address: str, seconds: float, ca: str = "") -> None:
         """Fills a store through its etcd port, and then churns it for that long."""
-        self._run("aged", address, "-kind=age", f"-seconds={seconds}")
+        self._run("aged", address, "-kind=age", f"-seconds={seconds}", f"-ca={ca}")
 
-    def measure(self, api: str, address: str, kind: str, callers: int, seconds: float) -> Measured:
-        output = self._run(api, address, f"-kind={kind}", f"-callers={callers}", f"-seconds={seconds}")
-        return Measured(**json.loads(output))
+    def measure(
+        self, api: str, address: str, kind: str, callers: int, seconds: float, *, ca: str = "", user: str = ""
+    ) -> Measured:
+        """`ca`, a file, makes etcd's client use TLS. With `user`, as NAME:PASSWORD, it logs in."""
+        flags = f"-kind={kind}", f"-callers={callers}", f"-seconds={seconds}", f"-ca={ca}", f"-user={user}"
+        return Measured(**json.loads(self._run(api, address, *flags)))
 
     def paced(self, addresses: str, seconds: float, per_s: int, value_bytes: int) -> list[tuple[float, bool]]:
         """Calls etcd at a fixed rate. Returns each call's seconds and whether it succeeded, in order."""

@@ -38,7 +38,7 @@ func (a aged) do(op clientv3.Op) clientv3.OpResponse {
 	return answer
 }
 
-func (a aged) revision() int64 { return a.do(clientv3.OpGet("none")).Get().Header.Revision }
+func (a aged) revision() int64 { return a.do(clientv3.OpGet("user")).Get().Header.Revision }
 
 // record is random, so that compression favours neither store.
 func record() string {
@@ -279,6 +279,10 @@ func (a aged) run(kind string, callers int, seconds float64) {
 		return
 	case "Kubernetes":
 		call, finish = a.kubernetes()
+	}
+	// Connects to the servers before the clock starts.
+	for range 3 * len(a.client.Endpoints()) {
+		a.revision()
 	}
 	start := time.Now()
 	durations := measure(func() error { call(); return nil }, callers, seconds)
