@@ -18,7 +18,6 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.replication.shard_clocks import ShardClocks
-from kvstore.node.scrub.scrubber import Scrubber
 from kvstore.node.settings_of import (
     raft_settings,
     replica_limits,
@@ -58,7 +57,8 @@ def open_log(
 
 
 class Opening:
-    """`machine` builds the state machine of a tablet. `on_seal` is called with each sealed shard."""
+    """`machine` builds the state machine of a tablet. `on_add` is called with each replica once it is
+    hosted, and `on_seal` with each sealed shard."""
 
     def __init__(
         self,
@@ -68,11 +68,11 @@ class Opening:
         recovered: Recovered,
         tablets: Tablets,
         quarantine: Quarantine,
-        scrubber: Scrubber,
         clocks: ShardClocks,
         sealed_count: SealedCount,
         machine: Callable[[Engine], Machine],
         observe: Observe,
+        on_add: Callable[[Replica], None],
         on_seal: Callable[[ShardId], None],
     ) -> None:
         self._host = host
@@ -82,11 +82,11 @@ class Opening:
         """What the log held at the start. It is emptied once the replicas are hosted."""
         self._tablets = tablets
         self._quarantine = quarantine
-        self._scrubber = scrubber
         self._clocks = clocks
         self._sealed_count = sealed_count
         self._machine = machine
         self._observe = observe
+        self._on_add = on_add
         self._on_seal = on_seal
         self.is_done = False
         """True once the node has opened and hosts the replicas that its log lists."""
@@ -170,7 +170,7 @@ class Opening:
         on_seal = partial(self._on_seal, shard)
         replica = Replica(shard, me, incarnation_of(me), core, machine, directory, limits, reroute, on_seal)
         self._host.add(replica)
-        self._scrubber.adopt(replica)
+        self._on_add(replica)
         if replica.machine.seal is not None:
             on_seal()
 

@@ -22,9 +22,9 @@ PROTOCOLS: Final = (EtcdProtocol, RedisProtocol)
 
 def install(node: Node, config: Config) -> tuple[Api, list[ClientProtocol]]:
     view = NodeView(node)
-    backend = Backend(config, node.runtime, node.router, view, node.access, node.watches)
+    backend = Backend(config, node.runtime, node.router, view, node.access, node.keys.watches)
     backend.outage_of = view.outage_of
-    node.siblings.own_metrics = backend.own_exposition
+    node.member.siblings.serve_metrics(backend.own_exposition)
     backend.old_site.learn(node.cluster_map.successor.name)
     node.cluster_map.on_change.append(lambda: backend.old_site.learn(node.cluster_map.successor.name))
     api, protocols = build_api(backend, ClusterControl(node, view))

@@ -70,7 +70,15 @@ def read_saved(files: Files, data: str, cluster_map: ClusterMap) -> None:
 
 
 class MapUpdater:
-    def __init__(self, cluster_map: ClusterMap, host: Host, router: Router, files: Files, data: str) -> None:
+    def __init__(
+        self,
+        cluster_map: ClusterMap,
+        host: Host,
+        router: Router,
+        files: Files,
+        data: str,
+        on_gap: Callable[[], None],
+    ) -> None:
         self._map = cluster_map
         self._host = host
         self._runtime = host.runtime
@@ -83,7 +91,7 @@ class MapUpdater:
         self._is_asking = False
         self._is_saving = False
         self._saved_revision = cluster_map.revision
-        self.on_gap: Callable[[], None] = lambda: None
+        self._on_gap = on_gap
         """Called when changes were missed. If a recovery is the reason, records may have been lost."""
 
     def start(self) -> None:
@@ -142,7 +150,7 @@ class MapUpdater:
     def _failed(self, error: BaseException | None) -> None:
         if isinstance(error, Compacted):
             self._is_complete = False
-            self.on_gap()
+            self._on_gap()
         elif not isinstance(error, KvError):
             raise error or AssertionError("an answer or an error")
         self._is_asking = False

@@ -40,7 +40,7 @@ def unrest(cluster: SimCluster) -> list[str]:
         else:
             leaders[shard] = leader.name
             complaints += _of_shard(cluster, shard, nodes, leader.node.host.replicas[shard])
-    if any(each.node.balancer.steering.penalized for each in cluster.processes.values()):
+    if any(each.node.control.balancer.steering.penalized for each in cluster.processes.values()):
         leaders.clear()  # uneven on purpose
     return complaints or [*_of_shares(_members(cluster_map), cluster_map, desired, leaders)]
 

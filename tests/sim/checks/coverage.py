@@ -159,7 +159,7 @@ class States:
 
     def watch_process(self, process: Process) -> None:
         """Hook into a process to count its rare states."""
-        if process.node.opening.recovered.torn_bytes:
+        if process.node.replicas.opening.recovered.torn_bytes:
             self.counts["torn tail cut"] += 1
         self._watch_ends(process)
         process.node.trim.release_memory = lambda: self.counts.update(["trimmed"])
@@ -185,7 +185,7 @@ class States:
         hooks.confirm_reads = ask
 
     def _watch_ends(self, process: Process) -> None:
-        quarantine, replicas = process.node.quarantine, process.node.host.replicas
+        quarantine, replicas = process.node.replicas.quarantine, process.node.host.replicas
         give_up = quarantine.give_up
 
         def given_up(key: Key) -> Replica | None:

@@ -105,8 +105,8 @@ class Membership:
 
     def watch(self, process: Process, failures: list[str]) -> None:
         """Check each replica at the moments when the process adds and removes it."""
-        remove, quarantine = process.node.host.remove, process.node.quarantine
-        keep, on_tombstone = quarantine._keep, process.node.hosting._destroyed
+        remove, quarantine = process.node.host.remove, process.node.replicas.quarantine
+        keep, on_tombstone = quarantine._keep, process.node.replicas.hosting._destroyed
         write_down = process.node.host.write_down
 
         def added(replica: Replica) -> None:
@@ -147,7 +147,7 @@ class Membership:
 
         process.before_add.append(added)
         quarantine._keep = kept  # type: ignore[method-assign]
-        process.node.hosting._destroyed = destroyed  # type: ignore[method-assign]
+        process.node.replicas.hosting._destroyed = destroyed  # type: ignore[method-assign]
         process.node.host.write_down = written  # type: ignore[method-assign]
         process.node.host.remove = removed  # type: ignore[method-assign]
 

@@ -148,7 +148,11 @@ class Ambush:
 
     def _watch_splits(self, process: Process) -> None:
         node = process.node
-        fresh_name, write_down, remove = node.tablets.fresh_name, node.host.write_down, node.host.remove
+        fresh_name, write_down, remove = (
+            node.resources.tablets.fresh_name,
+            node.host.write_down,
+            node.host.remove,
+        )
 
         def reached(moment: str, parent: ShardId | None) -> None:
             if self.trap is None or self.trap.moment != moment or parent not in node.host.replicas:
@@ -173,7 +177,7 @@ class Ambush:
                 reached("a parent is destroyed", replica.shard)
             remove(replica)
 
-        node.tablets.fresh_name = named  # type: ignore[method-assign]
+        node.resources.tablets.fresh_name = named  # type: ignore[method-assign]
         node.host.write_down = written  # type: ignore[method-assign]
         node.host.remove = removed  # type: ignore[method-assign]
         node.router.on_split.append(lambda: reached("a seal is learned", ShardId(node.shard_map.sealed - 1)))

@@ -447,7 +447,7 @@ class Scenario:
                 self.failures.append(f"replicas of shard {shard} differ: {hashes}")
             self._compare_contents(shard)
         for name, process in self.cluster.processes.items():
-            if finding := process.node.state_hashes.findings():
+            if finding := process.node.replication.state_hashes.findings():
                 self.errors.append(f"{name} reports {finding}")
         self._check_logs()
         if self.changes is not None:

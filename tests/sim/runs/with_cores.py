@@ -126,7 +126,7 @@ class WithCores(Scenario):
         """Beside a damaged directory, a lost one needs the operator too: the main node cannot tell which of
         the two nodes the damaged one belongs to."""
         main = self.cluster.processes.get(self._last.name)
-        if main and (advice := re.search(r"node rm --dead (\S+)", main.node.extra_nodes.problem)):
+        if main and (advice := re.search(r"node rm --dead (\S+)", main.node.member.extra_nodes.problem)):
             self._give_up(advice[1])
 
     def _retire_last(self) -> None:

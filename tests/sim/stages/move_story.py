@@ -44,7 +44,7 @@ class MoveStory(Story):
     def _put_placement(self, node: Node, wanted: DesiredPlacement) -> None:
         if wanted.nodes == self.desired:
             deadline = node.runtime.now() + AGAIN_S
-            spawn(node.meta_records.replace(placement_key(SHARD), lambda held: encode(wanted), deadline))
+            spawn(node.control.records.replace(placement_key(SHARD), lambda held: encode(wanted), deadline))
 
     # ---- looking inside
 
@@ -53,7 +53,7 @@ class MoveStory(Story):
 
     def is_notified(self) -> bool:
         process = self.cluster.processes.get(self.target)
-        return process is not None and process.node.quarantine.newest(SHARD) > 0
+        return process is not None and process.node.replicas.quarantine.newest(SHARD) > 0
 
     def match_of_target(self) -> int:
         leader = self.leader()

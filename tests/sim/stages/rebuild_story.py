@@ -137,7 +137,7 @@ class Story:
             self.has_swapped()
             and process is not None
             and self.hosted() == NEW
-            and not process.node.quarantine.copies
+            and not process.node.replicas.quarantine.copies
         )
 
     def proposed(self) -> str:
@@ -150,11 +150,11 @@ class Story:
 
     def quarantine_knows(self, incarnation: int) -> bool:
         process = self.cluster.processes.get(N1)
-        return process is not None and process.node.quarantine.newest(SHARD) >= incarnation
+        return process is not None and process.node.replicas.quarantine.newest(SHARD) >= incarnation
 
     def old_is_kept(self) -> bool:
         process = self.cluster.processes.get(N1)
-        return process is not None and (SHARD, 1) in process.node.quarantine.copies
+        return process is not None and (SHARD, 1) in process.node.replicas.quarantine.copies
 
     def tablets(self, node: NodeId = N1) -> list[str]:
         names = self.cluster.machines[node].files.list(join(DATA, "tablets"))

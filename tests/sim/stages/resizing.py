@@ -34,6 +34,6 @@ def progress(script: Script, name: NodeId = N1) -> Progress:
     node = script.process(name).node
 
     async def ask() -> Progress:
-        return node.resizing.progress(await node.status.ask_all())
+        return node.control.resizing.progress(await node.replication.status.ask_all())
 
     return result_of(script, ask())

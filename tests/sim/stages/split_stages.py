@@ -48,7 +48,7 @@ def order(script: Script, shards: int = 2) -> None:
     """Ask for a number of shards. Returns at once, so that the caller sees every step of the split."""
     process = script.process(N1)
     process.runtime.call_soon(
-        lambda: spawn(process.node.resizing.set(process.runtime.now() + 5, shards=shards))
+        lambda: spawn(process.node.control.resizing.set(process.runtime.now() + 5, shards=shards))
     )
 
 
@@ -85,11 +85,11 @@ def hosted(script: Script, name: NodeId) -> set[ShardId]:
 
 
 def is_ready(script: Script, name: NodeId) -> bool:
-    return SHARD in script.process(name).node.status.mine().ready_to_seal
+    return SHARD in script.process(name).node.replication.status.mine().ready_to_seal
 
 
 def step_at(script: Script, name: NodeId) -> Step | None:
-    copy = script.process(name).node.local_splits.copies.get(SHARD)
+    copy = script.process(name).node.replicas.splits.copies.get(SHARD)
     return None if copy is None else copy.step
 
 

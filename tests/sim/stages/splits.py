@@ -43,4 +43,4 @@ def _tablets_of_parents(process: Process) -> list[str]:
 
 def tablet_directories(process: Process) -> list[str]:
     """The names of the tablets on a node's disk. Each begins with the id of its shard."""
-    return sorted(process.cluster.machines[process.name].files.list(process.node.tablets.tablets))
+    return sorted(process.cluster.machines[process.name].files.list(process.node.resources.tablets.tablets))

@@ -22,7 +22,7 @@ class UnevenCluster(LiveCluster):
 
     async def _start(self):
         plan = tuple(ShardPlan(shard, ("n1/1", "n2/1", "n3/1")) for shard in sorted(ALL_SHARDS))
-        with patch("kvstore.node.node.founding_plan", lambda *_: plan):
+        with patch("kvstore.node.parts.member.founding_plan", lambda *_: plan):
             await super()._start()
         self._origin_s = None
         self.lead_all("n1")

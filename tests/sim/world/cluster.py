@@ -31,7 +31,8 @@ from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.disk.trim import TrimSettings
 from kvstore.node.features import SUPPORTED, Features
 from kvstore.node.meta.joining import enter
-from kvstore.node.node import Node, ProcessHooks
+from kvstore.node.node import Node
+from kvstore.node.parts.resources import ProcessHooks
 from kvstore.node.peers.handshake import Addresses
 from kvstore.node.repair import offline
 from kvstore.node.replication.replica import Replica

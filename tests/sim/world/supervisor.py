@@ -114,7 +114,7 @@ class Supervisor:
         cores = [1, *extra_cores(self.files, DATA)]
         if known != nodes or len(nodes) != self.count or cores != [*range(1, self.count + 1)]:
             yield f"{self.name} has {self.count} cores, the members {known}, and runs {nodes} in {cores}"
-        if problem := process.node.extra_nodes.problem:
+        if problem := process.node.member.extra_nodes.problem:
             yield problem
         desired = desired_nodes_of(self._cluster)
         held = Counter(node for shard in desired if shard != META_SHARD for node in desired[shard])

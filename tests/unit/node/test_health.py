@@ -23,7 +23,7 @@ def script() -> Script:
     script.start()
     script.run(1.0)
     for process in script.cluster.processes.values():
-        process.node.opening.done_at -= JOIN_S
+        process.node.replicas.opening.done_at -= JOIN_S
     return script
 
 
@@ -85,7 +85,7 @@ def test_full_disks_on_all_nodes_keep_no_request_away(script: Script) -> None:
     for name in script.cluster.config.node_ids():
         assert failed(script, name) == {}
         assert "0 MiB free, expected 256" in warned(script, name)["disk_space"]
-        codes = script.process(name).node.status.mine().trouble_codes
+        codes = script.process(name).node.replication.status.mine().trouble_codes
         assert codes == (("disk_space", "no-space"), ("disk_space", "only-deletes"))
 
 
@@ -149,7 +149,7 @@ class TestLeaders:
         replica = next(iter(node.host.replicas.values()))
         replica.core.leader = None
         assert failed(script) == {}
-        node.opening.done_at = node.runtime.now() - JOIN_S + 1
+        node.replicas.opening.done_at = node.runtime.now() - JOIN_S + 1
         assert failed(script) == {"leaders_known": f"no leader known for shards [{replica.shard}]"}
 
 

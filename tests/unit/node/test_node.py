@@ -34,9 +34,11 @@ class TestLife:
         node = script.process(N1).node
         assert not node.is_ready
         assert node.health.waiting_for() == ["n3: not reached"]
+        assert node.replication.status.mine().hosted is None
         script.start(N3)
         assert node.is_ready
         assert node.health.waiting_for() == []
+        assert node.replication.status.mine().hosted
         assert node.boot.identity.stage == MEMBER
 
     def test_it_hosts_every_replica_that_the_plan_puts_here(self, script: Script) -> None:
@@ -158,10 +160,10 @@ class TestLife:
         node = script.process(N2).node
         files = script.cluster.machines[N2].files
         with pytest.raises(DirectoryRefused, match="in use"):
-            type(node.directory).open(files, "/data", "sim", N2)
+            type(node.resources.directory).open(files, "/data", "sim", N2)
         node.stop()
         node.close()
-        type(node.directory).open(files, "/data", "sim", N2).release()
+        type(node.resources.directory).open(files, "/data", "sim", N2).release()
 
     def test_a_clean_stop_hands_every_leadership_over(self, script: Script) -> None:
         written = script.fill(N1, 3)
@@ -188,7 +190,7 @@ class TestFirstBoot:
         script.start()
         for name in (N1, N2, N3):
             node = script.process(name).node
-            identity = node.directory.identity
+            identity = node.resources.directory.identity
             assert identity.is_member
             assert identity.accepted is not None
         script.cut_power(N1, N2, N3)
@@ -287,12 +289,12 @@ class TestAddresses:
     def test_a_changed_address_is_learnt_kept_and_passed_on(self, script: Script) -> None:
         moved = peer.NodeAddress(N3, 9, "10.9.9.9:1", "10.9.9.9:2")
         changes: list[str] = []
-        script.process(N1).node.process.on_addresses = lambda: changes.append("n1")
+        script.process(N1).node.resources.process.on_addresses = lambda: changes.append("n1")
         script.process(N1).node.address_book.learn((moved,))
         script.run(0.1)
         assert changes == ["n1"]
         assert script.process(N1).node.address_book.client_address(N3) == "10.9.9.9:2"
-        assert moved in script.process(N1).node.directory.identity.addresses
+        assert moved in script.process(N1).node.resources.directory.identity.addresses
         script.process(N2).node.greet(N1)
         script.process(N1).node.greet(N2)
         script.run(0.1)
@@ -302,7 +304,7 @@ class TestAddresses:
         node = script.process(N1).node
         known = node.address_book.address_of(N3)
         assert known is not None
-        node.process.on_addresses = lambda: pytest.fail("nothing is new")
+        node.resources.process.on_addresses = lambda: pytest.fail("nothing is new")
         node.address_book.learn((known,))
 
     def test_addresses_that_cannot_be_saved_are_still_used(self, script: Script) -> None:

@@ -60,7 +60,7 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Script:
         dates = Dates((Period("n1.crt", 0.0, 77.0),))
         certificate: Any = SimpleNamespace(shown=SimpleNamespace(dates=dates), warning=lambda now: "")
         certificates, pauses = NodeCertificates(certificate, None, lambda: 0.0), GcPauses(process.runtime.now)
-        process.node.process.certificate_warning = certificates.warning
+        process.node.resources.process.certificate_warning = certificates.warning
         metrics.on_scrape(scraper(metrics, process.node, links, http, pauses, certificates))
     return script
 
@@ -118,8 +118,8 @@ def test_no_family_is_left_without_a_source(script: Script) -> None:
     script.ask(N1, "PUT", "/v1/quotas/small", b'{"prefix": "small/", "max_bytes": 1}')
     script.run(2.0)
     assert script.put(N1, "small/a", "too much").status == 507
-    script.process(N1).node.balancer.steering.penalized.add(("slow_disk", (N2,)))
-    script.process(N1).node.overflows.note("sms")
+    script.process(N1).node.control.balancer.steering.penalized.add(("slow_disk", (N2,)))
+    script.process(N1).node.replicas.overflows.note("sms")
     for name in (N1, N2, N3):
         nodes = script.process(name).node.cluster_map.nodes
         nodes[N2] = replace(nodes[N2], host=nodes[N1].host)

@@ -148,7 +148,8 @@ class TestCluster:
 
     def test_a_meta_shard_without_a_leader_degrades_it(self, script: Script) -> None:
         for process in script.cluster.processes.values():
-            process.node.status.mine = partial(_without_meta, process.node.status.mine)  # type: ignore[method-assign]
+            status = process.node.replication.status
+            status.mine = partial(_without_meta, status.mine)  # type: ignore[method-assign]
         row = wait(script, view_of(script).cluster())
         assert (row.health, row.meta_leader) == ("degraded", None)  # type: ignore[attr-defined]
 
@@ -196,7 +197,7 @@ class TestShards:
         name, shard = _a_follower(script)
         leader = script.leader(shard)
         assert leader is not None
-        mine = script.process(leader).node.status.mine()
+        mine = script.process(leader).node.replication.status.mine()
         [row] = [each for each in mine.led if each.shard == shard]
         older = msgspec.structs.replace(row, term=Term(row.term - 1), leader=ReplicaId(f"{name}/1"))
         deposed = msgspec.structs.replace(mine, led=(older,))

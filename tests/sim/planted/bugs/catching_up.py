@@ -8,7 +8,8 @@ from unittest.mock import patch
 from kvstore.core.raft import Core, progress, replication
 from kvstore.core.raft.progress import Progress, ProgressState
 from kvstore.node import judgement
-from kvstore.node.health import Check, Health
+from kvstore.node.health import Check
+from kvstore.node.parts.readiness import ReplicaReadiness
 from kvstore.node.replication.lag import Lag
 from kvstore.node.snapshots.transfer import Flow
 from tests.sim.planted.plant import planted
@@ -48,7 +49,7 @@ def window_always_open() -> Iterator[None]:
 
 @planted(0, "a node is ready before it has caught up", aim=sick("thin_link"), sign="ready before")
 def ready_while_behind() -> Iterator[None]:
-    with patch.object(Health, "_caught_up", lambda self: Check("caught_up", True)):
+    with patch.object(ReplicaReadiness, "_caught_up", lambda self: Check("caught_up", True)):
         yield
 
 

@@ -485,16 +485,16 @@ def joint_quorum_of_new_half() -> Iterator[None]:
     sign="was acknowledged and is gone",
 )
 def quarantine_ignored() -> Iterator[None]:
-    from kvstore.node.node import Node
+    from kvstore.node.parts.member import Member
 
-    host = Node._host_replicas
+    host = Member._host_replicas
 
-    def trust(self: Node) -> None:
-        for replica in self.opening.recovered.replicas.values():
+    def trust(self: Member) -> None:
+        for replica in self._replicas.opening.recovered.replicas.values():
             replica.quarantined = None
         host(self)
 
-    with patch.object(Node, "_host_replicas", trust):
+    with patch.object(Member, "_host_replicas", trust):
         yield
 
 

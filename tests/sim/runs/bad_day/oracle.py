@@ -44,7 +44,7 @@ class Oracle:
         """The node that was repaired last."""
 
     def watch(self, process: Process) -> None:
-        quarantine = process.node.quarantine
+        quarantine = process.node.replicas.quarantine
         mark = quarantine.mark
 
         def marked(shard: ShardId, incarnation: int, reason: str, *more: object) -> None:

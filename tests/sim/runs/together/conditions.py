@@ -104,7 +104,7 @@ class Flaw(Condition):
             for each in self.site.replicas(self.cluster.shard_of(key))
             if mark_of(each, key) == RIGHT
             and not each.machine.is_paused
-            and each.shard not in self.cluster.processes[node_of(each.me)].node.local_splits.copies
+            and each.shard not in self.cluster.processes[node_of(each.me)].node.replicas.splits.copies
         ]
 
 

@@ -56,8 +56,8 @@ class Mending(Advice):
         self.cluster.count(f"excused: a dispute needs a {'recovery' if self.needs_recovery else 'decision'}")
         for each in () if self.needs_recovery else wrong:
             node = self.cluster.processes[node_of(each.me)].node
-            node.scrubber.findings.of(each).differs = False
-            node.scrubber.findings.save()
+            node.integrity.scrubber.findings.of(each).differs = False
+            node.integrity.scrubber.findings.save()
             if each in self.site.replicas():
                 node.host.halt(each, TAKEN_AWAY, is_lost=True)
 
@@ -70,14 +70,16 @@ class Mending(Advice):
             "a replica is quarantined": any(each.host.damaged for each in nodes.values()),
             "the level is not raised": self.site.levels() != {SUPPORTED},
             "the replication is not reached": self.site.is_resizing(),
-            "a conversion is unfinished": any(each.layouts.conversions for each in nodes.values()),
+            "a conversion is unfinished": any(each.disk.layouts.conversions for each in nodes.values()),
         }
         splits = unfinished_splits(self.cluster, max(wanted, self.cluster.shard_map.count))
         return [*filter(problems.get, problems), *splits, *debris(self.cluster)]
 
     def _held(self) -> list[Replica]:
         halted = (
-            each for process in self.cluster.processes.values() for each in process.node.quarantine.halted()
+            each
+            for process in self.cluster.processes.values()
+            for each in process.node.replicas.quarantine.halted()
         )
         return [*self.site.replicas(), *halted]
 

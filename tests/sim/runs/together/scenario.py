@@ -152,10 +152,12 @@ class Together(Scenario):
     def _watch(self, process: Process) -> None:
         super()._watch(process)
         self.harm.watch(process)
-        scrub = process.node.scrubber.scrub
-        process.node.scrubber.scrub = lambda *what, **how: self.cluster.count("scrubs") or scrub(*what, **how)
-        compare = process.node.patrol._compare
-        process.node.patrol._compare = lambda *what: (
+        scrub = process.node.integrity.scrubber.scrub
+        process.node.integrity.scrubber.scrub = lambda *what, **how: (
+            self.cluster.count("scrubs") or scrub(*what, **how)
+        )
+        compare = process.node.integrity.patrol._compare
+        process.node.integrity.patrol._compare = lambda *what: (
             self.cluster.count("unasked comparisons") or compare(*what)
         )
         advance = process.node.host.advance

@@ -72,7 +72,7 @@ class Conversion(Part):
         return self._has_changed(sum(self.harm.proposed[each] for each in CONVERSIONS))
 
     def finish(self) -> None:
-        while any(each.node.layouts.conversions for each in self.cluster.processes.values()):
+        while any(each.node.disk.layouts.conversions for each in self.cluster.processes.values()):
             sleep(0.5)
         self.is_active()
         for name in self.cluster.node_ids():
@@ -140,7 +140,7 @@ class Split(Resize):
         self._set(shards=2 * self.cluster.config.shards)
 
     def is_active(self) -> bool:
-        is_copying = any(each.node.local_splits.copies for each in self.cluster.processes.values())
+        is_copying = any(each.node.replicas.splits.copies for each in self.cluster.processes.values())
         return is_copying or any(each.machine.seal for each in self.site.leaders())
 
 

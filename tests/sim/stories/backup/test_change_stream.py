@@ -414,7 +414,7 @@ def test_an_idle_cluster_writes_nothing_for_a_change_reader_and_all_nodes_see_it
         return [process.node.wal.bytes_written for process in script.cluster.processes.values()]
 
     def lags_s(*names: NodeId) -> list[float]:
-        return [script.process(name).node.change_readers.lags_s()["reader"] for name in names]
+        return [script.process(name).node.control.change_readers.lags_s()["reader"] for name in names]
 
     with patch.object(reading, "RENEW_S", 1.0):
         reader = followed(script)
@@ -430,4 +430,4 @@ def test_an_idle_cluster_writes_nothing_for_a_change_reader_and_all_nodes_see_it
     assert min(lags_s(*NODES)) >= 4
     assert script.ask(N2, "DELETE", "/v1/followers/reader").status == 200
     script.run(0.5)
-    assert [script.process(name).node.change_readers.lags_s() for name in NODES] == [{}] * 3
+    assert [script.process(name).node.control.change_readers.lags_s() for name in NODES] == [{}] * 3

@@ -26,7 +26,7 @@ class Subscriber:
         self.not_live_count = 0
         self.keys: list[bytes] = []
         revision = script.replica(script.leader()).machine.revision
-        script.process(name).node.watches.follow(self, SHARD, revision)
+        script.process(name).node.keys.watches.follow(self, SHARD, revision)
 
     def take(self, event) -> None:
         self.keys.append(event.key)
@@ -129,7 +129,7 @@ def test_a_feed_stays_fresh_when_its_node_loses_the_replica() -> None:
     script.set_cluster(replication=1, force=True)
 
     def has_one_replica() -> bool:
-        assert all(node.watches.feeds[SHARD].is_fresh for node in nodes.values())
+        assert all(node.keys.watches.feeds[SHARD].is_fresh for node in nodes.values())
         return sum(SHARD in node.host.replicas for node in nodes.values()) == 1
 
     script.run_until(has_one_replica, 30.0, "two replicas are dropped")

@@ -47,7 +47,9 @@ def test_a_node_joins_and_answers_any_request_like_the_others(script: Script) ->
     for name in (N1, N2, N3, N4):
         assert states(script, name) == dict.fromkeys(("n1", "n2", "n3", "n4"), (MEMBER, True))
         assert N4 in script.process(name).node.host.peers or name == N4
-        assert script.process(name).node.peer_settings.vouched == {N1, N2, N3, N4}, "leases may rest on it"
+        assert script.process(name).node.replication.peer_settings.vouched == {N1, N2, N3, N4}, (
+            "leases may rest on it"
+        )
     assert not script.process(N4).node.host.replicas
     script.check()
 

@@ -39,7 +39,7 @@ def ask(script: Script, method: str, target: str, at: NodeId = N1) -> tuple[int,
 
 
 def set_placement(script: Script, shard: ShardId, *nodes: NodeId, at: NodeId = N1) -> None:
-    records, deadline = script.process(at).node.meta_records, script.world.now + 5
+    records, deadline = script.process(at).node.control.records, script.world.now + 5
     written = spawn(
         records.replace(placement_key(shard), lambda held: encode(DesiredPlacement(nodes)), deadline)
     )

@@ -19,7 +19,7 @@ def copy_time_s(method=None):
     cut_logs(story)
     for process in story.cluster.processes.values():
         process.runtime.disk.low = process.runtime.disk.high = DISK_S
-    leader, snapshots = story.leader().name, story.process(story.target).node.snapshots
+    leader, snapshots = story.leader().name, story.process(story.target).node.replicas.snapshots
 
     def call():
         if method is not None and not snapshots.installed:

@@ -35,7 +35,7 @@ def test_a_replica_moves_to_another_node(is_cut: bool, does_lead: bool) -> None:
         cut_logs(story)
     story.set_placement(story.goal)
     story.check_complete()
-    assert story.process(story.target).node.snapshots.installed == int(is_cut)
+    assert story.process(story.target).node.replicas.snapshots.installed == int(is_cut)
     for node in story.cluster.config.node_ids():
         assert story.reply(node, "GET", "/v1/kv/key-20").body == b"needle-20"
 

@@ -144,7 +144,7 @@ def test_a_manual_move_into_one_zone_warns_ends_visibly_and_is_undone() -> None:
     assert answer["warnings"][0] == "after this move, the loss of zone a would stop shard 0"
     assert "spread this shard again" in answer["warnings"][1]
     assert script.world.run_while(lambda: script.at_risk() != {("zone", "a")}, 20.0, 0.1)
-    balancer = script.process(script.leader(META_SHARD)).node.balancer
+    balancer = script.process(script.leader(META_SHARD)).node.control.balancer
     if balancer._timer is not None:
         balancer._timer.cancel()
         balancer._check()

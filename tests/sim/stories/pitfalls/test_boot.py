@@ -18,7 +18,7 @@ from kvstore.node.boot.agreement import Boot, NodeIdTaken
 from kvstore.node.boot.first_start import StartupState
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.disk.tablets import Tablets
-from kvstore.node.node import Node
+from kvstore.node.parts.member import Member
 from kvstore.node.peers.handshake import Addresses
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -95,20 +95,18 @@ def _take_the_word_of_any_member(patch: pytest.MonkeyPatch) -> None:
 
 
 def _make_what_is_missing(patch: pytest.MonkeyPatch) -> None:
-    host_replicas = Node._host_replicas
+    host_replicas = Member._host_replicas
 
-    def make_and_host(node: Node) -> None:
-        accepted = node.boot.identity.accepted
+    def make_and_host(member: Member) -> None:
+        accepted, recovered = member.boot.identity.accepted, member._replicas.opening.recovered
         assert accepted is not None
-        for record in node.tablets.planned(accepted.plan, node.opening.recovered):
-            node.host.log.add([record], None)
-            node.opening.recovered.replicas[record.shard, record.incarnation] = RecoveredReplica(
-                created=record
-            )
-        host_replicas(node)
+        for record in member._resources.tablets.planned(accepted.plan, recovered):
+            member._host.log.add([record], None)
+            recovered.replicas[record.shard, record.incarnation] = RecoveredReplica(created=record)
+        host_replicas(member)
 
     patch.setattr(Tablets, "check", lambda tablets, recovered, is_member: None)
-    patch.setattr(Node, "_host_replicas", make_and_host)
+    patch.setattr(Member, "_host_replicas", make_and_host)
 
 
 def test_pitfall_20_an_emptied_node_neither_votes_nor_serves_and_says_what_to_run() -> None:

@@ -74,7 +74,7 @@ def node_crashes_at_every_step_of_an_install() -> None:
         written |= _write_and_cut(script, f"after{len(steps)}-")
     assert any("sync_dir /data/tablets" in step for step in steps), steps
     assert any("datasync /data/wal" in step for step in steps), steps
-    assert script.process(N3).node.snapshots.installed == 1
+    assert script.process(N3).node.replicas.snapshots.installed == 1
     assert script.values(N3, written) == written
     script.check()
 
@@ -123,7 +123,9 @@ def log_is_cut_again_and_again_under_a_slow_snapshot() -> None:
             script.process(name).node.maintenance.cut(script.replica(name))
     script.network.faults.loss = 0.0
     script.run_until(lambda: _is_level(script, N3), 10.0, "n3 is level")
-    assert script.process(N3).node.snapshots.installed == 1, "a snapshot was too old by the time it was there"
+    assert script.process(N3).node.replicas.snapshots.installed == 1, (
+        "a snapshot was too old by the time it was there"
+    )
     assert script.values(N3, written) == written
     script.check()
 
@@ -161,7 +163,7 @@ def test_pitfall_18_a_snapshot_that_is_not_fetched_any_more_releases_the_log() -
         edit=lambda config: replace(config, snapshot=replace(config.snapshot, keep_s=2.0))
     )
     script.restart(N3)
-    snapshots = script.process(N1).node.snapshots
+    snapshots = script.process(N1).node.replicas.snapshots
     script.run_until(lambda: bool(snapshots.pins()), 6.0, "a snapshot is offered")
     script.kill(N3)
     script.run_until(lambda: not snapshots.pins(), 6.0, "the log is released")

@@ -109,7 +109,7 @@ def a_snapshot_takes_the_place_of_the_history() -> None:
         "the follower has caught up",
     )
     script.run(1.0)
-    assert script.process(N3).node.snapshots.installed, "it took no snapshot"
+    assert script.process(N3).node.replicas.snapshots.installed, "it took no snapshot"
     assert stream.types == ["start", "compacted", "end"]
     script.check()
 

@@ -34,7 +34,7 @@ def test_a_key_that_nobody_touches_expires_with_one_event():
 
 def test_a_key_that_a_command_and_the_store_both_expire_has_one_event():
     script, listener = listening("Ex", redis={"script_ms_max": 5000})
-    expiry = script.process(N1).node.expiry
+    expiry = script.process(N1).node.keys.expiry
     expiry.sweep = lambda: None
     script.say(N1, "SET a 1 PX 50")
     script.run(0.2)

@@ -115,7 +115,9 @@ def test_the_leader_shows_whether_a_conversion_is_paused_running_or_done(caplog)
     script.run(3)
     assert (shown(N1), shown(N3)) == ([], ["paused"])
     files.capacity_bytes = None
-    script.run_until(lambda: script.process(N3).node.layouts.conversions[0].value == "running", 30.0, "room")
+    script.run_until(
+        lambda: script.process(N3).node.disk.layouts.conversions[0].value == "running", 30.0, "room"
+    )
     assert shown(N3) == ["running"]
     script.run(1)
     assert shown(N3) == []

@@ -188,7 +188,7 @@ def test_a_script_is_stopped_as_soon_as_the_keys_that_it_has_read_are_too_large(
 
 
 def test_a_key_that_is_overdue_at_watch_is_no_change(script) -> None:
-    with patch.object(script.process(N1).node.expiry, "sweep"):
+    with patch.object(script.process(N1).node.keys.expiry, "sweep"):
         for database in (0, 16):
             script.say(N1, "SET w 1 PX 10", database)
             script.run(0.1)

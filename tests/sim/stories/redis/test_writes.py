@@ -306,7 +306,7 @@ def test_exec_fails_if_a_watched_key_is_overdue_or_its_history_is_gone() -> None
     script = RedisScript(history={"revisions": 3})
     script.say(N1, "SET w 1 PX 100")
     revision = script.watch(N2)
-    with patch.object(script.process(N1).node.expiry, "sweep"):
+    with patch.object(script.process(N1).node.keys.expiry, "sweep"):
         script.run(0.2)
         assert script.say(N2, multi("INCR n", w=revision)) == NO_ARRAY
     revision = script.watch(N2)
@@ -319,7 +319,7 @@ def test_exec_fails_if_a_watched_key_is_overdue_or_its_history_is_gone() -> None
 @pytest.mark.parametrize("name", [N1, N2])
 def test_a_read_that_meets_an_overdue_key_has_it_deleted_first(script, name: NodeId) -> None:
     script.say(N1, "SET a 1 PX 1000")
-    with patch.object(script.process(N1).node.expiry, "sweep"):
+    with patch.object(script.process(N1).node.keys.expiry, "sweep"):
         script.run(0.9)
         assert script.say(name, "GET a") == bulk("1")
         script.run(0.101)

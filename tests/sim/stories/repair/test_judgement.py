@@ -171,9 +171,9 @@ def test_the_children_of_a_wrong_replica_are_wrong() -> None:
     with rotting() as script:
         script.world.after_event = lambda: None  # The simulator would find that the children differ.
         falsify(script, N3)
-        status = script.process(N3).node.status
+        status = script.process(N3).node.replication.status
         mine = status.mine
-        script.process(N3).node.repair.sweep = lambda: None
+        script.process(N3).node.integrity.repair.sweep = lambda: None
         with patch.object(
             status, "mine", lambda *a, **k: msgspec.structs.replace(mine(*a, **k), ready_to_seal=())
         ):
@@ -187,7 +187,7 @@ def test_the_children_of_a_wrong_replica_are_wrong() -> None:
         ):
             script.wait_for_splits(2)
         assert_right_answers(script)
-        del script.process(N3).node.repair.sweep
+        del script.process(N3).node.integrity.repair.sweep
         script.run(15.0)
         assert holders(script) == []
 
@@ -200,7 +200,7 @@ def test_a_voter_drops_a_fetched_snapshot_when_its_sender_turns_out_to_differ() 
         script.run(1.0)
         falsify(script, N1)
         script.restart(N3)
-        script.process(N3).node.snapshots.receiver._verify = lambda *_: script.world.sleep(45.0)
+        script.process(N3).node.replicas.snapshots.receiver._verify = lambda *_: script.world.sleep(45.0)
         script.run(2.0)
         assert script.verify()[N1] == "differs"
         script.run(50.0)
@@ -240,7 +240,7 @@ def test_what_release_0_5_has_stored_leads_only_to_a_new_comparison(level: int) 
     with rotting(level=level) as script:
         falsify(script, N3)
         for node in (N2, N3):
-            findings = script.process(node).node.scrubber.findings
+            findings = script.process(node).node.integrity.scrubber.findings
             findings.of(script.replica(node)).differs = True
             findings.save()
         script.run(1.0)
@@ -483,7 +483,7 @@ def test_a_lower_replication_does_not_keep_two_voters_whose_link_has_just_broken
     with rotting() as script:
         set_free(script, N2, script.process(N1).node.config.storage.free_bytes_min // 2)
         script.part(N1, N3)
-        with patch.object(script.process(N1).node.moves, "_desired_nodes_of", {0: [N1]}.get):
+        with patch.object(script.process(N1).node.replicas.moves, "_desired_nodes_of", {0: [N1]}.get):
             script.run(12.0)
         assert script.put(N1, "zebra", "1").status == 201
 
@@ -499,7 +499,7 @@ def test_a_conversion_waits_for_a_scrub_and_for_the_repair() -> None:
         add_many_keys(script)
         script.run(6.0)
         assert script.damaged() == {}, "a conversion has halted a replica"
-        assert script.process(N1).node.layouts.conversions == {0: Conversion.PAUSED}
+        assert script.process(N1).node.disk.layouts.conversions == {0: Conversion.PAUSED}
         script.restart(N3)
         script.run_until(lambda: script.replica(N1).machine.has_key_index, 20.0, "the conversion")
 

@@ -36,7 +36,7 @@ def test_a_quarantined_replica_is_rebuilt_by_one_request(story: Story, is_cut: b
         "role": "learner",
     }
     story.check_complete()
-    assert story.process(N1).node.snapshots.installed == int(is_cut)
+    assert story.process(N1).node.replicas.snapshots.installed == int(is_cut)
     assert sorted(role for _node, role in story.roles()) == ["follower", "follower", "leader"]
     assert story.reply(N1, "GET", "/v1/kv/key-20").body == b"needle-20"
     assert story.reply(N1, "GET", "/v1/kv/key-20?consistency=stale").body == b"needle-20"
@@ -118,11 +118,11 @@ def test_losing_the_new_replica_too_brings_a_third(story: Story) -> None:
     story.rot(N1, b"needle-30")
     story.cluster.start(N1)
     story.run(3.0)
-    assert sorted(story.process(N1).node.quarantine.copies) == [(SHARD, 1), (SHARD, 2)]
+    assert sorted(story.process(N1).node.replicas.quarantine.copies) == [(SHARD, 1), (SHARD, 2)]
     assert story.hosted() is None
     answer = story.rebuild(via=N3)
     assert msgspec.json.decode(answer.body)["replica"] == "n1/3"
-    story.until(lambda: not story.process(N1).node.quarantine.copies)
+    story.until(lambda: not story.process(N1).node.replicas.quarantine.copies)
     story.run(2.0)
     third = ReplicaId("n1/3")
     assert story.configuration().members() == (third, ReplicaId("n2/1"), ReplicaId("n3/1"))
@@ -146,7 +146,7 @@ def test_a_node_that_lost_its_whole_log_gets_every_replica_again() -> None:
     assert files.list(join(DATA, "tablets")) == kept, "the tablets may be all that is left of a shard"
     for shard in (0, 1, "meta"):
         assert story.reply(N2, "POST", f"/v1/shards/{shard}/rebuild", b'{"node":"n1"}').status == 202
-    story.until(lambda: not node.quarantine.copies)
+    story.until(lambda: not node.replicas.quarantine.copies)
     story.run(3.0)
     meta = msgspec.json.decode(story.reply(N2, "GET", "/v1/shards/meta").body)
     assert sorted(each["role"] for each in meta["replicas"]) == ["follower", "follower", "leader"]
@@ -292,7 +292,7 @@ def test_a_destroyed_replica_leaves_neither_log_nor_directory_behind(story: Stor
 @pytest.mark.slow
 def test_a_late_message_for_another_incarnation_destroys_nothing(story: Story) -> None:
     story.lose_replica()
-    quarantine = story.process(N1).node.quarantine
+    quarantine = story.process(N1).node.replicas.quarantine
     on_message = story.process(N1).node.host.frames.handlers
     for replica in (NEW, ReplicaId("n2/1"), ReplicaId("n1/9")):
         on_message[peer.DestroyReplica](N2, peer.DestroyReplica(SHARD, replica))

@@ -45,7 +45,7 @@ def findings(script: Script) -> dict[str, str]:
 
 def test_replicas_that_agree_are_compared_and_nothing_is_reported() -> None:
     script = started()
-    assert all(script.process(node).node.state_hashes.compared_count for node in (N1, N2, N3))
+    assert all(script.process(node).node.replication.state_hashes.compared_count for node in (N1, N2, N3))
     assert findings(script) == {}
 
 
@@ -105,7 +105,7 @@ def test_a_difference_is_found_while_replicas_are_never_at_the_same_index() -> N
     for _ in range(6 * HASH_EVERY):
         script.send(N1, "PUT", "/v1/kv/busy", b"x")
         script.run(0.01)
-    assert script.process(N1).node.state_hashes.differing(script.replica(N1)) == [N3]
+    assert script.process(N1).node.replication.state_hashes.differing(script.replica(N1)) == [N3]
 
 
 def test_the_advice_mends_the_shard() -> None:
@@ -113,7 +113,7 @@ def test_the_advice_mends_the_shard() -> None:
     diverge(script, N3)
     script.run(5.0)
     directory = re.search(r"move (\S+) out", findings(script)[N3])[1]
-    tablets = script.process(N3).node.tablets
+    tablets = script.process(N3).node.resources.tablets
     script.kill(N3)
     script.cluster.machines[N3].files.remove_tree(tablets.path(directory))
     script.restart(N3)

@@ -45,7 +45,7 @@ def check_is_sent_once(mib: int, mbit_s: float, shards: int, *, needs_snapshots:
     assert ratio <= 1.3, f"{ratio:.2f} times the data was sent"
     assert ratio >= 1, "it is ready without the data"
     assert is_ready(script)
-    assert bool(script.process(N3).node.snapshots.installed) == needs_snapshots
+    assert bool(script.process(N3).node.replicas.snapshots.installed) == needs_snapshots
     script.check()
 
 

@@ -162,8 +162,10 @@ def test_leases_hold_while_one_node_differs_and_it_is_named() -> None:
     script.put(N1, "a", "1")
     assert script.value(N1, "a", "lease") == "1"
     node = script.process(N1).node
-    assert N3 not in node.peer_settings.vouched
-    assert "n3: timeouts.election_ms_min is 300 there and 3000 here" in node.peer_settings.describe()
+    assert N3 not in node.replication.peer_settings.vouched
+    assert (
+        "n3: timeouts.election_ms_min is 300 there and 3000 here" in node.replication.peer_settings.describe()
+    )
     held = []
     for _ in range(20):
         script.value(N1, "a", "lease")

@@ -91,7 +91,7 @@ def test_a_stale_read_leaves_a_replica_that_has_just_hung():
 @pytest.mark.slow
 def test_the_late_report_of_a_deposed_leader_is_ignored():
     script, leader, follower, _, outsider = with_outsider()
-    late, node = script.process(leader).node.shard_facts.to_send(), script.process(outsider).node
+    late, node = script.process(leader).node.replication.shard_facts.to_send(), script.process(outsider).node
     script.lead(follower)
     script.run(0.5)
     node.host.frames.handlers[ShardReports](leader, late)

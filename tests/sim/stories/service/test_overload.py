@@ -24,7 +24,7 @@ from tests.support.api_node import StubRuntime
 VALUE = b"x" * 20_000
 CAPACITY = 40
 small_window = patch.object(admission, "RUNNING_BYTES_MAX", 5 * len(VALUE))
-small_bound = patch("kvstore.node.node.waiting_bytes_max", lambda _: 10 * len(VALUE))
+small_bound = patch("kvstore.node.parts.replication.waiting_bytes_max", lambda _: 10 * len(VALUE))
 
 
 def started(**timeouts):

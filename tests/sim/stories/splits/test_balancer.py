@@ -50,7 +50,7 @@ def voters(script: Script, shard: int) -> set[NodeId]:
 def seal_without(script: Script, name: NodeId) -> None:
     """Split the only shard. `name` dies after it has reported that it is ready, and misses the seal."""
     script.lead(N1, SHARD, META_SHARD)
-    splitter = script.process(N1).node.splitter
+    splitter = script.process(N1).node.control.splitter
     seal = splitter._seal
 
     def too_late(*arguments: Any) -> Any:
@@ -159,7 +159,7 @@ def test_splits_go_on_after_their_record_has_fallen_back() -> None:
     script = begin()
     script.split(4)
     old = encode(Splits(wanted=2, copy_below=1))
-    records = script.process(N1).node.meta_records
+    records = script.process(N1).node.control.records
     result_of(script, records.replace(SPLITS_KEY, lambda stored: old, script.world.now + 5))
     script.split(8)
     come_to_rest(script)
@@ -276,7 +276,7 @@ def test_a_balancer_with_an_outdated_map_drops_no_replica() -> None:
     script = begin()
     script.lead(N1, META_SHARD)
     node = script.process(N1).node
-    node.map_updater._is_asking = True
+    node.member.map_updater._is_asking = True
     node.cluster_map.take([(b"settings", b'{"replication":1,"virtual_nodes":64}')], 1)
     script.run(balancer.IDLE_CHECK_S + 2.0)
     assert voters(script, SHARD) == {N1, N2, N3}
@@ -289,7 +289,7 @@ def test_a_balancer_with_an_outdated_map_drops_no_replica() -> None:
 def test_auto_splits_for_nodes_that_have_stayed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(balancer, "MEMBER_S_MIN", 15.0)
     script = begin(nodes=7, shards=4, is_auto=True)
-    stored = result_of(script, script.process(N1).node.meta_records.get(SPLITS_KEY, script.world.now + 5))
+    stored = result_of(script, script.process(N1).node.control.records.get(SPLITS_KEY, script.world.now + 5))
     assert decode_splits(stored).is_auto
     eighth = NodeId("n8")
     assert script.join(eighth) == 201

@@ -80,7 +80,9 @@ def move(script: Script, shard: ShardId, source: NodeId) -> NodeId:
     nodes = (target, *(name for name in voters(script, shard) if name != source))
     process, record = script.process(N1), encode(DesiredPlacement(nodes))
     spawn(
-        process.node.meta_records.replace(placement_key(shard), lambda _: record, process.runtime.now() + 5)
+        process.node.control.records.replace(
+            placement_key(shard), lambda _: record, process.runtime.now() + 5
+        )
     )
     script.world.run_while(lambda: voters(script, shard) != sorted(nodes), 20.0)
     script.check()
@@ -165,7 +167,7 @@ def test_a_snapshot_drops_the_copy_and_a_new_one_is_made() -> None:
         written |= script.fill(N1, 2, prefix="later")
         cut_logs(script, SHARD, N1, N2)
         script.mend()
-        script.run_until(lambda: script.process(N3).node.snapshots.installed > 0, 10.0, "a snapshot")
+        script.run_until(lambda: script.process(N3).node.replicas.snapshots.installed > 0, 10.0, "a snapshot")
         assert not is_ready(script, N3)
         script.run_until(lambda: is_ready(script, N3), 5.0, "n3 is ready again")
         assert not first & stray_tablets(script, N3)
@@ -197,7 +199,7 @@ def test_a_failed_write_of_a_half_harms_neither_parent_nor_node(error: int, is_s
         copy_ahead(script)
     script.cluster.machines[N1].files.fail("create", error, path_part="tablets/2-")
     order(script)
-    script.run_until(lambda: bool(script.process(N1).node.local_splits.problems()), 10.0, "the copy fails")
+    script.run_until(lambda: bool(script.process(N1).node.replicas.splits.problems()), 10.0, "the copy fails")
     assert script.cluster.shard_map.sealed == is_sealed
     check_end(script, written)
 
@@ -258,7 +260,7 @@ def test_members_do_not_change_once_a_seal_is_in_the_log() -> None:
     script, _ = started()
     copy_ahead(script)
     leader = script.leader()
-    moves, parent = script.process(leader).node.moves, script.replica(leader)
+    moves, parent = script.process(leader).node.replicas.moves, script.replica(leader)
     change = Change(removed=(next(each for each in parent.core.configuration.voters if each != parent.me),))
     with holding("seal"), holding("advance"):
         last_index = parent.core.last_index
@@ -289,7 +291,7 @@ def test_a_sealed_shard_proposes_nothing_and_its_children_expire_its_keys() -> N
 
 
 def _is_ending(script: Script, name: NodeId) -> bool:
-    return any(script.process(name).node.hosting.ending())
+    return any(script.process(name).node.replicas.hosting.ending())
 
 
 KILL_POINTS: dict[str, Callable[[Script, NodeId], bool]] = {
@@ -300,7 +302,7 @@ KILL_POINTS: dict[str, Callable[[Script, NodeId], bool]] = {
     "the seal is in the log": lambda script, name: script.replica(name).may_be_sealed,
     "the seal is applied": lambda script, name: script.replica(name).machine.seal is not None,
     "the halves are finished": lambda script, name: step_at(script, name) is Step.FINISHING,
-    "the birth is logged": lambda script, name: script.process(name).node.quarantine.newest(LOW) > 0,
+    "the birth is logged": lambda script, name: script.process(name).node.replicas.quarantine.newest(LOW) > 0,
     "the children are hosted": lambda script, name: LOW in hosted(script, name),
     "a child has voted": lambda script, name: (
         LOW in hosted(script, name) and bool(script.replica(name, LOW).core.vote)
@@ -401,7 +403,7 @@ def test_a_voter_that_gets_the_seal_with_a_snapshot_has_children() -> None:
     script.run(3.0)
     cut_logs(script, SHARD, N1, N2)
     script.restart(N3)
-    script.run_until(lambda: script.process(N3).node.snapshots.installed > 0, 10.0, "a snapshot")
+    script.run_until(lambda: script.process(N3).node.replicas.snapshots.installed > 0, 10.0, "a snapshot")
     script.kill(N2)
     script.run(4.0)
     for child in CHILDREN:

@@ -191,7 +191,7 @@ def test_the_sum_is_wrong_only_by_what_is_named_as_torn_whenever_the_nodes_are_l
     order(script, 4)
     for step in range(100):
         script.world.after(0.03 * step, _transfer, script, names[step % nodes], source, target)
-    copied = [script.process(name).node.status.mine for name in names]
+    copied = [script.process(name).node.replication.status.mine for name in names]
     script.run_until(lambda: any(status().ready_to_seal for status in copied), 5.0, "a copy is ready")
     script.run(0.1)
     if rng.random() < 0.5:

@@ -85,7 +85,7 @@ def _until_split(script: Script, every_s: float, send: Callable[[NodeId, int], P
             script.world.after(every_s, again)
 
     script.set_cluster(shards=2)
-    mines = [script.process(name).node.status.mine for name in (N1, N2, N3)]
+    mines = [script.process(name).node.replication.status.mine for name in (N1, N2, N3)]
     script.run_until(lambda: all(mine().ready_to_seal for mine in mines), 10.0, "the copies are ready")
     again()
     script.wait_for_splits(2)

@@ -39,7 +39,7 @@ def without_meta(script: Script) -> NodeId:
 
 def set_placement(script: Script, *nodes: str) -> DesiredPlacement:
     desired = DesiredPlacement(tuple(NodeId(node) for node in nodes))
-    records, deadline = script.process(N1).node.meta_records, script.world.now + 5
+    records, deadline = script.process(N1).node.control.records, script.world.now + 5
     written = spawn(records.replace(placement_key(SHARD), lambda held: encode(desired), deadline))
     script.run_until(lambda: written.is_done, 5.0, "the desired placement is written")
     return desired
@@ -105,6 +105,6 @@ def test_a_desired_placement_that_is_not_in_a_new_scan_is_forgotten(script: Scri
     """The node has missed the deletion, and the history that contains it has been compacted."""
     node = script.process(without_meta(script)).node
     node.cluster_map.desired_placements[SHARD] = DesiredPlacement((N1,))
-    node.map_updater._failed(Compacted("the history is gone"))
+    node.member.map_updater._failed(Compacted("the history is gone"))
     script.run(8.0)
     assert node.cluster_map.desired_placements == {}

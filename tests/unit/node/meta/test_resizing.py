@@ -15,7 +15,7 @@ from tests.support.shares import few_rows
 
 
 def change(script: Script, **numbers: Any) -> None:
-    result_of(script, script.process(N1).node.resizing.set(script.world.now + 2.0, **numbers))
+    result_of(script, script.process(N1).node.control.resizing.set(script.world.now + 2.0, **numbers))
 
 
 @pytest.fixture(scope="module")
@@ -92,4 +92,4 @@ def test_nothing_changes_below_feature_level_2() -> None:
     for name, number in (("shards", 2), ("replication", 1)):
         with pytest.raises(Unsupported, match=f"changing {name} needs a later feature level"):
             change(script, **{name: number})
-    assert not any(each.node.status.mine().sizes for each in script.cluster.processes.values())
+    assert not any(each.node.replication.status.mine().sizes for each in script.cluster.processes.values())

@@ -13,7 +13,7 @@ from kvstore import __version__
 from kvstore.core.wire import peer
 from kvstore.node.boot.identity import DataDirectory, DirectoryRefused
 from kvstore.node.features import ACCESS_KEY, SUPPORTED
-from kvstore.node.node import Node
+from kvstore.node.parts.member import Member
 from kvstore.rules.access.directory import EMPTY, ON, encode
 from kvstore.rules.access.tokens import hash_of
 from kvstore.store import commands
@@ -61,7 +61,7 @@ def test_a_new_cluster_begins_at_its_release_and_has_a_record_of_every_node() ->
     assert meta_keys(script) == [b"level", b"node/n1", b"node/n2", b"node/n3", b"settings"]
     (row,) = script.replica(N1, META_SHARD).machine.query(["gets", [b"node/n2"]])
     record = msgspec.json.decode(row[0])
-    assert record["directory"] == script.process(N2).node.directory.identity.directory.hex()
+    assert record["directory"] == script.process(N2).node.resources.directory.identity.directory.hex()
     assert (record["client"], record["host"], record["release"]) == ("10.0.0.2:7400", "h2", __version__)
     assert upgrade(script) == (200, {"feature_level": SUPPORTED})
 
@@ -88,7 +88,8 @@ def test_nothing_new_is_written_while_a_node_is_too_old_and_it_is_named(old: Scr
     assert "n4 runs release 0.1.0" in str(problem["detail"])
     assert levels(old) == [0, 0, 0, 0]
     assert meta_keys(old) == []
-    assert [each.node.directory.identity.version for each in old.cluster.processes.values()] == [1] * 4
+    directories = [each.node.resources.directory for each in old.cluster.processes.values()]
+    assert [each.identity.version for each in directories] == [1] * 4
 
 
 @pytest.mark.slow
@@ -99,7 +100,8 @@ def test_keys_that_users_have_where_the_level_reserves_them_are_named(old: Scrip
     status, problem = upgrade(old)
     assert (status, problem["code"], problem["keys"]) == (409, "not-upgradable", ["_limits/mine"])
     assert levels(old) == [0, 0, 0, 0]
-    assert [each.node.directory.identity.version for each in old.cluster.processes.values()] == [1] * 4
+    directories = [each.node.resources.directory for each in old.cluster.processes.values()]
+    assert [each.identity.version for each in directories] == [1] * 4
     assert old.ask(N1, "DELETE", "/v1/kv/_limits/mine").status == 200
     assert upgrade(old) == (200, {"feature_level": 1})
     assert old.ask(N1, "PUT", "/v1/kv/_limits/mine", b"x").status == 400
@@ -168,7 +170,7 @@ def test_a_restarted_node_goes_by_the_level_before_its_replicas_are_open() -> No
     script.start()
     script.run(1.0)
     script.kill(N1)
-    with patch.object(Node, "_settle", lambda node: None):
+    with patch.object(Member, "_settle", lambda member: None):
         script.restart(N1)
     assert levels(script) == [SUPPORTED] * 3
 
@@ -186,7 +188,7 @@ def test_a_level_that_is_heard_of_before_the_replicas_are_open_reaches_the_disk_
     held.release()
     old.restart(N1)
     old.run(3.0)
-    assert old.process(N1).node.directory.identity.level == 1
+    assert old.process(N1).node.resources.directory.identity.level == 1
 
 
 @pytest.mark.slow

@@ -22,7 +22,9 @@ class Moving:
         self.desired: tuple[NodeId, ...] | None = None
         for node in self.group.nodes.values():
             node.host.features.rise(1)
-            Moves(node.host, lambda shard: self.desired, lambda node=node: node.host.peers).start()
+            Moves(
+                node.host, lambda shard: self.desired, lambda node=node: node.host.peers, lambda *_: ""
+            ).start()
         for name in (N4, N5) if is_hosted else ():
             for shard in range(shards):
                 self.group[name].add_replica(shard, Configuration(), ReplicaLimits())

@@ -114,6 +114,7 @@ class StubNode:
             self._open,
             self.forgotten.append,
             lambda *end: self.left.append(end),
+            lambda replica: False,
         )
         self.hosting.is_open = True
 

@@ -22,7 +22,7 @@ class Asked:
         self.group = HostGroup(4, holders=3)
         for node in self.group.nodes.values():
             node.host.features.rise(1)
-            node.orphans = Orphans(node.host, lambda shard: None)  # type: ignore[attr-defined]
+            node.orphans = Orphans(node.host, lambda shard: None, lambda question: None)  # type: ignore[attr-defined]
         self.leader = self.group.lead(N1)
         self.core = self.leader.replica().core
         self.orders = self.group.watch(peer.DestroyReplica)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.core.placement.vitals import Vitals
 from kvstore.core.wire.peer import StatusReply
 from kvstore.node.replication.status import ASK_S, Status
 from kvstore.store import commands
@@ -11,33 +10,24 @@ from kvstore.types import NodeId, ReplicaId
 from tests.support.host_group import N1, N2, N3, SHARD, HostedNode, HostGroup, ignore
 
 
-def status_of(node: HostedNode, *, is_hosting: bool) -> Status:
+def status_of(node: HostedNode) -> Status:
     return Status(
         node.host,
-        is_hosting=lambda: is_hosting,
-        troubles=tuple,
-        min_level=int,
-        fetches=tuple,
-        reached=tuple,
-        sealed=lambda: 0,
-        seal_refusal=lambda: None,
-        vitals=lambda: Vitals(None, 0, None),
-        round_trips_s=dict,
-        penalties=tuple,
-        room_bytes=lambda: None,
-        on_leader=ignore,
-        on_min_level=ignore,
+        node.router,
+        node.heartbeats,
+        down_s=2.0,
+        complete=lambda status: status,
+        measures=ignore,
+        require_level=lambda level, go_on: go_on(),
     )
 
 
 class StatusGroup:
-    def __init__(self, *, is_hosting: bool = True) -> None:
+    def __init__(self) -> None:
         self.group = HostGroup(shards=2)
         self.group.lead(N1, 0)
         self.group.lead(N2, 1)
-        self.statuses = {
-            name: status_of(node, is_hosting=is_hosting) for name, node in self.group.nodes.items()
-        }
+        self.statuses = {name: status_of(node) for name, node in self.group.nodes.items()}
 
     def ask(self, name: NodeId = N1) -> Promise[dict[NodeId, StatusReply]]:
         return self.statuses[name].ask_all()
@@ -57,10 +47,6 @@ def test_everybody_names_what_it_leads_and_holds() -> None:
     assert led.voters == ("n1/1", "n2/1", "n3/1")
     assert dict(led.matches)[ReplicaId("n1/1")] == core.last_index
     assert answers[N3].hosted == ((0, "n3/1"), (1, "n3/1"))
-
-
-def test_a_node_that_has_not_opened_its_tablets_names_none() -> None:
-    assert StatusGroup(is_hosting=False).statuses[N1].mine().hosted is None
 
 
 def test_damaged_replicas_are_named() -> None:
@@ -92,7 +78,7 @@ def test_a_node_that_is_down_is_not_waited_for() -> None:
 def test_alone_it_answers_at_once() -> None:
     group = HostGroup(nodes=1)
     group.lead(N1)
-    answers = status_of(group[N1], is_hosting=True).ask_all().result()
+    answers = status_of(group[N1]).ask_all().result()
     assert list(answers) == [N1]
 
 

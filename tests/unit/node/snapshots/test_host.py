@@ -35,7 +35,7 @@ def script() -> Script:
 
 
 def snapshots(script: Script, name: NodeId = N1) -> SnapshotHost:
-    return script.process(name).node.snapshots
+    return script.process(name).node.replicas.snapshots
 
 
 def cut_log(script: Script, *names: NodeId) -> None:
@@ -265,7 +265,7 @@ class TestInstalling:
         def refuse(directory: str) -> None:
             raise failure
 
-        monkeypatch.setattr(script.process(N3).node.tablets, "open_engine", refuse)
+        monkeypatch.setattr(script.process(N3).node.resources.tablets, "open_engine", refuse)
         snapshots(script, N3)._on_complete(SHARD, meta, directory)
         script.run(0.2)
         assert tablets(script, N3) == [script.replica(N3).directory]

@@ -1,0 +1,1 @@
+"""The parts of a node (`node.py`). Each builds, runs and checks the components of one subject."""
