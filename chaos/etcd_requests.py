@@ -40,7 +40,10 @@ def calls_of(kind: str, key: str, argument: Any) -> Calls:
         return "ok", (yield from _increment(key, argument["by"]))
     if argument.get("if_absent") or "if_revision" in argument:
         return (yield from _put_if(key, argument["value"], argument.get("if_revision", 0)))
-    response = yield "Put", {"key": _bytes(key), "value": _bytes(argument["value"]), "prev_kv": True}
+    put = {"key": _bytes(key), "value": _bytes(argument["value"])}
+    if sum(argument["value"].encode()) % 2:  # Half of the puts have no option, and so are batched.
+        return "ok", {"revision": _revision((yield "Put", put))}
+    response = yield "Put", {**put, "prev_kv": True}
     return "ok", {"revision": _revision(response), "created": "prev_kv" not in response}
 
 

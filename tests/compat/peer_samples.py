@@ -215,8 +215,8 @@ GROWN: list[peer.PeerMessage] = [
         167,
         2.25,
     ),
-    peer.IndexRequest(11, SHARD, A, TERM),
-    peer.IndexReply(11, LogIndex(0), "wrong-route", B, TERM),
+    peer.IndexRequest(11, SHARD, A, TERM, (b"\x93",)),
+    peer.IndexReply(11, LogIndex(0), "wrong-route", B, TERM, (b"\x94",)),
     replace(_by_kind[SnapshotManifest], meta=GROWN_META),
     peer.CopiesReply(
         15,

@@ -143,3 +143,9 @@ def test_a_status_of_the_fifth_release_names_no_wrong_tablets() -> None:
     )
     [status] = decode(bytes.fromhex(frame))
     assert (status.damaged_tablets, status.wrong_tablets, status.room_bytes) == ((7,), (), None)
+
+
+def test_a_read_index_of_the_sixth_release_has_no_gets() -> None:
+    [request] = decode(bytes.fromhex("de199bbf9195080b07a46e312f3105"))
+    [reply] = decode(bytes.fromhex("0b046e769196090b00ab77726f6e672d726f757465a46e322f3305"))
+    assert (request.term, request.queries, reply.term, reply.answers) == (5, (), 5, ())

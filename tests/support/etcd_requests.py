@@ -3,6 +3,7 @@
 import random
 
 from kvstore.ports.etcd.api.messages import pb
+from kvstore.store.etcd.tree import MOD
 
 KEYS = [b"\0", b"a", b"a\0", b"a/1", b"a/2", b"a/{x}", b"ab", b"b", b"b/1", b"c", b"\xff", b"\xff\xff"]
 """At most 12, because etcd's sort keeps the order of equal keys only up to that number."""
@@ -126,3 +127,14 @@ class Requests:
 
     def chance(self, probability):
         return self.rng.random() < probability
+
+
+def guarded(key, revision, value=None):
+    """A Txn as Kubernetes sends it. Without a value, it deletes the key."""
+    write = (
+        {"request_delete_range": {"key": key}}
+        if value is None
+        else {"request_put": {"key": key, "value": value}}
+    )
+    compare = {"key": key, "target": MOD, "mod_revision": revision}
+    return {"compare": [compare], "success": [write], "failure": [{"request_range": {"key": key}}]}

@@ -7,6 +7,7 @@ Appends carry the commit index and the round number, so a peer that gets an appe
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import TYPE_CHECKING
 
 from kvstore.core.raft.messages import AppendRequest, Heartbeat, Message, SnapshotMeta, SnapshotOffer
@@ -44,10 +45,12 @@ def flush(core: Core) -> None:
             core.notice_wanted = True
 
 
-def commit_notices(core: Core) -> list[Message]:
+def commit_notices(core: Core, skipped: Container[ReplicaId] = ()) -> list[Message]:
     """Return heartbeats for the peers that have all committed entries but were not sent the commit index."""
-    core.notice_wanted = False
-    return [_heartbeat(core, peer, 0) for peer in core.peers if peer.commit_sent < core.commit <= peer.match]
+    due = [peer for peer in core.peers if peer.commit_sent < core.commit <= peer.match]
+    notices: list[Message] = [_heartbeat(core, peer, 0) for peer in due if peer.replica not in skipped]
+    core.notice_wanted = len(notices) < len(due)
+    return notices
 
 
 def _heartbeat(core: Core, peer: Progress, round_number: int) -> Heartbeat:

@@ -22,14 +22,27 @@ Barrier = Callable[[LogIndex | None], None]
 class ReadRounds:
     """A replica's waiting reads. The router appends to `new`. A round's unique number is its *context*."""
 
-    __slots__ = ("_barriers", "_contexts", "confirming", "indexed", "new", "wants_lease")
+    __slots__ = (
+        "_barriers",
+        "_contexts",
+        "confirming",
+        "indexed",
+        "is_forwarded",
+        "new",
+        "shown_index",
+        "wants_lease",
+    )
 
     def __init__(self) -> None:
         self.new: list[Call] = []
         self.wants_lease = False
         """A new read found the leader lease expired. Only a Raft round can renew the lease."""
         self.confirming: dict[int, list[Call]] = {}
+        self.is_forwarded = False
+        """The leader was asked to answer the latest round's reads itself (`routing/forwarded_gets.py`)."""
         self.indexed: list[tuple[LogIndex, list[Call]]] = []
+        self.shown_index = LogIndex(0)
+        """The newest state that a forwarded get has shown. This replica may not have applied it yet."""
         self._barriers: dict[int, Barrier] = {}
         """Rounds that were started for the reads of other nodes, by context."""
         self._contexts = count(1)
@@ -46,11 +59,11 @@ class ReadRounds:
         """Whether there are new reads and no round is under way."""
         return bool(self.new) and not self.confirming
 
-    def begin(self) -> int:
+    def begin(self, is_forwarded: bool = False) -> int:
         """Move all new reads into a new round, and return its context."""
         context = next(self._contexts)
         self.confirming[context], self.new = self.new, []
-        self.wants_lease = False
+        self.wants_lease, self.is_forwarded = False, is_forwarded
         return context
 
     def begin_barrier(self, barrier: Barrier) -> int:

@@ -200,12 +200,9 @@ class Evaluation:
             raise Refusal(COMPACTED, space.gap[1])
 
     def _lease(self, number: int) -> bytes:
-        """Returns the `Attributes.lease` of a key that has this lease."""
-        stored_id = lease_id(number)
-        record = self._tablet.get(keys.lease(stored_id))
-        if record is None:
+        if (lease := lease_attribute(self._tablet, number)) is None:
             raise Refusal(LEASE_NOT_FOUND)
-        return keys.number(LeaseRecord.unpack(record).generation) + stored_id
+        return lease
 
     # ---- the requests ----------------------------------------------------------------------------
 
@@ -371,6 +368,13 @@ class Evaluation:
             raise Refusal(TOO_MUCH, things, READ_BYTES_MAX)
         if self._read_keys > READ_KEYS_MAX:
             raise Refusal(TOO_MUCH, "keys that are read", READ_KEYS_MAX)
+
+
+def lease_attribute(tablet: Tablet, number: int) -> bytes | None:
+    """Returns the `Attributes.lease` of a key that has this lease, or None if there is no such lease."""
+    stored_id = lease_id(number)
+    record = tablet.get(keys.lease(stored_id))
+    return None if record is None else keys.number(LeaseRecord.unpack(record).generation) + stored_id
 
 
 def floor_of(space: KeySpace | None, compacted: int) -> int:

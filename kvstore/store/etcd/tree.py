@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Annotated, Any, Final
 
-from msgspec import Meta, to_builtins
+from msgspec import Meta, ValidationError, convert, to_builtins
 from msgspec.structs import astuple
 
 from kvstore.errors import InvalidArgument
@@ -81,6 +81,14 @@ class Txn(Shape, frozen=True, tag=TXN):
     failure: list[Any]
 
 
+class _FlatTxn(Shape, frozen=True, tag=TXN):
+    """A Txn without nested ones, which msgspec can validate in one call."""
+
+    compares: list[Compare]
+    success: list[Range | Put | Delete]
+    failure: list[Range | Put | Delete]
+
+
 Tree = Range | Put | Delete | Txn
 _SHAPES: Final[dict[int, type[Tree]]] = {RANGE: Range, PUT: Put, DELETE: Delete, TXN: Txn}
 
@@ -139,6 +147,8 @@ def walk(root: Packed | Tree) -> Iterator[Tree]:
 
 def problem_of(root: Any, allowed: tuple[type[Tree], ...]) -> str | None:
     """Describes why `root` is not a tree of the `allowed` requests, if it is not."""
+    if type(root) is list and root[:1] == [TXN] and Txn in allowed and _is_valid_and_flat(root, allowed):
+        return None
     stack, part_count = [(root, 1)], 1
     try:
         while stack:
@@ -156,3 +166,16 @@ def problem_of(root: Any, allowed: tuple[type[Tree], ...]) -> str | None:
     except InvalidArgument as error:
         return error.detail
     return None
+
+
+def _is_valid_and_flat(root: Packed, allowed: tuple[type[Tree], ...]) -> bool:
+    try:
+        txn = convert(root, _FlatTxn, builtin_types=(bytes,))
+    except ValidationError:
+        return False
+    requests = txn.success + txn.failure
+    return (
+        len(txn.compares) + len(requests) < PARTS_MAX
+        and set(map(type, requests)).issubset(allowed)
+        and not any(map(Compare.problem, txn.compares))
+    )

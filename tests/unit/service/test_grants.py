@@ -259,9 +259,6 @@ CASES: dict[str, Case] = {
     "redis.revision": Case("redis 3", in_redis()),
     "redis.subscriptions.start_of": Case("redis-pubsub", subscribe),
     "etcd.keys.run": Case("etcd-write app/", lambda s, c: s.etcd.keys.run(c, tree.Put(KEY))),
-    "etcd.keys.try_put_then": Case(
-        "etcd-write app/", lambda s, c: once_open(s, s.etcd.keys.try_put_then, c, tree.Put(KEY))
-    ),
     "etcd.keys.try_get_then": Case(
         "etcd-read app/", lambda s, c: once_open(s, s.etcd.keys.try_get_then, c, tree.Range(KEY), False)
     ),

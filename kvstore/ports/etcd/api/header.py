@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from hashlib import blake2b
 
+from kvstore.ports.etcd.api.encoding import varint
 from kvstore.ports.etcd.api.messages import Message, pb
 from kvstore.ports.etcd.service.space import Space
 from kvstore.service.backend import Backend
@@ -16,6 +18,7 @@ class Headers:
         self._view = backend.view
         self._ids: tuple[int, int] | None = None
         self._term = 0
+        self._encoder: Callable[[int], bytes] | None = None
 
     def at(self, revision: int) -> Message:
         header = pb.ResponseHeader()
@@ -28,6 +31,24 @@ class Headers:
         header.cluster_id, header.member_id = self._ids
         header.revision, header.raft_term = revision, self.raft_term()
 
+    def encoder(self) -> Callable[[int], bytes]:
+        """Return a function that encodes a response's header for a revision. Use it in this turn only."""
+        term = self.raft_term()
+        if self._encoder is None:
+            ids = self.at(0)
+            ids.raft_term = 0
+            start, end = (
+                ids.SerializeToString() + b"\x18",
+                pb.ResponseHeader(raft_term=term).SerializeToString(),
+            )
+
+            def encode(revision: int) -> bytes:
+                header = start + varint(revision) + end
+                return b"\x0a%c%b" % (len(header), header)
+
+            self._encoder = encode
+        return self._encoder
+
     def member_id(self, node: NodeId) -> int:
         """Return etcd's member id for a node. The cores of a machine share a port, so they get the same
         id."""
@@ -36,7 +57,7 @@ class Headers:
     def raft_term(self) -> int:
         """The shard's term. It never falls, because Patroni takes a lower one as the sign of a stale node."""
         if (term := self._view.term_of(self._space.shard)) > self._term:
-            self._term = term
+            self._term, self._encoder = term, None
         return self._term
 
     def _id_of(self, name: bytes) -> int:

@@ -48,13 +48,13 @@ _RESPONSE_FIELDS: Final[dict[type, str]] = {
 def range_(call: EtcdCall, request: Message) -> Awaitable[Message] | None:
     root, is_serializable = _range(request), request.serializable
     call.key = root.key
-    done = partial(call.resume, partial(_answer_get, call, root, is_serializable))
+    done = partial(call.resume, partial(answer_get, call, root, is_serializable))
     if call.service.keys.try_get_then(call, root, is_serializable, done):
         return None
     return _run_range(call, root, is_serializable)
 
 
-def _answer_get(call: EtcdCall, root: tree.Range, is_serializable: bool, found: Got) -> None:
+def answer_get(call: EtcdCall, root: tree.Range, is_serializable: bool, found: Got) -> None:
     if not isinstance(found, Found):
         then(_run_range(call, root, is_serializable, found), call.reply)
         return
@@ -100,14 +100,9 @@ async def range_stream(call: EtcdCall, request: Message) -> None:
 
 
 @handlers.add("Put")
-def put(call: EtcdCall, request: Message) -> Awaitable[Message] | None:
+async def put(call: EtcdCall, request: Message) -> Message:
     root = _put(request)
     call.key = root.key
-    done = partial(call.resume, lambda result: call.reply(call.response(result.revision)))
-    return None if call.service.keys.try_put_then(call, root, done) else _run_put(call, root)
-
-
-async def _run_put(call: EtcdCall, root: tree.Put) -> Message:
     ran = await call.service.keys.run(call, root)
     return _fill_put(call, call.response(ran.revision), ran.response)
 

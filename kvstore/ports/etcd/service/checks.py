@@ -130,3 +130,13 @@ def require_read(caller: Caller, key: bytes, range_end: bytes = b"") -> None:
 def require_write(caller: Caller, key: bytes, range_end: bytes = b"") -> None:
     if caller is not UNRESTRICTED:
         caller.write_range(*stored_range(key, range_end))
+
+
+def may_use_key(caller: Caller, stored_key: bytes, *, reads: bool, writes: bool) -> bool:
+    """Whether the caller is a user with these grants. This neither refuses nor logs anything."""
+    rights = caller.rights
+    return (
+        bool(caller.name)
+        and (not reads or rights.may_read(stored_key))
+        and (not writes or rights.may_write(stored_key))
+    )

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
+from kvstore.node.replication.routing import read_indexes
+from kvstore.ports.etcd.lean import path
 from kvstore.ports.etcd.service.reading import Line
 from kvstore.service.identities import Identities
 from kvstore.store.kv import changes
 from tests.sim.planted.plant import planted
 
 TESTS = "tests/sim/stories/etcd/test_writes.py::"
+LEAN = "tests/sim/stories/etcd/test_lean.py::"
 
 
 @planted(
@@ -44,4 +47,31 @@ def etcd_read_never_leaves_the_line() -> Iterator[None]:
 )
 def etcd_watch_ends_with_the_first_part() -> Iterator[None]:
     with patch.object(changes, "_change_count", lambda *_: 0):
+        yield
+
+
+@planted(
+    0,
+    "a leader answers forwarded gets without asking a quorum",
+    shown_by=LEAN + "test_a_deposed_leader_answers_no_forwarded_get",
+    sign="a stale read",
+)
+def deposed_leader_answers_forwarded_get() -> Iterator[None]:
+    index_with = read_indexes._index_with
+
+    def trusting(replica, node, message):
+        return replica.core.commit if getattr(message, "queries", ()) else index_with(replica, node, message)
+
+    with patch.object(read_indexes, "_index_with", trusting):
+        yield
+
+
+@planted(
+    0,
+    "a failure branch shows a key whose compare would have held",
+    shown_by=LEAN + "test_a_create_succeeds_if_its_key_is_deleted_before_the_failure_branch_reads_it",
+    sign="the compare holds",
+)
+def failure_branch_is_not_compared() -> Iterator[None]:
+    with patch.object(path, "compare_holds", return_value=False):
         yield

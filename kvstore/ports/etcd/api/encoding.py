@@ -1,0 +1,74 @@
+"""Encodes the most frequent responses by hand, which is several times faster than building their messages.
+
+The bytes are those that protobuf would write. A response's header comes first (`header.py`), and is left out
+here. Each literal is a field's tag: eight times its number, plus 2 if a length follows.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvstore.store.ops import Packed
+
+_SHORT: Final = 1 << 14
+_VARINTS: Final = [bytes((n,) if n < 128 else (n & 127 | 128, n >> 7)) for n in range(_SHORT)]
+_LOW_BITS: Final = [bytes((n & 127 | 128, n >> 7 | 128)) for n in range(_SHORT)]
+
+
+def varint(number: int) -> bytes:
+    """`number` must not be negative."""
+    if number < _SHORT:
+        return _VARINTS[number]
+    high = number >> 14
+    return _LOW_BITS[number % _SHORT] + (_VARINTS[high] if high < _SHORT else varint(high))
+
+
+def field(tag: bytes, content: bytes) -> bytes:
+    return tag + varint(len(content)) + content
+
+
+def field_size(content: bytes) -> int:
+    return 1 + len(varint(len(content))) + len(content)
+
+
+def range_response(rows: list[Packed], count: int, has_more: bool = False) -> bytes:
+    parts = [_key_value(b"\x12", row) for row in rows]  # kvs
+    if has_more:
+        parts.append(b"\x18\x01")
+    if count:
+        parts.append(b"\x20" + varint(count))
+    return b"".join(parts)
+
+
+def succeeded_txn(revision: int, *, is_delete: bool) -> bytes:
+    """The response of a Txn that has put or deleted one key."""
+    header = _inner_header(revision)
+    response = field(b"\x1a", header + b"\x10\x01") if is_delete else field(b"\x12", header)
+    return b"\x10\x01" + field(b"\x1a", response)  # succeeded, responses
+
+
+def failed_txn(revision: int, rows: list[Packed]) -> bytes:
+    """The response of a Txn whose failure branch has read one key."""
+    return field(b"\x1a", field(b"\x0a", _inner_header(revision) + range_response(rows, len(rows))))
+
+
+def put_event(row: Packed, prev: Packed | None) -> bytes:
+    """A WatchResponse with one event."""
+    return field(b"\x5a", _key_value(b"\x12", row) + (_key_value(b"\x1a", prev) if prev else b""))
+
+
+def _inner_header(revision: int) -> bytes:
+    return field(b"\x0a", b"\x18" + varint(revision))
+
+
+def _key_value(tag: bytes, row: Packed) -> bytes:
+    key, value, create, mod, version, lease = row
+    start = b"".join((
+        b"\x0a", varint(len(key)), key,
+        b"\x10", varint(create),
+        b"\x18", varint(mod),
+        b"\x20", varint(version),
+        b"\x2a" + varint(len(value)) if value else b"",
+    ))  # fmt: skip
+    end = b"\x30" + varint(lease % (1 << 64)) if lease else b""
+    return b"".join((tag, varint(len(start) + len(value) + len(end)), start, value, end))

@@ -1,0 +1,104 @@
+"""What the lean path knows of a call, and which requests it takes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+import msgspec
+
+from kvstore.ports.etcd.api.encoding import field_size
+from kvstore.ports.etcd.api.messages import Message
+from kvstore.ports.etcd.api.methods import Method
+from kvstore.ports.etcd.call import EtcdCall
+from kvstore.rules.access.caller import Caller
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.ops import ETCD_LARGE_SHRINK, ETCD_LARGE_TXN, ETCD_TXN
+from kvstore.store.ops import Packed
+
+SMALL_VALUE_BYTES: Final = 4096
+
+
+class LeanCall(msgspec.Struct, eq=False):
+    """A transport that can answer without an `EtcdCall` leaves `call` empty, and overrides both methods."""
+
+    method: Method
+    request: Message
+    caller: Caller
+    started_s: float
+    deadline: float
+    call: EtcdCall | None
+
+    def try_answer(self, response: bytes) -> bool:
+        """Send an encoded response without an `EtcdCall`, or do nothing and return False."""
+        return False
+
+    def promote(self) -> EtcdCall:
+        """Return the ordinary call, which may have ended."""
+        assert self.call is not None
+        return self.call
+
+
+class Operation(msgspec.Struct):
+    """What a lean call asks of the shard."""
+
+    lean: LeanCall
+    key: bytes
+    op: Packed
+    """The write, or nothing for a get. A Txn's failure branch is left out, so that its result is small."""
+    lease: int = 0
+    compared_revision: int | None = None
+    reads_on_failure: bool = False
+    is_answered: bool = False
+
+
+def _get(lean: LeanCall) -> Operation | None:
+    key = lean.request.key
+    return Operation(lean, key, []) if lean.request.ByteSize() == field_size(key) else None
+
+
+def _put(lean: LeanCall) -> Operation | None:
+    if (put := _small_put(lean.request)) is None:
+        return None
+    _, key, _, lease = put
+    return Operation(lean, key, [ETCD_TXN, put], lease)
+
+
+def _guarded_write(lean: LeanCall) -> Operation | None:
+    txn = lean.request
+    compares, success, failure = txn.compare, txn.success, txn.failure
+    if len(compares) != 1 or len(success) != 1 or len(failure) > 1:
+        return None
+    compare, wanted = compares[0], success[0]
+    key, revision = compare.key, compare.mod_revision
+    if compare.target != tree.MOD or compare.result != tree.EQUAL or compare.range_end:
+        return None
+    if failure and not _names_only(failure[0].request_range, key):
+        return None
+    if (write := _small_put(wanted.request_put)) and write[1] == key:
+        code, lease = ETCD_LARGE_TXN, write[3]
+    elif revision and _names_only(wanted.request_delete_range, key):
+        # With the revision 0 the compare could hold, and yet nothing be written.
+        code, lease, write = ETCD_LARGE_SHRINK, 0, [tree.DELETE, key]
+    else:
+        return None
+    root = [tree.TXN, [[tree.COMPARE, key, b"", tree.MOD, tree.EQUAL, revision]], [write], []]
+    return Operation(lean, key, [code, root], lease, revision, bool(failure))
+
+
+def _small_put(put: Message) -> Packed | None:
+    if put.prev_kv or put.ignore_value or put.ignore_lease or len(value := put.value) > SMALL_VALUE_BYTES:
+        return None
+    return [tree.PUT, put.key, value, put.lease]
+
+
+def _names_only(request: Message, key: bytes) -> bool:
+    return bool(request.key == key and request.ByteSize() == field_size(key))
+
+
+OPERATIONS: Final[dict[str, Callable[[LeanCall], Operation | None]]] = {
+    "Range": _get,
+    "Put": _put,
+    "Txn": _guarded_write,
+}
+"""For each method that may be lean, a function that returns None if the request is not."""

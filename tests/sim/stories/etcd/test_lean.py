@@ -1,0 +1,99 @@
+"""Gets that a follower leaves to its leader, and compares whose key is read afterwards, are linearizable."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.core.raft import Core
+from kvstore.core.wire import peer
+from kvstore.ports.etcd.api.methods import METHODS
+from kvstore.ports.etcd.dispatch import EtcdPort
+from tests.sim.stages.script import N1, N2, N3, Script
+from tests.sim.stories.etcd.test_writes import result_of
+from tests.support.etcd_calls import LocalCall
+from tests.support.etcd_requests import guarded
+
+
+class Stage(Script):
+    """n1 leads, and the key `a` exists."""
+
+    def __init__(self, voters: int = 3) -> None:
+        super().__init__(nodes=voters, replication=voters)
+        self.start()
+        self.lead(N1, 0)
+        self.run(1.5)
+        self.ports = {name: EtcdPort(self.process(name).etcd.service) for name in (N1, N2, N3)}
+        for name in self.ports:
+            self.call(name, "Put")
+        self.run(0.5)
+
+    def begin(self, node, name, **fields) -> LocalCall:
+        request = METHODS[name].request(**fields if name == "Txn" else {"key": b"a", **fields})
+        return LocalCall(self.ports[node], name, request)
+
+    def call(self, node, name, **fields):
+        return result_of(self, self.begin(node, name, **fields))
+
+    def is_forwarded(self, value: bytes) -> bool:
+        """Writes a value, and returns whether n2 shows it without having applied it."""
+        revision = self.call(N1, "Put", value=value).header.revision
+        self.run(0.01)
+        assert self.call(N2, "Range").kvs[0].value == value
+        return self.replica(N2).machine.revision < revision
+
+
+@pytest.mark.parametrize("voters", [3, pytest.param(5, marks=pytest.mark.slow)])
+def test_a_follower_forwards_a_small_get_and_shows_no_older_state_afterwards(voters) -> None:
+    stage = Stage(voters)
+    follower = stage.replica(N2)
+    follower.limits = follower.limits._replace(apply_bytes_max=1)
+    stage.call(N1, "Put")
+    assert stage.is_forwarded(b"new")
+    stage.part(N2)
+    assert stage.call(N2, "Range", serializable=True).kvs[0].value == b"new"
+
+
+@pytest.mark.slow
+def test_a_follower_reads_for_itself_if_the_value_is_large_or_its_leader_is_in_doubt() -> None:
+    stage = Stage()
+    stage.call(N1, "Put", key=b"large", value=bytes(10_000))
+    stage.run(0.5)
+    assert stage.is_forwarded(b"1")
+    stage.call(N2, "Range", key=b"large")
+    assert stage.replica(N2).machine.applied == stage.replica(N1).machine.applied
+    stage.run(0.5)
+    stage.replica(N1).note_dispute(is_disputed=True)
+    assert not stage.is_forwarded(b"2")
+
+
+@pytest.mark.slow
+def test_a_deposed_leader_answers_no_forwarded_get() -> None:
+    """n2 still follows n1, but two of five are no quorum."""
+    stage = Stage(5)
+    for name in (N1, N2):
+        stage.part(name, N3, "n4", "n5")
+    stage.begin(N1, "Put", key=b"never committed")
+    tick = Core.tick
+    # Without ticks, neither notices that the others are gone.
+    with patch.object(Core, "tick", lambda core: core.me.startswith((N1, N2)) or tick(core)):
+        stage.call(N3, "Put", value=b"new")
+    assert stage.replica(N1).led_term is not None
+    get = stage.begin(N2, "Range")
+    stage.run(0.1)
+    stage.mend()
+    assert result_of(stage, get).kvs[0].value == b"new", "a stale read"
+
+
+@pytest.mark.slow
+def test_a_create_succeeds_if_its_key_is_deleted_before_the_failure_branch_reads_it() -> None:
+    stage = Stage()
+    stage.network.sift = lambda _, __, message: None if isinstance(message, peer.IndexRequest) else message
+    create = stage.begin(N2, "Txn", **guarded(b"a", 0, b"mine"))
+    stage.run(0.1)
+    assert not create.is_ended
+    assert stage.call(N1, "DeleteRange").deleted == 1
+    stage.mend()
+    assert result_of(stage, create).succeeded, "the failure branch shows that the compare holds"
+    assert stage.call(N3, "Range").kvs[0].value == b"mine"
