@@ -15,7 +15,7 @@ from tests.sim.__main__ import report, run_seed
 from tests.sim.clients.etcd_clients import EtcdClient
 from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S
 from tests.sim.runs.through_etcd import ThroughEtcd
-from tests.sim.stages.script import Script
+from tests.sim.stages.resizing import begin
 
 
 @pytest.mark.parametrize(
@@ -35,8 +35,7 @@ def test_histories_of_the_etcd_port_pass_the_checkers(seed, fault_s):
 @pytest.mark.slow
 @pytest.mark.parametrize(("before", "after"), [(3, 5), (5, 3)])
 def test_so_they_do_while_the_voters_change_and_followers_forward_gets(before, after):
-    script, history, voter_counts = Script(nodes=5, replication=before), History(), set()
-    script.start()
+    script, history, voter_counts = begin(nodes=5, replication=before), History(), set()
     script.run(1.5)
     clients = [EtcdClient(script.cluster, n, history, Random(n), ["k", "count"]) for n in range(5)]
     answers_to = forwarded_gets.answers_to
@@ -55,4 +54,4 @@ def test_so_they_do_while_the_voters_change_and_followers_forward_gets(before, a
         script.part(script.leader())
         script.run(3)
     verdict = check(history.operations)
-    assert not (verdict.violations or verdict.undecided or any(client.check() for client in clients))
+    assert not any([verdict.violations, verdict.undecided, *(client.check() for client in clients)])
