@@ -24,7 +24,7 @@ from kvstore.base.config.settings import SECTIONS
 from kvstore.client import Client
 from kvstore.node.features import SUPPORTED
 from kvstore.node.meta.joining import certificate_files, settings_for
-from tests.support.busy_cluster import WRITES, BusyCluster, busy
+from tests.support.busy_cluster import WRITES, BusyCluster, BusyEtcdPort, busy
 from tests.support.certificates import Certificates
 from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
 from tests.support.real_redis import RespPeer
@@ -184,6 +184,25 @@ async def test_a_cluster_of_a_later_release_is_renewed_and_taken_back_under_load
         assert load.contradictions() == []
         logs = "".join(map(cluster.log, cluster.names))
         assert not re.search("malformed|Traceback|the state on", logs)
+
+
+async def test_etcds_clients_go_on_through_an_upgrade_from_the_sixth_release(tmp_path: Path) -> None:
+    """Both releases apply batches of guarded writes, and the new level lets followers forward gets."""
+    with LocalCluster(tmp_path, shards=1, etcd=True) as cluster:
+        releases = Releases(cluster, released(RELEASES["0.6"], tmp_path))
+        releases.take_back(*cluster.names)
+        cluster.start()
+        await asyncio.to_thread(cluster.wait_until_served, 60)
+        async with busy(cluster, clients=8, workload="cas", kind=BusyEtcdPort) as load:
+            for name in cluster.names:
+                await load.acknowledge(WRITES_BETWEEN)
+                await releases.replace(name)
+            for command in ("verify", "upgrade"):
+                done = await asyncio.to_thread(kvctl, cluster, "cluster", command)
+                assert done.returncode == 0, done.stdout + done.stderr
+            await load.acknowledge(WRITES_BETWEEN)
+        assert load.contradictions() == []
+        assert not re.search("malformed|Traceback|the state on", "".join(map(cluster.log, cluster.names)))
 
 
 @pytest.mark.parametrize(("level", "revision"), list(enumerate(RELEASES.values()))[1:])

@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 from chaos.callers import Caller
 from chaos.checkers.explain import core_of, explanation
 from chaos.checkers.linearizability import check
+from chaos.etcd_caller import EtcdCaller
 from chaos.exchange import Connection, Lost, NotSent
 from chaos.history import History
 from chaos.targets.local import LocalCluster
@@ -107,6 +108,13 @@ class BusyCluster:
         return found
 
 
+class BusyEtcdPort(BusyCluster):
+    """The same through the etcd port, for the workloads that it has."""
+
+    def _caller(self, number: int) -> Caller:
+        return EtcdCaller(number, self.cluster.etcd, self.history, timeout_s=self._timeout_s)
+
+
 async def _accepts(address: str, key: str) -> bool:
     connection = Connection(address)
     try:
@@ -120,10 +128,14 @@ async def _accepts(address: str, key: str) -> bool:
 
 @asynccontextmanager
 async def busy(
-    cluster: LocalCluster, clients: int = 32, workload: str = "mixed", timeout_s: float = 10.0
+    cluster: LocalCluster,
+    clients: int = 32,
+    workload: str = "mixed",
+    timeout_s: float = 10.0,
+    kind: type[BusyCluster] = BusyCluster,
 ) -> AsyncIterator[BusyCluster]:
     """Keep `cluster` under load during the block; afterwards, read all keys."""
-    load = BusyCluster(cluster, clients, workload, timeout_s)
+    load = kind(cluster, clients, workload, timeout_s)
     await load.learn_keys()
     try:
         await load.workload.set_up(load.callers[0])
