@@ -1,7 +1,4 @@
-"""The pytest plugin, in runs of pytest as users start them.
-
-The pytest plugin gives each test an empty node, and leaves no process behind; the shop example runs.
-"""
+"""The pytest plugin, in runs of pytest as users start them."""
 
 import os
 import signal

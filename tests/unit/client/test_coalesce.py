@@ -1,7 +1,4 @@
-"""Coalescing of concurrent single calls: both clients on real sockets, then groups and funnels alone.
-
-Concurrent calls share requests, but not errors or delays.
-"""
+"""Coalescing of concurrent single calls: both clients on real sockets, then groups and funnels alone."""
 
 from __future__ import annotations
 

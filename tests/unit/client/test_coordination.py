@@ -1,8 +1,4 @@
-"""Leases, locks and elections: the plans that acquire and renew them, and how long they are safely held.
-
-A client never believes that it holds a lock after the store has ended it, and releases a lock whose caller
-has gone.
-"""
+"""Leases, locks and elections: the plans that acquire and renew them, and how long they are safely held."""
 
 from __future__ import annotations
 

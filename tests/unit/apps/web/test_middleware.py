@@ -1,7 +1,4 @@
-"""The ASGI, WSGI and aiohttp middlewares, and how they identify the caller to count.
-
-A caller cannot make a rate limit count it as another caller.
-"""
+"""The ASGI, WSGI and aiohttp middlewares, and how they identify the caller to count."""
 
 from __future__ import annotations
 
