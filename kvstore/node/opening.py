@@ -23,7 +23,7 @@ from kvstore.node.settings_of import (
     replica_limits,
     wal_settings,
 )
-from kvstore.node.splits.births import MAY_BE_LOST, Births
+from kvstore.node.splits.children import MAY_BE_LOST, ChildCreator
 from kvstore.node.splits.sealed_count import SealedCount
 from kvstore.node.telemetry.raft_trace import Observe
 from kvstore.store.engine.interface import Engine
@@ -103,9 +103,11 @@ class Opening:
         records = self._tablets.planned(identity.accepted.plan, self.recovered)
         for record in records:
             self.recovered.replicas[record.shard, record.incarnation] = RecoveredReplica(created=record)
-        self._host.write_down(records, then=go_on)
+        self._host.persist(records, then=go_on)
 
-    def host_all(self, plan: tuple[ShardPlan, ...], births: Births, on_open: Callable[[], None]) -> None:
+    def host_all(
+        self, plan: tuple[ShardPlan, ...], child_creator: ChildCreator, on_open: Callable[[], None]
+    ) -> None:
         """Open the replicas that the log lists, and quarantine those that are damaged or missing.
         `on_open` is called before they begin to work, and not at all if the node must stop."""
         recovered = self.recovered
@@ -122,10 +124,10 @@ class Opening:
         for each in opened:
             self._add(each)
         self.first_replicas = {(shard, each.me) for shard, each in self._host.replicas.items()}
-        if recovered.has_lost_track and not births.load_maybe_split():
+        if recovered.has_lost_track and not child_creator.load_maybe_split():
             for key in sorted({*self._tablets.untracked(recovered)} - {*missing}):
                 self._quarantine.mark(*key, MAY_BE_LOST)
-            births.mark_maybe_split(self._host.replicas.values())
+            child_creator.mark_maybe_split(self._host.replicas.values())
         self._clocks.restore(recovered.clocks)
         self.recovered = Recovered()
 

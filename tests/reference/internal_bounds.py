@@ -94,9 +94,9 @@ node.replication.disk_guard: KEPT_BYTES_MIN HELD_MAX HELD_BYTES_MAX
 node.disk.layouts: INDEXED_KEYS_MIN
 node.disk.overdue: LOOK_S_MIN LOOK_S_MAX
 node.disk.reclaim: RUNS_MAX
-node.disk.rewrites: DELETED_SHARE_MIN TABLET_BYTES_MIN REST_S_MIN
+node.disk.manual_compaction: DELETED_SHARE_MIN TABLET_BYTES_MIN REST_S_MIN
 node.health: DETAIL_CHARS_MAX
-node.judgement: LAG_ENTRIES_MAX
+node.safety: LAG_ENTRIES_MAX
 node.leases.ends: SLICE_MIN GENERATIONS_MAX BACK_OFF_MAX_S
 node.leases.keepalive: ATTACHMENTS_MAX
 node.majority_loss.closed_shards: OPS_MAX NAMED_MAX

@@ -215,7 +215,7 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
             self._tls.unwrap()
         self._flush()
 
-    def spoil(self) -> bool:
+    def send_invalid_record(self) -> bool:
         """Make the peer's TLS fail after what was written so far. nginx takes any other end of a TLS
         connection for a clean one, even a reset. Returns False if there is no open TLS connection."""
         if self._tls is None or self._socket.is_closing():

@@ -18,7 +18,7 @@ from kvstore.core.wal import RecoveredReplica
 from kvstore.errors import Corrupt
 from kvstore.files import OsFiles
 from kvstore.node.disk.tablets import needs_tablet
-from kvstore.node.repair.salvage import Remains, with_log
+from kvstore.node.repair.salvage import SalvageEngine, with_log
 from kvstore.reserved import ELECTIONS, ETCD, LOCKS, QUEUES, REDIS, is_queue_key
 from kvstore.store import MemoryEngines
 from kvstore.store.engine.interface import Engine
@@ -46,8 +46,8 @@ def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *
         TemporaryDirectory() as scratch,
         closing(_open(path, replica, scratch, warn)) as stored,
     ):
-        remains = Remains(stored)
-        engine, clock_ms = with_log(remains, replica, warn)
+        salvaged = SalvageEngine(stored)
+        engine, clock_ms = with_log(salvaged, replica, warn)
         for record_key, record in engine.scan(first, end):
             key = record_key[1:]
             if (key.startswith((ETCD, REDIS)) or is_queue_key(key)) and not prefix.startswith(
@@ -62,7 +62,7 @@ def export(path: Path, prefix: bytes, replica: RecoveredReplica | None = None, *
                     continue
                 output.line(_fields(key, item, clock_ms))
                 count += 1
-    for start, stop in remains.lost:
+    for start, stop in salvaged.lost:
         if start.startswith(keys.VALUE):
             continue
         after = "from the first" if start == first else f"after {repr(start[1:-1])[1:]}"

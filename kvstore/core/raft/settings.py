@@ -37,8 +37,8 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     the index on disk is only a lower bound."""
 
     @property
-    def rest_ticks(self) -> int:
-        """How many calls of `tick` in a row a node may skip for an idle core (see `Core.rest`)."""
+    def quiescent_ticks(self) -> int:
+        """How many calls of `tick` in a row a node may skip for an idle core (see `Core.try_quiesce`)."""
         return self.election_ticks_min // 2
 
     @property

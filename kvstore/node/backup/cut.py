@@ -1,4 +1,5 @@
-"""Finds one revision per shard such that every transaction is included in all of its shards or in none.
+"""Finds a *cut*, a consistent snapshot: one revision per shard, such that every transaction is included in
+all of its shards or in none.
 
 All shards are paused, so they vote no to new transactions. Each shard's revision is taken once it has no
 prepared transaction. Afterwards every shard is asked whether its pause still lasts. If all do, the cut is

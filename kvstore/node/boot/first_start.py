@@ -66,7 +66,7 @@ class StartupState:
         if in_force(self._effective, self._directory.identity)[0] != self._effective:
             raise Fatal(f"{self._effective.file} was changed during the first boot: start this node again")
 
-    def write_down(self, go_on: Callable[[], None]) -> None:
+    def persist(self, go_on: Callable[[], None]) -> None:
         """Save the state if it has changed, and call `go_on` afterwards."""
         identity = self._directory.identity
         if replace(identity, **self._fields()) == identity:

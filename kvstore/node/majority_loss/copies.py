@@ -32,7 +32,7 @@ from kvstore.node.repair.aside import Aside
 from kvstore.node.repair.lineage import with_ancestors
 from kvstore.node.repair.writing import LogTail, TabletWriter, error_text, tail_of
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.questions import Questions
+from kvstore.node.replication.pending_requests import PendingRequests
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
@@ -67,15 +67,15 @@ class Copies:
         self._aside = aside
         self._lacks_child = lacks_child
         self._free_bytes = free_bytes
-        self._questions = Questions[peer.CopiesReply]()
-        self._orders = Questions[peer.CopyTaken]()
+        self._pending = PendingRequests[peer.CopiesReply]()
+        self._orders = PendingRequests[peer.CopyTaken]()
         self._under_way: dict[ShardId, list[Callable[[str], None]]] = {}
         """For each shard that is being copied, the callbacks that send the replies."""
         host.register(
             {
                 peer.CopiesRequest: self._on_request,
                 peer.TakeCopy: self._on_take,
-                peer.CopiesReply: self._questions.on_reply,
+                peer.CopiesReply: self._pending.on_reply,
                 peer.CopyTaken: self._orders.on_reply,
             }
         )
@@ -84,7 +84,7 @@ class Copies:
         """Asks the nodes which copies they have. Nodes that do not answer within `ANSWER_S` are left out."""
         found: dict[NodeId, peer.CopiesReply] = {}
         able = [node for node in nodes if self._router.is_connected(node)]
-        number, promise = self._questions.collect(able, found)
+        number, promise = self._pending.collect(able, found)
         self._host.runtime.call_later(ANSWER_S, promise.resolve, found)
         for node in able:
             self._host.send_control(node, peer.CopiesRequest(number))

@@ -89,7 +89,7 @@ class LossSurvey:
         self.shards = [*living, *self.childless]
         """The shards that have the keys. Together they cover each hash token once."""
 
-    def giving_birth(self) -> list[ShardId]:
+    def creating_children(self) -> list[ShardId]:
         """Returns the shards that are about to create a child by a split, where no copy of that child exists
         yet."""
         parents = {self.shard_map.parent_of(each) for each in self.shards if self._is_coming(each)}
@@ -97,7 +97,7 @@ class LossSurvey:
         return sorted(sealed.union(each for each in parents if each is not None))
 
     def _is_coming(self, shard: ShardId) -> bool:
-        return shard not in self.held and bool(self._unborn(shard))
+        return shard not in self.held and bool(self._yet_to_create(shard))
 
     def losses(self, shards: Iterable[ShardId], *, avoids_wrong: bool = False) -> list[Loss]:
         """Returns those of the shards that have lost their majority. With `avoids_wrong`, even an older log
@@ -116,12 +116,12 @@ class LossSurvey:
                 found.append(Loss(shard, next((ranked(copies)[0] for copies in line), None), (), damaged))
                 continue
             held = self.held[shard]
-            if not _can_elect(held[0], {each.replica for each in held} | self._unborn(shard)):
+            if not _can_elect(held[0], {each.replica for each in held} | self._yet_to_create(shard)):
                 best, *others = ranked(held)
                 found.append(Loss(shard, best, tuple(others), damaged))
         return found
 
-    def _unborn(self, shard: ShardId) -> set[ReplicaId]:
+    def _yet_to_create(self, shard: ShardId) -> set[ReplicaId]:
         """Returns the replicas of `shard` that do not exist yet, but that surviving nodes can still create by
         splitting its parent. They count as alive, or they could later form a majority beside the recovered
         replica. Each has the id of the parent replica that would create it. That parent replica must have the

@@ -17,7 +17,7 @@ from kvstore.node.moves.driver import LeaderView, Moves
 from kvstore.node.moves.orphans import Orphans
 from kvstore.node.moves.steps import replacement
 from kvstore.node.replication.host import Host
-from kvstore.node.replication.questions import Questions
+from kvstore.node.replication.pending_requests import PendingRequests
 from kvstore.types import NodeId, ReplicaId, ShardId, node_of
 
 log = logging.getLogger(__name__)
@@ -32,11 +32,11 @@ class Rebuilds:
         self._host = host
         self._moves = moves
         self._orphans = orphans
-        self._questions = Questions[peer.RebuildReply]()
+        self._pending = PendingRequests[peer.RebuildReply]()
         host.register(
             {
                 peer.RebuildRequest: self._on_request,
-                peer.RebuildReply: self._questions.on_reply,
+                peer.RebuildReply: self._pending.on_reply,
                 peer.QuarantineNotice: self.on_notice,
             }
         )
@@ -48,7 +48,7 @@ class Rebuilds:
         if leader == self._host.me:
             return self.begin(shard, lost)
         silence = OutcomeUnknown(f"leader {leader} did not answer; asking again is safe")
-        number, answered = self._questions.expect(self._host.runtime, ASK_S, silence)
+        number, answered = self._pending.expect(self._host.runtime, ASK_S, silence)
         self._host.post(leader, Lane.CONTROL, peer.RebuildRequest(number, shard, lost))
         reply = await answered
         if reply.replica is None:

@@ -74,7 +74,7 @@ class Control:
             replicas.hosting,
             replicas.writer,
             replicas.aside,
-            replicas.births.lacks_child,
+            replicas.child_creator.lacks_child,
             lambda: disk.maintenance.free_bytes,
         )
         self.recovery = Recovery(cluster_map, host, router, records, copies, lambda: replicas.opening.done_at)

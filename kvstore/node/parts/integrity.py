@@ -8,11 +8,11 @@ from kvstore.node.health import Check, warning
 from kvstore.node.parts.replicas import Replicas
 from kvstore.node.parts.replication import Replication
 from kvstore.node.parts.resources import Resources
+from kvstore.node.scrub.consistency_checks import ConsistencyChecks
 from kvstore.node.scrub.exchange import ScrubExchange
-from kvstore.node.scrub.inspections import Inspections
 from kvstore.node.scrub.notices import TabletNotices
-from kvstore.node.scrub.patrol import Patrol
 from kvstore.node.scrub.repair import Repair
+from kvstore.node.scrub.scheduler import ComparisonScheduler
 from kvstore.node.scrub.scrubber import Scrubber
 
 
@@ -40,13 +40,15 @@ class Integrity:
         )
         self.scrubs = ScrubExchange(host, self.scrubber)
         period_s = storage.scrub_s if storage.scrub_compares else 0
-        self.patrol = Patrol(host, status, self._state_hashes, self.scrubber, self.scrubs, period_s)
-        self.inspections = Inspections(host, self.scrubs, replicas.moves, status)
+        self.scheduler = ComparisonScheduler(
+            host, status, self._state_hashes, self.scrubber, self.scrubs, period_s
+        )
+        self.consistency_checks = ConsistencyChecks(host, self.scrubs, replicas.moves, status)
         self._notices = TabletNotices(host, replicas.snapshots.receiver.cancel_from)
         self.repair = Repair(
             host,
             status,
-            self.inspections,
+            self.consistency_checks,
             room_bytes,
             replicas.moves,
             replicas.rebuilds,
@@ -55,7 +57,7 @@ class Integrity:
         )
 
     def tick(self) -> None:
-        self.patrol.sweep()
+        self.scheduler.sweep()
         self.scrubber.sweep()
         self._notices.sweep()
         self.repair.sweep()
@@ -65,5 +67,5 @@ class Integrity:
         yield warning("state_hash", "; ".join(differences), *self.scrubber.difference_codes())
         if damage := self.repair.describe():
             yield warning("damaged_tablets", damage)
-        if kept := self.inspections.problems():
+        if kept := self.consistency_checks.problems():
             yield warning("voters_kept", "; ".join(kept))

@@ -27,7 +27,7 @@ from kvstore.node.repair.writing import TabletWriter
 from kvstore.node.replication.replica import Replica
 from kvstore.node.settings_of import store_limits
 from kvstore.node.snapshots.host import SnapshotHost
-from kvstore.node.splits.births import Births
+from kvstore.node.splits.children import ChildCreator
 from kvstore.node.splits.driver import LocalSplits
 from kvstore.node.splits.retirement import Retirement
 from kvstore.node.telemetry.overflows import Overflows
@@ -42,7 +42,7 @@ class ReplicaHooks(msgspec.Struct, frozen=True, kw_only=True):
     on_open: Callable[[Replica], None]
     on_suspect: Callable[[Replica], None]
     """Called with a replica whose tablet may be damaged."""
-    against_change: ChangeCheck
+    why_not_change: ChangeCheck
     make_way: Callable[[Replica], bool]
     """Quarantines a replica for its successor if that is safe, and returns whether it did."""
     lacks_room: Callable[[int], str]
@@ -97,15 +97,17 @@ class Replicas:
 
         # Changes of a shard's members.
         answering = partial(replication.heartbeats.reached_within, 5 * config.timeouts.heartbeat_ms / 1000)
-        self.moves = Moves(host, replication.desired_nodes, answering, hooks.against_change)
+        self.moves = Moves(host, replication.desired_nodes, answering, hooks.why_not_change)
         self.orphans = Orphans(host, replication.desired_nodes, self.superseded.on_question)
         self.rebuilds = Rebuilds(host, self.moves, self.orphans)
 
         # Splits.
-        self.births = Births(host, hosting, quarantine, shard_map, DoubtsFile(runtime, files, data))
+        self.child_creator = ChildCreator(
+            host, hosting, quarantine, shard_map, DoubtsFile(runtime, files, data)
+        )
         retirement = Retirement(host, router, hosting)
         self.splits = LocalSplits(
-            host, tablets, hosting, self.births, retirement, cluster_map, shard_map, hooks.lacks_room
+            host, tablets, hosting, self.child_creator, retirement, cluster_map, shard_map, hooks.lacks_room
         )
 
     def start(self) -> None:
@@ -116,7 +118,7 @@ class Replicas:
 
     def open(self, plan: tuple[ShardPlan, ...], on_open: Callable[[], None]) -> bool:
         """Host the replicas that the log lists (`Opening.host_all`). Return False if the node must stop."""
-        self.opening.host_all(plan, self.births, on_open)
+        self.opening.host_all(plan, self.child_creator, on_open)
         if self.opening.is_done:
             self.hosting.is_open = True
             self._host.schedule_pass()

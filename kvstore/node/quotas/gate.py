@@ -82,7 +82,7 @@ class _Held(NamedTuple):
     prefixes: set[bytes]
 
 
-class _Books:
+class _Account:
     """The quota accounting of a shard, for one term in which this node leads it."""
 
     def __init__(self, replica: Replica) -> None:
@@ -117,7 +117,7 @@ class QuotaGate:
         """The name and the definition of each quota, by the prefix of the stored keys that it covers."""
         self.prefixes: tuple[bytes, ...] = ()
         self.refusal_counts = Counter[str]()
-        self._books: dict[Replica, _Books] = {}
+        self._accounts: dict[Replica, _Account] = {}
         self._retried: dict[Call, _Held] = {}
         self._survey_count = 0
         self._is_counting = False
@@ -137,13 +137,13 @@ class QuotaGate:
         runs every tick."""
         if self.prefixes and not self._is_counting:
             self._count()
-        for replica, books in list(self._books.items()):
-            for holder, index in list(books.failed.items()):
+        for replica, account in list(self._accounts.items()):
+            for holder, index in list(account.failed.items()):
                 if replica.machine.applied >= index:
-                    self._release(books, holder)
-            self._retry(books)
-            if not self._is_current(books) and self._books.get(replica) is books:
-                del self._books[replica]
+                    self._release(account, holder)
+            self._retry(account)
+            if not self._is_current(account) and self._accounts.get(replica) is account:
+                del self._accounts[replica]
 
     def _count(self) -> None:
         """Counts one page of keys, and schedules the next page. Shards that this node leads are counted
@@ -179,22 +179,22 @@ class QuotaGate:
             growths = [growth_of(unpack(op).puts(), self.prefixes, replica.machine.head) for op in ops]
             if not any(growths) or _repeats_a_vote(replica, ops[0]):
                 return True
-            books, now = self._books_of(replica), self._runtime.now()
+            account, now = self._account_of(replica), self._runtime.now()
             # A write that waited for a transaction's lock is checked a second time, so drop its first charge.
-            self._release(books, call)
+            self._release(account, call)
             until_s = now + HELD_SHARE * (call.deadline - now)
             held = self._retried.get(call) or _Held(self._survey_count, until_s, set())
             verdict = (
-                _WAIT if _awaits_a_try(replica, ops[0]) else self._decide(books, call, growths, held.since)
+                _WAIT if _awaits_a_try(replica, ops[0]) else self._decide(account, call, growths, held.since)
             )
         except Fatal:
             # The tablet is damaged. Let the command pass: applying it fails the same way, and halts the
             # replica.
             return True
         if verdict.outcome is Outcome.WAIT:
-            self._hold(books, call, held._replace(prefixes={each for growth in growths for each in growth}))
+            self._hold(account, call, held._replace(prefixes={each for growth in growths for each in growth}))
             return False
-        call.done = partial(self._on_done, books, call, call.done)
+        call.done = partial(self._on_done, account, call, call.done)
         if verdict.outcome is Outcome.REFUSE:
             if ops[0][0] == PREPARE and (error := verdict.first_error()) is not None:
                 call.fail(error)
@@ -203,43 +203,43 @@ class QuotaGate:
             call.payload = commands.encode(identity, ops_left)
         return True
 
-    def _hold(self, books: _Books, call: Call, held: _Held) -> None:
-        limits = books.replica.limits
-        if len(books.held) >= limits.queue_ops_max or books.held_bytes >= limits.queue_bytes_max:
-            detail = f"shard {call.shard} has {len(books.held)} writes waiting for a quota to be measured"
+    def _hold(self, account: _Account, call: Call, held: _Held) -> None:
+        limits = account.replica.limits
+        if len(account.held) >= limits.queue_ops_max or account.held_bytes >= limits.queue_bytes_max:
+            detail = f"shard {call.shard} has {len(account.held)} writes waiting for a quota to be measured"
             call.fail(Overloaded(detail, retry_after=1))
         else:
-            books.hold(call, held)
+            account.hold(call, held)
 
     def _on_done(
-        self, books: _Books, call: Call, done: Done, answer: Any, error: BaseException | None
+        self, account: _Account, call: Call, done: Done, answer: Any, error: BaseException | None
     ) -> None:
         if error is None:
-            self._release(books, call)
+            self._release(account, call)
         else:
-            books.failed[call] = books.replica.core.last_index
+            account.failed[call] = account.replica.core.last_index
         done(answer, error)
 
-    def _retry_soon(self, books: _Books) -> None:
-        if books.held and not books.is_retry_due:
-            books.is_retry_due = True
-            self._runtime.call_soon(self._retry, books)
+    def _retry_soon(self, account: _Account) -> None:
+        if account.held and not account.is_retry_due:
+            account.is_retry_due = True
+            self._runtime.call_soon(self._retry, account)
 
-    def _retry(self, books: _Books) -> None:
-        waiting, books.held, books.held_bytes, books.awaited = books.held, {}, 0, set()
-        books.is_retry_due = False
+    def _retry(self, account: _Account) -> None:
+        waiting, account.held, account.held_bytes, account.awaited = account.held, {}, 0, set()
+        account.is_retry_due = False
         for call, held in waiting.items():
             if self._runtime.now() >= held.until_s:
-                call.fail(self._unmeasured(books, held))
-            elif held.prefixes & books.awaited:
-                books.hold(call, held)
+                call.fail(self._unmeasured(account, held))
+            elif held.prefixes & account.awaited:
+                account.hold(call, held)
             elif call.done is not None:
                 self._retried = {call: held}
                 self._router.dispatch(call)
         self._retried = {}
 
-    def _unmeasured(self, books: _Books, held: _Held) -> KvError:
-        ledgers = [books.ledgers[each] for each in sorted(held.prefixes) if each in books.ledgers]
+    def _unmeasured(self, account: _Account, held: _Held) -> KvError:
+        ledgers = [account.ledgers[each] for each in sorted(held.prefixes) if each in account.ledgers]
         reasons = "; ".join(f"quota {each.name}: {each.problem or 'it is being counted'}" for each in ledgers)
         return Unavailable(
             f"the use of a quota is not known yet, so nothing was written: {reasons}", retry_after=1
@@ -252,34 +252,34 @@ class QuotaGate:
         afterwards."""
         if not growth:
             return _ADMIT
-        books, since = self._books_of(replica), self._survey_count
-        for ledger in (self._ledger(books, prefix) for prefix in growth):
+        account, since = self._account_of(replica), self._survey_count
+        for ledger in (self._ledger(account, prefix) for prefix in growth):
             if ledger.survey is not None and self._runtime.now() - ledger.surveyed_at_s < RECENT_S:
                 since = min(since, ledger.survey.number - 1)
-        return self._decide(books, group, [growth], since, is_move)
+        return self._decide(account, group, [growth], since, is_move)
 
     def end_group(self, replica: Replica, group: object) -> None:
         """Releases the group's charges. Call it once the group's op is applied, or can no longer be applied
         in this term."""
-        if replica in self._books:
-            self._release(self._books[replica], group)
+        if replica in self._accounts:
+            self._release(self._accounts[replica], group)
 
     # ---- decisions -------------------------------------------------------------------------------
 
     def _decide(
-        self, books: _Books, holder: object, growths: Sequence[Growth], since: int, is_move: bool = False
+        self, account: _Account, holder: object, growths: Sequence[Growth], since: int, is_move: bool = False
     ) -> Verdict:
         """Decides on a write whose ops add `growths`, and charges the admitted ops to `holder`."""
-        machine = books.replica.machine
-        ledgers = {prefix: self._ledger(books, prefix) for growth in growths for prefix in growth}
+        machine = account.replica.machine
+        ledgers = {prefix: self._ledger(account, prefix) for growth in growths for prefix in growth}
         # Wait until the entries of earlier terms are applied, since their growth is not counted before. Also
         # wait behind held writes under the same quotas.
-        if machine.applied_term != books.term or not books.awaited.isdisjoint(ledgers):
+        if machine.applied_term != account.term or not account.awaited.isdisjoint(ledgers):
             return _WAIT
         used: dict[bytes, Use] = {}
         for prefix, ledger in ledgers.items():
             if (own := machine.use_of(prefix)) is None or ledger.survey is None:
-                self._survey(books, prefix, ledger)
+                self._survey(account, prefix, ledger)
                 return _WAIT
             used[prefix] = own
         wanted = dict.fromkeys(ledgers, NOTHING)
@@ -291,61 +291,63 @@ class QuotaGate:
                 if refusal is not None:
                     if ledgers[prefix].is_fresh(since):
                         break
-                    self._survey(books, prefix, ledgers[prefix])
+                    self._survey(account, prefix, ledgers[prefix])
                     return _WAIT
             else:
                 wanted |= {prefix: wanted[prefix] + use for prefix, use in growth.items()}
             refusals.append(refusal)
         for prefix, ledger in ledgers.items():
             if not ledger.is_within(0.5, wanted[prefix]):
-                self._survey(books, prefix, ledger)
+                self._survey(account, prefix, ledger)
         if not all(
             ledgers[each].may_admit(used[each], use, since, is_move) for each, use in wanted.items() if use
         ):
             return _WAIT
         for prefix, use in wanted.items():
             ledgers[prefix].admitted += use
-            books.charges.setdefault(holder, []).append((ledgers[prefix], use))
+            account.charges.setdefault(holder, []).append((ledgers[prefix], use))
         self.refusal_counts.update(refusal.quota for refusal in refusals if refusal is not None)
         return Verdict(Outcome.REFUSE, refusals) if any(refusals) else _ADMIT
 
-    def _release(self, books: _Books, holder: object) -> None:
-        books.failed.pop(holder, None)
-        for ledger, use in books.charges.pop(holder, ()):
+    def _release(self, account: _Account, holder: object) -> None:
+        account.failed.pop(holder, None)
+        for ledger, use in account.charges.pop(holder, ()):
             ledger.applied += use
-            self._retry_soon(books)
+            self._retry_soon(account)
 
-    def _books_of(self, replica: Replica) -> _Books:
-        books = self._books.get(replica)
-        if books is None or books.term != replica.led_term:
-            if books is not None:
-                self._retry_soon(books)
-            books = self._books[replica] = _Books(replica)
-        return books
+    def _account_of(self, replica: Replica) -> _Account:
+        account = self._accounts.get(replica)
+        if account is None or account.term != replica.led_term:
+            if account is not None:
+                self._retry_soon(account)
+            account = self._accounts[replica] = _Account(replica)
+        return account
 
-    def _is_current(self, books: _Books) -> bool:
+    def _is_current(self, account: _Account) -> bool:
         return (
-            bool(self.prefixes) and self._router.hosts(books.replica) and books.replica.led_term == books.term
+            bool(self.prefixes)
+            and self._router.hosts(account.replica)
+            and account.replica.led_term == account.term
         )
 
-    def _ledger(self, books: _Books, prefix: bytes) -> QuotaLedger:
+    def _ledger(self, account: _Account, prefix: bytes) -> QuotaLedger:
         name, quota = self.quotas[prefix]
-        if prefix not in books.ledgers:
+        if prefix not in account.ledgers:
             is_tagged = hash_tag(prefix) != prefix
-            share = 1 if is_tagged else 0.5 ** self._router.shard_map.bits_of(books.replica.shard)
-            books.ledgers[prefix] = QuotaLedger(name, quota, share)
-        ledger = books.ledgers[prefix]
+            share = 1 if is_tagged else 0.5 ** self._router.shard_map.bits_of(account.replica.shard)
+            account.ledgers[prefix] = QuotaLedger(name, quota, share)
+        ledger = account.ledgers[prefix]
         ledger.name, ledger.quota = name, quota
         return ledger
 
     # ---- surveys ---------------------------------------------------------------------------------
 
-    def _survey(self, books: _Books, prefix: bytes, ledger: QuotaLedger) -> None:
+    def _survey(self, account: _Account, prefix: bytes, ledger: QuotaLedger) -> None:
         if not ledger.is_alone and not ledger.is_surveying:
             ledger.is_surveying = True
-            detach(self._run_survey(books, prefix, ledger))
+            detach(self._run_survey(account, prefix, ledger))
 
-    async def _run_survey(self, books: _Books, prefix: bytes, ledger: QuotaLedger) -> None:
+    async def _run_survey(self, account: _Account, prefix: bytes, ledger: QuotaLedger) -> None:
         # Space the surveys out. Even a sleep of 0 lets the decision that asked for this survey finish before
         # the ledger changes.
         await sleep(self._runtime, max(0.0, ledger.surveyed_at_s + SURVEY_PAUSE_S - self._runtime.now()))
@@ -353,7 +355,7 @@ class QuotaGate:
         applied, deadline = ledger.applied, self._runtime.now() + SURVEY_S
 
         async def ask(shard: ShardId, _: object) -> Use:
-            if shard == books.replica.shard:
+            if shard == account.replica.shard:
                 return NOTHING
             [use] = (await self._router.read(shard, QuotaUse([prefix]), "linearizable", deadline)).value
             if use is None:
@@ -368,7 +370,7 @@ class QuotaGate:
             ledger.problem = error.detail
             await sleep(self._runtime, RECENT_S)
         ledger.is_surveying = False
-        self._retry_soon(books)
+        self._retry_soon(account)
 
 
 def _holds_keys(replica: Replica) -> bool:

@@ -1,7 +1,7 @@
 """Keeps wrong replicas, and those that a recovery has superseded, in `DIR/aside`, for the operator.
 
-Each is a tablet (the database of one replica) with the rest of its log applied. The node never reads them. It
-only lists them in its health report; `kvctl aside` exports and drops them.
+Each is a detached replica: its tablet (database) with the rest of its log applied. The node never reads them.
+It only lists them in its health report; `kvctl aside` exports and drops them.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""The file `doubts` lists the replicas that may already have split when damage erased records from the log.
+"""The file `doubts` lists in-doubt splits: replicas that may have split before damage erased log records.
 
 After such damage, the log records permanently that it may have forgotten some replicas, but not when that
 happened. Only a replica that was already sealed for a split at that time can have had children that the log
-forgot (`splits/births.py`). So the first start after the loss lists the sealed replicas in this file. Without
-the file, a start treats the loss as new.
+forgot (`splits/children.py`). So the first start after the loss lists the sealed replicas in this file.
+Without the file, a start treats the loss as new.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ class Quarantine:
         self, shard: ShardId, incarnation: Incarnation, reason: str, entries: Sequence[Entry] = ()
     ) -> None:
         """Quarantine a replica and record that in the log."""
-        self._host.write_down([Quarantined(shard, incarnation, reason)])
+        self._host.persist([Quarantined(shard, incarnation, reason)])
         self.hold(shard, incarnation, reason, entries)
 
     def hold(
@@ -84,7 +84,7 @@ class Quarantine:
         replica has lost data; otherwise a restart may bring it back into service."""
         key = (replica.shard, replica.incarnation)
         if is_lost:
-            self._host.write_down([Quarantined(*key, reason)])
+            self._host.persist([Quarantined(*key, reason)])
         self._keep(key, QuarantinedReplica(reason, is_marked=is_lost, halted=replica))
 
     def _keep(self, key: Key, copy: QuarantinedReplica) -> None:
@@ -117,7 +117,7 @@ class Quarantine:
         """Make the shard's quarantines durable, so that no restart hosts an old replica beside a new one."""
         for key, copy in list(self.copies.items()):
             if key[0] == shard and not copy.is_marked:
-                self._host.write_down([Quarantined(*key, copy.reason)])
+                self._host.persist([Quarantined(*key, copy.reason)])
                 self.copies[key] = copy._replace(is_marked=True)
 
     def give_up(self, key: Key) -> Replica | None:

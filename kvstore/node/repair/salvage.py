@@ -19,7 +19,7 @@ from kvstore.store.engine.overlay import Overlay
 from kvstore.store.machine import Machine
 
 
-class Remains:
+class SalvageEngine:
     """An `Engine` for reading, in which the records of damaged blocks are absent."""
 
     def __init__(self, stored: Engine) -> None:
@@ -43,26 +43,26 @@ class Remains:
 
 
 def with_log(
-    remains: Remains, replica: RecoveredReplica | None, warn: Callable[[str], None]
+    salvaged: SalvageEngine, replica: RecoveredReplica | None, warn: Callable[[str], None]
 ) -> tuple[Engine, int]:
     """Returns the tablet with its log applied, and the shard's clock. `warn` is told which of the log's
     writes may be missing, or may have had another result.
 
     Raises: DiskFailed."""
-    engine, exact_until = Overlay(remains), 0
+    engine, exact_until = Overlay(salvaged), 0
     entries = [] if replica is None else replica.entries
     clock_ms = max((commands.clock_of(each.payload) for each in entries if each.kind == NORMAL), default=0)
     try:
         machine = Machine(engine)
         exact_until, clock_ms = machine.applied, max(clock_ms, machine.clock_ms)
-        if machine.is_empty and remains.lost:
+        if machine.is_empty and salvaged.lost:
             raise Fatal("the tablet's position and clock are lost, so times to live may be too long")
         if replica is not None and replica.damage is None:
             check_fit(machine.applied, replica)
         for entry in entries:
             if entry.index > machine.applied:
                 machine.apply([entry], wants_results=False)
-                exact_until = exact_until if remains.lost else entry.index
+                exact_until = exact_until if salvaged.lost else entry.index
     except DiskFailed:
         raise
     except Fatal as error:
@@ -72,7 +72,7 @@ def with_log(
             warn("the log needs lost records: its increments and conditional writes may come out wrong")
     for key in sorted({*_written_keys([each for each in entries if each.index > exact_until])}):
         warn(f"doubtful: {repr(key)[1:]}")
-    remains.lost.clear()
+    salvaged.lost.clear()
     return engine, clock_ms
 
 

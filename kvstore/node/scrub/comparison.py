@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from kvstore.core.raft.quorum import majority
 from kvstore.core.wire.scrub_messages import ScrubReply
-from kvstore.node import judgement
+from kvstore.node import safety
 from kvstore.node.scrub.exchange import ScrubExchange
 from kvstore.phrases import DISPUTED, WRONG
 from kvstore.types import ReplicaId, ShardId
@@ -25,7 +25,7 @@ async def compare(
     learner: ReplicaId | None = None,
     knows_voters: bool = True,
     is_background: bool = False,
-) -> judgement.Verdicts | None:
+) -> safety.Verdicts | None:
     """Take the next step of a comparison, at any node. Returns None while it is under way.
 
     `unasked` stands in for the replies of the remaining voters. Without `knows_voters`, a majority of the
@@ -38,7 +38,7 @@ async def compare(
         if len(indexes) == len(going):
             await ask(list(going), index=max(indexes))
         return None
-    found = dict(judgement.verdicts(replies, learner))
+    found = dict(safety.verdicts(replies, learner))
     wrong = [each for each in going if found[each].detail == WRONG]
     disputed = [each for each in going if found[each].detail == DISPUTED and each != learner]
     intact = [each for each in going if found[each].state == "intact" and each != learner]

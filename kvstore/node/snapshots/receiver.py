@@ -38,8 +38,8 @@ from kvstore.node.scrub.reading import is_damage
 from kvstore.node.snapshots.transfer import (
     Flow,
     SnapshotSettings,
+    Throttle,
     TransferPace,
-    Yielding,
     chunk_length,
     manifest_problem,
     total_bytes,
@@ -144,7 +144,7 @@ class SnapshotReceiver:
         settings: SnapshotSettings,
         on_complete: Callable[[ShardId, SnapshotMeta, str], None],
         on_failed: Callable[[ShardId, str, bool], None] = lambda shard, reason, lacks_room: None,
-        yielding: Yielding | None = None,
+        throttle: Throttle | None = None,
         is_needed: Callable[[ShardId, SnapshotMeta], bool] = lambda shard, meta: True,
         *,
         verify: Callable[[str, Callable[[], bool]], Awaitable[object]],
@@ -162,7 +162,7 @@ class SnapshotReceiver:
         self._fetches: dict[ShardId, Fetch] = {}
         self._flows: dict[NodeId, Flow] = defaultdict(partial(Flow, settings))
         self._pace = TransferPace(settings.bytes_per_s)
-        self._yielding = yielding or Yielding()
+        self._throttle = throttle or Throttle()
         self._written_at = 0.0
         self._turn = 0
         self._sweep_s = settings.retry_s / 2
@@ -318,7 +318,7 @@ class SnapshotReceiver:
             if not fetch.is_urgent:
                 # Do not count the time that this write spent queued behind other chunks.
                 worked_s = now - max(queued_at, self._written_at)
-                self._pace.stretch(len(content), self._yielding.rest_s(now, worked_s))
+                self._pace.stretch(len(content), self._throttle.rest_s(now, worked_s))
             self._written_at = now
             fetch.writing.discard(chunk_id)
             fetch.written.add(chunk_id)

@@ -32,8 +32,8 @@ from kvstore.core.wire.snapshot_messages import (
 from kvstore.files import Files, join
 from kvstore.node.snapshots.transfer import (
     SnapshotSettings,
+    Throttle,
     TransferPace,
-    Yielding,
     chunk_count,
     chunk_length,
 )
@@ -72,7 +72,7 @@ class SnapshotSender:
         files: Files,
         settings: SnapshotSettings,
         on_missing: Callable[[ShardId, NodeId], None] = lambda shard, node: None,
-        yielding: Yielding | None = None,
+        throttle: Throttle | None = None,
     ) -> None:
         self._runtime = runtime
         self._transport = transport
@@ -81,7 +81,7 @@ class SnapshotSender:
         self._on_missing = on_missing
         self._checkpoints: dict[ShardId, Checkpoint] = {}
         self._pace = TransferPace(settings.bytes_per_s)
-        self._yielding = yielding or Yielding()
+        self._throttle = throttle or Throttle()
         self._waiting: deque[tuple[NodeId, SnapshotChunkRequest]] = deque()
         self._is_reading = False
         self._is_sweeping = False
@@ -248,7 +248,7 @@ class SnapshotSender:
 
     def _rest_s(self, offer: Checkpoint, begun_at: float) -> float:
         now = self._runtime.now()
-        return 0.0 if offer.is_urgent else self._yielding.rest_s(now, now - begun_at)
+        return 0.0 if offer.is_urgent else self._throttle.rest_s(now, now - begun_at)
 
     def _fail(self, offer: Checkpoint, error: BaseException) -> None:
         if offer.is_dropped:

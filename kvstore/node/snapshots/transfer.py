@@ -106,7 +106,7 @@ class Flow:
         return now - max(asked_at, self._heard_at, self._probed_at) >= timeout_s
 
 
-class Yielding:
+class Throttle:
     """Slows transfers down while the node serves clients. `call_count` returns the calls served so far.
 
     Disk work is timed from its submission to a thread until the loop receives the result. That includes

@@ -1,6 +1,6 @@
 """Makes the tablets of a shard's two children from this node's replica of the shard, the *parent*.
 
-A tablet is the database of one replica. The copy is local and in no log: until `births.py` logs the children,
+A tablet is the database of one replica. The copy is local and in no log: until the children are logged,
 the next start deletes their directories. So a copy can be dropped at any time, and its failure never harms
 the parent."""
 

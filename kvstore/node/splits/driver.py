@@ -19,7 +19,7 @@ from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.moves.hosting import Hosting
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.splits.births import Births
+from kvstore.node.splits.children import ChildCreator
 from kvstore.node.splits.copy import Copy, Step
 from kvstore.node.splits.retirement import Retirement
 from kvstore.types import Incarnation, ShardId
@@ -46,7 +46,7 @@ class LocalSplits:
         host: Host,
         tablets: Tablets,
         hosting: Hosting,
-        births: Births,
+        child_creator: ChildCreator,
         retirement: Retirement,
         cluster_map: ClusterMap,
         shard_map: ShardMap,
@@ -55,7 +55,7 @@ class LocalSplits:
         self._host = host
         self._tablets = tablets
         self._hosting = hosting
-        self._births = births
+        self._child_creator = child_creator
         self._retirement = retirement
         self._cluster_map = cluster_map
         self._shard_map = shard_map
@@ -99,11 +99,11 @@ class LocalSplits:
     def _children_wanted(self, replica: Replica) -> Incarnation | None:
         """Return the incarnation of the children that the replica should be copied for, or None."""
         if replica.machine.seal is not None:
-            return self._births.incarnation_to_create(replica)
-        self._births.unmark_if_seal_refused(replica)
+            return self._child_creator.incarnation_to_create(replica)
+        self._child_creator.unmark_if_seal_refused(replica)
         is_next = replica.shard < self._cluster_map.splits.copy_below and replica.core.is_voter
         # After a restart the children may already exist, although the parent has not reapplied its seal yet.
-        return replica.incarnation if is_next and self._births.lacks_child(replica.shard) else None
+        return replica.incarnation if is_next and self._child_creator.lacks_child(replica.shard) else None
 
     def _advance(self, parent: Replica, incarnation: Incarnation) -> None:
         copy = self.copies.get(parent.shard)
@@ -140,7 +140,7 @@ class LocalSplits:
         elif copy.step in (Step.READY, Step.FINISHED):
             self._problems.pop(shard, None)
         if copy.step is Step.FINISHED:
-            self._births.create_children(copy)
+            self._child_creator.create_children(copy)
         if copy.step is Step.ENDED:
             self.copies.pop(shard, None)
         self._start_copying()

@@ -12,8 +12,8 @@ transactions are asked about less often, and the initial wait grows with the mea
 one op to all participants and their answers.
 
 A committed record stays until every participant has committed. After `REMIND_S` the leader resends the
-commit. If a participant has split, its heir (`replication/routing/descendants.py`) answers and resends in its
-place.
+commit. If a participant has split, its leftmost descendant (`replication/routing/descendants.py`) answers
+and resends in its place.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from kvstore.base.runtime.promises import gather, spawn
 from kvstore.errors import KvError
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
-from kvstore.node.replication.routing.descendants import write_to_heir
+from kvstore.node.replication.routing.descendants import write_to_leftmost
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.txn.coordinator import ShardReply, reply_of
 from kvstore.store import commands
@@ -152,7 +152,7 @@ class TxnResolver:
         begun = self._host.runtime.now()
         packed = ((shard, commands.encode(None, (op,))) for shard, op in ops)
         writes = (
-            write_to_heir(self._router, shard, command, begun + DEADLINE_S) for shard, command in packed
+            write_to_leftmost(self._router, shard, command, begun + DEADLINE_S) for shard, command in packed
         )
         votes = await gather([reply_of(write) for write in writes])
         self._round_s = max(self._round_s, self._host.runtime.now() - begun)

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import msgspec
 
-from kvstore.node.judgement import VerifiedReplica
 from kvstore.node.meta.stopping import ShardAtRisk
+from kvstore.node.safety import VerifiedReplica
 from kvstore.types import NodeId, ReplicaId, ShardId
 
 

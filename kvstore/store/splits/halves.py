@@ -1,7 +1,7 @@
 """Decides what each record of a tablet becomes in the two children of its shard.
 
 A tablet is the database of one replica; `format/keys.py` lists its records. Each child gets one half of the
-shard's hash tokens. The low child is the *heir*: it also gets the records of transactions, which have no key.
+shard's hash tokens. The low child also gets the records of transactions, which have no key.
 
 The rules are disk format. Replicas that run different releases must make the same children, so a rule never
 changes, and a record without a rule is fatal.
@@ -32,7 +32,7 @@ from kvstore.types import ShardId
 LOW: Final = 0
 HIGH: Final = 1
 BOTH: Final = (LOW, HIGH)
-HEIR: Final = (LOW,)
+ONLY_LOW: Final = (LOW,)
 NEITHER: Final = ()
 
 Writes = dict[bytes, bytes | None]
@@ -79,7 +79,7 @@ RULES: Final[dict[bytes, Rule]] = {
     **dict.fromkeys((keys.STAGING, keys.STAGED_WRITES), NEITHER),
     keys.CHANGE_READER_PINS: BOTH,
     keys.TIMELINES: BOTH,
-    **dict.fromkeys((keys.TXN, keys.FINISHED), HEIR),
+    **dict.fromkeys((keys.TXN, keys.FINISHED), ONLY_LOW),
     # The children do not inherit these records. Each child writes its own.
     **dict.fromkeys((keys.META, keys.CONFIGURATION, keys.COUNTER_ROOM, keys.KEY_INDEX), NEITHER),
     **dict.fromkeys((keys.SEAL, keys.PINS, keys.NAMED_PINS, keys.PAUSE), NEITHER),
@@ -91,8 +91,8 @@ DEADLINE_RULES: Final[dict[int, Rule]] = {
     deadlines.KEY: _key,
     deadlines.LEASE: _lease_home,
     deadlines.LEASE_TOMBSTONE: BOTH,
-    deadlines.TXN_REFUSAL: HEIR,
-    deadlines.TXN_GROUP: HEIR,
+    deadlines.TXN_REFUSAL: ONLY_LOW,
+    deadlines.TXN_GROUP: ONLY_LOW,
     deadlines.LOCK_ENTRY: _lock_name,
     deadlines.LOCK_CLAIM: _lock_name,
     deadlines.COUNTER: home_of_counter,

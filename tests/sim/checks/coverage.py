@@ -141,7 +141,7 @@ STATES = (
     "a node joined",
     "a node removed",
     "a node drained",
-    "child born",
+    "child created",
     "replication raised",
     "replication lowered",
 )
@@ -153,7 +153,7 @@ class States:
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
         self._candidates: dict[tuple[ShardId, Term], set[ReplicaId]] = {}
-        self._heirs: dict[tuple[ShardId, Term], ReplicaId] = {}
+        self._successors: dict[tuple[ShardId, Term], ReplicaId] = {}
         self._seen: set[tuple[object, ...]] = set()
         self._truncations: dict[tuple[str, ShardId, ReplicaId], int] = {}
 
@@ -221,8 +221,8 @@ class States:
         if core.reads.parked and core.commit < core.term_start:
             self._once("read parked until first commit", shard, core.term)
         if core.lease_forbidden and core.transfer_target is not None:
-            self._heirs[shard, Term(core.term + 1)] = core.transfer_target
-        if self._heirs.get((shard, core.term)) == core.me:
+            self._successors[shard, Term(core.term + 1)] = core.transfer_target
+        if self._successors.get((shard, core.term)) == core.me:
             self._once("transfer completed", shard, core.term)
         if core.quiet:
             self._once("shard went quiet", shard, core.term)

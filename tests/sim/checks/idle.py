@@ -53,9 +53,9 @@ class Idle:
             leader = self.cluster.leader_of(shard)
             if leader is not None:
                 core = leader.node.host.replicas[shard].core
-                heirs = [node_of(voter) for voter in core.configuration.voters if voter != core.me]
-                if heirs:
-                    leader.node.transfers.ask(shard, self.rng.choice(heirs))
+                successors = [node_of(voter) for voter in core.configuration.voters if voter != core.me]
+                if successors:
+                    leader.node.transfers.ask(shard, self.rng.choice(successors))
 
     def _is_there(self, shard: ShardId) -> bool:
         """Whether any replica of the shard still has the key."""

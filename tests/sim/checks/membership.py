@@ -107,7 +107,7 @@ class Membership:
         """Check each replica at the moments when the process adds and removes it."""
         remove, quarantine = process.node.host.remove, process.node.replicas.quarantine
         keep, on_tombstone = quarantine._keep, process.node.replicas.hosting._destroyed
-        write_down = process.node.host.write_down
+        persist = process.node.host.persist
 
         def added(replica: Replica) -> None:
             self._held.add((replica.shard, process.name))
@@ -120,7 +120,7 @@ class Membership:
                     check_is_new(record.shard, replica_id(process.name, record.incarnation))
             # The log would fail its own assertion on such a record, and hide this check's verdict.
             if len(failures) == failure_count:
-                write_down(records, *more, **how)
+                persist(records, *more, **how)
 
         def check_is_new(shard: ShardId, replica: ReplicaId) -> None:
             if (shard, replica) in self._ended:
@@ -148,7 +148,7 @@ class Membership:
         process.before_add.append(added)
         quarantine._keep = kept  # type: ignore[method-assign]
         process.node.replicas.hosting._destroyed = destroyed  # type: ignore[method-assign]
-        process.node.host.write_down = written  # type: ignore[method-assign]
+        process.node.host.persist = written  # type: ignore[method-assign]
         process.node.host.remove = removed  # type: ignore[method-assign]
 
     def _retiring(self, replica: Replica) -> str | None:
@@ -156,8 +156,8 @@ class Membership:
         still need the parent to get the seal."""
         for child in self._cluster.shard_map.children_of(replica.shard):
             if child not in self._newest:
-                return f"{replica.me} of shard {replica.shard} ends before shard {child} is born"
-            # Only a voter with the parent's id can be born; any other gets a snapshot from the child.
+                return f"{replica.me} of shard {replica.shard} ends before shard {child} is created"
+            # Only a voter with the parent's id can be created; any other gets a snapshot from the child.
             for voter in {*self._newest[child][1].voters}.intersection(self._newest[replica.shard][1].voters):
                 if (child, node_of(voter)) not in self._held:
                     return f"{replica.me} of shard {replica.shard} ends before {voter} has shard {child}"

@@ -79,8 +79,8 @@ SPLIT_MOMENTS = (
     "a copy begins",
     "a seal is sent",
     "a seal is learned",
-    "a birth is written",
-    "a child is born",
+    "a child is logged",
+    "a child is created",
     "a parent is destroyed",
 )
 """Trigger moments for the steps of a split. The source is the node that takes the step, and the target is
@@ -148,11 +148,7 @@ class Ambush:
 
     def _watch_splits(self, process: Process) -> None:
         node = process.node
-        fresh_name, write_down, remove = (
-            node.resources.tablets.fresh_name,
-            node.host.write_down,
-            node.host.remove,
-        )
+        fresh_name, persist, remove = node.resources.tablets.fresh_name, node.host.persist, node.host.remove
 
         def reached(moment: str, parent: ShardId | None) -> None:
             if self.trap is None or self.trap.moment != moment or parent not in node.host.replicas:
@@ -169,8 +165,8 @@ class Ambush:
         def written(records: list[Record], *more: Any, **how: Any) -> None:
             for record in records:
                 if isinstance(record, ShardCreated):
-                    reached("a birth is written", node.shard_map.parent_of(record.shard))
-            write_down(records, *more, **how)
+                    reached("a child is logged", node.shard_map.parent_of(record.shard))
+            persist(records, *more, **how)
 
         def removed(replica: Replica) -> None:
             if replica.machine.seal is not None:
@@ -178,11 +174,11 @@ class Ambush:
             remove(replica)
 
         node.resources.tablets.fresh_name = named  # type: ignore[method-assign]
-        node.host.write_down = written  # type: ignore[method-assign]
+        node.host.persist = written  # type: ignore[method-assign]
         node.host.remove = removed  # type: ignore[method-assign]
         node.router.on_split.append(lambda: reached("a seal is learned", ShardId(node.shard_map.sealed - 1)))
         process.before_add.append(
-            lambda born: reached("a child is born", node.shard_map.parent_of(born.shard))
+            lambda child: reached("a child is created", node.shard_map.parent_of(child.shard))
         )
 
     def set(self, shard: ShardId | None, moment: str | None = None, unanswered_share: float = 0.1) -> None:

@@ -583,7 +583,7 @@ class Faults:
         process = self.cluster.processes.get(self.rotten) if self.rotten is not None else None
         if process is not None and process.node.is_ready:
             damaged = process.node.host.damaged
-            for shard in sorted({*damaged, *self._never_born(process)}):
+            for shard in sorted({*damaged, *self._never_created(process)}):
                 self.cluster.states["quarantine"] += 1
                 if not self._mends_itself(process):
                     self._ask_rebuild(shard, process.name)
@@ -595,7 +595,7 @@ class Faults:
                 if unfinished is not None and leader is not None and unfinished.learners:
                     self.give_votes_back(leader, shard)
 
-    def _never_born(self, process: Process) -> list[ShardId]:
+    def _never_created(self, process: Process) -> list[ShardId]:
         """The children that a node cannot make, because its replica of their parent is damaged."""
         host, shard_map = process.node.host, self.cluster.shard_map
         parents = filter(shard_map.is_sealed, host.damaged)

@@ -95,9 +95,9 @@ class Staged:
         self.faults.count(f"step: {what}")
         getattr(self.faults, what)(*how)
 
-    def _hand_over(self, leader: Process, shard: ShardId, heir: NodeId) -> None:
+    def _hand_over(self, leader: Process, shard: ShardId, successor: NodeId) -> None:
         self.faults.count("step: transfer")
-        leader.node.transfers.ask(shard, heir)
+        leader.node.transfers.ask(shard, successor)
 
     def _later(self, delay_s: float, then: Callable[[], None]) -> None:
         self.world.after(delay_s, lambda: None if self.faults.is_healing else then())
@@ -166,9 +166,9 @@ class Staged:
         found = self._led_shard(1)
         if found is None:
             return "nothing"
-        shard, leader, heirs = found
+        shard, leader, successors = found
         term = leader.node.host.replicas[shard].core.term
-        self._hand_over(leader, shard, self.rng.choice(heirs))
+        self._hand_over(leader, shard, self.rng.choice(successors))
 
         def cut() -> None:
             self._step("cut", self.faults.links_into(leader.name))
@@ -183,13 +183,13 @@ class Staged:
         found = self._led_shard(1)
         if found is None:
             return "nothing"
-        shard, leader, heirs = found
+        shard, leader, successors = found
         delay_s = self.rng.choice((self.rng.uniform(0.05, 0.1), self.rng.uniform(0.05, 0.6)))
         quiet_s = self.rng.uniform(*QUIET_S)
         self.cluster.lull_until = self.world.now + quiet_s + 0.2
 
         def hand_over() -> None:
-            self._hand_over(leader, shard, self.rng.choice(heirs))
+            self._hand_over(leader, shard, self.rng.choice(successors))
             self.faults.hurry(shard, 0.8)
 
         def slow() -> None:
@@ -360,9 +360,9 @@ class Staged:
         if found is None or self.cluster.maintenance is None:
             return "nothing"
         shard, leader, others = found
-        behind, heir = self.rng.sample(others, 2)
+        behind, successor = self.rng.sample(others, 2)
         behind_s = self.rng.uniform(*BEHIND_S)
-        disk = self.cluster.machines[heir].disk
+        disk = self.cluster.machines[successor].disk
         disk.hung_until, disk.hung_thread = self.world.now + behind_s + 2.0, "store"
         self._step("cut_both_ways", {(behind, other) for other in self.cluster.node_ids()}, behind_s)
         self.faults.hurry(shard, behind_s)
@@ -378,7 +378,7 @@ class Staged:
 
         def hand_over() -> None:
             self._step("slow", {(leader.name, behind)}, self.rng.uniform(0.1, 0.6), 3.0)
-            self._hand_over(leader, shard, heir)
+            self._hand_over(leader, shard, successor)
             self.faults.hurry(shard, 2.0)
             self.cluster.states["leader changed under a snapshot"] += 1
 

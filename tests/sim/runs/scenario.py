@@ -36,7 +36,7 @@ from kvstore.node.telemetry.raft_trace import Trace
 from kvstore.service.backup import full as backup
 from kvstore.store.splits.copier import Copier
 from kvstore.types import NodeId, ShardId
-from tests.sim.checks.births import watch_births
+from tests.sim.checks.children import watch_children
 from tests.sim.checks.coverage import States
 from tests.sim.checks.durability import Durability
 from tests.sim.checks.idle import Idle
@@ -232,7 +232,7 @@ class Scenario:
         if self.invariants is not None:
             self.invariants.pace.watch(process)
             self.invariants.membership.watch(process, self.failures)
-            watch_births(process, self.failures)
+            watch_children(process, self.failures)
         if self.durability is not None:
             watch_promises(process, self.failures)
             self.durability.watch(process)

@@ -520,7 +520,7 @@ class SimCluster:
         return self.shard_map.shard_of(key.encode())
 
     def key_in(self, shard: int, prefix: str = "k") -> str:
-        """The first key `prefix` + number in the range of a shard, which may be sealed or not yet born."""
+        """The first key `prefix` + number in the range of a shard, which may be sealed or not yet created."""
         shard_map = self.shard_map
         start = shard_map.start_of(ShardId(shard))
         tokens = range(start, start + (1 << TOKEN_BITS - shard_map.bits_of(ShardId(shard))))

@@ -25,9 +25,9 @@ def holders_of(shard_map: ShardMap, shard: ShardId) -> tuple[ShardId, ...]:
     return (shard_map.shard_of_token(shard_map.start_of(shard)),)
 
 
-def write_to_heir(router: Router, shard: ShardId, command: bytes, deadline: float) -> Promise[Answer]:
-    """Send a command that is safe to repeat to `shard` or, once that is sealed, to its heir: the descendant
-    that has its records of transactions."""
+def write_to_leftmost(router: Router, shard: ShardId, command: bytes, deadline: float) -> Promise[Answer]:
+    """Send a command that is safe to repeat to `shard` or, once that is sealed, to its leftmost descendant,
+    which has its records of transactions."""
     token = router.shard_map.start_of(shard)
     return router.write(router.shard_map.shard_of_token(token), command, True, deadline, token)
 

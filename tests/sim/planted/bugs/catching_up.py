@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from kvstore.core.raft import Core, progress, replication
 from kvstore.core.raft.progress import Progress, ProgressState
-from kvstore.node import judgement
+from kvstore.node import safety
 from kvstore.node.health import Check
 from kvstore.node.parts.readiness import ReplicaReadiness
 from kvstore.node.replication.lag import Lag
@@ -77,5 +77,5 @@ def transfer_ignores_lag() -> Iterator[None]:
     sign="does not serve",
 )
 def stop_counts_every_voter() -> Iterator[None]:
-    with patch.object(judgement, "against_relying_on", lambda *_: ""):
+    with patch.object(safety, "why_not_rely_on", lambda *_: ""):
         yield

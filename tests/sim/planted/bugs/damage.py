@@ -7,9 +7,9 @@ from unittest.mock import patch
 
 from kvstore.node.moves.driver import Moves
 from kvstore.node.scrub import reading
-from kvstore.node.scrub.inspections import Inspections
-from kvstore.node.scrub.patrol import Patrol
+from kvstore.node.scrub.consistency_checks import ConsistencyChecks
 from kvstore.node.scrub.repair import Repair
+from kvstore.node.scrub.scheduler import ComparisonScheduler
 from kvstore.node.scrub.scrubber import Scrubber
 from kvstore.node.snapshots.host import SnapshotHost
 from tests.sim.planted.plant import planted
@@ -41,7 +41,10 @@ def sender_not_scrubbed() -> Iterator[None]:
     sign="not found",
 )
 def never_scrubbed() -> Iterator[None]:
-    with patch.object(Scrubber, "_is_due", lambda *_: False), patch.object(Patrol, "sweep", lambda _: None):
+    with (
+        patch.object(Scrubber, "_is_due", lambda *_: False),
+        patch.object(ComparisonScheduler, "sweep", lambda _: None),
+    ):
         yield
 
 
@@ -76,7 +79,7 @@ def repair_counts_dead_voters() -> Iterator[None]:
 def last_copy_not_scrubbed() -> Iterator[None]:
     # A new leader looks for large values among its first keys, and would find the story's damage by chance.
     unread = patch("kvstore.store.machine.Machine.needs_separation", lambda _: False)
-    with unread, patch.object(Inspections, "against_change", lambda *_: ""):
+    with unread, patch.object(ConsistencyChecks, "why_not_change", lambda *_: ""):
         yield
 
 

@@ -8,10 +8,10 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from kvstore.node.backup.change_readers import ChangeReaders
-from kvstore.node.disk import maintenance, rewrites
+from kvstore.node.disk import maintenance, manual_compaction
 from kvstore.node.disk.full_nodes import FullNodes
+from kvstore.node.disk.manual_compaction import ManualCompaction
 from kvstore.node.disk.overdue import Overdue
-from kvstore.node.disk.rewrites import Rewrites
 from kvstore.node.meta import balancer
 from kvstore.node.replication.disk_guard import DiskGuard
 from kvstore.node.replication.routing.router import Router
@@ -42,7 +42,7 @@ def newest_change_is_never_compacted() -> Iterator[None]:
 
 @planted(13, "a full node does not rewrite its files", aim=_day("full disks"), sign="disks stay full")
 def files_are_never_rewritten() -> Iterator[None]:
-    with patch.object(Rewrites, "sweep", lambda rewrites: None):
+    with patch.object(ManualCompaction, "sweep", lambda _: None):
         yield
 
 
@@ -96,7 +96,7 @@ def backup_keeps_its_pins() -> Iterator[None]:
     sign="was not held",
 )
 def deletes_are_never_held() -> Iterator[None]:
-    with patch.object(rewrites, "GROWTH_SHARE", 100.0):
+    with patch.object(manual_compaction, "GROWTH_SHARE", 100.0):
         yield
 
 

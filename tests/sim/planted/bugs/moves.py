@@ -14,7 +14,7 @@ from kvstore.node.meta import membership, removals
 from kvstore.node.meta.cluster_map import REMOVED
 from kvstore.node.moves import driver, orphans, steps
 from kvstore.node.moves.hosting import Hosting
-from kvstore.node.scrub.inspections import Inspections
+from kvstore.node.scrub.consistency_checks import ConsistencyChecks
 from kvstore.types import NodeId, replica_id
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
@@ -107,7 +107,7 @@ def votes_without_log() -> Iterator[None]:
     # The comparison before a promotion waits for the log too.
     with (
         patch.object(driver.LeaderView, "keeps_pace", lambda self, learner: True),
-        patch.object(Inspections, "_against_promotion", lambda *_: ""),
+        patch.object(ConsistencyChecks, "_why_not_promote", lambda *_: ""),
     ):
         yield
 

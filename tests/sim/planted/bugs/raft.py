@@ -178,12 +178,12 @@ def broken_link_ends_the_promise() -> Iterator[None]:
 
 @planted(
     21,
-    "a leader rests although it hears no quorum",
-    shown_by=SHORTCUTS + "test_a_resting_leader_that_is_cut_off_steps_down",
+    "a leader quiesces although it hears no quorum",
+    shown_by=SHORTCUTS + "test_a_quiescent_leader_that_is_cut_off_steps_down",
     sign="it still leads",
 )
-def rest_without_a_quorum() -> Iterator[None]:
-    with patch.object(leader, "rest", lambda core: core.quiet):
+def quiescent_without_a_quorum() -> Iterator[None]:
+    with patch.object(leader, "try_quiesce", lambda core: core.quiet):
         yield
 
 

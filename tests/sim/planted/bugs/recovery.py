@@ -7,12 +7,12 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.node.majority_loss.plan import LossSurvey
-from kvstore.node.majority_loss.steps import Canvass, Recovery
+from kvstore.node.majority_loss.steps import Recovery, Survivors
 from kvstore.node.majority_loss.superseded import Superseded
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.repair.aside import Aside
-from kvstore.node.splits.births import Births
+from kvstore.node.splits.children import ChildCreator
 from kvstore.node.splits.retirement import Retirement
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
@@ -25,11 +25,11 @@ LATE = Aim("bad-day", ("absence", "join", "move", "late return"))
 
 @planted(0, "a recovery asks only the nodes in its endpoint's map", aim=MOVED, sign="plan depends|put aside")
 def recovery_asks_only_its_own_map() -> Iterator[None]:
-    async def own_map(self: Recovery) -> Canvass:
+    async def own_map(self: Recovery) -> Survivors:
         known = self._map.running()
-        return Canvass(await self._copies.ask(known), {*known}, self._map.nodes.keys() - {*known})
+        return Survivors(await self._copies.ask(known), {*known}, self._map.nodes.keys() - {*known})
 
-    with patch.object(Recovery, "_canvass", own_map):
+    with patch.object(Recovery, "_ask_survivors", own_map):
         yield
 
 
@@ -94,7 +94,7 @@ def survivor_is_not_announced_again() -> Iterator[None]:
     sign="without damage",
 )
 def old_repair_is_taken_for_new() -> Iterator[None]:
-    with patch.object(Births, "load_maybe_split", lambda self: False):
+    with patch.object(ChildCreator, "load_maybe_split", lambda self: False):
         yield
 
 

@@ -9,7 +9,7 @@ from unittest.mock import patch
 from kvstore.store import Machine
 from kvstore.store.format import keys
 from kvstore.store.splits import apply as sealing
-from kvstore.store.splits.halves import HEIR, NEITHER, RULES, Halves
+from kvstore.store.splits.halves import NEITHER, ONLY_LOW, RULES, Halves
 from kvstore.store.splits.ops import HAS_PREPARED, IS_PINNED, NO_OBSTACLE
 from tests.sim.planted.plant import planted
 
@@ -71,7 +71,7 @@ def seal_ignores_pins() -> Iterator[None]:
     shown_by=TESTS + "test_a_transaction_that_only_the_sealed_shard_has_committed_commits_everywhere",
     sign="half of a transaction",
 )
-def heir_lacks_transactions() -> Iterator[None]:
+def low_child_lacks_transactions() -> Iterator[None]:
     with patch.dict(RULES, dict.fromkeys((keys.TXN, keys.FINISHED), NEITHER)):
         yield
 
@@ -83,7 +83,7 @@ def heir_lacks_transactions() -> Iterator[None]:
     sign="a write was applied twice",
 )
 def sessions_go_to_one_child() -> Iterator[None]:
-    with patch.dict(RULES, dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY), HEIR)):
+    with patch.dict(RULES, dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY), ONLY_LOW)):
         yield
 
 

@@ -20,7 +20,7 @@ TESTS = "tests/sim/stories/splits/test_txns.py::"
 @planted(
     0,
     "a resent prepare that a sealed shard refuses counts as a no",
-    shown_by=TESTS + "test_a_vote_that_was_lost_before_the_seal_is_asked_of_the_heir",
+    shown_by=TESTS + "test_a_vote_that_was_lost_before_the_seal_is_asked_of_the_low_child",
 )
 def sealed_prepare_is_a_no() -> Iterator[None]:
     resend = Transactions._resend

@@ -98,7 +98,7 @@ class Flaw(Condition):
             self.harm.plant(self.rng.choice(victims + leaders + 3 * cramped), key, self.mark)
 
     def _victims(self, key: str) -> list[Replica]:
-        """A replica that is being copied for a split is spared, because `births.py` would blame the copy."""
+        """A replica being copied for a split is spared: `checks/children.py` would blame the copy."""
         return [
             each
             for each in self.site.replicas(self.cluster.shard_of(key))

@@ -54,7 +54,7 @@ from tests.sim.world.threads import sleep
 
 PARTS: dict[str, type[Part]] = {
     "scrub": work.Scrub,
-    "patrol": work.Patrol,
+    "patrol": work.PeriodicComparison,
     "repair": work.Repair,
     "conversion": work.Conversion,
     "compaction": work.Compaction,
@@ -156,8 +156,8 @@ class Together(Scenario):
         process.node.integrity.scrubber.scrub = lambda *what, **how: (
             self.cluster.count("scrubs") or scrub(*what, **how)
         )
-        compare = process.node.integrity.patrol._compare
-        process.node.integrity.patrol._compare = lambda *what: (
+        compare = process.node.integrity.scheduler._compare
+        process.node.integrity.scheduler._compare = lambda *what: (
             self.cluster.count("unasked comparisons") or compare(*what)
         )
         advance = process.node.host.advance
@@ -186,7 +186,7 @@ class Together(Scenario):
             virtual_kvctl(self.world),
             large_above(work.LARGE_BYTES),
             small_splits(self.rng),
-            patch("kvstore.node.disk.chores.REST_S", 0.2),
+            patch("kvstore.node.disk.tasks.REST_S", 0.2),
             patch("kvstore.store.kv.large_values.MANY_KEYS", work.MANY_KEYS),
             patch("kvstore.store.splits.copier.FOLLOWED_RECORDS_MAX", len(BULK) - 1),
             self.site.cleanup,

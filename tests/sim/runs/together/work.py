@@ -43,7 +43,7 @@ def verify(site: Site, harm: NoHarm) -> None:
             harm.on_verified(shard, {each["node"]: each["state"] for each in rows}, began_at)
 
 
-class Patrol(Part):
+class PeriodicComparison(Part):
     """The nodes compare their replicas periodically, so the mending does without `kvctl cluster verify`."""
 
     def is_active(self) -> bool:

@@ -178,9 +178,11 @@ def test_a_leader_that_has_only_just_died_is_given_up_after_the_election(script:
 
 
 def test_a_node_without_a_replica_of_the_shard_has_it_handed_over(script: Script) -> None:
-    for heir in (N2, N3, N1):
-        assert script.ask(N4, "POST", "/v1/shards/0/transfer", b'{"to":"%b"}' % heir.encode()).status == 200
-        assert script.leader(0) == heir
+    for successor in (N2, N3, N1):
+        assert (
+            script.ask(N4, "POST", "/v1/shards/0/transfer", b'{"to":"%b"}' % successor.encode()).status == 200
+        )
+        assert script.leader(0) == successor
 
 
 def test_a_node_with_the_last_copy_of_a_leaderless_shard_is_neither_empty_nor_removed(script: Script) -> None:

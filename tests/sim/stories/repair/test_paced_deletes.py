@@ -37,8 +37,8 @@ class SmallDisks(Standby):
 
     def hold_deletes(self, name: NodeId) -> None:
         """As during a long rewrite."""
-        rewrites = self.process(name).node.disk.rewrites
-        rewrites.sweep, rewrites.holds_deletes = lambda: None, True
+        manual_compaction = self.process(name).node.disk.manual_compaction
+        manual_compaction.sweep, manual_compaction.holds_deletes = lambda: None, True
         self.run(1.2)
 
 
@@ -107,7 +107,7 @@ def test_a_held_delete_follows_the_leadership() -> None:
     script.run(0.2)
     script.lead(N2)
     assert not delete.is_done
-    script.process(N3).node.disk.rewrites.holds_deletes = False
+    script.process(N3).node.disk.manual_compaction.holds_deletes = False
     script.run(1.5)
     assert delete.status == 200
 

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from kvstore.core.raft.membership import Change
-from kvstore.node.scrub.patrol import Patrol
+from kvstore.node.scrub.scheduler import ComparisonScheduler
 from kvstore.store.machine import HASH_EVERY
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -16,8 +16,8 @@ from tests.sim.stages.script import N1, N2, N3, Script
 
 @pytest.fixture(autouse=True)
 def without_comparisons(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As below level 4, or without a leader. `test_patrol.py` shows what follows otherwise."""
-    monkeypatch.setattr(Patrol, "sweep", lambda _: None)
+    """As below level 4, or without a leader. `test_scheduler.py` shows what follows otherwise."""
+    monkeypatch.setattr(ComparisonScheduler, "sweep", lambda _: None)
 
 
 def started() -> Script:

@@ -73,11 +73,11 @@ def assert_no_stale_read(script: Script) -> None:
 
 
 @pytest.mark.parametrize("seed", few(range(4), 1))
-@pytest.mark.parametrize("rests", [False, True])
-def test_without_a_lease_in_use_only_the_redial_is_awaited(seed: int, rests: bool) -> None:
+@pytest.mark.parametrize("is_quiescent", [False, True])
+def test_without_a_lease_in_use_only_the_redial_is_awaited(seed: int, is_quiescent: bool) -> None:
     script = led_by_n1(seed=seed)
-    if rests:
-        script.run_until(lambda: script.replica(N2).rests_since is not None, 3.0, "n2 rests")
+    if is_quiescent:
+        script.run_until(lambda: script.replica(N2).quiescent_since is not None, 3.0, "n2 quiesces")
     script.run(0.01 + 0.013 * seed)
     assert gap_after_kill(script) < 0.14
 

@@ -86,9 +86,9 @@ def test_followers_honour_the_lease_when_their_links_are_reset() -> None:
     assert_no_stale_read(script, N1, "?consistency=lease")
 
 
-def test_a_resting_leader_that_is_cut_off_steps_down() -> None:
+def test_a_quiescent_leader_that_is_cut_off_steps_down() -> None:
     script = led_by_n1()
-    script.run_until(lambda: script.replica(N1).rests_since is not None, 3.0, "the leader rests")
+    script.run_until(lambda: script.replica(N1).quiescent_since is not None, 3.0, "the leader quiesces")
     script.part(N1)
     script.run(2.1)
     assert script.replica(N1).led_term is None, "it still leads"

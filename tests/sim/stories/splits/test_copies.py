@@ -43,7 +43,7 @@ def test_a_key_deleted_during_the_copy_stays_deleted() -> None:
 def test_one_node_becomes_five_with_three_copies_of_sixteen_shards() -> None:
     outcome = run_seed(1, 12.0, kind=FromOneNode)
     assert not outcome.failures, report(outcome, 12.0) + " --from-one-node"
-    assert outcome.states["child born"] >= 30
+    assert outcome.states["child created"] >= 30
     for state in (
         "lock granted",
         "check admitted",

@@ -67,7 +67,7 @@ def test_writes_behind_the_seal_are_applied_once_and_by_a_child() -> None:
     log = script.replica(leader).core.log
     script.run_until(lambda: script.replica(leader).may_be_sealed, 5.0, "the seal is proposed")
     seal_index = log.last_index
-    # The writes follow the seal in the log, but are committed only after the children are born.
+    # The writes follow the seal in the log, but are committed only after the children are created.
     script.sift(
         lambda source, target, message: (
             not isinstance(message, AppendRequest)

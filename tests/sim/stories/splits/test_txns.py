@@ -43,7 +43,7 @@ def _transfer_without_a_vote(silent_s: float, **headers: str) -> tuple[Pending, 
     return transfer, [script.value(N1, account) for account in accounts]
 
 
-def test_a_vote_that_was_lost_before_the_seal_is_asked_of_the_heir() -> None:
+def test_a_vote_that_was_lost_before_the_seal_is_asked_of_the_low_child() -> None:
     transfer, balances = _transfer_without_a_vote(0.5)
     assert balances == ["99", "101"]
     assert transfer.response is not None
@@ -51,7 +51,7 @@ def test_a_vote_that_was_lost_before_the_seal_is_asked_of_the_heir() -> None:
 
 
 @pytest.mark.slow
-def test_an_heir_that_has_forgotten_the_commit_proves_no_abort() -> None:
+def test_a_low_child_that_has_forgotten_the_commit_proves_no_abort() -> None:
     transfer, balances = _transfer_without_a_vote(25.0)
     assert (transfer.status, balances) == (504, ["99", "101"])
 

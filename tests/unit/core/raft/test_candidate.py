@@ -388,21 +388,21 @@ def test_only_voter_of_a_new_configuration_finds_out_that_it_is_in_force() -> No
 # --- a replica that a split has just made
 
 
-@pytest.mark.parametrize("is_newborn", [False, True])
-def test_only_a_newborn_votes_and_campaigns_right_after_its_start(is_newborn: bool) -> None:
+@pytest.mark.parametrize("is_new", [False, True])
+def test_only_a_new_replica_votes_and_campaigns_right_after_its_start(is_new: bool) -> None:
     voter, asker = make_core(1, fresh=True), make_core(1, fresh=True)
-    if is_newborn:
-        voter.start_as_newborn()
-        asker.start_as_newborn()
+    if is_new:
+        voter.start_as_new()
+        asker.start_as_new()
     voter.step(ask_vote(2, (1, 1), is_pre_vote=True))
-    assert [reply.is_granted for reply in only(sent(voter), VoteReply)] == [is_newborn]
+    assert [reply.is_granted for reply in only(sent(voter), VoteReply)] == [is_new]
     asker.campaign()
-    assert asker.role is (Role.PRE_CANDIDATE if is_newborn else Role.FOLLOWER)
+    assert asker.role is (Role.PRE_CANDIDATE if is_new else Role.FOLLOWER)
 
 
-def test_a_newborn_that_has_heard_a_leader_does_not_campaign() -> None:
+def test_a_new_replica_that_has_heard_a_leader_does_not_campaign() -> None:
     core = make_core(1, fresh=True)
-    core.start_as_newborn()
+    core.start_as_new()
     core.step(beat(1))
     core.campaign()
     assert (core.role, core.leader) == (Role.FOLLOWER, rid(2))

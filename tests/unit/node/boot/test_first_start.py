@@ -39,7 +39,7 @@ class Member:
         self.addresses.announce(N1, "n1:2", "n1:1")
         startup_state = StartupState(config, held or config, self.directory, self.addresses, self.runtime)
         startup_state.check()
-        startup_state.write_down(self._host)
+        startup_state.persist(self._host)
         return startup_state
 
     def _host(self) -> None:

@@ -76,13 +76,13 @@ def test_a_shard_without_any_copy_is_reported() -> None:
     assert (loss.shard, loss.copy) == (SHARD, None)
 
 
-def test_the_heir_is_nobody_that_a_lost_replica_may_have_been() -> None:
+def test_the_successor_is_nobody_that_a_lost_replica_may_have_been() -> None:
     three = "n1/1 n2/1 n3/1"
     [loss] = losses([SHARD], held(copy("n1/1", three, newest=7)))
     assert loss.successor == f"n1/{7 + UNKNOWN_MAX}"
 
 
-def test_the_desired_nodes_include_the_heir_and_no_dead_node() -> None:
+def test_the_desired_nodes_include_the_successor_and_no_dead_node() -> None:
     [loss] = losses([SHARD], held(copy("n1/1", "n1/1 n2/1 n3/1")))
     assert desired_nodes_without((N2, N1, N3), [N2, N3], loss) == (N1,)
     assert desired_nodes_without((N2, N3, N4), [N2, N3], loss) == (N1, N4)
@@ -106,8 +106,8 @@ def test_the_highest_seal_that_any_copy_proves_counts() -> None:
 
 def test_a_parent_stands_in_for_children_of_which_no_copy_is_left() -> None:
     survey = LossSurvey(held(of(0, "n1/1")), ShardMap(1, 1), 0)
-    assert (survey.shards, survey.childless, survey.giving_birth()) == ([0], [0], [])
-    assert LossSurvey(held(of(0, "n1/1", is_sealed=True)), ShardMap(1, 1), 0).giving_birth() == [0]
+    assert (survey.shards, survey.childless, survey.creating_children()) == ([0], [0], [])
+    assert LossSurvey(held(of(0, "n1/1", is_sealed=True)), ShardMap(1, 1), 0).creating_children() == [0]
 
 
 def test_a_parent_does_not_stand_in_once_it_is_retired_or_spent_or_a_child_is_left() -> None:
@@ -119,7 +119,7 @@ def test_a_parent_does_not_stand_in_once_it_is_retired_or_spent_or_a_child_is_le
 
 def test_a_child_that_a_majority_will_still_make_is_not_lost() -> None:
     """Recovering it from its first copy would leave the later ones to elect a second leader."""
-    born = [of(0, "n1/1", is_sealed=True, has_had_children=True), of(1, "n1/1")]
-    assert LossSurvey(held(*born, of(0, "n2/1")), ShardMap(1), 0).losses([ShardId(1)]) == []
+    created = [of(0, "n1/1", is_sealed=True, has_had_children=True), of(1, "n1/1")]
+    assert LossSurvey(held(*created, of(0, "n2/1")), ShardMap(1), 0).losses([ShardId(1)]) == []
     spent = of(0, "n2/1", is_sealed=True, has_had_children=True)
-    assert len(LossSurvey(held(*born, spent), ShardMap(1), 0).losses([ShardId(1)])) == 1
+    assert len(LossSurvey(held(*created, spent), ShardMap(1), 0).losses([ShardId(1)])) == 1

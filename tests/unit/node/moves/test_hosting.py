@@ -28,7 +28,7 @@ class Log:
         self.records: list[Any] = []
         self.callbacks: list[Any] = []
 
-    def write_down(self, records: list[Any], then: Any = None) -> None:
+    def persist(self, records: list[Any], then: Any = None) -> None:
         self.records += records
         if then is not None:
             self.callbacks.append(then)
@@ -72,7 +72,7 @@ class StubHost:
 
     def __init__(self) -> None:
         self.log = Log()
-        self.write_down = self.log.write_down
+        self.persist = self.log.persist
         self.runtime = Instant()
         self.replicas: dict[ShardId, StubReplica] = {}
         self.damaged: dict[ShardId, str] = {}

@@ -87,6 +87,6 @@ def test_late_answers_are_nobodys() -> None:
     nodes.group.part(N3)
     promise = nodes.ask()
     nodes.group.run(2 * ASK_S)
-    nodes.statuses[N1]._questions.on_reply(N3, nodes.statuses[N3].mine(1))
+    nodes.statuses[N1]._pending.on_reply(N3, nodes.statuses[N3].mine(1))
     assert set(promise.result()) == {N1, N2}
-    assert nodes.statuses[N1]._questions._open == {}
+    assert nodes.statuses[N1]._pending._open == {}

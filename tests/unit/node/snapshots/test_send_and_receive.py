@@ -24,7 +24,7 @@ from kvstore.core.wire.snapshot_messages import (
 from kvstore.files import OsFiles
 from kvstore.node.snapshots.receiver import SnapshotReceiver
 from kvstore.node.snapshots.sender import SnapshotSender
-from kvstore.node.snapshots.transfer import SnapshotSettings, Yielding
+from kvstore.node.snapshots.transfer import SnapshotSettings, Throttle
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term
 from tests.support.fake_runtime import FakeRuntime
 
@@ -75,7 +75,7 @@ class End:
         return True
 
 
-class Busy(Yielding):
+class Busy(Throttle):
     def rest_s(self, now: float, worked_s: float) -> float:
         return 0.05
 
@@ -86,7 +86,7 @@ class Transfer:
     def __init__(
         self, tmp_path: Path, settings: SnapshotSettings = SMALL, busy: NodeId | None = None
     ) -> None:
-        self.yielding = {busy: Busy()}
+        self.throttle = {busy: Busy()}
         self.runtime = FakeRuntime()
         self.files = OsFiles()
         self.root = tmp_path
@@ -103,7 +103,7 @@ class Transfer:
             settings,
             on_complete=lambda *arguments: self.completed.append(arguments),
             on_failed=lambda shard, reason, lacks_room: self.failed.append(reason),
-            yielding=self.yielding.get(FOLLOWER),
+            throttle=self.throttle.get(FOLLOWER),
             verify=lambda directory, is_wanted: gather([]),
             on_damaged=lambda shard, node: None,
         )
@@ -117,7 +117,7 @@ class Transfer:
             self.files,
             settings,
             on_missing=lambda *arguments: self.missing.append(arguments),
-            yielding=self.yielding.get(node),
+            throttle=self.throttle.get(node),
         )
 
         def receive(source: NodeId, message: PeerMessage) -> None:
@@ -199,7 +199,7 @@ def test_either_end_yields_to_its_callers(tmp_path: Path, busy: NodeId) -> None:
 
 
 @pytest.mark.parametrize("busy", [LEADER, FOLLOWER])
-def test_a_snapshot_that_writes_have_outrun_stops_yielding(tmp_path: Path, busy: NodeId) -> None:
+def test_a_snapshot_that_writes_have_outrun_stops_throttle(tmp_path: Path, busy: NodeId) -> None:
     """Otherwise the snapshot of a shard that is written faster than the reduced pace would never finish."""
     transfer = Transfer(tmp_path, busy=busy)
     for index in (40, 50):

@@ -4,8 +4,8 @@ from kvstore.core.raft.messages import Configuration, SnapshotMeta
 from kvstore.core.wire.snapshot_messages import SnapshotFile, SnapshotManifest
 from kvstore.node.snapshots.transfer import (
     REST_S_MAX,
+    Throttle,
     TransferPace,
-    Yielding,
     chunk_count,
     chunk_length,
     manifest_problem,
@@ -73,10 +73,10 @@ def test_stretching_slows_the_pace_but_never_speeds_it_up() -> None:
 
 def test_transfers_rest_only_while_there_are_callers_and_not_for_long() -> None:
     calls = 0
-    yielding = Yielding(lambda: calls)
+    throttle = Throttle(lambda: calls)
     calls += 5
-    assert yielding.rest_s(1.0, 0.002) == 0, "housekeeping is no caller"
+    assert throttle.rest_s(1.0, 0.002) == 0, "housekeeping is no caller"
     calls += 100
-    assert 0 < yielding.rest_s(2.0, 0.002) < yielding.rest_s(2.0, 0.004) < REST_S_MAX
-    assert yielding.rest_s(2.1, 9.0) == REST_S_MAX
-    assert yielding.rest_s(3.0, 0.002) == 0
+    assert 0 < throttle.rest_s(2.0, 0.002) < throttle.rest_s(2.0, 0.004) < REST_S_MAX
+    assert throttle.rest_s(2.1, 9.0) == REST_S_MAX
+    assert throttle.rest_s(3.0, 0.002) == 0

@@ -7,10 +7,10 @@ from functools import cache
 from unittest.mock import patch
 
 from kvstore.core.raft.quorum import majority
-from kvstore.node import judgement
+from kvstore.node import safety
 from kvstore.node.replication.replica import Replica
-from kvstore.node.scrub import inspections, patrol
-from kvstore.node.scrub.inspections import Inspections
+from kvstore.node.scrub import consistency_checks, scheduler
+from kvstore.node.scrub.consistency_checks import ConsistencyChecks
 from kvstore.node.snapshots import host as snapshots
 from kvstore.store.kv import large_values
 from kvstore.store.machine import Machine
@@ -18,7 +18,7 @@ from tests.sim.planted.plant import planted
 
 
 def _shown(
-    claim: str, story: str, sign: str, file: str = "judgement"
+    claim: str, story: str, sign: str, file: str = "safety"
 ) -> Callable[[Callable[[], Iterator[None]]], None]:
     return planted(0, claim, shown_by=f"tests/sim/stories/repair/test_{file}.py::test_{story}", sign=sign)
 
@@ -51,12 +51,12 @@ def repair_without_comparison() -> Iterator[None]:
         needed = majority(len(voters))
         return self._ask(
             replica,
-            inspections._CONVERSION,
+            consistency_checks._CONVERSION,
             voters,
-            lambda found: judgement.against_trusting(found, relied, needed),
+            lambda found: safety.why_not_trust(found, relied, needed),
         )
 
-    with patch.multiple(Inspections, against_repair=scrub, _against_promotion=lambda *_: ""):
+    with patch.multiple(ConsistencyChecks, why_not_repair=scrub, _why_not_promote=lambda *_: ""):
         yield
 
 
@@ -66,7 +66,7 @@ def repair_without_comparison() -> Iterator[None]:
     "has two votes",
 )
 def promotion_without_comparison() -> Iterator[None]:
-    with patch.object(Inspections, "_against_promotion", lambda *_: ""):
+    with patch.object(ConsistencyChecks, "_why_not_promote", lambda *_: ""):
         yield
 
 
@@ -76,25 +76,25 @@ def promotion_without_comparison() -> Iterator[None]:
     "the last copy is wrong",
 )
 def lowering_without_comparison() -> Iterator[None]:
-    run = Inspections._run
+    run = ConsistencyChecks._run
 
     def scrub(self, this, replica, *, compares):
-        is_lowering = this is self._latest[replica].get(inspections._CHANGE) and this.learner is None
+        is_lowering = this is self._latest[replica].get(consistency_checks._CHANGE) and this.learner is None
         return run(self, this, replica, compares=compares and not is_lowering)
 
-    with patch.object(Inspections, "_run", scrub):
+    with patch.object(ConsistencyChecks, "_run", scrub):
         yield
 
 
 @_shown("a rebuild always fits", "a_voter_is_given_up_only_when_its_rebuild_fits", "without room")
 def vote_given_up_without_room() -> Iterator[None]:
-    with patch.object(judgement, "against_fitting", lambda *_: ""):
+    with patch.object(safety, "why_no_room_to_rebuild", lambda *_: ""):
         yield
 
 
 @_shown("a conversion begins unscrubbed", "a_conversion_waits_for_a_scrub_and_for_the_repair", "has halted")
 def conversion_without_scrub() -> Iterator[None]:
-    with patch.object(Inspections, "against_conversion", lambda *_: ""):
+    with patch.object(ConsistencyChecks, "why_not_convert", lambda *_: ""):
         yield
 
 
@@ -102,7 +102,7 @@ def conversion_without_scrub() -> Iterator[None]:
 def background_work_over_damage() -> Iterator[None]:
     with (
         patch.object(Replica, "knows_of_damage", False),
-        patch.object(judgement, "against_converting", lambda *_: ""),
+        patch.object(safety, "why_not_convert", lambda *_: ""),
     ):
         yield
 
@@ -124,13 +124,15 @@ def restart_starts_conversion() -> Iterator[None]:
     "writes would stop",
 )
 def can_stop_ignores_full_disks() -> Iterator[None]:
-    with patch.object(judgement, "is_full", lambda *_: True):
+    with patch.object(safety, "is_full", lambda *_: True):
         yield
 
 
-@_shown("hashes that differ are only reported", "a_leader_whose_hash_differs_is_rebuilt", "stays", "patrol")
+@_shown(
+    "hashes that differ are only reported", "a_leader_whose_hash_differs_is_rebuilt", "stays", "scheduler"
+)
 def mismatch_starts_no_comparison() -> Iterator[None]:
-    with patch.object(patrol.Patrol, "_has_mismatch", lambda *_: False):
+    with patch.object(scheduler.ComparisonScheduler, "_has_mismatch", lambda *_: False):
         yield
 
 
@@ -138,10 +140,10 @@ def mismatch_starts_no_comparison() -> Iterator[None]:
     "scrubs compare nothing",
     "a_wrong_value_that_is_never_written_is_found_within_a_period",
     "stays",
-    "patrol",
+    "scheduler",
 )
 def no_periodic_comparison() -> Iterator[None]:
-    with patch.object(patrol.Patrol, "_is_due", lambda *_: False):
+    with patch.object(scheduler.ComparisonScheduler, "_is_due", lambda *_: False):
         yield
 
 
@@ -149,8 +151,8 @@ def no_periodic_comparison() -> Iterator[None]:
     "comparisons repeat without a pause",
     "hashes_alone_condemn_nothing_and_start_ever_fewer_comparisons",
     "not bounded",
-    "patrol",
+    "scheduler",
 )
 def comparisons_without_pause() -> Iterator[None]:
-    with patch.object(patrol._Schedule, "allows", lambda *_: True):
+    with patch.object(scheduler._Schedule, "allows", lambda *_: True):
         yield

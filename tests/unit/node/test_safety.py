@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.core.wire.scrub_messages import ScrubReply
-from kvstore.node import judgement
+from kvstore.node import safety
 from kvstore.node.scrub.exchange import SILENCE
 from kvstore.phrases import DISPUTED, WRONG
 
@@ -30,12 +30,12 @@ def ids(nodes: str) -> tuple[Any, ...]:
     return tuple(f"{node}/1" for node in nodes)
 
 
-def compared(voters: str, learner: str = "") -> judgement.Verdicts:
+def compared(voters: str, learner: str = "") -> safety.Verdicts:
     replies = dict(zip(ids("abcde"), map(REPLIES.get, voters), strict=False))
-    return judgement.verdicts(replies | ({"z/1": REPLIES[learner]} if learner else {}), "z/1")
+    return safety.verdicts(replies | ({"z/1": REPLIES[learner]} if learner else {}), "z/1")
 
 
-def letters(found: judgement.Verdicts) -> str:
+def letters(found: safety.Verdicts) -> str:
     return "".join({WRONG: "w", DISPUTED: "?"}.get(each.detail, each.state[0]) for each in found.values())
 
 
@@ -91,7 +91,7 @@ def test_a_voter_is_condemned_exactly_if_a_majority_of_all_voters_contradicts_it
 def test_a_new_voter_agrees_with_all_that_can_be_known(
     voters: str, learner: str, live: str, may: bool
 ) -> None:
-    assert (not judgement.against_promoting(compared(voters, learner), "z/1", ids(live))) == may
+    assert (not safety.why_not_promote(compared(voters, learner), "z/1", ids(live))) == may
 
 
 @pytest.mark.parametrize(
@@ -107,7 +107,7 @@ def test_a_new_voter_agrees_with_all_that_can_be_known(
     ],
 )
 def test_a_lower_replication_keeps_good_copies(voters: str, staying: str, may: bool) -> None:
-    assert (not judgement.against_lowering(compared(voters), ids(staying))) == may
+    assert (not safety.why_not_lower(compared(voters), ids(staying))) == may
 
 
 @pytest.mark.parametrize(
@@ -124,13 +124,13 @@ def test_new_voters_take_the_writes_that_work_now(following: str, full: str, cut
     _, statuses = reports(
         "abcd", **dict.fromkeys(full, FULL), **{node: {"reached": ("a", "b")} for node in cut}
     )
-    assert (not judgement.against_losing_room("abc", following, statuses)) == may
+    assert (not safety.why_no_room_after_change("abc", following, statuses)) == may
 
 
 def test_a_conversion_needs_all_live_voters_and_a_majority() -> None:
-    assert not judgement.against_converting(compared("11-"), ids("ab"))
-    assert judgement.against_converting(compared("11d"), ids("abc"))
-    assert judgement.against_converting(compared("1--"), ids("a"))
+    assert not safety.why_not_convert(compared("11-"), ids("ab"))
+    assert safety.why_not_convert(compared("11d"), ids("abc"))
+    assert safety.why_not_convert(compared("1--"), ids("a"))
 
 
 @pytest.mark.parametrize(
@@ -148,11 +148,11 @@ def test_a_conversion_needs_all_live_voters_and_a_majority() -> None:
     ],
 )
 def test_a_vote_is_given_up_only_for_a_rebuild_that_can_end(nodes: str, changes: Any, reason: str) -> None:
-    why = judgement.against_giving_up("c/1", *reports(nodes, **{"c": DAMAGED} | changes))
+    why = safety.why_not_give_up("c/1", *reports(nodes, **{"c": DAMAGED} | changes))
     assert reason in why if reason else not why
 
 
 def test_only_a_wrong_leader_hands_over_to_a_damaged_voter() -> None:
-    assert judgement.successors(*reports("abc", a=IS_WRONG, b=DAMAGED, c=FULL)) == ["c/1"]
-    assert judgement.successors(*reports("abc", a=IS_WRONG, b=DAMAGED, c=IS_WRONG)) == ["b/1"]
-    assert judgement.successors(*reports("abc", a=DAMAGED, b=DAMAGED, c=IS_WRONG)) == []
+    assert safety.successors(*reports("abc", a=IS_WRONG, b=DAMAGED, c=FULL)) == ["c/1"]
+    assert safety.successors(*reports("abc", a=IS_WRONG, b=DAMAGED, c=IS_WRONG)) == ["b/1"]
+    assert safety.successors(*reports("abc", a=DAMAGED, b=DAMAGED, c=IS_WRONG)) == []

@@ -170,7 +170,7 @@ def test_a_long_comparison_outlasts_its_leader_writes_and_a_cut_log() -> None:
         story.run_until(lambda: story.runs, 100.0, "a comparison")
         story.run(1.0)
         story.lead(N2)
-        story.process(N2).node.integrity.patrol.sweep = lambda: None
+        story.process(N2).node.integrity.scheduler.sweep = lambda: None
         story.fill(N2, 5)
         for replica in map(story.replica, ALL):
             replica.core.compact(min(replica.machine.flush()(), replica.core.durable_commit))
@@ -187,7 +187,7 @@ def test_a_mismatch_overtakes_a_long_comparison_whose_result_then_ends_no_disput
         story.kill(N2)
         story.falsify(N3, shows_in_hash=True)
         story.run_until(lambda: story.replica(N3).is_disputed, 10.0, "the dispute")
-        story.process(N1).node.integrity.patrol.sweep = lambda: None
+        story.process(N1).node.integrity.scheduler.sweep = lambda: None
         story.run(80.0)
         assert story.replica(N3).is_disputed, "an old result has ended the dispute"
 

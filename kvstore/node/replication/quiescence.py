@@ -1,8 +1,8 @@
-"""Lets idle replicas rest, so that ticks cost nothing for them.
+"""Quiesces idle replicas, so that ticks cost nothing for them.
 
-A replica rests while it has no waiting calls and its Raft core agrees (`Core.rest`). Any work wakes it, and
-all replicas are checked again twice per minimum election timeout. A follower that wakes gets the ticks that
-it has missed since it last heard from its leader, so that its election timeout is unchanged.
+A replica is quiescent while it has no waiting calls and its Raft core agrees (`Core.try_quiesce`). Any work
+wakes it, and all replicas are checked again twice per minimum election timeout. A follower that wakes gets
+the ticks that it has missed since it last heard from its leader, so its election timeout is unchanged.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from kvstore.node.replication.ticks import Ticks
 from kvstore.types import ShardId
 
 
-class Resting:
-    """Tracks which replicas rest. Only the replicas in `awake` get ticks."""
+class Quiescence:
+    """Tracks which replicas are quiescent. Only the replicas in `awake` get ticks."""
 
     def __init__(self, replicas: Mapping[ShardId, Replica], ticks: Ticks, now: Callable[[], float]) -> None:
         self._replicas = replicas
@@ -31,9 +31,9 @@ class Resting:
         self.awake.pop(replica.shard, None)
 
     def wake(self, replica: Replica) -> None:
-        """End the replica's rest, and give a follower the ticks that it has missed. Call this before passing
+        """Resume the replica's ticks, and give a follower those that it has missed. Call this before passing
         a message or a call to the replica."""
-        since = replica.end_rest()
+        since = replica.unquiesce()
         if since is None or self._replicas.get(replica.shard) is not replica:
             return
         self.awake[replica.shard] = replica
@@ -44,15 +44,15 @@ class Resting:
 
     def hear_leader(self, replica: Replica) -> None:
         """Discard the ticks that the replica has missed, because it has just heard from its leader."""
-        if replica.rests_since is not None:
-            replica.rest_from(self._ticks.count)
+        if replica.quiescent_since is not None:
+            replica.quiesce(self._ticks.count)
 
     def after_tick(self) -> None:
         if self._ticks.count < self._next_check:
             return
         for replica in self._replicas.values():
             self.wake(replica)
-            self._next_check = self._ticks.count + replica.core.settings.rest_ticks
-            if replica.is_idle and replica.core.rest():
-                replica.rest_from(self._ticks.count)
+            self._next_check = self._ticks.count + replica.core.settings.quiescent_ticks
+            if replica.is_idle and replica.core.try_quiesce():
+                replica.quiesce(self._ticks.count)
                 del self.awake[replica.shard]

@@ -1,4 +1,4 @@
-"""Bugs in the birth of a sealed shard's children."""
+"""Bugs in the creation of a sealed shard's children."""
 
 from __future__ import annotations
 
@@ -9,57 +9,58 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from kvstore.node.replication.replica import Replica
-from kvstore.node.splits.births import Births
+from kvstore.node.splits.children import ChildCreator
 from kvstore.store.splits import copier
 from kvstore.store.splits.copier import Copier
 from tests.sim.planted.plant import planted
 
-TESTS = "tests/sim/stories/splits/test_birth.py::"
+TESTS = "tests/sim/stories/splits/test_children.py::"
 
 
 @planted(
     0,
     "a node that restarts with a sealed parent bears its children again",
-    shown_by=TESTS + "test_a_child_that_has_voted_is_not_born_again_when_its_node_restarts_with_the_parent",
+    shown_by=TESTS
+    + "test_a_child_that_has_voted_is_not_created_again_when_its_node_restarts_with_the_parent",
     sign="has forgotten",
 )
-def child_born_at_every_start() -> Iterator[None]:
-    create_children = Births.create_children
-    born: list[tuple[Births, Any]] = []
+def child_created_at_every_start() -> Iterator[None]:
+    create_children = ChildCreator.create_children
+    created: list[tuple[ChildCreator, Any]] = []
 
-    def noted(self: Births, copy: Any) -> None:
+    def noted(self: ChildCreator, copy: Any) -> None:
         create_children(self, copy)
-        born.extend((self, half.shard) for half in copy.halves)
+        created.extend((self, half.shard) for half in copy.halves)
 
     with (
-        patch.object(Births, "create_children", noted),
-        patch.object(Births, "_is_unknown", lambda self, child: (self, child) not in born),
+        patch.object(ChildCreator, "create_children", noted),
+        patch.object(ChildCreator, "_is_unknown", lambda self, child: (self, child) not in created),
     ):
         yield
 
 
 @planted(
     0,
-    "a child is born again on a node from which it was moved away",
-    shown_by=TESTS + "test_a_child_that_was_moved_away_is_not_born_again",
+    "a child is created again on a node from which it was moved away",
+    shown_by=TESTS + "test_a_child_that_was_moved_away_is_not_created_again",
     sign="was destroyed, and is made again",
 )
-def child_born_after_its_tombstone() -> Iterator[None]:
-    def is_not_hosted(self: Births, child: Any) -> bool:
+def child_created_after_its_tombstone() -> Iterator[None]:
+    def is_not_hosted(self: ChildCreator, child: Any) -> bool:
         return child not in self._host.replicas and child not in self._hosting._creating
 
-    with patch.object(Births, "_is_unknown", is_not_hosted):
+    with patch.object(ChildCreator, "_is_unknown", is_not_hosted):
         yield
 
 
 @planted(
     0,
-    "a child is born again after damage has erased it from the log",
-    shown_by=TESTS + "test_a_child_that_the_log_has_lost_is_quarantined_and_not_born_again",
+    "a child is created again after damage has erased it from the log",
+    shown_by=TESTS + "test_a_child_that_the_log_has_lost_is_quarantined_and_not_created_again",
     sign="has forgotten",
 )
-def child_born_after_log_damage() -> Iterator[None]:
-    with patch.object(Births, "mark_maybe_split", lambda self, replicas: None):
+def child_created_after_log_damage() -> Iterator[None]:
+    with patch.object(ChildCreator, "mark_maybe_split", lambda self, replicas: None):
         yield
 
 
@@ -100,8 +101,8 @@ def child_starts_in_term_0() -> Iterator[None]:
     shown_by=TESTS + "test_a_voter_that_gets_the_seal_with_a_snapshot_has_children",
     sign="the children have lost their majority",
 )
-def birth_only_by_the_entry() -> Iterator[None]:
-    apply_slice, due = Replica.apply_slice, Births.incarnation_to_create
+def children_only_by_the_entry() -> Iterator[None]:
+    apply_slice, due = Replica.apply_slice, ChildCreator.incarnation_to_create
     by_entry: list[Replica] = []
 
     def noted(self: Replica) -> bool:
@@ -115,7 +116,7 @@ def birth_only_by_the_entry() -> Iterator[None]:
     with (
         patch.object(Replica, "apply_slice", noted),
         patch.object(
-            Births,
+            ChildCreator,
             "incarnation_to_create",
             lambda self, parent: due(self, parent) if parent in by_entry else None,
         ),

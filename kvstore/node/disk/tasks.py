@@ -1,4 +1,4 @@
-"""Runs a *chore*: ops that a leader proposes by itself, one at a time, to keep its shards in order."""
+"""Runs a maintenance task: ops that a leader proposes to its shards by itself, one at a time."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ RETRY_S: Final = 1.0
 WRITE_S: Final = 5.0
 
 
-class Chore:
+class MaintenanceTask:
     """`next_op` returns what is due in a data shard that this node leads, if anything. It may raise Fatal if
     the tablet is damaged."""
 

@@ -1,6 +1,6 @@
-"""A node's part in a split: the copy, the birth of the children, their election, and the parent's end.
+"""A node's part in a split: the copy, the creation of the children, their election, and the parent's end.
 
-A split ends after a power cut at any step; a child is never born twice; a failed copy does not harm its
+A split ends after a power cut at any step; a child is never created twice; a failed copy does not harm its
 shard.
 """
 
@@ -302,7 +302,9 @@ KILL_POINTS: dict[str, Callable[[Script, NodeId], bool]] = {
     "the seal is in the log": lambda script, name: script.replica(name).may_be_sealed,
     "the seal is applied": lambda script, name: script.replica(name).machine.seal is not None,
     "the halves are finished": lambda script, name: step_at(script, name) is Step.FINISHING,
-    "the birth is logged": lambda script, name: script.process(name).node.replicas.quarantine.newest(LOW) > 0,
+    "the children are logged": lambda script, name: (
+        script.process(name).node.replicas.quarantine.newest(LOW) > 0
+    ),
     "the children are hosted": lambda script, name: LOW in hosted(script, name),
     "a child has voted": lambda script, name: (
         LOW in hosted(script, name) and bool(script.replica(name, LOW).core.vote)
@@ -414,7 +416,7 @@ def test_a_voter_that_gets_the_seal_with_a_snapshot_has_children() -> None:
     check_end(script, written)
 
 
-def test_children_are_born_without_any_copy_ahead() -> None:
+def test_children_are_created_without_any_copy_ahead() -> None:
     script, written = started()
     seal(script)
     check_end(script, written)
@@ -461,7 +463,7 @@ def test_a_node_that_has_lost_its_log_does_not_keep_a_retired_founder_in_quarant
 # ---- never twice
 
 
-def test_a_child_that_has_voted_is_not_born_again_when_its_node_restarts_with_the_parent() -> None:
+def test_a_child_that_has_voted_is_not_created_again_when_its_node_restarts_with_the_parent() -> None:
     script, written = started()
     copy_ahead(script)
     with holding("seal"), holding("advance"):
@@ -477,7 +479,7 @@ def test_a_child_that_has_voted_is_not_born_again_when_its_node_restarts_with_th
 
 
 @pytest.mark.slow
-def test_a_child_that_was_moved_away_is_not_born_again() -> None:
+def test_a_child_that_was_moved_away_is_not_created_again() -> None:
     script, _ = started(nodes=4)
     source = max({*voters(script)} - {N1, script.leader()})
     copy_ahead(script)
@@ -509,7 +511,7 @@ def erase_children_from_log(script: Script, name: NodeId) -> None:
 
 
 @pytest.mark.slow
-def test_a_child_that_the_log_has_lost_is_quarantined_and_not_born_again() -> None:
+def test_a_child_that_the_log_has_lost_is_quarantined_and_not_created_again() -> None:
     script, _ = started()
     copy_ahead(script)
     with holding("seal"), holding("advance"):
@@ -536,7 +538,7 @@ def test_a_child_that_the_log_has_lost_is_quarantined_and_not_born_again() -> No
 
 
 @pytest.mark.slow
-def test_a_log_that_lost_track_before_the_seal_does_not_prevent_the_birth() -> None:
+def test_a_log_that_lost_track_before_the_seal_does_not_prevent_the_children() -> None:
     script, written = started()
     script.process(N3).node.wal.lose_track()
     script.kill(N3)
@@ -546,7 +548,7 @@ def test_a_log_that_lost_track_before_the_seal_does_not_prevent_the_birth() -> N
     assert script.replica(N3, LOW).incarnation == 1
 
 
-def test_halves_that_a_start_kept_for_a_damaged_log_go_when_the_children_are_born() -> None:
+def test_halves_that_a_start_kept_for_a_damaged_log_go_when_the_children_are_created() -> None:
     script, written = started(nodes=1)
     with holding("seal"):
         copy_ahead(script)
@@ -559,7 +561,7 @@ def test_halves_that_a_start_kept_for_a_damaged_log_go_when_the_children_are_bor
     check_end(script, written)
 
 
-def test_a_refused_seal_in_a_log_that_lost_track_does_not_prevent_the_birth() -> None:
+def test_a_refused_seal_in_a_log_that_lost_track_does_not_prevent_the_children() -> None:
     script, written = started(nodes=1)
     node = script.process(N1).node
     node.wal.lose_track()

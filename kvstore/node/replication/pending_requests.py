@@ -16,7 +16,7 @@ class _Reply(Protocol):
 Reply = TypeVar("Reply", bound=_Reply)
 
 
-class Questions(Generic[Reply]):
+class PendingRequests(Generic[Reply]):
     """The unanswered requests of one kind. This class gives out their ids, and the caller sends them. Pass a
     random `last_id`, so that late replies from before a restart match no request."""
 

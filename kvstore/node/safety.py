@@ -1,7 +1,7 @@
-"""Decides whether a shard can rely on a replica, and so whether it can do without another one.
+"""Safety checks: whether a shard can rely on a replica, and so whether it can do without another one.
 
 Pure functions over two kinds of evidence. Status reports show what the nodes know already (`flaws`). A
-comparison shows what the replicas hold (`verdicts`). A function named `against_x` returns the reason against
+comparison shows what the replicas hold (`verdicts`). A function named `why_not_x` returns the reason against
 x, in words for an operator, or "" if there is none.
 
 A replica is *wrong* if a majority of all voters agrees on other records. Replicas that differ without such a
@@ -88,7 +88,7 @@ def reliable(led: LedShard, statuses: Statuses, *despite: Flaw) -> list[ReplicaI
     return [voter for voter in led.voters if {*flaws(voter, led, statuses)} <= {*despite}]
 
 
-def against_relying_on(
+def why_not_rely_on(
     voters: Sequence[ReplicaId],
     needed: int,
     led: LedShard,
@@ -136,32 +136,32 @@ def successors(led: LedShard, statuses: Statuses) -> list[ReplicaId]:
     return best
 
 
-def against_giving_up(voter: ReplicaId, led: LedShard, statuses: Statuses) -> str:
+def why_not_give_up(voter: ReplicaId, led: LedShard, statuses: Statuses) -> str:
     """The shard must be able to do without a damaged voter during its rebuild. If it is, the other voters
-    must still be compared (`against_trusting`), which also settles a dispute."""
+    must still be compared (`why_not_trust`), which also settles a dispute."""
     if led.voters == (voter,):
         return "it is the only copy"
     others, needed = [each for each in led.voters if each != voter], majority(len(led.voters))
     if len(others) < needed:
         return "the shard has only two replicas"
-    if why := against_relying_on(others, needed, led, statuses, {Flaw.DISPUTED}):
+    if why := why_not_rely_on(others, needed, led, statuses, {Flaw.DISPUTED}):
         count = len(reliable(led, statuses, Flaw.DISPUTED))
         too_few = f"{count} of the other voters are healthy, and {needed} are needed:"
         return f"{too_few if count < needed else 'there is'} {why}"
-    if why := against_fitting(voter, led, statuses):
+    if why := why_no_room_to_rebuild(voter, led, statuses):
         return why
     nodes = [node for node in map(node_of, led.voters) if node in statuses]
     rebuilding = [node for node in map(node_of, led.learners) if node in nodes]
     waiting = (
         node_of(each)
         for each in led.voters
-        if Flaw.DAMAGED in flaws(each, led, statuses) and not against_fitting(each, led, statuses)
+        if Flaw.DAMAGED in flaws(each, led, statuses) and not why_no_room_to_rebuild(each, led, statuses)
     )
     first = min(rebuilding or waiting, default=node_of(voter))
     return "" if first == node_of(voter) else f"the replica on {first} is rebuilt first"
 
 
-def against_fitting(voter: ReplicaId, led: LedShard, statuses: Statuses) -> str:
+def why_no_room_to_rebuild(voter: ReplicaId, led: LedShard, statuses: Statuses) -> str:
     """The voter's node, which must have reported, needs room for a copy of the leader's tablet. A wrong
     tablet is copied too, when it is put aside."""
     status = statuses[node_of(voter)]
@@ -172,7 +172,7 @@ def against_fitting(voter: ReplicaId, led: LedShard, statuses: Statuses) -> str:
     return f"its rebuild needs {((needed - status.room_bytes) >> 20) + 1} MiB more on {node_of(voter)}'s disk"
 
 
-def against_losing_room(
+def why_no_room_after_change(
     voters: Sequence[NodeId],
     following: Sequence[NodeId],
     statuses: Statuses,
@@ -190,7 +190,7 @@ def against_losing_room(
     return ", ".join(f"{node} {Flaw.FULL}" for node in following if node in full)
 
 
-def against_upgrading(statuses: Statuses) -> str:
+def why_not_upgrade(statuses: Statuses) -> str:
     """Replicas may differ through a bug of the new release, and a higher level rules out the rollback."""
     found = (shard for each in statuses.values() for shard in (*each.wrong_tablets, *each.disputed_tablets))
     shards = ", ".join(str(shard_name(shard)) for shard in sorted({*found}))
@@ -231,7 +231,7 @@ def verdicts(replies: Mapping[ReplicaId, ScrubReply], learner: ReplicaId | None 
     return {each: verdict(node_of(each), reply) for each, reply in replies.items()}
 
 
-def against_trusting(found: Verdicts, voters: Collection[ReplicaId], needed: int) -> str:
+def why_not_trust(found: Verdicts, voters: Collection[ReplicaId], needed: int) -> str:
     """`needed` of these voters must be intact, and agree."""
     if disputed := [each.node for each in found.values() if each.detail == DISPUTED]:
         return f"{DISPUTED} with {' or '.join(disputed)}"
@@ -243,29 +243,29 @@ def against_trusting(found: Verdicts, voters: Collection[ReplicaId], needed: int
     return f"the scrub of {failed[0]} has failed: {found[failed[0]].detail}"
 
 
-def against_converting(found: Verdicts, live: Collection[ReplicaId]) -> str:
+def why_not_convert(found: Verdicts, live: Collection[ReplicaId]) -> str:
     """A conversion reads every key on every replica, and halts each one that meets a damaged block."""
-    return against_trusting(found, live, max(len(live), majority(len(found))))
+    return why_not_trust(found, live, max(len(live), majority(len(found))))
 
 
-def against_promoting(found: Verdicts, learner: ReplicaId, live: Container[ReplicaId]) -> str:
+def why_not_promote(found: Verdicts, learner: ReplicaId, live: Container[ReplicaId]) -> str:
     """A new voter must agree with a majority. If too few voters can be read for that, the shard needs it all
     the more, and it must agree with all of those."""
     voters = [each for each in found if each != learner]
     needed = [learner]
-    if against_trusting(found, voters, majority(len(voters))):
+    if why_not_trust(found, voters, majority(len(voters))):
         needed += [each for each in voters if each in live and found[each].state == "unchecked"]
         if not any(found[each].state == "intact" for each in voters):
             needed += [each for each in voters if found[each].state == "differs"]
-    return against_trusting(found, needed, len(needed))
+    return why_not_trust(found, needed, len(needed))
 
 
-def against_lowering(found: Verdicts, staying: Collection[ReplicaId]) -> str:
+def why_not_lower(found: Verdicts, staying: Collection[ReplicaId]) -> str:
     """`staying` are the voters that are left once the replication has been lowered."""
     # Fewer than three voters cannot rebuild one of them, so all must be intact.
-    if why := against_trusting(found, staying, len(staying) if len(staying) < 3 else majority(len(staying))):
+    if why := why_not_trust(found, staying, len(staying) if len(staying) < 3 else majority(len(staying))):
         return why
     # For the same reason, a damaged one of two voters will never be compared, and only endangers the shard.
     if len(found) == 2 and all(each.state != "unchecked" for each in found.values()):
         return ""
-    return against_trusting(found, found, majority(len(found)))
+    return why_not_trust(found, found, majority(len(found)))

@@ -16,10 +16,10 @@ def group() -> HostGroup:
 
 
 def awake(group: HostGroup) -> list[list[int]]:
-    return [list(node.host.resting.awake) for node in group.nodes.values()]
+    return [list(node.host.quiescence.awake) for node in group.nodes.values()]
 
 
-def test_idle_replicas_rest_and_keep_their_leader(group: HostGroup) -> None:
+def test_idle_replicas_quiesce_and_keep_their_leader(group: HostGroup) -> None:
     term = group[N1].replica().core.term
     for _ in range(20):
         assert awake(group) == [[], [], []]
@@ -35,7 +35,7 @@ def test_a_write_wakes_the_replicas_of_its_shard_only(group: HostGroup) -> None:
     assert awake(group) == [[], [], []]
 
 
-def test_the_promise_of_a_resting_follower_ends_when_it_would_have(group: HostGroup) -> None:
+def test_the_promise_of_a_quiescent_follower_ends_when_it_would_have(group: HostGroup) -> None:
     core = group[N2].replica().core
     group.part(N1)
     group.part(N3)

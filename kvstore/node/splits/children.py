@@ -29,7 +29,7 @@ ASK_AGAIN_S: Final = 0.01
 """The wait before a child repeats its first request for pre-votes. It doubles up to one tick."""
 
 
-class Births:
+class ChildCreator:
     def __init__(
         self, host: Host, hosting: Hosting, quarantine: Quarantine, shard_map: ShardMap, file: DoubtsFile
     ) -> None:
@@ -54,7 +54,7 @@ class Births:
         ones qualify. The file is written once the quarantines of this start are durable."""
         sealed = (each for each in replicas if each.may_be_sealed)
         self._maybe_split = {(each.shard, each.incarnation): each.core.last_index for each in sealed}
-        self._host.write_down([], then=lambda: self._file.write(self._maybe_split))
+        self._host.persist([], then=lambda: self._file.write(self._maybe_split))
 
     def unmark_if_seal_refused(self, unsealed: Replica) -> None:
         """Remove a replica from the list if it has applied all entries from before the loss and is not
@@ -91,7 +91,7 @@ class Births:
         assert copy.start is not None, "the copy is not finished"
         # Check again: a child's leader may have created a later replica here while the copy was made.
         for half in filter(lambda half: self._is_unknown(half.shard), copy.halves):
-            log.info("shard=%d is born of shard %d", half.shard, copy.parent.shard)
+            log.info("shard=%d is created from shard %d", half.shard, copy.parent.shard)
             hosted = partial(self._on_hosted, half.shard, copy.parent)
             self._hosting.adopt(_initial_state(half, copy.start), copy.engines.pop(half), hosted)
         copy.end()
@@ -100,7 +100,7 @@ class Births:
         child = self._host.replicas.get(shard)
         if child is not None:
             child.machine.inherit(parent.machine)
-            child.core.start_as_newborn()
+            child.core.start_as_new()
             if parent.led_term is not None:
                 self._campaign(child, child.core.term, ASK_AGAIN_S)
 

@@ -1,4 +1,4 @@
-"""Checks each newborn replica of a split against the sealed replica from which it was copied."""
+"""Checks each new replica of a split against the sealed replica from which it was copied."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ if TYPE_CHECKING:
 _MADE_ANEW = (keys.META, keys.CONFIGURATION, keys.COUNTER_ROOM)
 
 
-def watch_births(process: Process, failures: list[str]) -> None:
+def watch_children(process: Process, failures: list[str]) -> None:
     def check(child: Replica) -> None:
         shard_map = process.cluster.shard_map
         parent = process.node.host.replicas.get(shard_map.parent_of(child.shard))
         if parent is None or parent.machine.seal is None or child.machine.applied != FIRST_INDEX:
             return
-        process.cluster.states["child born"] += 1
-        where = f"shard {child.shard} is born on {process.name}"
+        process.cluster.states["child created"] += 1
+        where = f"shard {child.shard} is created on {process.name}"
         failures.extend(f"{where} {each}" for each in _differences(shard_map, parent, child))
 
     process.before_add.append(check)
