@@ -57,7 +57,10 @@ def is_dump(start: bytes) -> bool:
 def read(start: bytes, rest: IO[bytes]) -> Dump:
     """Reads one answer, or several in a row. Raises InvalidArgument, whose message never quotes a value."""
     try:
-        answers = [msgspec.convert(each, _Answer, strict=False) for each in json_input.values(start, rest)]
+        answers = [
+            msgspec.convert(each, _Answer, strict=False)
+            for each in json_input.values(json_input.content_of(start, rest))
+        ]
     except (UnicodeError, msgspec.ValidationError) as error:
         raise InvalidArgument(str(error)) from None
     for answer in answers:

@@ -75,13 +75,21 @@ def has_lines(start: bytes) -> bool:
     return _ARRAY_OR_INDENTED.match(start) is None
 
 
-def values(start: bytes, rest: IO[bytes]) -> Iterator[Any]:
-    """Yields the JSON values that follow each other. Raises InvalidArgument, which never quotes a value."""
+def content_of(start: bytes, rest: IO[bytes], line_bytes_max: int = 0) -> bytearray:
+    """Reads the whole input, or else beyond `BYTES_MAX` and on to the end of that line."""
     content = bytearray(start)
-    while piece := rest.read(1 << 20):
+    while piece := rest.read(_PIECE_BYTES):
         content += piece
         if len(content) > BYTES_MAX:
-            raise InvalidArgument(f"it has more than {BYTES_MAX >> 30} GiB: import one prefix at a time")
+            content += rest.readline(line_bytes_max)
+            break
+    return content
+
+
+def values(content: bytes | bytearray) -> Iterator[Any]:
+    """Yields the JSON values that follow each other. Raises InvalidArgument, which never quotes a value."""
+    if len(content) > BYTES_MAX:
+        raise InvalidArgument(f"it has more than {BYTES_MAX >> 30} GiB: import one prefix at a time")
     decoder, at = json.JSONDecoder(parse_float=json_number), 0
     try:
         text = content.decode()

@@ -82,6 +82,16 @@ def test_bad_first_lines_are_named_and_the_rest_is_stored(run, cluster):
         assert (json.loads(done.stdout), stored(cluster)) == ({"imported": 4, "refused": 2}, VALUES)
 
 
+def test_so_are_first_lines_that_look_like_the_start_of_another_layout(run, cluster, monkeypatch):
+    monkeypatch.setattr(json_input, "_PIECE_BYTES", 7)
+    for bytes_max in (json_input.BYTES_MAX, 50):
+        monkeypatch.setattr(json_input, "BYTES_MAX", bytes_max)
+        for first in ("[\n", " [\r\n", "[{\n", "[\n{bad\n", "[] x\n", '{\n"key"\n'):
+            done = run("import", "-o", "json", stdin=(first + LAYOUTS["lines"]).encode())
+            assert (done.exit_code, done.stderr[:7], stored(cluster)) == (1, "line 1:", VALUES)
+            assert json.loads(done.stdout) == {"imported": 4, "refused": first.count("\n")}
+
+
 def test_the_items_of_an_array_are_numbered_and_lost_flags_are_reported(run, cluster):
     items = [CONSUL[0], CONSUL[1] | {"flags": 42}, CONSUL[2] | {"value": None}, CONSUL[3] | {"value": "?"}, 7]
     done = run("import", "--from-line", "2", stdin=text_of(items).encode())
