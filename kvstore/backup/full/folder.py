@@ -24,7 +24,7 @@ if sys.platform != "win32":
 
 LOCK = ".lock"
 _TIME_FORMAT = "%Y-%m-%dT%H%M%SZ"
-_NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z")
+DATED_NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z")
 
 
 @contextmanager
@@ -67,7 +67,7 @@ def prune(newest: Path, keep: int, report: OnEvent) -> list[Path]:
     removed once they are older than all of those. The oldest complete backup that stays is verified before
     older ones are removed. Directories whose names are not of the form that --keep gives are left alone."""
     cluster_id = files.read_manifest(newest).cluster_id
-    others = (each for each in newest.parent.iterdir() if _NAME.fullmatch(each.name) and each != newest)
+    others = (each for each in newest.parent.iterdir() if DATED_NAME.fullmatch(each.name) and each != newest)
     whole_count = other_count = 0
     removed = []
     # The new backup comes first even if the clock has gone back.

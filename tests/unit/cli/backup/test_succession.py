@@ -1,5 +1,6 @@
 """A new cluster beside the backups or the archive of a lost one."""
 
+import os
 import shutil
 import subprocess
 import sys
@@ -7,6 +8,8 @@ from contextlib import contextmanager
 
 import pytest
 
+from kvstore.cli.exit_codes import CHECK_FAILED
+from kvstore.core.backup.manifest import MANIFEST
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
 from tests.support.processes import until
@@ -45,6 +48,29 @@ def test_the_newest_backup_with_the_data_is_restored_once(tmp_path):
         never_restored.fill({b"stray": b"1"})
         kvctl(never_restored, *create)
         assert "several clusters" in kvctl(fourth, *restore, code=2)
+
+
+def test_a_damaged_backup_is_passed_over_only_for_a_newer_one_with_keys(tmp_path):
+    def damaged(name):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / MANIFEST).write_text("{")
+        return tmp_path / name
+
+    create, restore = ("backup", "create", tmp_path, "--keep", 5), ("backup", "restore", tmp_path, "--once")
+    old = damaged("2001-01-01T000000Z")
+    with LiveCluster(seed=1) as lost, LiveCluster(seed=2) as new:
+        assert f"{old} may have the newest data" in kvctl(new, *restore, code=CHECK_FAILED)
+        kvctl(lost, *create)
+        assert f"{old} may have the newest data" in kvctl(new, *restore, code=CHECK_FAILED)
+        lost.fill({b"a": b"1"})
+        kvctl(lost, *create)
+        for name in ("2999-01-01T000000Z", "by-hand"):
+            os.utime(damaged(name) / MANIFEST, (2**32, 2**32))
+            assert f"{name} may have the newest data" in kvctl(new, *restore, code=CHECK_FAILED)
+            shutil.rmtree(tmp_path / name)
+        os.utime(damaged("by-hand") / MANIFEST, (0, 0))
+        assert f"the older backup {old} cannot be read" in kvctl(new, *restore)
+        assert new.keys.keys() == {b"a"}
 
 
 @pytest.mark.slow
