@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from kvstore.reserved import prefix_end
 from kvstore.store.format.keys import HEAD, HEAD_END
 from kvstore.store.queues.layout import SUMMARIES
 from kvstore.store.redis.space import FLUSHING, KEYS, PREFIXES, database_of
@@ -15,21 +16,17 @@ from kvstore.store.redis.space import FLUSHING, KEYS, PREFIXES, database_of
 
 def has_visible_keys(scan: Callable[[bytes, bytes], Iterator[tuple[bytes, bytes]]]) -> bool:
     """Reads a few records of each Redis database, however many leftovers there are."""
-    start = b""
-    while first := next(scan(HEAD + start, HEAD_END), None):
+    start: bytes | None = b""
+    while start is not None and (first := next(scan(HEAD + start, HEAD_END), None)):
         key = first[0][1:]
         if key.startswith(SUMMARIES):
-            start = _after(SUMMARIES)
+            start = prefix_end(SUMMARIES)
         elif (database := database_of(key)) is None or key.startswith(PREFIXES[database] + KEYS):
             return True
         else:
             prefix = PREFIXES[database]
             if key == prefix + FLUSHING or key > prefix + KEYS:
-                start = _after(prefix)
+                start = prefix_end(prefix)
             else:
                 start = prefix + (FLUSHING if key < prefix + FLUSHING else KEYS)
     return False
-
-
-def _after(prefix: bytes) -> bytes:
-    return prefix[:-1] + bytes([prefix[-1] + 1])

@@ -2,6 +2,16 @@
 
 Each node has `weight x virtual_nodes` points on a circle of hash tokens. A shard prefers the nodes in
 clockwise order from its own token. Adding or removing a node never changes the order of the other nodes.
+With the circle cut open, two points for each node, and shards A and B:
+
+    --A--n2----n1--------n3--B--n1--n3--n2------>     A prefers n2 n1 n3,    B prefers n1 n3 n2
+    --A--n2----n1---n4---n3--B--n1--n3--n2--n4-->     A prefers n2 n1 n4 n3, B prefers n1 n3 n2 n4
+
+With three replicas, the new node n4 takes one of A from n3, and B stays. Under `hash % nodes` most would
+move. Many points for each node (*virtual nodes*) even out the arcs, and spread a lost node's shards widely.
+
+The ring places shards, not keys (`hashing.py`), and only proposes: `planner.py` passes over a node that has
+its share already, or that would put too many replicas on one machine or into one zone.
 """
 
 from bisect import bisect_left

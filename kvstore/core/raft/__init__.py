@@ -1,5 +1,19 @@
 """Raft as a function of its inputs: one `Core` per replica, many per process, no I/O.
 
+Raft makes the replicas of a shard apply the same entries in the same order. Time is divided into numbered
+*terms*. A replica that hears no leader asks for votes in a new term. Each replica votes once in a term, so at
+most one gets a majority, and leads. Only the leader appends entries. Here each is shown by its term:
+
+    index        1  2  3  4  5
+    n1, leader   1  1  3  3  3
+    n2           1  1  3  3       4 is on a majority's disks, so 1 to 4 are *committed*; 5 is not yet
+    n3           1  1  2          led term 2, and was cut off; n1 will overwrite its entry 3
+
+An entry of the leader's own term is committed once a majority has synced it, and with it all earlier ones.
+Only committed entries are applied and answered. They survive every election: any two majorities overlap, and
+no replica votes for a log that is behind its own, by last term and then by length. So if n1 dies, n2 can win
+and n3 cannot. A deposed leader may not know it, so a linearizable read first has a majority confirm the term.
+
 The replica host feeds a core with messages, ticks, proposals and completed syncs, and carries out the `Ready`
 that the core returns. Reading order:
 

@@ -1,5 +1,14 @@
 """The write-ahead log, shared by all replicas of a node.
 
+A write is durable once it is in this log. A replica's database, its *tablet*, is flushed only now and then,
+and after a crash the replica applies again the entries that its tablet lacks. Syncs are slow, so the entries
+and votes of all shards share them (group commit). With shards A and B, and one sync for each [batch]:
+
+    segment 1: [A1 B1] [A2 A3] [B2 A4]     segment 2: [A5 A6] [B3 A7 ...crash
+
+The torn last batch was never acknowledged, so recovery drops it. A bad batch before a good one was once
+synced, so that is damage. When the tablets have flushed A4 and B1, only B2 still holds segment 1 back.
+
 A record is *live* while a replica still needs it. *Relocation* copies live records to the end of the log, so
 that an old segment can be dropped.
 
