@@ -30,7 +30,7 @@ from chaos.checkers.moments import ACCOUNTS, OPENING, Copy, Write, check_copy
 from chaos.faults.growth import Split
 from chaos.targets.cluster import TargetError
 from chaos.targets.local import PROJECT, LocalCluster, die_with_parent
-from kvstore.backup.archive import folding, moments
+from kvstore.backup.archive import moments, replay
 from kvstore.backup.archive.catalog import Catalog
 from kvstore.backup.full.sources import no_progress
 from kvstore.client import Client, op
@@ -116,14 +116,16 @@ class Archive(ChangeReader):
         for number in range(self.options.moments):
             [span] = self.rng.choices(spans, [each.last_ms - each.first_ms + 1 for each in spans])
             asked_ms = self.rng.randint(*span)
-            with folding.opened(self.directory, asked_ms, print) as moment:
+            with replay.opened(self.directory, asked_ms, print) as moment:
                 blocks = moment.rows_of(moment.manifest.shards[0], no_progress)
                 keys = {row[0].decode(): row[1].decode() for rows in blocks for row in rows}
             time_ms = min(asked_ms, moment.cut.time_ms)
-            folded = Copy(f"the moment {moments.text_of(asked_ms)}", keys, moment.cut.begun_ms, time_ms)
-            yield folded
+            replayed = Copy(f"the moment {moments.text_of(asked_ms)}", keys, moment.cut.begun_ms, time_ms)
+            yield replayed
             if number < self.options.restores:
-                yield folded._replace(name=f"{folded.name}, restored", keys=self._restored(asked_ms, number))
+                yield replayed._replace(
+                    name=f"{replayed.name}, restored", keys=self._restored(asked_ms, number)
+                )
 
     def _restored(self, asked_ms: int, number: int) -> dict[str, str]:
         place = self.options.directory / f"restored-{number}"

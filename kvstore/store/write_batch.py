@@ -41,11 +41,11 @@ from kvstore.types import LogIndex
 
 # Imported only for type checking, because these modules import this one.
 if TYPE_CHECKING:
-    from kvstore.store.fleeting_keys import FleetingKeys
     from kvstore.store.kv.compaction import Compaction
     from kvstore.store.leases.apply import EndedCount
     from kvstore.store.restore.apply import Restoring
     from kvstore.store.sessions import Sessions
+    from kvstore.store.transient_keys import TransientKeys
     from kvstore.store.txn.intents import Intents
 
 FETCHED_KEYS_MAX: Final = 16
@@ -86,7 +86,7 @@ class WriteBatch:
         "ends",
         "engine",
         "events",
-        "fleeting",
+        "transient",
         "has_refused",
         "hashes",
         "heads",
@@ -116,7 +116,7 @@ class WriteBatch:
     )
 
     compaction: Compaction
-    fleeting: FleetingKeys
+    transient: TransientKeys
     history_size: HistorySize | None
     on_overflow: Callable[[str], None] | None
     """`Machine` sets these four after it has created the batch."""

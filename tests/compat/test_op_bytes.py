@@ -35,7 +35,7 @@ HOLD_OPS: dict[str, commands.Op] = {
     "holds-restore-again": backup_commands.RestoreHolds(b"holds", [HOLD]),
     "versions-restore": backup_commands.RestoreVersions(b"holds", [commands.put(b"k", b"v")], [(7, 3)]),
     "stand-in-grant": backup_commands.Restore(b"holds", [Grant(b"l", 1)]),
-    "stand-in-start": backup_commands.StartStandIns([b"l", b"absent"]),
+    "stand-in-start": backup_commands.StartPlaceholders([b"l", b"absent"]),
 }
 GROUPED_OPS: dict[str, commands.Op] = {
     "grouped-begin": standby.BeginStandby(b"id", "paris"),

@@ -110,8 +110,8 @@ ports.redis.resp.shared_pipelines: CONNECTIONS_MIN
 ports.redis.service.key_counts: SKIPPED_MAX
 store.redis.expiring: LISTED_MAX SKIPPED_MAX
 store.redis.queries: PAGE_KEYS_MAX PAGE_BYTES_MAX
-ports.redis.engine.commands.tidy: WORK_MAX
-ports.redis.service.tidying: NAMES_MAX SENT_NAMES_MAX TICK_WORK_MAX
+ports.redis.engine.commands.vacuum: WORK_MAX
+ports.redis.service.vacuuming: NAMES_MAX SENT_NAMES_MAX TICK_WORK_MAX
 ports.redis.service.sweeps: SLICE_KEYS_MAX SLICE_BYTES_MAX SKIPPED_MAX HALVINGS_MAX
 node.repair.lineage: UNKNOWN_MAX
 node.replication.log_writer: INLINE_BYTES_MAX
@@ -206,7 +206,7 @@ store.majority_loss.queries: ROWS_MAX
 store.ops: INT64_MIN INT64_MAX
 store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX
 store.quotas.use: PAGE_RECORDS_MAX PAGE_BYTES_MAX LOOKED_UP_BYTES_MAX
-store.fleeting_keys: KEYS_MAX
+store.transient_keys: KEYS_MAX
 store.sessions: CACHED_MAX
 store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX FOLLOWED_RECORDS_MAX FOLLOWED_BYTES_MAX
 store.standby.apply: RECORDS_MAX BYTES_MAX

@@ -13,7 +13,7 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from kvstore.backup.archive import folding, following, retention
+from kvstore.backup.archive import following, replay, retention
 from kvstore.backup.archive.catalog import Catalog
 from kvstore.backup.archive.following import Archiver, Options
 from kvstore.backup.full.sources import no_progress
@@ -31,7 +31,7 @@ def state_at(number):
 
 def restored(directory, time_ms=None, warn=lambda text: None):
     """Returns the number of the cut that is taken, after checking all of its keys."""
-    with folding.opened(directory, time_ms, lambda event: warn(event.text)) as moment:
+    with replay.opened(directory, time_ms, lambda event: warn(event.text)) as moment:
         blocks = moment.rows_of(moment.manifest.shards[0], no_progress)
         rows = sorted((row[0], row[1]) for rows in blocks for row in rows)
         number = moment.cut.position.shards[0].revision

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import TYPE_CHECKING
 
-from kvstore.apps.contact import Contact
+from kvstore.apps.breaker import CircuitBreaker
 from kvstore.base.forks import now_s
 from kvstore.client.transport.plan import is_session_unknown
 from kvstore.errors import InvalidArgument, KvError, TooLarge, is_unwritable
@@ -28,15 +28,15 @@ class CacheOutage:
         self._kv, self._name, self._is_open = kv, name, on_outage == "open"
         # The circuit breaker is kept on the client, because a program may create a new cache object for each
         # request.
-        self._contact: Contact = kv._driver.attached.setdefault((CacheOutage, name), Contact())
+        self._breaker: CircuitBreaker = kv._driver.attached.setdefault((CacheOutage, name), CircuitBreaker())
 
     def may_read(self) -> bool:
-        return not self._is_open or self._contact.may_ask(now_s())
+        return not self._is_open or self._breaker.may_ask(now_s())
 
     def may_fill(self) -> bool:
         """Return whether to store a loaded value. With "open", it is not stored after a failed request,
         because the caller would probably wait for a second timeout."""
-        return not self._is_open or self._contact.is_healthy
+        return not self._is_open or self._breaker.is_healthy
 
     def asking(self) -> AbstractContextManager[float | None]:
         """Wrap an optional request, and yield its timeout (None for the client's default). With "open",
@@ -45,16 +45,16 @@ class CacheOutage:
 
     @contextmanager
     def _guarded(self) -> Iterator[float]:
-        contact, asked_at = self._contact, now_s()
+        breaker, asked_at = self._breaker, now_s()
         try:
-            yield min(self._kv._driver.timeout_s, contact.timeout_s(asked_at))
+            yield min(self._kv._driver.timeout_s, breaker.timeout_s(asked_at))
         except KvError as error:
-            if contact.is_refusal(error) or is_session_unknown(error) or self._kv.is_closed:
+            if breaker.is_refusal(error) or is_session_unknown(error) or self._kv.is_closed:
                 self._answered()
                 raise
-            if contact.is_healthy:
+            if breaker.is_healthy:
                 log.warning("the cache %s is bypassed until the store answers: %s", self._name, error)
-            contact.failed(asked_at, now_s())
+            breaker.failed(asked_at, now_s())
         else:
             self._answered()
 
@@ -73,9 +73,9 @@ class CacheOutage:
             pass
 
     def _answered(self) -> None:
-        if not self._contact.is_healthy:
+        if not self._breaker.is_healthy:
             log.info("the cache %s is in use again", self._name)
-        self._contact.answered()
+        self._breaker.answered()
 
 
 @contextmanager

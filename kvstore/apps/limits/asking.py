@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.apps.contact import SILENCE_S, Contact
+from kvstore.apps.breaker import SILENCE_S, CircuitBreaker
 from kvstore.apps.limits import limit_requests
 from kvstore.apps.limits.limit_requests import Outcome
 from kvstore.client.batch import OnOutcome
@@ -15,29 +15,29 @@ from kvstore.errors import KvError, NotApplied, Unavailable
 
 def ask(
     core: ClientCore,
-    contact: Contact,
+    breaker: CircuitBreaker,
     checks: Sequence[bytes],
     on_outcome: OnOutcome,
     limit_s: float,
     start: Event,
 ) -> Plan[None]:
     """Send checks in one request, and retry while nodes respond at all, as they do during an election.
-    Records in `contact` whether a verdict came. Raises if the entire request fails."""
+    Records in `breaker` whether a verdict came. Raises if the entire request fails."""
     is_answered = False
 
     def note_outcome(number: int, outcome: Outcome) -> None:
         nonlocal is_answered
-        is_answered = is_answered or not isinstance(outcome, NotApplied) or contact.is_refusal(outcome)
+        is_answered = is_answered or not isinstance(outcome, NotApplied) or breaker.is_refusal(outcome)
         on_outcome(number, outcome)
 
     call = limit_requests.check(checks, note_outcome, attempt_s_max=SILENCE_S)
-    plan = execute(core, call, min(limit_s, contact.timeout_s(start.now)), start)
+    plan = execute(core, call, min(limit_s, breaker.timeout_s(start.now)), start)
     now = heard_at = start.now
     was_silent = False
     try:
         effect = next(plan)
         while True:
-            if contact.is_starting and was_silent and heard_at == start.now and not isinstance(effect, Send):
+            if breaker.is_starting and was_silent and heard_at == start.now and not isinstance(effect, Send):
                 raise Unavailable("no node can be reached")
             event = yield effect
             now = event.now
@@ -46,7 +46,7 @@ def ask(
             elif isinstance(effect, Send) and now - heard_at >= SILENCE_S:
                 # One silent node is no outage if others are known to answer, so the next one is tried.
                 others_answer = heard_at > start.now or (
-                    contact.is_healthy and core.routes.has_failed(effect.address)
+                    breaker.is_healthy and core.routes.has_failed(effect.address)
                 )
                 if was_silent or not others_answer or len(core.routes.addresses) == 1:
                     core.routes.note_failure(effect.address, now)
@@ -57,11 +57,11 @@ def ask(
     except StopIteration:
         pass
     except KvError as error:
-        is_answered = is_answered or contact.is_refusal(error)
+        is_answered = is_answered or breaker.is_refusal(error)
         raise
     finally:
         plan.close()
         if is_answered:
-            contact.answered()
+            breaker.answered()
         else:
-            contact.failed(start.now, now)
+            breaker.failed(start.now, now)

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from kvstore.apps.contact import ELECTION_S, SILENCE_S
+from kvstore.apps.breaker import ELECTION_S, SILENCE_S
 from kvstore.apps.limits.asking import ask
 from kvstore.apps.limits.shared_limits import (
     Prefetch,
@@ -80,7 +80,7 @@ class BaseLimiter:
     def _ask(self, kind: RequestKind, cost: int, timeout: Duration | None, now: float) -> Steps[Verdict]:
         limit_s = self._driver.limit(timeout)
         with self._lock:
-            if not self._limits.contact.may_ask(now):
+            if not self._limits.breaker.may_ask(now):
                 return self._limits.decide_in_outage(kind, cost)
             prefetch_calls = self._limits.prefetch_calls(kind)
         for held, call in prefetch_calls:
@@ -103,7 +103,7 @@ class BaseLimiter:
         raise NotImplementedError
 
     def _send(self, checks: list[bytes], on_outcome: OnOutcome, limit_s: float, start: Event) -> Plan[None]:
-        return ask(self._driver.core, self._limits.contact, checks, on_outcome, limit_s, start)
+        return ask(self._driver.core, self._limits.breaker, checks, on_outcome, limit_s, start)
 
     def _prefetch(self, held: Prefetch, call: ApiCall[Mapping[str, Any]]) -> Steps[None]:
         answer: Mapping[str, Any] = {}

@@ -6,7 +6,7 @@ import threading
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from kvstore.apps.contact import SILENCE_S
+from kvstore.apps.breaker import SILENCE_S
 from kvstore.apps.document_file import FilePath
 from kvstore.apps.limits.base_limiter import BaseLimiter
 from kvstore.apps.limits.shared_limits import WithoutPolicies, check_cost
@@ -62,7 +62,7 @@ class BlockingLimiter(BaseLimiter):
         """Charge the request to all policies that match it, or to none if one of them rejects it. Arguments
         and errors are those of `AsyncLimiter.check`, except that there is no `own`."""
         self._following.start()
-        if not self._has_policies.is_set() and not self._limits.contact.is_starting:
+        if not self._has_policies.is_set() and not self._limits.breaker.is_starting:
             self._wait_for_policies()
         check_cost(cost)
         kind = None

@@ -16,7 +16,7 @@ from typing import Any, Final, Generic, Literal, TypeVar, get_args
 
 import msgspec
 
-from kvstore.apps.contact import ASK_GAP_S, Contact
+from kvstore.apps.breaker import ASK_GAP_S, CircuitBreaker
 from kvstore.apps.document_copy import DocumentCopy
 from kvstore.apps.document_file import FilePath
 from kvstore.apps.limits.limit_requests import take
@@ -178,7 +178,7 @@ class SharedLimits:
             raise InvalidArgument(
                 f'without_policies must be "open" or "closed", got {without_policies!r:.80}'
             )
-        self.contact = Contact(
+        self.breaker = CircuitBreaker(
             is_starting=policies.was_read or without_policies is not None,
             has_fallback=policies.has_file or without_policies is not None,
         )
@@ -212,8 +212,8 @@ class SharedLimits:
         """Apply a change of the policies."""
         self._policies.apply(change)
         self._is_followed |= isinstance(change, Resynced)
-        if self.contact.is_starting:
-            self.contact.answered()
+        if self.breaker.is_starting:
+            self.breaker.answered()
         self._kinds.clear()
         self._prefetches.clear()
         for name in self._outage_counters.keys() - self._policies.documents.keys() - {_OWN}:
@@ -304,7 +304,7 @@ class SharedLimits:
     def prefetch_calls(self, kind: RequestKind) -> list[tuple[Prefetch, ApiCall[Mapping[str, Any]]]]:
         """Return the calls that fetch or refund allowances now. The caller must call `granted` for each."""
         self.is_low = False
-        if not self.contact.is_healthy:  # wait until a check shows that the cluster is back
+        if not self.breaker.is_healthy:  # wait until a check shows that the cluster is back
             return []
         now_ms = self.clock_ms()
         found = []
@@ -369,7 +369,7 @@ class SharedLimits:
 
     def settle_failure(self, kind: RequestKind, cost: int, error: Exception) -> Verdict:
         """Decide as in an outage. Raises `error` instead if it is the cluster's final answer."""
-        if self.contact.is_refusal(error):
+        if self.breaker.is_refusal(error):
             raise error
         return self.decide_in_outage(kind, cost, error)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from kvstore.backup import scratch
-from kvstore.backup.archive import folding, layout, moments
+from kvstore.backup.archive import layout, moments, replay
 from kvstore.backup.archive.catalog import Catalog, Restorable
 from kvstore.backup.full import holds
 from kvstore.backup.full.sources import OnBlock, no_progress
@@ -54,8 +54,8 @@ def _needs_comparison(catalog: Catalog, old: Restorable, new: Restorable) -> boo
 
 def _digest(catalog: Catalog, found: Restorable) -> int:
     """Hashes the keys and values at the file's first cut, regardless of their order."""
-    with scratch.database(folding.SCHEMA) as tables:
-        moment = folding.Moment(tables, found, catalog.manifests[found.full], b"")
-        moment.fold(found.span.first_ms)
+    with scratch.database(replay.SCHEMA) as tables:
+        moment = replay.Moment(tables, found, catalog.manifests[found.full], b"")
+        moment.replay(found.span.first_ms)
         rows = (row for rows in moment.rows_of(moment.manifest.shards[0], no_progress) for row in rows)
         return sum(int.from_bytes(sha256(msgspec.msgpack.encode(row[:2])).digest(), "big") for row in rows)

@@ -1,7 +1,7 @@
 """The asyncio side of `coalesce`: calls wait on futures, and a task sends each group.
 
-A *funnel* tracks the requests in flight to one node. A *group* holds the calls that wait behind those
-requests, to be sent together.
+A *coalescing queue* tracks the requests in flight to one node. A *group* holds the calls that wait behind
+those requests, to be sent together.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from kvstore.client import coalesce
 from kvstore.client.aio.driver import Driver, event
 from kvstore.client.coalesce import (
     NO_SHARD,
+    CoalescingQueue,
+    CoalescingQueues,
     Combiner,
-    Funnel,
-    FunnelKey,
-    Funnels,
     Group,
     InFlight,
+    QueueKey,
     ShardCalls,
 )
 from kvstore.client.op import Operation
@@ -41,12 +41,12 @@ class Coalescer(forks.PerProcess):
     def __init__(self, driver: Driver) -> None:
         super().__init__()
         self._driver = driver
-        self._funnels: Funnels[_TimedGroup] = Funnels(driver.core)
+        self._queues: CoalescingQueues[_TimedGroup] = CoalescingQueues(driver.core)
         self._tasks = set[asyncio.Task[None]]()
 
     def _on_fork(self) -> None:
         """Forget the parent's requests, which are not in flight in this process."""
-        self._funnels = Funnels(self._driver.core)
+        self._queues = CoalescingQueues(self._driver.core)
 
     def call(self, call: Operation[T] | ApiCall[T], within: Duration | None) -> Awaitable[T]:
         """Send a call, sharing a request with concurrent calls if possible. The result must be awaited at
@@ -55,20 +55,20 @@ class Coalescer(forks.PerProcess):
         loop = self._driver.check_loop()
         self._notice_fork()
         now = loop.time()
-        route = self._funnels.route(call, limit_s, now)
+        route = self._queues.route(call, limit_s, now)
         if route is None:
             return self._driver.call_within(call.as_call(), limit_s)
-        funnel, shard = route
-        group = funnel.group
+        queue, shard = route
+        group = queue.group
         if group is None:
-            group = funnel.group = _TimedGroup(now)
-            if not funnel.awaited_count:
-                return self._go_first(funnel, group, call, shard, limit_s)
-            group.timer = loop.call_later(self._funnels.hold_s, self._leave, funnel.key, group)
+            group = queue.group = _TimedGroup(now)
+            if not queue.awaited_count:
+                return self._go_first(queue, group, call, shard, limit_s)
+            group.timer = loop.call_later(self._queues.hold_s, self._leave, queue.key, group)
         waiter: asyncio.Future[T] = loop.create_future()
         group.add(call, shard, limit_s, waiter)
         if group.is_full:
-            self._leave(funnel.key, group)
+            self._leave(queue.key, group)
         return waiter
 
     def combine(self, combiner: Combiner, call: bytes, limit_s: float) -> Awaitable[Any]:
@@ -76,21 +76,21 @@ class Coalescer(forks.PerProcess):
         cancelled."""
         loop = self._driver.check_loop()
         self._notice_fork()
-        funnel, is_alone = self._funnels.route_keyless(combiner, call, limit_s)
-        group = _TimedGroup(loop.time()) if is_alone else funnel.group
+        queue, is_alone = self._queues.route_keyless(combiner, call, limit_s)
+        group = _TimedGroup(loop.time()) if is_alone else queue.group
         if group is None:
-            group = funnel.group = _TimedGroup(loop.time())
-            hold_s = self._funnels.hold_s if funnel.awaited_count else 0
-            group.timer = loop.call_later(hold_s, self._leave, funnel.key, group)
+            group = queue.group = _TimedGroup(loop.time())
+            hold_s = self._queues.hold_s if queue.awaited_count else 0
+            group.timer = loop.call_later(hold_s, self._leave, queue.key, group)
         waiter = loop.create_future()
         group.add(call, NO_SHARD, limit_s, waiter)
         if is_alone or group.is_full:
-            self._leave(funnel.key, group)
+            self._leave(queue.key, group)
         return waiter
 
     async def _go_first(
         self,
-        funnel: Funnel[_TimedGroup],
+        queue: CoalescingQueue[_TimedGroup],
         group: _TimedGroup,
         call: Operation[T] | ApiCall[T],
         shard: int,
@@ -102,16 +102,16 @@ class Coalescer(forks.PerProcess):
             # when one response has woken many callers.
             await asyncio.sleep(0)
         except BaseException:
-            self._leave(funnel.key, group)
+            self._leave(queue.key, group)
             raise
         if group.count and not group.has_left:
             waiter: asyncio.Future[T] = asyncio.get_running_loop().create_future()
             group.add(call, shard, limit_s, waiter)
-            self._leave(funnel.key, group)
+            self._leave(queue.key, group)
             return await waiter
-        if funnel.group is group:
-            funnel.group = None
-        shared = self._funnels.send(funnel.key, {shard}, group.began_at)
+        if queue.group is group:
+            queue.group = None
+        shared = self._queues.send(queue.key, {shard}, group.began_at)
         try:
             return await self._driver.call_within(call.as_call(), limit_s)
         finally:
@@ -122,17 +122,17 @@ class Coalescer(forks.PerProcess):
             loop = asyncio.get_running_loop()
         except RuntimeError:
             return  # The loop has stopped, and the garbage collector is closing the unfinished task.
-        group = self._funnels.answered(shared, shard, loop.time())
+        group = self._queues.answered(shared, shard, loop.time())
         if group is not None:
             # Send the group two loop iterations from now. The callers that this response wakes run in the
             # next one, so their new calls can still join.
-            loop.call_soon(loop.call_soon, self._leave, shared.funnel.key, group)
+            loop.call_soon(loop.call_soon, self._leave, shared.queue.key, group)
 
-    def _leave(self, funnel_key: FunnelKey, group: _TimedGroup) -> None:
+    def _leave(self, queue_key: QueueKey, group: _TimedGroup) -> None:
         if group.timer is not None:
             group.timer.cancel()
         loop = asyncio.get_running_loop()
-        left = self._funnels.leave(funnel_key, group, loop.time())
+        left = self._queues.leave(queue_key, group, loop.time())
         if left is not None:
             task = loop.create_task(self._send(*left, group.began_at), name="kvstore-calls")
             self._tasks.add(task)
@@ -140,7 +140,7 @@ class Coalescer(forks.PerProcess):
 
     async def _send(self, shared: InFlight[_TimedGroup], parts: list[ShardCalls], began_at: float) -> None:
         on_answer = partial(self._answered, shared)
-        plan = coalesce.send_group(self._driver.core, shared.funnel.key, parts, began_at, on_answer, event())
+        plan = coalesce.send_group(self._driver.core, shared.queue.key, parts, began_at, on_answer, event())
         try:
             await self._driver.share(plan)
         except Exception as error:  # noqa: BLE001 - the callers raise it; a KvError would pass for an outage

@@ -45,8 +45,8 @@ def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
         return [OK, batch.revision, True]
     batch.share_revision(True)
     touched = set(op.touched) if isinstance(op, WriteAndTouch) else ()
-    fleeting = yield from _write_keys(batch, op.writes, set(op.keeps), touched)
-    return _finish(batch, fleeting, replies)
+    transient = yield from _write_keys(batch, op.writes, set(op.keeps), touched)
+    return _finish(batch, transient, replies)
 
 
 @applies(CommitStaged)
@@ -59,10 +59,10 @@ def _apply_commit(batch: WriteBatch, op: CommitStaged) -> Steps[Result]:
     if not is_whole or (yield from _has_void_part(batch)):
         staging.drop(batch)
         return [OK, batch.revision, True]
-    fleeting = yield from _write_parts(batch, set(op.keeps))
+    transient = yield from _write_parts(batch, set(op.keeps))
     pieces = [key for identity, _ in replies for key in batch.sessions.keep_pieces(batch, identity, staged)]
     staging.drop(batch, frozenset(pieces))
-    return _finish(batch, fleeting, replies)
+    return _finish(batch, transient, replies)
 
 
 def _has_void_part(batch: WriteBatch) -> Steps[bool]:
@@ -78,25 +78,25 @@ def _write_parts(batch: WriteBatch, keeps: Container[bytes]) -> Steps[list[bytes
     """Writes all staged keys at one revision, whose changes are logged in parts."""
     batch.close_changes()
     batch.share_revision(True)
-    fleeting: list[bytes] = []
+    transient: list[bytes] = []
     ordinal = 0
     for part in staging.parts(batch.get, batch.term):
         writes, touched = iter(part.writes.items()), set(part.touched)
         while some := dict(islice(writes, PART_CHANGES)):
-            fleeting += yield from _write_keys(batch, some, keeps, touched)
+            transient += yield from _write_keys(batch, some, keeps, touched)
             if count := len(batch.changes) // records.CHANGE_FIELDS:
                 batch.close_part(ordinal, with_markers_ahead=True)
                 ordinal += count
         if batch.spend(len(part.guards) // 2):
             yield
-    return fleeting
+    return transient
 
 
 def _write_keys(
     batch: WriteBatch, writes: dict[bytes, Record | None], keeps: Container[bytes], touched: Container[bytes]
 ) -> Steps[list[bytes]]:
     """Returns the keys of the HTTP API that were created and deleted within this write."""
-    fleeting = []
+    transient = []
     record_keys = [keys.HEAD + key for key in writes]
     yield from batch.fetch_heads(record_keys)
     for (key, record), record_key in zip(writes.items(), record_keys, strict=True):
@@ -113,16 +113,18 @@ def _write_keys(
             # The key was created and deleted within this log entry. Record the deletion for WATCH to see.
             mvcc.log_deletion(batch, key)
         elif database_of(key) is None:
-            fleeting.append(key)
+            transient.append(key)
         if batch.spend():
             yield
-    return fleeting
+    return transient
 
 
-def _finish(batch: WriteBatch, fleeting: list[bytes], replies: list[tuple[RequestIdentity, bytes]]) -> Result:
+def _finish(
+    batch: WriteBatch, transient: list[bytes], replies: list[tuple[RequestIdentity, bytes]]
+) -> Result:
     batch.share_revision(False)
-    for key in fleeting:
-        batch.fleeting.add(key, batch.revision)
+    for key in transient:
+        batch.transient.add(key, batch.revision)
     for identity, packed in replies:
         batch.sessions.keep_decided(batch, identity, [OK, packed])
     return [OK, batch.revision, False]

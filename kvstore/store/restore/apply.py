@@ -22,7 +22,7 @@ from kvstore.store.format import keys
 from kvstore.store.kv import compaction, mvcc
 from kvstore.store.kv.attachments import find_lease, write_lease
 from kvstore.store.kv.ops import DELETE_RANGE, PUT, DeleteRangeResult
-from kvstore.store.leases.ops import STAND_IN_MS, STAND_IN_TTL_MS
+from kvstore.store.leases.ops import PLACEHOLDER_MS, PLACEHOLDER_TTL_MS
 from kvstore.store.leftovers import has_visible_keys
 from kvstore.store.ops import Packed, Runs, applies, apply_op, declared
 from kvstore.store.queries import QUERIES
@@ -40,7 +40,7 @@ from kvstore.store.restore.ops import (
     RestoreHolds,
     RestoreResult,
     RestoreVersions,
-    StartStandIns,
+    StartPlaceholders,
     StateResult,
 )
 from kvstore.store.results import CLOSED, OK, READ_ONLY, Result, require_ok
@@ -226,12 +226,12 @@ def _apply_versions(batch: WriteBatch, op: RestoreVersions) -> Steps[Result]:
     return result
 
 
-@applies(StartStandIns)
-def _apply_stand_ins(batch: WriteBatch, op: StartStandIns) -> Steps[Result]:
-    due_ms = batch.clock_ms + STAND_IN_MS
+@applies(StartPlaceholders)
+def _apply_placeholders(batch: WriteBatch, op: StartPlaceholders) -> Steps[Result]:
+    due_ms = batch.clock_ms + PLACEHOLDER_MS
     for lease_id in op.lease_ids if batch.restoring.refuses_some else ():
         lease = find_lease(batch, lease_id)
-        if lease is not None and lease.ttl_ms == STAND_IN_TTL_MS:
+        if lease is not None and lease.ttl_ms == PLACEHOLDER_TTL_MS:
             batch.remove_deadline(lease.deadline_ms, deadlines.LEASE, lease_id)
             write_lease(batch, lease_id, lease._replace(deadline_ms=due_ms))
             batch.set_deadline(due_ms, deadlines.LEASE, lease_id)

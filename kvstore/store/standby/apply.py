@@ -27,7 +27,7 @@ from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attribute
 from kvstore.store.kv import attachments, large_values, mvcc
 from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
 from kvstore.store.leases import apply as leases
-from kvstore.store.leases.ops import ATTACH, STAND_IN_TTL_MS
+from kvstore.store.leases.ops import ATTACH, PLACEHOLDER_TTL_MS
 from kvstore.store.leftovers import has_visible_keys
 from kvstore.store.ops import applies, apply_op
 from kvstore.store.queues.layout import HOLDS
@@ -367,7 +367,7 @@ def _apply_adopt(batch: WriteBatch, op: Adopt) -> Steps[Result]:
     for lease_id, shard in op.uses if _follows(batch, op.id) else ():
         generation = generation_of(op.id, lease_id)
         if find_lease(batch, lease_id) is None:
-            _start_lease(batch, lease_id, LeaseRecord(generation, STAND_IN_TTL_MS, 0, False, 0))
+            _start_lease(batch, lease_id, LeaseRecord(generation, PLACEHOLDER_TTL_MS, 0, False, 0))
         yield from apply_op(batch, [ATTACH, lease_id, generation, shard])
     return [OK]
 

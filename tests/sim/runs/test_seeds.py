@@ -100,7 +100,7 @@ def test_every_module_of_a_node_runs_here_or_is_listed_as_replaced() -> None:
     """Lists the modules in a fresh process, into which no other test has imported anything."""
     listing = (
         "import pkgutil, sys, kvstore, tests.sim.runs.through_etcd, tests.sim.runs.through_redis\n"
-        "from kvstore.ports.redis.service import service, sweeps, tidying  # A node imports these late.\n"
+        "from kvstore.ports.redis.service import service, sweeps, vacuuming  # A node imports these late.\n"
         "import kvstore.node.telemetry.queues  # Only a scrape needs it.\n"
         "for module in pkgutil.walk_packages(kvstore.__path__, 'kvstore.'):\n"
         "    if module.name not in sys.modules: print(module.name)"

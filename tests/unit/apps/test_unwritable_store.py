@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.apps import Limiter, NearCache, SharedCache
-from kvstore.apps.contact import OUTAGE_FAILURES
+from kvstore.apps.breaker import OUTAGE_FAILURES
 from kvstore.client import Client
 from tests.support.live_cluster import LiveCluster
 from tests.support.store_states import closed, full
@@ -11,7 +11,7 @@ from tests.support.store_states import closed, full
 
 @pytest.mark.parametrize("refusing", [full, closed])
 def test_a_limiter_logs_it_once_and_spares_the_store(refusing, caplog, monkeypatch):
-    for name in ("contact.ASK_GAP_S", "contact.SILENCE_S", "limits.asking.SILENCE_S", "contact.ELECTION_S"):
+    for name in ("breaker.ASK_GAP_S", "breaker.SILENCE_S", "limits.asking.SILENCE_S", "breaker.ELECTION_S"):
         monkeypatch.setattr(f"kvstore.apps.{name}", 600)
     with LiveCluster() as cluster, Client(*cluster.endpoints, timeout=60) as kv:
         cluster.put_policy("site", {"by": "user", "rate": "1/hour", "on_outage": "open"})

@@ -1,4 +1,4 @@
-"""Coalescing of concurrent single calls: both clients on real sockets, then groups and funnels alone."""
+"""Coalescing of concurrent single calls: both clients on real sockets, then groups and queues alone."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ from kvstore.client.coalesce import (
     HOLD_S,
     HOLD_S_MAX,
     OPS_MAX,
-    FunnelKey,
-    Funnels,
+    CoalescingQueues,
     Group,
     InFlight,
+    QueueKey,
     send_part,
 )
 from kvstore.client.results import IncrResult
@@ -75,7 +75,7 @@ def hold_first(cluster: LiveCluster, method: str, seconds: float = 0.2) -> None:
     cluster.before = before
 
 
-PLACE = FunnelKey("127.0.0.1:1", None, False, True, 1.0)
+PLACE = QueueKey("127.0.0.1:1", None, False, True, 1.0)
 
 BOTH = pytest.mark.parametrize("kind", ["blocking", "asyncio"])
 
@@ -378,19 +378,19 @@ def test_group_is_full_of_many_calls_or_of_large_ones() -> None:
     assert large.is_full
 
 
-# Funnels in isolation.
+# Queues in isolation.
 
 
-def sent(funnels: Funnels[Group], *shards: int, now: float) -> InFlight[Group]:
-    return funnels.send(PLACE, set(shards), now)
+def sent(queues: CoalescingQueues[Group], *shards: int, now: float) -> InFlight[Group]:
+    return queues.send(PLACE, set(shards), now)
 
 
 def test_a_gathering_caller_may_leave_with_the_first_answer() -> None:
-    funnels: Funnels[Group] = Funnels(known_core())
-    shared = sent(funnels, 0, 1, now=0.0)
-    group = funnels.at(PLACE).group = Group(0.0)
-    assert funnels.answered(shared, 1, 0.001) is group
-    assert funnels.answered(shared, 0, 0.002) is None
+    queues: CoalescingQueues[Group] = CoalescingQueues(known_core())
+    shared = sent(queues, 0, 1, now=0.0)
+    group = queues.at(PLACE).group = Group(0.0)
+    assert queues.answered(shared, 1, 0.001) is group
+    assert queues.answered(shared, 0, 0.002) is None
 
 
 def test_a_shard_that_is_overtaken_gathers_apart_until_it_answers_in_time() -> None:
@@ -398,41 +398,41 @@ def test_a_shard_that_is_overtaken_gathers_apart_until_it_answers_in_time() -> N
     key_of = {core.routes.shard_of(key): key for key in (b"k%d" % number for number in range(50))}
 
     def shard_apart(shard: int) -> int | None:
-        route = funnels.route(op.get(key_of[shard]), 5.0, 0.0)
+        route = queues.route(op.get(key_of[shard]), 5.0, 0.0)
         assert route is not None
         return route[0].key.shard
 
-    funnels: Funnels[Group] = Funnels(core)
-    first = sent(funnels, 0, 1, now=0.0)
-    funnels.answered(first, 1, 0.001)
+    queues: CoalescingQueues[Group] = CoalescingQueues(core)
+    first = sent(queues, 0, 1, now=0.0)
+    queues.answered(first, 1, 0.001)
     assert shard_apart(0) is None, "it may still be on its way"
-    funnels.answered(sent(funnels, 1, 2, now=0.002), 1, 0.003)
+    queues.answered(sent(queues, 1, 2, now=0.002), 1, 0.003)
     assert [shard_apart(shard) for shard in range(4)] == [0, None, None, None]
-    funnels.answered(first, 0, 0.9)
+    queues.answered(first, 0, 0.9)
     assert shard_apart(0) == 0, "what comes so late would have made others wait"
-    funnels.answered(sent(funnels, 0, now=1.0), 0, 1.001)
+    queues.answered(sent(queues, 0, now=1.0), 0, 1.001)
     assert shard_apart(0) is None
 
 
 def test_calls_gather_for_longer_where_answers_usually_take_long() -> None:
-    funnels: Funnels[Group] = Funnels(known_core())
-    assert funnels.hold_s == HOLD_S
+    queues: CoalescingQueues[Group] = CoalescingQueues(known_core())
+    assert queues.hold_s == HOLD_S
     for took_s in (0.001, 0.002, 0.9) * 30:
-        funnels.answered(sent(funnels, 0, now=0.0), 0, took_s)
-    assert funnels.hold_s == HOLD_S, "some that hang are not the rule"
+        queues.answered(sent(queues, 0, now=0.0), 0, took_s)
+    assert queues.hold_s == HOLD_S, "some that hang are not the rule"
     for _ in range(200):
-        funnels.answered(sent(funnels, 0, now=0.0), 0, 0.04)
-    assert 0.07 < funnels.hold_s < 0.09
+        queues.answered(sent(queues, 0, now=0.0), 0, 0.04)
+    assert 0.07 < queues.hold_s < 0.09
     for _ in range(200):
-        funnels.answered(sent(funnels, 0, now=0.0), 0, 3.0)
-    assert funnels.hold_s == HOLD_S_MAX
+        queues.answered(sent(queues, 0, now=0.0), 0, 3.0)
+    assert queues.hold_s == HOLD_S_MAX
 
 
-def test_funnels_that_nobody_uses_are_forgotten() -> None:
-    funnels: Funnels[Group] = Funnels(known_core())
-    shared = sent(funnels, 0, 1, now=0.0)
-    funnel = funnels.at(PLACE)
-    funnels.answered(shared, 0, 0.001)
-    assert funnels.at(PLACE) is funnel
-    funnels.answered(shared, 1, 0.001)
-    assert funnels.at(PLACE) is not funnel
+def test_queues_that_nobody_uses_are_forgotten() -> None:
+    queues: CoalescingQueues[Group] = CoalescingQueues(known_core())
+    shared = sent(queues, 0, 1, now=0.0)
+    queue = queues.at(PLACE)
+    queues.answered(shared, 0, 0.001)
+    assert queues.at(PLACE) is queue
+    queues.answered(shared, 1, 0.001)
+    assert queues.at(PLACE) is not queue

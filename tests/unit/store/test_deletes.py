@@ -22,8 +22,8 @@ NEVER_HELD = """
 BoundHistory ClaimOverLeftovers EndStandby Excuse ExcuseHolds
 Adopt Ask BeginRecovery BeginTimeline ClaimEpoch Commit CompactHistory Decide EndRecovery EndRestore
 EtcdCompact EtcdOpen EtcdRenew EtcdRenewGeneration Extend Finish GiveBack Leave Own Pause PinChanges
-DropStaged PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartStandIns Take
-Fail TakeInTurn TakeMany Undeliver SetBarrier LiftBarrier DecideSwitchover
+DropStaged PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartPlaceholders
+Take Fail TakeInTurn TakeMany Undeliver SetBarrier LiftBarrier DecideSwitchover
 """
 
 

@@ -353,7 +353,7 @@ class Group(_Part[_GroupRecord]):
         if self.record.leaving and self.database.written_bytes < _PURGING_BYTES_MAX:
             yield from self._purge()
         if self.record.leaving:
-            self.database.note_untidy(self.stream.header.name)
+            self.database.note_bloated(self.stream.header.name)
         yield from self._close_consumers()
         yield from super().save()
 

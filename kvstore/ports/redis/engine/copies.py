@@ -54,4 +54,4 @@ def _copy_stream(database: Database, source: Collection, target: Collection) -> 
     stream = Stream(database, source)
     target.extra = yield from stream.copy_pages(target.id)
     yield from Groups(stream).copy(target.id)
-    database.note_untidy(target.name)
+    database.note_bloated(target.name)

@@ -6,7 +6,7 @@ header, so a small collection has no other page. Pages split when they are full 
 they are never merged.
 
 Removing a range only unlinks the subtrees within it. They become *garbage*, of which each write of the
-collection deletes a bounded part, and `commands/tidy.py` the rest.
+collection deletes a bounded part, and `commands/vacuum.py` the rest.
 """
 
 from bisect import bisect_left, bisect_right
@@ -293,7 +293,7 @@ class Tree:
         if not self._is_nested:
             database.save(header)
             if garbage:
-                database.note_untidy(header.name)
+                database.note_bloated(header.name)
 
     def empty_garbage(self, work_max: int, release: Callable[[bytes], None] | None) -> Work[bool]:
         """Frees garbage until `Database.freed_work` reaches `work_max`, and returns whether all is freed.
@@ -354,7 +354,7 @@ def garbage_keys(header: Collection) -> list[bytes]:
 def note_moved(database: Database, name: bytes, value: bytes) -> None:
     """Call this when a key gets another key's value, whose cleanup must go on under the new name."""
     if (header := tree_header(name, value)) and (header.kind is Kind.STREAM or garbage_keys(header)):
-        database.note_untidy(name)
+        database.note_bloated(name)
 
 
 def positions(first: int, last: int, size: int) -> tuple[int, int]:

@@ -39,14 +39,14 @@ class Routing:
         backend: Backend,
         scripts: Scripts,
         census: Census,
-        on_untidy: Callable[[Iterable[tuple[int, bytes]]], None],
+        on_bloated: Callable[[Iterable[tuple[int, bytes]]], None],
     ) -> None:
         self._backend = backend
         self._router = backend.router
         self._now = backend.runtime.now
         self._scripts = scripts
         self._census = census
-        self._on_untidy = on_untidy
+        self._on_bloated = on_bloated
         self._large = LargeCommands(backend)
         self._sequencers: dict[ShardId, Sequencer] = {}
         self._shortcut = Shortcut(
@@ -115,7 +115,7 @@ class Routing:
                 self._scripts,
                 self._census,
                 self._large,
-                self._on_untidy,
+                self._on_bloated,
                 partial(self._sequencers.pop, shard),
             )
         self._sequencers[shard].take(call)

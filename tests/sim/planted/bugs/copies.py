@@ -48,14 +48,14 @@ def users_are_read_late() -> Iterator[None]:
 
 
 @planted(0, "a restore drops the keys of a missing lease", aim=_aim("backup", *LEASES), sign=LOST_KEY)
-def restore_has_no_stand_ins() -> Iterator[None]:
-    with patch.object(restoring, "stand_ins_for", lambda *_: []), _forgetful_journal():
+def restore_has_no_placeholders() -> Iterator[None]:
+    with patch.object(restoring, "placeholders_for", lambda *_: []), _forgetful_journal():
         yield
 
 
 @planted(0, "a promotion ends the keys of a missing lease", aim=_aim("standby", *LEASES), sign=LOST_KEY)
-def promotion_has_no_stand_ins() -> Iterator[None]:
-    with patch.object(restore, "STAND_IN_MS", 0), _forgetful_journal():
+def promotion_has_no_placeholders() -> Iterator[None]:
+    with patch.object(restore, "PLACEHOLDER_MS", 0), _forgetful_journal():
         yield
 
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from kvstore.store.leases.ops import STAND_IN_TTL_MS
+from kvstore.store.leases.ops import PLACEHOLDER_TTL_MS
 from tests.sim.runs.copies.view import View
 from tests.sim.runs.copies.witness import Sighting
 
@@ -64,9 +64,9 @@ def _ended_leases(found: Difference, pair: Pair) -> bool:
         for name, its in pair.cut.view.items()
         if name[:4] == "key " and found.thing == f"lease {its['lease']}"
     ]
-    is_stand_in = not found.field and found.was is None and found.now.get("ttl_ms") == STAND_IN_TTL_MS
+    is_placeholder = not found.field and found.was is None and found.now.get("ttl_ms") == PLACEHOLDER_TTL_MS
     return (
-        (is_stand_in or found.field == "keys")
+        (is_placeholder or found.field == "keys")
         and bool(named)
         and sorted(pair.copy[found.thing]["keys"]) == sorted(named)
     )

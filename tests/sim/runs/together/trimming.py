@@ -6,7 +6,7 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.ports.redis.engine import tree
-from kvstore.ports.redis.engine.commands import tidy
+from kvstore.ports.redis.engine.commands import vacuum
 from kvstore.store.format.keys import HEAD
 from kvstore.store.format.records import value_and_attributes
 from kvstore.store.redis.space import prefix_of
@@ -31,7 +31,7 @@ class Trimming(Copying):
     def run(self) -> None:
         site, rng = self.site, self.rng
         site.cleanup.enter_context(patch.object(tree, "FREED_WORK_MAX", -1000))
-        site.cleanup.enter_context(patch.object(tidy, "WORK_MAX", 4))
+        site.cleanup.enter_context(patch.object(vacuum, "WORK_MAX", 4))
         site.program.spawn(self._back_up)
         while site.goes_on(rng.choice((0.0, 0.05, 0.5, 3.0))):
             steps = [*_refill(len(MEMBERS)), ("EVAL", TRIM, 0, rng.randint(1, 9))]

@@ -16,7 +16,7 @@ from kvstore.core.wire import peer
 from kvstore.node.meta.records import MetaRecords
 from kvstore.rules.access import directory, tokens
 from kvstore.store.etcd.space import PREFIX, lease_id
-from kvstore.store.leases.ops import STAND_IN_MS
+from kvstore.store.leases.ops import PLACEHOLDER_MS
 from kvstore.store.queues.layout import Hold, Layout, Summary
 from kvstore.store.standby import apply
 from kvstore.store.standby.ops import DRAIN_GROUPED
@@ -187,11 +187,11 @@ def test_nothing_expires_until_the_promotion_and_then_leases_have_their_whole_ti
     assert standby.ask(N1, "PUT", "/v1/leases/lease-0/keepalive").status == 200
     standby.run(1.5)
     assert set(standby.listed()) == {"later", "l0", "l4", "l8", "l3", "l7", "l11"}
-    standby.run(STAND_IN_MS / 1000 - 5)
+    standby.run(PLACEHOLDER_MS / 1000 - 5)
     standby.ask(N1, "PUT", "/v1/leases/lease-3/keepalive")
     assert set(standby.listed()) == {"l3", "l7", "l11"}
     standby.run(3.0)
-    assert standby.listed() == {}, "a stand-in was extended"
+    assert standby.listed() == {}, "a placeholder was extended"
 
 
 @pytest.mark.parametrize("highest", [100, 1 << 55])

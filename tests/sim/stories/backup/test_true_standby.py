@@ -11,7 +11,7 @@ import pytest
 from kvstore.core.backup.changes import Records
 from kvstore.rules.access import directory, tokens
 from kvstore.store.etcd.space import PREFIX, lease_id
-from kvstore.store.leases.ops import STAND_IN_MS
+from kvstore.store.leases.ops import PLACEHOLDER_MS
 from kvstore.store.redis.space import FLUSHING, prefix_of
 from kvstore.store.standby import apply
 from tests.sim.clients.access_clients import bearer, hashes
@@ -131,7 +131,7 @@ def test_one_of_etcds_keys_outlives_a_promotion_without_its_lease_but_not_for_ev
     standby = copied(shards=1)
     standby.feed(keys([PREFIX + b"a", b"1", None, lease_id(7), None, 90, 80, 3]), cut(2))
     standby.promote()
-    standby.run(STAND_IN_MS / 1000 - 2)
+    standby.run(PLACEHOLDER_MS / 1000 - 2)
     assert [each.lease for each in etcd(standby, "Range", key=b"a").result().kvs] == [7]
     standby.run(4.0)
     assert not etcd(standby, "Range", key=b"a").result().kvs

@@ -31,7 +31,7 @@ def script():
 
 @pytest.mark.parametrize(("keys_max", "other_reply"), [(1, b"*1\r\n:1\r\n"), (0, b"*-1\r\n")])
 def test_a_new_leader_knows_of_a_watched_key_that_came_and_went(script, monkeypatch, keys_max, other_reply):
-    monkeypatch.setattr("kvstore.store.fleeting_keys.KEYS_MAX", keys_max)
+    monkeypatch.setattr("kvstore.store.transient_keys.KEYS_MAX", keys_max)
     revision = script.watch(N2)
     script.say(N3, multi("INCR draft", "RENAME draft final"), NATIVE_DB)
     script.kill(N1)

@@ -3,8 +3,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvstore.apps import AsyncSharedCache, SharedCache
+from kvstore.apps.breaker import ASK_GAP_S, OUTAGE_FAILURES
 from kvstore.apps.caches import outage as cache_outage
-from kvstore.apps.contact import ASK_GAP_S, OUTAGE_FAILURES
 from kvstore.client import AsyncClient, Client
 from kvstore.errors import InvalidArgument, KvError, NotFound, Unavailable
 from tests.support.interception import problem

@@ -10,7 +10,7 @@ from multiprocessing import get_context
 import msgpack
 import pytest
 
-from kvstore.apps import AsyncLimiter, Limiter, contact
+from kvstore.apps import AsyncLimiter, Limiter, breaker
 from kvstore.apps.limits.shared_limits import Recent
 from kvstore.client import AsyncClient, Client
 from kvstore.client.aio.coalesce import Coalescer
@@ -307,8 +307,8 @@ def test_what_is_remembered_is_bounded():
 @pytest.fixture
 def outage(monkeypatch, cluster):
     """A function that starts an outage, and ends it on the next call. The limiter's timeouts are short."""
-    monkeypatch.setattr(contact, "ASK_GAP_S", 0.05)
-    silence_s = contact.SILENCE_S
+    monkeypatch.setattr(breaker, "ASK_GAP_S", 0.05)
+    silence_s = breaker.SILENCE_S
 
     def drop(seen):
         if seen.target.startswith("/v1/limits"):
@@ -317,7 +317,7 @@ def outage(monkeypatch, cluster):
     def toggle():
         begins = cluster.before is None
         cluster.before = drop if begins else None
-        monkeypatch.setattr(contact, "SILENCE_S", 0.02 if begins else silence_s)
+        monkeypatch.setattr(breaker, "SILENCE_S", 0.02 if begins else silence_s)
 
     return toggle
 

@@ -22,7 +22,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.backup import requests
-from kvstore.backup.archive import folding, following, layout, retention
+from kvstore.backup.archive import following, layout, replay, retention
 from kvstore.backup.archive.catalog import Catalog
 from kvstore.backup.archive.moments import text_of
 from kvstore.backup.archive.retention import Retention
@@ -260,7 +260,7 @@ def test_a_running_restore_keeps_its_files_and_writes_none(followed):
     before = contents(followed.parent)
     for path in (followed.parent / name for name in before):
         path.chmod(0o400)
-    with folding.opened(followed.parent, at(2), print):
+    with replay.opened(followed.parent, at(2), print):
         assert pruned(followed.parent, 1) == [0, 5]
         assert contents(followed.parent) == before
     assert pruned(followed.parent, 1) == [5]
@@ -270,8 +270,8 @@ def test_a_running_restore_keeps_its_files_and_writes_none(followed):
 def test_a_killed_restore_does_not_keep_its_backup_from_pruning(followed):
     program = f"""
 import pathlib
-from kvstore.backup.archive import folding
-with folding.opened(pathlib.Path({str(followed.parent)!r}), {at(2)}, print):
+from kvstore.backup.archive import replay
+with replay.opened(pathlib.Path({str(followed.parent)!r}), {at(2)}, print):
     input("open\\n")"""
     with subprocess.Popen(
         [sys.executable, "-c", program], stdin=subprocess.PIPE, stdout=subprocess.PIPE

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from kvstore.backup.full import copying
-from kvstore.store.leases.ops import STAND_IN_MS
+from kvstore.store.leases.ops import PLACEHOLDER_MS
 from tests.support.live_cluster import LiveCluster
 from tests.unit.cli.backup.restoring import restore
 
@@ -46,7 +46,7 @@ def test_a_key_whose_lease_an_old_backup_lacks_lives_for_a_while(
     new.advance(5)
     assert new.keys[b"leased"].lease == "w7"
     new.ask("PUT", "/v1/leases/w7/keepalive")
-    new.advance(STAND_IN_MS / 1000 - 3)
+    new.advance(PLACEHOLDER_MS / 1000 - 3)
     assert b"leased" not in new.keys
 
 

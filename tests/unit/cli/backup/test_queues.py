@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvstore.backup import scratch
-from kvstore.backup.archive import folding
+from kvstore.backup.archive import replay
 from kvstore.backup.full import restoring
 from kvstore.client import Client
 from kvstore.core.backup.changes import Cut, Keys, Position, ShardPosition
@@ -87,8 +87,8 @@ def test_a_moment_of_an_archive_has_all_holds_by_one_clock():
     keys = [Layout(b"q%d" % number).hold(1) for number in range(8)]
     assert {shard_of(key) for key in keys} == {0, 1}
     rows = [[key, b'["",1,0,%d]' % (clocks[shard_of(key)] + 500), None, None, None] for key in keys]
-    with scratch.database(folding.SCHEMA) as tables:
-        moment = folding.Moment(tables, Mock(), Mock(shards=[]), b"")
+    with scratch.database(replay.SCHEMA) as tables:
+        moment = replay.Moment(tables, Mock(), Mock(shards=[]), b"")
         moment.cut = Cut(
             0, 0, Position("c", tuple(ShardPosition(shard, 1, clocks[shard]) for shard in (0, 1)))
         )

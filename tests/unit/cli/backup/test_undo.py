@@ -210,7 +210,7 @@ def test_a_full_restore_can_keep_the_deadlines(run, new, redis, save, undo, tmp_
         redis(f"SET {name} v EX {ttl_s}")
     redis("HSET session a 1", "EXPIRE session 5000")
     save()
-    monkeypatch.setattr("kvstore.backup.archive.folding.measure_skew_ms", lambda *_: -10_000_000)
+    monkeypatch.setattr("kvstore.backup.archive.replay.measure_skew_ms", lambda *_: -10_000_000)
     there = ("--endpoints", new.endpoints[0])
     new.before = lambda seen: problem(403, "denied") if b"\xa3end" in seen.body else None
     undo(*there, "--keep-deadlines", code=5)

@@ -90,8 +90,8 @@ async def test_in_an_outage_the_limit_of_a_token_is_enforced_locally(cluster, ca
                 await asyncio.sleep(0.005)
         await ask(running)
         cluster.before = lambda seen: problem(503, "unavailable")
-        monkeypatch.setattr("kvstore.apps.contact.ELECTION_S", 0.2)
-        monkeypatch.setattr("kvstore.apps.contact.SILENCE_S", 0.2)
+        monkeypatch.setattr("kvstore.apps.breaker.ELECTION_S", 0.2)
+        monkeypatch.setattr("kvstore.apps.breaker.SILENCE_S", 0.2)
         assert [status_of(await ask(running)) for _ in range(7)] == [200] * 5 + [429] * 2
         assert caplog.text.count("the store did not answer a limit check") == 1
 

@@ -14,8 +14,8 @@ from kvstore.ports.redis.engine.commands import (
     sorting,
     streams,
     strings,
-    tidy,
     undo,
+    vacuum,
 )
 
 __all__ = [
@@ -32,6 +32,6 @@ __all__ = [
     "sorting",
     "streams",
     "strings",
-    "tidy",
+    "vacuum",
     "undo",
 ]

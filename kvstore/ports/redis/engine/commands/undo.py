@@ -53,7 +53,7 @@ def _replace(database: Database, change: RedisChange) -> Work[None]:
             owner = database.create(change.key, Kind(value[0]))
         yield from _put_members(database, owner, change)
         value = _with_id(owner.id, layout.without_id(value))
-        database.note_untidy(change.key)
+        database.note_bloated(change.key)
     database.store(change.key, value, change.ttl_ms and database.records.now_ms + change.ttl_ms)
     database.notify(b"restore", change.key)
 

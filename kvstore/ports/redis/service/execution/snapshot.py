@@ -156,7 +156,7 @@ class Snapshot:
             return revision_of(head) > since
         if not self.machine.compacted - 1 <= since <= self.revision:
             return True
-        if database_of(key) is None and self.machine.fleeting.may_have_existed(key, since):
+        if database_of(key) is None and self.machine.transient.may_have_existed(key, since):
             return True
         # The key is absent now. The key's history has a deletion marker for each revision that deleted it, so
         # look for one after `since`.

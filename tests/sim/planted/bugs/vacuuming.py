@@ -3,28 +3,30 @@
 from collections.abc import Iterator
 from unittest.mock import patch
 
-from kvstore.ports.redis.engine.commands import tidy
+from kvstore.ports.redis.engine.commands import vacuum
 from kvstore.ports.redis.service import sweeps
-from kvstore.ports.redis.service.tidying import Tidying
+from kvstore.ports.redis.service.vacuuming import Vacuuming
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
 TRIMMING = Aim("together", ("trimming",), nodes=3)
 
 
-@planted(0, "tidying frees a removed member that was added again", aim=TRIMMING, sign="freed what is in use")
-def tidying_frees_returned_member() -> Iterator[None]:
-    class Forgetful(tidy.SortedSet):
+@planted(
+    0, "vacuuming frees a removed member that was added again", aim=TRIMMING, sign="freed what is in use"
+)
+def vacuuming_frees_returned_member() -> Iterator[None]:
+    class Forgetful(vacuum.SortedSet):
         def _has(self, item):
             return False
 
-    with patch.object(tidy, "SortedSet", Forgetful):
+    with patch.object(vacuum, "SortedSet", Forgetful):
         yield
 
 
 @planted(0, "only later writes free removed items", aim=TRIMMING, sign="does not free its removed items")
-def nothing_is_tidied() -> Iterator[None]:
-    with patch.object(Tidying, "on_tick"):
+def nothing_is_vacuumed() -> Iterator[None]:
+    with patch.object(Vacuuming, "on_tick"):
         yield
 
 

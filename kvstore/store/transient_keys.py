@@ -9,7 +9,7 @@ from typing import Final
 KEYS_MAX: Final = 1000
 
 
-class FleetingKeys:
+class TransientKeys:
     def __init__(self, revision: int) -> None:
         self._known_after = revision
         self._revisions: dict[bytes, int] = {}

@@ -17,21 +17,22 @@ from kvstore.ports.redis.engine.table import INTERNAL, NO_KEYS, Arguments, Comma
 from kvstore.ports.redis.engine.tree import Tree, tree_header
 
 NAME: Final = b"tidy"
+"""Nodes send this name to each other, so it cannot change."""
 WORK_MAX: Final = 100
 """One command deletes about this many records. Clients' commands share its log entry, and wait for it."""
 
 
-def tidy(database: Database, names: Arguments) -> Work[Reply]:
+def vacuum(database: Database, names: Arguments) -> Work[Reply]:
     """Returns how many of the first keys have nothing left to free."""
     work_max = database.freed_work + WORK_MAX
     for count, name in enumerate(names):
-        if not (yield from _tidy_key(database, name, work_max)):
+        if not (yield from _vacuum_key(database, name, work_max)):
             return count
         yield from database.pace()
     return len(names)
 
 
-def _tidy_key(database: Database, name: bytes, work_max: int) -> Work[bool]:
+def _vacuum_key(database: Database, name: bytes, work_max: int) -> Work[bool]:
     record = database.find(name)
     if record is None or (header := tree_header(name, record[0])) is None:
         return True
@@ -46,4 +47,4 @@ def _tidy_key(database: Database, name: bytes, work_max: int) -> Work[bool]:
     return True
 
 
-INTERNAL[NAME] = Command(NAME.decode(), -2, frozenset({"write"}), NO_KEYS, tidy, "tidy", 1)
+INTERNAL[NAME] = Command(NAME.decode(), -2, frozenset({"write"}), NO_KEYS, vacuum, "tidy", 1)

@@ -60,7 +60,7 @@ def opened(directory: Path, time_ms: int | None, report: OnEvent, prefix: bytes 
         with holds.held(found.full.path), scratch.database(SCHEMA) as tables:
             moment = Moment(tables, found, catalog.manifests[found.full], prefix)
             try:
-                moment.fold(until_ms)
+                moment.replay(until_ms)
             except (Corrupt, Unsupported) as error:
                 if moment.reading <= suspects:
                     raise CheckFailed(str(error)) from error
@@ -103,7 +103,7 @@ def _choose(catalog: Catalog, time_ms: int | None, report: OnEvent) -> tuple[Res
 
 
 class Moment:
-    """The data of an archive at one cut. Once `fold` has returned, it is a `Source` that looks like the
+    """The data of an archive at one cut. Once `replay` has returned, it is a `Source` that looks like the
     backup of a single shard, with all deadlines converted to that shard's clock."""
 
     cut: Cut
@@ -116,9 +116,9 @@ class Moment:
         self._prefix = prefix
         self._records: list[Row] = []
         self.reading = frozenset({found.full.path})
-        """The paths that `fold` is reading. If it fails, the damage is in one of them."""
+        """The paths that `replay` is reading. If it fails, the damage is in one of them."""
 
-    def fold(self, until_ms: int) -> None:
+    def replay(self, until_ms: int) -> None:
         """Applies the changes up to the last cut at or before `until_ms`, and sets `cut` and `manifest`.
         Raises Corrupt."""
         for rows in self._base_rows(self._base.leases):
@@ -229,7 +229,7 @@ class Moment:
         """Does nothing, because each file was checked when it was read."""
 
     def damage(self, on_block: OnBlock) -> list[str]:
-        """Returns no damage, because `fold` has read all files and would have raised."""
+        """Returns no damage, because `replay` has read all files and would have raised."""
         return []
 
 

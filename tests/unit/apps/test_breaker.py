@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from kvstore.apps.contact import ELECTION_S, OUTAGE_FAILURES, SILENCE_S, Contact
+from kvstore.apps.breaker import ELECTION_S, OUTAGE_FAILURES, SILENCE_S, CircuitBreaker
 from kvstore.apps.limits.asking import ask
 from kvstore.client.transport.codec import pack
 from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Send, Sleep
@@ -17,32 +17,32 @@ from kvstore.errors import InvalidArgument, NoLeader, Unavailable
 
 
 def test_after_five_failures_one_request_a_second_is_tried():
-    contact = Contact()
+    breaker = CircuitBreaker()
     for number in range(OUTAGE_FAILURES):
-        assert contact.may_ask(10.0 + number)
-        contact.failed(10.0 + number, 10.5 + number)
-    assert not contact.may_ask(14.6)
-    assert contact.may_ask(15.5)
-    assert [contact.may_ask(at) for at in (15.6, 16.4, 16.5, 16.6)] == [False, False, True, False]
-    contact.answered()
-    assert all(contact.may_ask(16.6) for _ in range(3))
+        assert breaker.may_ask(10.0 + number)
+        breaker.failed(10.0 + number, 10.5 + number)
+    assert not breaker.may_ask(14.6)
+    assert breaker.may_ask(15.5)
+    assert [breaker.may_ask(at) for at in (15.6, 16.4, 16.5, 16.6)] == [False, False, True, False]
+    breaker.answered()
+    assert all(breaker.may_ask(16.6) for _ in range(3))
 
 
 def test_an_answer_between_failures_makes_them_no_outage():
-    contact = Contact()
+    breaker = CircuitBreaker()
     for _ in range(3 * OUTAGE_FAILURES):
-        contact.failed(1.0, 1.5)
-        if not contact.may_ask(1.5):
+        breaker.failed(1.0, 1.5)
+        if not breaker.may_ask(1.5):
             pytest.fail("an answer had come")
-        contact.answered()
+        breaker.answered()
 
 
 def test_an_election_is_waited_for_once():
-    contact = Contact()
-    assert contact.timeout_s(10.0) == ELECTION_S
-    contact.failed(10.0, 10.5)
-    assert contact.timeout_s(10.5) == ELECTION_S - 0.5
-    assert contact.timeout_s(20.0) == SILENCE_S
+    breaker = CircuitBreaker()
+    assert breaker.timeout_s(10.0) == ELECTION_S
+    breaker.failed(10.0, 10.5)
+    assert breaker.timeout_s(10.5) == ELECTION_S - 0.5
+    assert breaker.timeout_s(20.0) == SILENCE_S
 
 
 class Cluster:
@@ -51,14 +51,14 @@ class Cluster:
     def __init__(self, answer):
         self.now, self.sent = 100.0, []
         self.answer = answer
-        self.contact = Contact()
+        self.breaker = CircuitBreaker()
         self.core = ClientCore(Routes(("127.0.0.1:1", "127.0.0.1:2")), Sessions(lambda: "s" * 32))
 
     def ask(self, *checks, limit_s=5.0):
         outcomes = {}
         plan = ask(
             self.core,
-            self.contact,
+            self.breaker,
             [pack(each) for each in checks],
             outcomes.setdefault,
             limit_s,
@@ -96,7 +96,7 @@ def test_frozen_nodes_cost_half_a_second():
     with pytest.raises(Unavailable, match=r"no node has answered for 0\.5 s"):
         cluster.ask({"user": "ann"})
     assert cluster.now == 100.0 + SILENCE_S
-    assert cluster.contact.timeout_s(cluster.now) < ELECTION_S
+    assert cluster.breaker.timeout_s(cluster.now) < ELECTION_S
 
 
 def test_one_frozen_node_fails_one_request_and_delays_few():
@@ -156,4 +156,4 @@ def test_a_refusal_of_the_request_is_an_answer():
     for _ in range(OUTAGE_FAILURES + 1):
         with pytest.raises(InvalidArgument):
             cluster.ask({"user": "ann"})
-    assert cluster.contact.may_ask(cluster.now)
+    assert cluster.breaker.may_ask(cluster.now)
