@@ -190,8 +190,9 @@ class FullDisks:
     def _delete_all(self, prefix: str = "big/") -> bool:
         day = self._day
         status, answer = day.ask(day.someone(), "DELETE", f"/v1/kv?prefix={prefix}&confirm=*")
-        if status == 507 and "delete fewer keys" in answer["detail"] and prefix == "big/":
-            # The 8 MiB of one range delete are not scaled down with the disks.
+        if status in (504, 507) and "delete fewer keys" in answer["detail"] and prefix == "big/":
+            # The 8 MiB of one range delete are not scaled down with the disks. The status is 504 if
+            # another shard has deleted its part.
             return all(self._delete_all(f"{prefix}{digit}") for digit in range(10))
         if status != 200:
             day.failures.append(f"the keys cannot be deleted: {status} {answer}")
