@@ -80,7 +80,7 @@ def select(root: Path, later: Sequence[Path]) -> list[str]:
                 arguments += [f"--deselect={name}::{test.name}[{page}]" for page in same]
             elif (
                 (
-                    all(file.text_of(each) in known for each in code)
+                    all(_code_of(each) in known for each in code)
                     and all(_is_unchanged(each, root, later) for each in _pages_named(code, root))
                 )
                 or any(NOT_BY_DEFAULT.search(file.text_of(each)) for each in code)
@@ -103,13 +103,13 @@ def pages_of(root: Path) -> list[str]:
 
 @cache
 def _texts_of(source: str) -> list[str]:
-    file = TestFile(source)
-    return [_unmarked(file.text_of(each)) for each in file.statements]
+    return [_code_of(each) for each in ast.parse(source).body]
 
 
-def _unmarked(text: str) -> str:
-    """A test that was only moved to the slow set is unchanged: CI still runs it."""
-    return re.sub(r"(?m)^ *@pytest\.mark\.slow\n", "", text)
+def _code_of(statement: ast.stmt) -> str:
+    """Without comments and docstrings. A test that was only moved to the slow set is unchanged too."""
+    code = ast.unparse(ast.Module([statement], []))
+    return re.sub(r'(?ms)^ *(@pytest\.mark\.slow\n|""".*?"""\n?)', "", code)
 
 
 def _test_code(root: Path) -> list[Path]:
