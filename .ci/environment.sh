@@ -79,9 +79,9 @@ install_lowest() {
   python .ci/lowest.py >"$venv/lowest.txt" && install "$venv-lowest" --no-compile --requirement "$venv/lowest.txt" -e .
 }
 
-# test_lowest PATH...: runs tests with the lowest allowed version of each dependency.
+# test_lowest ARGUMENTS...: runs tests with the lowest allowed version of each dependency.
 test_lowest() {
-  gate "$venv-lowest/bin/python" -m pytest -n 2 "$@"
+  gate "$venv-lowest/bin/python" -m pytest "$@"
 }
 
 # Takes the newest supported Python from conda-forge, unless the machine has it.
@@ -95,9 +95,9 @@ install_newest() {
   install "$venv-newest" --no-compile -e '.[dev]'
 }
 
-# test_newest PATH...: runs tests with the newest supported Python.
+# test_newest ARGUMENTS...: runs tests with the newest supported Python.
 test_newest() {
-  gate "$venv-newest/bin/python" -m pytest -n 2 "$@"
+  gate "$venv-newest/bin/python" -m pytest "$@"
 }
 
 install_for_tests() {

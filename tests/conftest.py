@@ -14,6 +14,7 @@ import os
 import re
 import signal
 import sys
+from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
 from random import Random
@@ -41,14 +42,16 @@ os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 WORKERS = 3
 """Chosen for a machine with two cores."""
 PROCESSES = "tests/integration/"
-"""These tests run in sequence on one worker: there are too few cores for several clusters at once."""
-MORE_PROCESSES = (
-    "tests/programs/",
+"""These tests run in sequence on one worker: there are too few cores for several clusters at once. The slow
+ones do not, because `.ci/run` gives them two workers of their own."""
+LONGEST = (
     "tests/released/",
-    *(f"{PROCESSES}test_{name}" for name in ("backup", "histories", "mixed_copies", "redis_", "upgrade")),
+    *(PROCESSES + name for name in ("most_expensive/", "test_upgrade", "test_pages")),
+    PROCESSES,
+    "tests/sim/runs/",
+    "tests/sim/world/",
+    "tests/sim/",
 )
-"""In the slow set these are a second sequence, or the first would outlast all other tests."""
-LONGEST = (PROCESSES, "tests/sim/runs/", "more processes", "tests/sim/")
 """Started first, so that the run does not end with one worker still busy with them."""
 MARKS_OF_A_FILE = re.compile(r"^pytestmark = (.*)", re.MULTILINE)
 
@@ -147,10 +150,23 @@ def pytest_sessionfinish() -> None:
     gc.freeze()
 
 
+def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
+    """`--durations` also sums the time by file, which shows what many small tests cost."""
+    if config.option.durations is None:
+        return
+    seconds: Counter[str] = Counter()
+    for reports in terminalreporter.stats.values():
+        for report in reports:
+            if isinstance(report, pytest.TestReport):
+                seconds[report.fspath] += report.duration
+    terminalreporter.section(f"slowest files, of {seconds.total():.0f}s in all")
+    for path, spent_s in seconds.most_common(config.option.durations or None):
+        terminalreporter.line(f"{spent_s:7.1f}s {path}")
+
+
 def _sequence_of(nodeid: str, config: pytest.Config) -> str:
-    if config.option.markexpr == "slow" and nodeid.startswith(MORE_PROCESSES):
-        return "more processes"
-    return PROCESSES if nodeid.startswith(PROCESSES) else nodeid.partition("::")[0]
+    is_in_sequence = nodeid.startswith(PROCESSES) and config.option.markexpr != "slow"
+    return PROCESSES if is_in_sequence else nodeid.partition("::")[0]
 
 
 def _turn(sequence: str) -> int:

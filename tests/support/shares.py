@@ -17,3 +17,9 @@ def few(values: Iterable[Any], count: int) -> list[Any]:
     """The first `count` run by default, the others with `-m slow`."""
     every = list(values)
     return [*every[:count], *(pytest.param(value, marks=pytest.mark.slow) for value in every[count:])]
+
+
+def few_slow(seeds: Iterable[int], count: int) -> list[Any]:
+    """The first `count` run with `-m slow`, the others with `-m sim_long`."""
+    slow, long = pytest.mark.slow, pytest.mark.sim_long
+    return [pytest.param(seed, marks=slow if at < count else long) for at, seed in enumerate(seeds)]

@@ -45,13 +45,8 @@ def test_every_planted_bug_has_one_record() -> None:
     assert by_seeds == SEEDS.keys(), "name a staged test, or run python -m tests.sim.planted --record NAME"
 
 
-@pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=pytest.mark.sim_long if name in SEEDS else pytest.mark.slow)
-        for name in MUTATIONS
-    ],
-)
+@pytest.mark.sim_long
+@pytest.mark.parametrize("name", MUTATIONS)
 def test_a_planted_bug_is_found(name: str) -> None:
     found = replay(MUTATIONS[name], SEEDS.get(name, 1))
     assert isinstance(found.result, Verdict), str(found)

@@ -22,7 +22,7 @@ from tests.support.releases import PROJECT
     ("seed", "fault_s"),
     [
         (2, 2.0),
-        *(pytest.param(seed, SHORT_FAULT_PHASE_S, marks=pytest.mark.slow) for seed in (1, 3, 5)),
+        pytest.param(1, SHORT_FAULT_PHASE_S, marks=pytest.mark.slow),
         *(pytest.param(seed, FAULT_PHASE_S, marks=pytest.mark.sim_long) for seed in range(1, 101)),
     ],
 )

@@ -16,6 +16,7 @@ from tests.sim.__main__ import report, run_seed
 from tests.sim.checks.coverage import FAKES, Coverage
 from tests.sim.runs.aim import Aim
 from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S, Scenario
+from tests.support.shares import few_slow
 
 ROOT = Path(__file__).parents[3]
 
@@ -41,6 +42,7 @@ RARE_STATES = {"replica rebuilt": "rot", "joint configuration": "members", "disk
 SEEDS = sorted({*range(1, 51), *CORPUS, *RARE})
 QUICK_SEEDS = (7,)
 """The seeds of the default suite. They run again with `-m sim_long`."""
+SLOW_SEEDS = (2, 17, 43)
 
 LONG_SEEDS, SEEDS_PER_TEST = 2000, 50
 
@@ -58,7 +60,7 @@ def test_a_few_seeds_hold(seed: int) -> None:
 
 @pytest.mark.sim_long
 @pytest.mark.parametrize(
-    "seed", [pytest.param(each, marks=pytest.mark.slow) if each in CORPUS else each for each in SEEDS]
+    "seed", [pytest.param(each, marks=pytest.mark.slow) if each in SLOW_SEEDS else each for each in SEEDS]
 )
 def test_seed_holds(seed: int, coverage: Coverage) -> None:
     outcome = run_seed(seed, SHORT_FAULT_PHASE_S)
@@ -84,16 +86,22 @@ def test_seeds_reach_what_they_are_for(coverage: Coverage) -> None:
     assert coverage.acknowledged > 0.5 * coverage.operations
 
 
-@pytest.mark.slow
-def test_watches_of_several_keys_get_every_change_through_faults(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("seed_count_min", few_slow([1, 3], 1))
+def test_watches_of_several_keys_get_every_change_through_faults(
+    seed_count_min: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(
         "tests.sim.clients.watch_clients.TARGETS", ("key=k0&key=k1&key=k2&key=count-a", "key=k1&key=k3")
     )
-    outcomes = [run_seed(seed, SHORT_FAULT_PHASE_S) for seed in (1, 2, 3)]
-    assert [failure for each in outcomes for failure in each.failures] == []
-    assert any(
-        each.states.get("change watched") and "watches_not_judged" not in each.counts for each in outcomes
-    )
+    is_judged = False
+    for seed in 1, 2, 3:
+        if seed <= seed_count_min or not is_judged:
+            outcome = run_seed(seed, SHORT_FAULT_PHASE_S)
+            assert outcome.failures == []
+            is_judged |= (
+                bool(outcome.states.get("change watched")) and "watches_not_judged" not in outcome.counts
+            )
+    assert is_judged
 
 
 def test_every_module_of_a_node_runs_here_or_is_listed_as_replaced() -> None:

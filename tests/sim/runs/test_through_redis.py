@@ -16,7 +16,7 @@ from tests.sim.world.redis_link import Link
     ("seed", "fault_s"),
     [
         (1, 2.0),
-        *(pytest.param(seed, SHORT_FAULT_PHASE_S, marks=pytest.mark.slow) for seed in (1, 2, 3, 4)),
+        *(pytest.param(seed, SHORT_FAULT_PHASE_S, marks=pytest.mark.slow) for seed in (2, 3)),
         *(pytest.param(seed, FAULT_PHASE_S, marks=pytest.mark.sim_long) for seed in range(1, 101)),
     ],
 )

@@ -13,6 +13,7 @@ from tests.sim.planted.verdicts import Verdict
 from tests.sim.runs.aim import Aim
 from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S
 from tests.sim.runs.together.scenario import PARTS, Together
+from tests.support.shares import few_slow
 
 BUGS = {
     "wrong_replica_answers": ("wrong_value scrub", "known to be wrong"),
@@ -42,8 +43,7 @@ def test_the_summary_counts_the_pairs_that_were_at_work_together():
     assert total.summary(1.0).endswith("every pair overlapped")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [2, 4, 7, 760004, 760038, 900126])
+@pytest.mark.parametrize("seed", few_slow([2, 4, 7, 760004, 760038, 900126], 2))
 def test_mechanisms_that_overlap_do_no_harm(seed):
     outcome = run_seed(seed, kind=Together)
     assert not outcome.failures, report(outcome, FAULT_PHASE_S) + " --together"

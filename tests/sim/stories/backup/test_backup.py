@@ -23,6 +23,7 @@ from tests.sim.clients.access_clients import bearer
 from tests.sim.stages.bank import JSON, OPENING, Bank, put
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.stages.secured import ANN, secured
+from tests.support.shares import few_slow
 
 _decode = msgspec.msgpack.Decoder().decode
 ACCEPT = {"Accept": "application/msgpack"}
@@ -54,8 +55,7 @@ def transfer_on_and_on(bank: Bank, seconds: float) -> None:
         bank.script.world.after(0.004 * step, bank.transfer, at, *pairs[step % len(pairs)])
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", few_slow(range(8), 3))
 def test_a_backup_under_transfers_has_each_of_them_whole_or_not_at_all(seed: int) -> None:
     bank = Bank(seed)
     transfer_on_and_on(bank, 1.0)
@@ -293,8 +293,7 @@ def strangers_get(seed: int) -> set[int]:
     return {each.status for each in asked}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", few_slow(range(6), 3))
 def test_no_node_serves_restored_data_without_authentication(seed: int) -> None:
     assert strangers_get(seed) == {401, 503}
 

@@ -16,6 +16,7 @@ from kvstore.types import META_SHARD, NodeId, ReplicaId
 from tests.sim.clients.key_clients import Client
 from tests.sim.stages.rebuild_story import N1, N2, N3, NEW, OLD, SHARD, WAL, Story, cut_logs
 from tests.sim.world.cluster import DATA
+from tests.support.shares import few_slow
 
 # ---- without faults
 
@@ -310,8 +311,7 @@ def test_a_late_message_for_another_incarnation_destroys_nothing(story: Story) -
 # ---- random faults
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", few_slow(range(8), 3))
 def test_a_rebuild_under_random_faults_loses_nothing(seed: int) -> None:
     """A rebuild amid clients, crashes, cuts and a bad network. In the end all voters exist and are equal."""
     story = Story(seed=1000 + seed)

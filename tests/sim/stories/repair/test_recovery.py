@@ -26,6 +26,7 @@ from tests.sim.stages.recovering import (
     reset_invariants,
 )
 from tests.sim.stages.script import N1, N2, N3, Script
+from tests.support.shares import few_slow
 
 N4, N5 = NodeId("n4"), NodeId("n5")
 
@@ -44,8 +45,7 @@ def check_sum(bank: Bank, torn: list[Any]) -> None:
     assert sum(bank.balances()) - 3 * OPENING == missing
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", few_slow(range(8), 3))
 def test_all_shards_go_on_from_the_copies_that_are_left(seed: int) -> None:
     bank = Bank(seed)
     script = bank.script
@@ -63,8 +63,7 @@ def test_all_shards_go_on_from_the_copies_that_are_left(seed: int) -> None:
     assert done(script, "plan", dead=DEAD) == {"shards": [], "unsettled": [], "torn": []}
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", few_slow(range(8), 3))
 def test_the_sum_is_wrong_by_what_is_named_as_torn_and_nothing_else(seed: int) -> None:
     bank = Bank(seed)
     script = bank.script
@@ -187,8 +186,7 @@ def test_nodes_that_are_added_get_their_replicas() -> None:
     script.check()
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", few_slow(range(6), 3))
 def test_shards_that_have_kept_their_majority_go_on_meanwhile(seed: int) -> None:
     """Two of five nodes are lost. Transactions span shards with and without a surviving majority."""
     script = Script(seed=seed, nodes=5, shards=8, replication=3)

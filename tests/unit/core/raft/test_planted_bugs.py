@@ -112,7 +112,7 @@ RARE = [
 
 @pytest.mark.parametrize(
     "plant",
-    [*QUICKLY_FOUND, *(pytest.param(plant, marks=pytest.mark.slow) for plant in RARE)],
+    [*QUICKLY_FOUND, *(pytest.param(plant, marks=pytest.mark.sim_long) for plant in RARE)],
     ids=lambda plant: plant.__name__,
 )
 def test_random_network_finds(

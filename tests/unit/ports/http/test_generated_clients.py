@@ -82,9 +82,10 @@ def describe(node: ApiNode, where: Path) -> None:
 async def test_a_client_made_by_openapi_python_client_puts_gets_and_transacts(tmp_path: Path) -> None:
     node = ApiNode()
     describe(node, tmp_path)
-    await made(sys.executable, "-m", "venv", "env", where=tmp_path)
+    await made(sys.executable, "-m", "venv", "--without-pip", "env", where=tmp_path)
     tools = tmp_path / "env" / ("Scripts" if sys.platform == "win32" else "bin")
-    await install(tools / "python", "-m", "pip", "install", "-q", "openapi-python-client", where=tmp_path)
+    pip = (sys.executable, "-m", "pip", "--python", "env")
+    await install(*pip, "install", "-q", "--no-compile", "openapi-python-client", where=tmp_path)
     generate = ("generate", "--path", "openapi.json", "--output-path", "made", "--meta", "none")
     await made(tools / "openapi-python-client", *generate, where=tmp_path)
     async with serving(node.api.handle, node.api.body_limit) as running:

@@ -130,9 +130,13 @@ def test_removed_fields_and_keys_are_passed_in_slices():
     assert (paced("dbsize"), paced("keys", "*"), paced.scan("scan")) == (b":0\r\n", b"*0\r\n", 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    ("add", "scan", "words_each", "size"), [("hset", "hscan", 2, 1_000_000), ("sadd", "sscan", 1, 100_000)]
+    ("add", "scan", "words_each", "size"),
+    [
+        pytest.param("hset", "hscan", 2, 1_000_000, marks=pytest.mark.soak),
+        pytest.param("hset", "hscan", 2, 100_000, marks=pytest.mark.slow),
+        pytest.param("sadd", "sscan", 1, 100_000, marks=pytest.mark.slow),
+    ],
 )
 def test_a_huge_collection_is_read_in_pages_and_removed_in_slices(add, scan, words_each, size):
     paced = Paced()
