@@ -9,7 +9,7 @@ A test in `FOLDERS` is taken if:
   today's helpers.
 - It was in the default suite, does not sleep for a fixed time, and does not measure processor time. All
   pages count, also the slow ones.
-- Neither today's tree nor a later release has it byte for byte, the marker `slow` aside. A page runs
+- Neither today's tree nor a later release has the same code, comments and `slow` aside. A page runs
   unless a later one has all its examples.
 """
 
