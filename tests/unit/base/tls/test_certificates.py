@@ -33,6 +33,7 @@ def test_a_warning_comes_14_days_before_the_end(made: Certificates) -> None:
     assert certificate.warning(ends_at - 13 * DAY_S).endswith("n1.crt expires in 13 days")
     assert certificate.warning(ends_at + 1).endswith("n1.crt has expired")
     assert certificate.warning(0).endswith("n1.crt is not valid yet")
+    assert [certificate.shown.dates.are_valid(at) for at in (0, ends_at - 1, ends_at)] == [False, True, False]
 
 
 def test_what_cannot_be_used_is_refused_by_name(made: Certificates, tmp_path: Path) -> None:
