@@ -311,7 +311,7 @@ def test_a_majority_of_quarantined_replicas_is_recovered_with_no_node_dead() -> 
     assert script.values(N3, written) == written
     nodes = [script.process(name).node for name in (N2, N3)]
     script.run_until(
-        lambda: all(" 0-" in each.aside.describe() for each in nodes), 15.0, "both are put aside"
+        lambda: all(" 0-" in each.replicas.aside.describe() for each in nodes), 15.0, "both are put aside"
     )
     script.run_until(lambda: len(script.replica(N1).core.configuration.voters) == 3, 30.0, "three voters")
     assert not script.exits
