@@ -162,6 +162,9 @@ class QuotaGate:
                 self._runtime.call_later(COUNT_PAUSE_S, self._count)
                 return
 
+    def covers(self, key: bytes) -> bool:
+        return key.startswith(self.prefixes)
+
     def led_use(self, prefix: bytes) -> Use:
         """The use in the shards that this node leads, as far as it is counted."""
         led = (each for each in self._host.replicas.values() if each.led_term is not None)

@@ -24,6 +24,7 @@ from kvstore.types import NodeId, ShardId
 from tests.sim.stages.redis_stages import OK, RedisScript, multi
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.support.etcd_calls import LocalCall
+from tests.support.etcd_requests import guarded
 from tests.support.status import sample_of
 
 JSON = {"Content-Type": "application/json"}
@@ -306,3 +307,20 @@ def test_a_quota_on_a_prefix_of_queues_needs_level_4_also_from_another_cluster()
     assert "needs feature level 4" in _ask(script, "PUT", "/v1/quotas/q", quota, N1)[1]["detail"]
     with pytest.raises(Unsupported, match="needs feature level 4"):
         quotas_in(script.process(N1).api.service.backend, json.dumps({"q": quota}).encode(), "source's")
+
+
+@pytest.mark.slow
+def test_an_etcd_txn_whose_compare_fails_takes_no_room_from_the_writes_beside_it() -> None:
+    script = RedisScript()
+    port = EtcdPort(script.process(N2).etcd.service)
+
+    def succeeded(*txns: dict[str, Any]) -> list[bool]:
+        calls = [LocalCall(port, "Txn", METHODS["Txn"].request(**each)) for each in txns]
+        script.run_until(lambda: all(each.is_ended for each in calls), 6.0, "all are answered")
+        return [each.result().succeeded for each in calls]
+
+    assert succeeded(guarded(b"app/a", 0, b"v")) == [True]
+    _set(script, etcd="app/", max_keys=2)
+    script.run(1.0)
+    create = guarded(b"app/c", 0, b"v")
+    assert succeeded(guarded(b"app/b", 99, b"v"), create, create) == [False, True, False]
