@@ -18,6 +18,7 @@ def imported_tests(source):
     return [found[found.lastindex] for found in IMPORT_OF_A_TEST.finditer(source)]
 
 
+@pytest.mark.slow
 def test_no_file_imports_from_the_file_of_another_test():
     """A test may start a process that imports the test's own file."""
     found = [

@@ -21,7 +21,7 @@ from tests.support.releases import PROJECT
 @pytest.mark.parametrize(
     ("seed", "fault_s"),
     [
-        (2, 2.0),
+        (5, 2.0),
         pytest.param(1, SHORT_FAULT_PHASE_S, marks=pytest.mark.slow),
         *(pytest.param(seed, FAULT_PHASE_S, marks=pytest.mark.sim_long) for seed in range(1, 101)),
     ],

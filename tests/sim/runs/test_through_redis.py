@@ -15,8 +15,8 @@ from tests.sim.world.redis_link import Link
 @pytest.mark.parametrize(
     ("seed", "fault_s"),
     [
-        (1, 2.0),
-        *(pytest.param(seed, SHORT_FAULT_PHASE_S, marks=pytest.mark.slow) for seed in (2, 3)),
+        (2, 2.0),
+        *(pytest.param(seed, SHORT_FAULT_PHASE_S, marks=pytest.mark.slow) for seed in (1, 3)),
         *(pytest.param(seed, FAULT_PHASE_S, marks=pytest.mark.sim_long) for seed in range(1, 101)),
     ],
 )

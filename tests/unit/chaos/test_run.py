@@ -129,6 +129,7 @@ class Scripted(Nemesis):
         raise self.error
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "code", "word"),
     [

@@ -195,6 +195,7 @@ def test_a_replica_with_another_state_is_counted(script: Script) -> None:
     assert [scraped(script, name)["kv_state_hash_mismatches", "0"] for name in (N1, N2, N3)] == [1, 2, 1]
 
 
+@pytest.mark.slow
 def test_only_the_leader_reports_a_queue_and_only_the_largest(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -88,6 +88,7 @@ def machine(tmp_path, request):
             machine.process.kill()
 
 
+@pytest.mark.slow
 def test_processes_follow_the_directories_and_are_restarted(machine):
     for node in ("n1", "n1+2"):
         os.kill(machine.pids[node], signal.SIGKILL)

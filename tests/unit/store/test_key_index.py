@@ -69,6 +69,7 @@ def test_the_index_follows_the_keys_however_entries_are_batched_and_sliced(tiny,
     assert [key for key, _ in engine.scan(b"t", b"u")] == [b"t"]
 
 
+@pytest.mark.slow
 def test_an_overwrite_leaves_the_index_alone_and_a_count_reads_few_blocks():
     tablet = new_tablet()
     tablet.run(IndexKeys(1), *(commands.put(PREFIX + b"%05d" % number, b"") for number in range(20_000)))

@@ -62,6 +62,7 @@ def test_no_old_value_is_shown_and_nine_of_ten_gets_are_hits() -> None:
         assert check_hits(history) == []
 
 
+@pytest.mark.slow
 def test_a_node_that_leads_again_shows_no_entry_of_its_earlier_term() -> None:
     script, target = Script(), "/v1/caches/pages/k"
     script.start()
@@ -105,6 +106,7 @@ def test_a_put_that_finds_no_cache_is_in_doubt_while_a_copy_of_it_is_under_way()
     assert outcomes == [("unknown", 404)]
 
 
+@pytest.mark.slow
 def test_a_fill_does_not_undo_a_delete_that_another_leader_served() -> None:
     script, target = Script(), f"{CACHE}/k"
     script.start()

@@ -81,6 +81,7 @@ def waits() -> Iterator[Waits]:
         yield made
 
 
+@pytest.mark.slow
 def test_a_standby_takes_over_in_its_turn() -> None:
     for fault in (Waits.hang, Waits.cut_off):
         with closing(Waits()) as waits:
@@ -131,6 +132,7 @@ def check_order(waits: Waits, pause_s: float) -> None:
     assert (shown["value"], shown["waiting"]) == ("standby", 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", [Waits.hang, Waits.cut_off])
 def test_long_polls_go_to_another_node(waits: Waits, fault: Callable[[Waits], None]) -> None:
     waits.call("poll", api_calls.wait_for("key", 0, 60.0))

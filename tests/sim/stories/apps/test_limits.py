@@ -44,6 +44,7 @@ def test_three_times_the_demand_gets_nearly_the_whole_limit_while_leaders_die() 
     assert ADMITTED_SHARE * may_pass <= passed <= may_pass + RATE
 
 
+@pytest.mark.slow
 def test_a_check_that_was_held_up_is_not_charged_after_its_repetition_was_refused() -> None:
     """A client gets no answer from n2, retries at n1 and is refused. The check that n2 had forwarded arrives
     when the limit has room again, long after the client has gone."""

@@ -84,6 +84,7 @@ def test_a_waiting_take_gets_an_item_that_comes_back_without_a_write() -> None:
     assert waiting.status == 200
 
 
+@pytest.mark.slow
 def test_a_put_wakes_one_waiting_take_at_each_node() -> None:
     script = started()
     waiting = [script.send(at, "POST", f"{PATH}/take?wait=5s") for at in (N1, N2, N3) * 10]
@@ -169,6 +170,7 @@ def test_on_a_full_disk_only_a_put_is_refused() -> None:
     assert json.loads(script.ask(N1, "DELETE", PATH).body) == {"deleted": 2}
 
 
+@pytest.mark.slow
 def test_items_holds_and_waiting_takes_survive_a_split() -> None:
     script = started()
     for value in "abc":

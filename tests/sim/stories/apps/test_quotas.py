@@ -95,6 +95,7 @@ def test_the_retry_of_a_committed_transaction_gets_its_result_from_a_full_quota(
     assert status == 200, f"the retry got {status}"
 
 
+@pytest.mark.slow
 def test_a_redis_database_is_held_exactly_and_can_be_emptied() -> None:
     script = RedisScript()
     _set(script, redis=0, max_keys=2, max_bytes=400)
@@ -145,6 +146,7 @@ def test_a_consumer_group_drains_a_full_redis_database() -> None:
     assert _used(script) == (0, 0)
 
 
+@pytest.mark.slow
 def test_redis_commands_on_ordinary_keys_and_the_etcd_port_are_held_too() -> None:
     script = RedisScript(shards=2)
     _set(script, prefix="app/", max_keys=1)
@@ -194,6 +196,7 @@ def test_a_quota_holds_after_a_restart_of_all_nodes_and_a_split() -> None:
     assert _used(script) == (56, 8)
 
 
+@pytest.mark.slow
 def test_while_a_shard_cannot_be_asked_growth_waits_and_deletes_do_not() -> None:
     script = RedisScript(shards=2)
     script.lead(N1, 0, 1)

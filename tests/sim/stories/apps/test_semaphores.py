@@ -36,6 +36,7 @@ def granted(callers: list[Pending]) -> list[int]:
     return [number for number, each in enumerate(callers) if each.is_done and each.status == 200]
 
 
+@pytest.mark.slow
 def test_permits_go_to_the_waiters_in_order_whichever_holder_leaves() -> None:
     script = started()
     callers = [ask_for(script, at) for at in (N2, N3, N2, N3, N2)]

@@ -66,6 +66,7 @@ def test_a_backup_under_transfers_has_each_of_them_whole_or_not_at_all(seed: int
     bank.settle()
 
 
+@pytest.mark.slow
 def test_a_transfer_between_the_pauses_of_two_shards_is_backed_up_whole_or_not_at_all() -> None:
     bank = Bank()
     script, held = bank.script, []
@@ -251,6 +252,7 @@ def test_a_store_that_is_being_restored_serves_no_requests_across_restarts() -> 
     script.check()
 
 
+@pytest.mark.slow
 def test_the_retry_of_a_write_that_is_in_the_backup_is_not_applied_again() -> None:
     old_ms = 90 * 86_400_000
     script = Script(seed=4, shards=4)

@@ -201,6 +201,7 @@ def test_a_cut_waits_for_the_rest_of_a_transaction_and_holds_up_no_other() -> No
     assert balances == [OPENING - 1, OPENING + 1, OPENING], "a cut is torn"
 
 
+@pytest.mark.slow
 def test_a_cut_has_what_a_transaction_has_read() -> None:
     """Two transfers follow each other while the second round has read only some shards."""
     bank = Bank()
@@ -370,6 +371,7 @@ def test_a_full_disk_and_a_retirement_release_the_pins() -> None:
     assert not is_pinned()
 
 
+@pytest.mark.slow
 def test_a_change_reader_gets_through_a_reclaim_but_not_through_a_restore() -> None:
     script = started(shards=1)
     reader = followed(script)

@@ -62,6 +62,7 @@ def count_messages(script: Script) -> Counter:
     return counts
 
 
+@pytest.mark.slow
 def test_only_a_wanted_key_wakes_a_node_without_a_replica() -> None:
     script, away, subscriber = followed()
     leader, counts = script.leader(), count_messages(script)

@@ -40,6 +40,7 @@ def test_after_a_cancelled_switchover():
     check_holds(cancel)
 
 
+@pytest.mark.slow
 def test_after_a_completed_switchover():
     def complete(sites):
         sites.mirror.restart()

@@ -39,6 +39,7 @@ def emptied():
         yield script
 
 
+@pytest.mark.slow
 def test_a_restore_begins_by_deleting_the_leftovers(emptied):
     assert (begin(emptied)["state"], stored(emptied)) == ("filling", {})
 

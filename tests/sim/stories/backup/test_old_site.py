@@ -45,6 +45,7 @@ def old():
     return sites.source
 
 
+@pytest.mark.slow
 def test_the_old_site_refuses_reads_that_are_not_stale(old):
     for target in (
         *("kv/k", "kv/k?consistency=lease", "kv?prefix=", "kv/k?wait=1s", "watch?key=k"),
@@ -93,6 +94,7 @@ def test_the_redis_port_hangs_up_after_a_refusal(old):
     assert client.ending is None
 
 
+@pytest.mark.slow
 def test_waits_end_when_the_site_is_told_and_not_before():
     sites = TwoSites()
     source, stream = sites.source, ListStream(b"")
@@ -143,6 +145,7 @@ def test_a_node_that_was_down_is_named_and_learns_it_later_for_good():
     assert b"has replaced" in source.ask(N3, "GET", "/readyz?verbose=1").body
 
 
+@pytest.mark.slow
 def test_failing_to_tell_the_source_is_a_warning_and_can_be_made_up_for():
     sites = TwoSites()
     switchover = sites.switchover()
@@ -161,6 +164,7 @@ def test_failing_to_tell_the_source_is_a_warning_and_can_be_made_up_for():
     assert statuses(sites.source) == (503, 503)
 
 
+@pytest.mark.slow
 def test_a_reopened_site_serves_again_despite_a_late_retirement():
     sites = TwoSites()
     switch(sites)

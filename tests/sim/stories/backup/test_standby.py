@@ -29,6 +29,7 @@ from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.stages.standby import SOURCE_CLOCK_MS, SOURCE_ID, Mirror, Standby, cut, keys
 
 
+@pytest.mark.slow
 def test_a_standby_serves_reads_and_refuses_writes_by_name_on_all_ports() -> None:
     standby = copied(nodes=3)
     standby.feed(Leases([[b"l", 60_000]]), keys(redis_row(b"r", b"v")), cut(2))
@@ -164,6 +165,7 @@ def test_a_delete_that_is_logged_in_parts_reaches_the_standby_whole() -> None:
     assert counts_until(1) == {20, 1}
 
 
+@pytest.mark.slow
 def test_nothing_expires_until_the_promotion_and_then_leases_have_their_whole_time() -> None:
     standby = Standby(nodes=1, shards=2)
     standby.claim()
@@ -249,6 +251,7 @@ def test_a_write_that_overtakes_the_first_claim_leaves_the_cluster_writable() ->
     standby.fill(N1, 12)
 
 
+@pytest.mark.slow
 def test_a_standby_that_has_lost_a_majority_needs_a_full_copy() -> None:
     standby = copied(nodes=3, shards=1)
     standby.kill(N2, N3)

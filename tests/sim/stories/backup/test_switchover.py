@@ -96,6 +96,7 @@ def test_a_kill_at_any_step_loses_no_transfer(seed):
     sites.standby.check()
 
 
+@pytest.mark.slow
 def test_the_last_writes_arrive_also_if_they_change_no_revision():
     sites = TwoSites()
 
@@ -137,6 +138,7 @@ def test_the_last_cut_waits_for_a_prepared_transaction():
     assert sites.standby.listed() == source.listed(), "a committed transaction is lost"
 
 
+@pytest.mark.slow
 def test_a_closed_source_refuses_writes_and_expires_nothing_until_it_is_reopened():
     sites = TwoSites()
     source = sites.source
@@ -184,6 +186,7 @@ def test_the_retry_of_an_applied_write_gets_its_result_from_a_closed_source():
     assert [add(NAMES[:1]), add(NAMES), add(NAMES[:2])] == [*first, (409, None)]
 
 
+@pytest.mark.slow
 def test_late_steps_of_a_cancelled_switchover_do_nothing():
     sites = TwoSites()
     closed(sites)
@@ -234,6 +237,7 @@ def fill_standby(sites, *nodes):
     sites.sleep(3.0)
 
 
+@pytest.mark.slow
 def test_a_full_standby_is_refused_until_it_has_room():
     sites, progress = TwoSites(), []
     fill_standby(sites, N1)
@@ -292,6 +296,7 @@ def test_a_source_that_was_reopened_without_its_standby_is_not_reported_as_switc
     assert sites.source.put(N1, "k", "v").status == 201
 
 
+@pytest.mark.slow
 def test_a_closed_source_refuses_the_pops_that_already_wait():
     sites = TwoSites(nodes=3)
     source = sites.source
@@ -330,6 +335,7 @@ def test_a_repeated_switchover_keeps_writes_waiting_only_for_the_last_cut():
     assert sites.standby.put(N1, "k", "v").status == 201
 
 
+@pytest.mark.slow
 def test_the_new_site_opens_only_when_the_old_holders_have_lost_their_locks():
     sites = TwoSites()
     until = sites.monotonic() + 12.0
@@ -352,6 +358,7 @@ def test_held_locks_can_be_ignored():
     assert sites.standby.json("POST", "/v1/locks/job", {"ttl": "60s"})["fence"] > old["fence"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", ["cancel", "cancel_alone", "close"])
 def test_a_switchover_that_loses_its_barrier_while_it_waits_for_locks_ends_without_promoting(other):
     sites = TwoSites()

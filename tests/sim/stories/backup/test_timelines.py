@@ -52,6 +52,7 @@ def test_other_writes_at_the_same_revisions_are_refused_for_good(is_same_term: b
     assert (script.replica(N1).machine.applied_term == term) == is_same_term
 
 
+@pytest.mark.slow
 def test_a_backup_is_not_continued_in_the_children_of_another_history() -> None:
     script = alone()
     followed(script).kill()

@@ -49,6 +49,7 @@ def etcd_history(cluster: Standby, first: int) -> list[list[tuple]]:
     return states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("page_rows", [3, 4, 1000])
 def test_etcds_keys_pass_through_the_states_of_the_source(page_rows: int) -> None:
     source, standby = clusters = Standby(seed=1, nodes=1, shards=1), Standby(nodes=1, shards=1)
@@ -83,6 +84,7 @@ def test_one_op_moves_a_bounded_size_into_the_history() -> None:
     assert standby.listed().keys().isdisjoint("abcdef")
 
 
+@pytest.mark.slow
 def test_versions_survive_the_full_copy_the_stream_and_the_promotion() -> None:
     source, standby = clusters = Standby(seed=1, nodes=1, shards=2), Standby(nodes=1, shards=1)
     for key in ("copied", "changed", "created-again") * 3:
@@ -127,6 +129,7 @@ def test_leases_are_listed_and_followed_as_of_their_cut() -> None:
     assert leases(since=first, at=second) == [[name.encode(), 80_000, b"root"] for name in "acd"]
 
 
+@pytest.mark.slow
 def test_one_of_etcds_keys_outlives_a_promotion_without_its_lease_but_not_for_ever() -> None:
     standby = copied(shards=1)
     standby.feed(keys([PREFIX + b"a", b"1", None, lease_id(7), None, 90, 80, 3]), cut(2))
@@ -137,6 +140,7 @@ def test_one_of_etcds_keys_outlives_a_promotion_without_its_lease_but_not_for_ev
     assert not etcd(standby, "Range", key=b"a").result().kvs
 
 
+@pytest.mark.slow
 def test_a_standby_takes_the_stricter_of_its_own_mode_and_its_sources() -> None:
     standby = copied()
     standby.cluster.headers = bearer(ROOT)

@@ -30,6 +30,7 @@ def test_cores_are_added_and_removed_and_no_id_is_used_twice() -> None:
     assert story.order("POST", "/v1/nodes/n1+2/drain?undo=1")[0] == 409
 
 
+@pytest.mark.slow
 def test_a_single_machine_leads_one_shard_on_each_core() -> None:
     story = Machines(4, shards=4).rest()
     assert sorted(map(story.leader, range(4))) == story.of[N1].nodes()

@@ -30,6 +30,7 @@ def test_a_restarted_machine_is_ready_only_when_all_its_cores_are() -> None:
     wait_until_ready(story)
 
 
+@pytest.mark.slow
 def test_the_last_report_of_a_killed_core_does_not_count_for_its_next_process() -> None:
     story = Machines(2, 1, 1).rest()
     wait_until_ready(story)

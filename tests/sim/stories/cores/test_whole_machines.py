@@ -113,6 +113,7 @@ def test_a_recovery_removes_the_dead_machines_with_all_their_cores(is_moving: bo
     assert story.rest().members() == [N1, "n1+2"]
 
 
+@pytest.mark.slow
 def test_whether_a_machine_can_stop_depends_on_all_its_cores() -> None:
     story = Machines(2, 1, 1, shards=4).rest()
     assert story.order("GET", "/v1/nodes/n1/can-stop")[1]["can_stop"]

@@ -9,6 +9,7 @@ from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.world.doctor import findings, sample, scrape
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("others", "named", "witness"),
     [((N2,), "n1 and n2", None), ((N2, N3), "n1 and every other node", "10.0.0.2:7400")],

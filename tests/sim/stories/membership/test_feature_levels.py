@@ -31,6 +31,7 @@ def upgrade(script: Script, *names) -> None:
         script.run(4.0)
 
 
+@pytest.mark.slow
 def test_upgraded_nodes_write_nothing_new_while_one_node_is_old() -> None:
     script = founded_at_level_0()
     upgrade(script, N1, N2)

@@ -38,6 +38,7 @@ def refusal(script: Script, name: NodeId, **body: object) -> tuple[int, str, str
     return answer.status, problem["code"], problem["detail"]
 
 
+@pytest.mark.slow
 def test_a_node_joins_and_answers_any_request_like_the_others(script: Script) -> None:
     written = script.fill(N1, 3)
     assert script.join(N4) == 201
@@ -54,6 +55,7 @@ def test_a_node_joins_and_answers_any_request_like_the_others(script: Script) ->
     script.check()
 
 
+@pytest.mark.slow
 def test_nodes_that_join_one_after_the_other_know_each_other(script: Script) -> None:
     assert script.join(N4, N2) == 201
     assert script.join(N5, N3) == 201
@@ -74,6 +76,7 @@ def test_a_joined_node_starts_again_without_asking_anybody(script: Script) -> No
     assert states(script, N1)["n4"] == (MEMBER, True)
 
 
+@pytest.mark.slow
 def test_a_member_that_has_not_heard_of_a_new_node_listens_to_it(script: Script) -> None:
     """n3 is cut off from the meta shard, so its list of nodes is stale."""
     script.lead(N1, 0xFFFF)
@@ -103,6 +106,7 @@ def test_an_emptied_node_does_not_come_back_under_its_name() -> None:
     assert N4 not in script.cluster.processes
 
 
+@pytest.mark.slow
 def test_the_new_disk_of_a_founder_that_was_refused_joins_under_another_id(script: Script) -> None:
     written = script.fill(N1, 3)
     script.kill(N3)
@@ -116,6 +120,7 @@ def test_the_new_disk_of_a_founder_that_was_refused_joins_under_another_id(scrip
     assert script.values(N4, written) == written
 
 
+@pytest.mark.slow
 def test_a_name_can_be_reserved_and_is_not_missed_before_its_node_starts(script: Script) -> None:
     answer = script.ask(N2, "POST", "/v1/nodes", b'{"id": "n4"}')
     expected = "kvstored --join 10.0.0.2:7400 --node n4 --data data/n4"

@@ -51,6 +51,7 @@ def state_of(script: Script, name: NodeId) -> str | None:
     return next((row["state"] for row in rows if row["id"] == name), None)
 
 
+@pytest.mark.slow
 def test_a_node_that_holds_nothing_is_removed_stops_and_stays_away(script: Script) -> None:
     assert ask(script, "DELETE", "/v1/nodes/n4", at=N4) == (200, {"moves": 0})
     script.run(3.0)
@@ -76,6 +77,7 @@ def test_the_id_of_a_removed_node_is_not_given_again() -> None:
     assert script.join(N4) == 409, "the id is given again"
 
 
+@pytest.mark.slow
 def test_a_node_that_was_removed_as_dead_learns_it_when_it_comes_back(script: Script) -> None:
     script.kill(N4)
     assert ask(script, "DELETE", "/v1/nodes/n4?dead=1") == (200, {"moves": 0})
@@ -171,12 +173,14 @@ def test_an_id_that_was_reserved_by_mistake_is_given_back_at_once(script: Script
     assert state_of(script, NodeId("n5")) is None
 
 
+@pytest.mark.slow
 def test_a_leader_that_has_only_just_died_is_given_up_after_the_election(script: Script) -> None:
     script.lead(N3)
     script.kill(N3)
     assert ask(script, "DELETE", "/v1/nodes/n3?dead=1")[0] == 202
 
 
+@pytest.mark.slow
 def test_a_node_without_a_replica_of_the_shard_has_it_handed_over(script: Script) -> None:
     for successor in (N2, N3, N1):
         assert (
@@ -185,6 +189,7 @@ def test_a_node_without_a_replica_of_the_shard_has_it_handed_over(script: Script
         assert script.leader(0) == successor
 
 
+@pytest.mark.slow
 def test_a_node_with_the_last_copy_of_a_leaderless_shard_is_neither_empty_nor_removed(script: Script) -> None:
     assert ask(script, "DELETE", "/v1/nodes/n1")[1] == {"moves": 2}
     script.kill(N2, N3)

@@ -34,6 +34,7 @@ def _is_notice(message: peer.PeerMessage) -> bool:
     return isinstance(first, Heartbeat) and first.round == 0
 
 
+@pytest.mark.slow
 def test_a_learner_is_a_member() -> None:
     """A new replica that has not heard its leader yet asks whether it is a member."""
     story = MoveStory()

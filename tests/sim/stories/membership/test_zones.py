@@ -82,6 +82,7 @@ def test_zones_stay_first_through_a_split_and_changes_of_replication() -> None:
         assert not script.vital_zones()
 
 
+@pytest.mark.slow
 def test_an_upgraded_cluster_warns_and_moves_nothing_until_it_is_told_to() -> None:
     script = Zoned("aabbc", level=levels.ZONES_FIRST - 1)
     placed, vital = desired_nodes_of(script.cluster), script.vital_zones()

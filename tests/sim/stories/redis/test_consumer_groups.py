@@ -40,6 +40,7 @@ def pending(script, name=N1):
     return ids([script.say(name, "XPENDING s g - + 9")])
 
 
+@pytest.mark.slow
 def test_each_group_gets_an_entry_once_and_idle_readers_cost_nothing(script) -> None:
     script.say(N1, "XGROUP CREATE s other 0")
     before = script.machine().applied
@@ -105,6 +106,7 @@ def test_a_reader_is_served_when_its_group_is_set_back(script) -> None:
     assert ids(script.replies(reader, 1.0)) == [1]
 
 
+@pytest.mark.slow
 def test_a_reader_that_has_left_a_frozen_node_gets_no_entry() -> None:
     script = RedisScript()
     script.say(N1, "XGROUP CREATE s g 0 MKSTREAM")
@@ -119,6 +121,7 @@ def test_a_reader_that_has_left_a_frozen_node_gets_no_entry() -> None:
     assert b"left" not in script.say(N1, "XINFO CONSUMERS s g")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_blocked", [False, True])
 def test_a_read_that_is_resent_to_a_new_leader_delivers_once(script, has_blocked) -> None:
     reader = script.block(N2, read("a")) if has_blocked else None

@@ -115,6 +115,7 @@ def test_a_subscriber_stops_being_counted(end):
         assert count(script) == b":2\r\n"
 
 
+@pytest.mark.slow
 def test_a_leader_that_has_just_started_waits_for_the_counts():
     script = RedisScript()
     subscriber(script, N3, "SUBSCRIBE news")
@@ -129,6 +130,7 @@ def test_a_leader_that_has_just_started_waits_for_the_counts():
     assert script.replies(published) == [b":1\r\n"], "wrong: it counted without a node"
 
 
+@pytest.mark.slow
 def test_a_leader_that_had_given_up_on_a_node_must_learn_of_its_new_subscription():
     script = RedisScript()
     assert count(script) == b":0\r\n"
@@ -169,6 +171,7 @@ def seconds_for(script, action):
     return script.cluster.world.now - began
 
 
+@pytest.mark.slow
 def test_a_node_that_asks_and_hears_nothing_soon_stops_delaying_subscriptions():
     script = RedisScript()
     assert count(script) == b":0\r\n"
@@ -182,6 +185,7 @@ def test_a_node_that_asks_and_hears_nothing_soon_stops_delaying_subscriptions():
     assert count(script) == b":4\r\n"
 
 
+@pytest.mark.slow
 def test_a_node_whose_counts_arrive_slowly_delays_publishing_only_briefly(monkeypatch):
     monkeypatch.setattr(census, "PAGE_BYTES", 1)
     script = RedisScript()

@@ -25,6 +25,7 @@ def event(name, key, database=0):
     return f"__keyevent@{database}__:{name} {key}"
 
 
+@pytest.mark.slow
 def test_a_key_that_nobody_touches_expires_with_one_event():
     script, listener = listening("KEx")
     script.say(N1, "SET a 1 PX 200", database=3)
@@ -32,6 +33,7 @@ def test_a_key_that_nobody_touches_expires_with_one_event():
     assert (script.say(N2, "GET a", database=3), listener.messages()) == (NIL, [])
 
 
+@pytest.mark.slow
 def test_a_key_that_a_command_and_the_store_both_expire_has_one_event():
     script, listener = listening("Ex", redis={"script_ms_max": 5000})
     expiry = script.process(N1).node.keys.expiry
@@ -56,6 +58,7 @@ def test_writes_that_are_undone_send_no_events():
     assert listener.messages() == expected, "wrong: events of undone writes"
 
 
+@pytest.mark.slow
 def test_a_woken_pop_sends_its_events_after_those_of_the_push():
     script, listener = listening("AE")
     script.block(N2, "BLPOP jobs 0")
@@ -71,6 +74,7 @@ def test_events_do_not_keep_a_delete_from_a_full_disk():
     assert (script.say(N1, "DEL a"), listener.messages()) == (b":1\r\n", [event("del", "a")])
 
 
+@pytest.mark.slow
 def test_concurrent_changes_leave_all_databases_with_one_setting():
     script = RedisScript()
     clients = [Client(script, name) for name in (N1, N2, N3)]

@@ -24,6 +24,7 @@ def with_page(database=0, **options):
     return script
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", [0, 16])
 def test_a_new_deadline_costs_little_in_the_log_and_in_the_tablet(database):
     script, written = with_page(database), []
@@ -41,6 +42,7 @@ def test_a_new_deadline_costs_little_in_the_log_and_in_the_tablet(database):
     script.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("history_bytes", [0, 1])
 def test_a_resent_getex_gets_the_value_that_it_read_or_an_error(history_bytes):
     script = with_page(history={"bytes": history_bytes})

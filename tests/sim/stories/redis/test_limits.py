@@ -67,6 +67,7 @@ def test_a_write_is_stopped_inside_a_command_and_undone(script, slices, name, st
     assert script.replies(script.begin(N3, "GET a", [b"EVAL", b"return 1", b"0"])) == [NIL, b":1\r\n"]
 
 
+@pytest.mark.slow
 def test_clients_behind_a_long_script_are_answered_late_and_the_log_warns_once(script, slices) -> None:
     with patch.object(scripts.log, "warning") as warning:
         for count in (1, 2):
@@ -123,6 +124,7 @@ def test_a_read_is_stopped_at_its_limit(script, slices, is_half_closed, limit_s)
     assert b"limit of %g s" % limit_s in script.replies(read, 1.2 * limit_s)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("step", "grace_s"), [("SUNION s", 0.4), (multi("SET a 1", "SUNION s"), 1.2)])
 def test_work_ends_when_its_client_has_left(script, slices, step, grace_s) -> None:
     left = script.begin(N2, step)
@@ -133,6 +135,7 @@ def test_work_ends_when_its_client_has_left(script, slices, step, grace_s) -> No
     assert (left.replies, script.say(N3, "GET a")) == ([], NIL)
 
 
+@pytest.mark.slow
 def test_a_client_that_leaves_takes_no_other_read_and_no_short_write_with_it(script, slices) -> None:
     left, other, write = script.begin(N2, "SUNION s"), script.begin(N2, "GET b"), script.begin(N3, "SET a 1")
     script.run(0.0002)
@@ -187,6 +190,7 @@ def test_a_script_is_stopped_as_soon_as_the_keys_that_it_has_read_are_too_large(
     assert b"keys, writes and reply together" in script.say(N1, [b"EVAL", source, b"0"])
 
 
+@pytest.mark.slow
 def test_a_key_that_is_overdue_at_watch_is_no_change(script) -> None:
     with patch.object(script.process(N1).node.keys.expiry, "sweep"):
         for database in (0, 16):

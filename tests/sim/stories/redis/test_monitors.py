@@ -74,6 +74,7 @@ def test_only_an_info_that_names_the_keyspace_counts_every_time():
     assert keyspace(client("INFO", "keyspace")) == {"db0": "keys=2,expires=0,avg_ttl=0"}
 
 
+@pytest.mark.slow
 def test_without_a_leader_info_shows_the_last_counts_and_says_so(script):
     client = client_of(script)
     client.send("SET a 1", "INFO")
@@ -112,6 +113,7 @@ def test_a_monitor_never_sees_a_full_database_as_empty(script, monkeypatch, was_
     assert keyspace(client("INFO", "all"))["db0"] == "keys=8,expires=0,avg_ttl=0"
 
 
+@pytest.mark.slow
 def test_a_count_that_began_before_a_write_does_not_hide_it_from_info_keyspace(script, monkeypatch):
     """The counts of databases 0 and 1 end in an order that the test chooses."""
     client, read, held = client_of(script), key_counts.KeyCounts._read, {0: [], 1: []}
@@ -150,6 +152,7 @@ def test_a_count_that_had_to_skip_many_deleted_keys_is_kept_longer(script, monke
     assert (keyspace(client("INFO")), reads) == ({}, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("protocol", "is_upgraded"), [(2, True), (3, False)])
 def test_info_counts_the_keys_at_its_place_in_a_multi(script, monkeypatch, protocol, is_upgraded):
     monkeypatch.setattr(key_counts.KeyCounts, "is_available", is_upgraded)
@@ -175,6 +178,7 @@ def test_memory_usage_also_measures_the_stores_own_keys(script):
     assert 1000 < replies[-1] < 1020
 
 
+@pytest.mark.slow
 @tiny_blocks()
 def test_dbsize_counts_by_the_key_index_with_its_own_writes_and_without_overdue_keys(script):
     client = client_of(script)
@@ -193,6 +197,7 @@ def test_dbsize_counts_by_the_key_index_with_its_own_writes_and_without_overdue_
         assert client("EXEC")[-1] == client("DBSIZE") == 28
 
 
+@pytest.mark.slow
 @tiny_blocks()
 def test_info_keyspace_scans_a_large_database_with_many_ttls_only_now_and_then(script, monkeypatch):
     def counts_and_pages():

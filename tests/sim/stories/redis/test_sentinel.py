@@ -99,6 +99,7 @@ def test_a_node_keeps_the_clients_that_sentinel_cannot_have_sent(fail):
     assert plain("GET k") == "2"
 
 
+@pytest.mark.slow
 def test_a_subscriber_outlasts_a_freeze_and_misses_nothing():
     script = with_master_n1()
     reader = subscriber(script, N1, "SUBSCRIBE news")
@@ -107,6 +108,7 @@ def test_a_subscriber_outlasts_a_freeze_and_misses_nothing():
     assert (reader.messages(6.0), reader.link.is_open) == (["news x"], True)
 
 
+@pytest.mark.slow
 def test_with_sentinel_off_no_connection_is_closed():
     script = RedisScript(has_ports=True, redis={"sentinel": False})
     worker, listener = Client(script, N1), subscriber(script, N1, "SUBSCRIBE +switch-master")
@@ -121,6 +123,7 @@ def test_with_sentinel_off_no_connection_is_closed():
     assert (listener.messages(3.0), worker.link.is_open, listener.link.is_open) == ([], True, True)
 
 
+@pytest.mark.slow
 def test_what_a_client_sent_to_a_frozen_node_does_not_overwrite_its_later_writes():
     script = with_master_n1()
     left = Client(script, N1)

@@ -48,11 +48,13 @@ def test_an_error_a_disconnect_or_another_database_affects_no_other_connection(s
     assert clients[1]("GET k0") == "1"
 
 
+@pytest.mark.slow
 def test_commands_behind_large_replies_are_sent_again(script, clients):
     clients[0]("SET", "large", large := "x" * 600_000)
     assert together(script, clients, ["GET large", "GET k1"] * 4) == [large, "1"] * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after_s", [0.05, 0.052, 0.054])
 def test_each_command_runs_once_if_the_leader_dies(script, clients, after_s):
     replies = together(script, clients, ["INCR n"] * 8, lambda: (script.run(after_s), script.kill(N1)))

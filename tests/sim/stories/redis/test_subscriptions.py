@@ -25,6 +25,7 @@ def with_two_leaders():
     return script, shards.index(1 - shards[0])
 
 
+@pytest.mark.slow
 @patch.object(turns, "SLICE_S", 0.0)
 def test_queued_subscriptions_get_what_is_published_during_an_election_and_nothing_older():
     script, leaderless = with_two_leaders()

@@ -51,6 +51,7 @@ def test_the_next_leader_sweeps_without_a_command(script, change) -> None:
     assert "service" not in vars(script.process(N2).redis)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("add", "trim"), [("RPUSH k", "LTRIM k 0 0"), ("XADD k * f", "XTRIM k MAXLEN 1")])
 def test_replacing_a_trimmed_collection_with_its_copy_frees_the_removed_items(script, add, trim) -> None:
     for _ in range(20):

@@ -107,6 +107,7 @@ def test_a_client_that_leaves_a_frozen_node_takes_no_element(script, frozen_s, w
     assert (script.say(N3, "LLEN q"), waiter.replies) == (b":1\r\n", [NO_ARRAY] * wants_reply)
 
 
+@pytest.mark.slow
 def test_the_waiters_of_a_frozen_node_delay_others_once_and_are_served_later(script) -> None:
     frozen = [script.block(N2, "BLPOP q 0") for _ in range(5)]
     alive = script.block(N3, "BLPOP q 0")
@@ -143,6 +144,7 @@ def round_trips_for_40_jobs(wait: str, push: Callable[[int], Step], trip_s: floa
     return (script.world.now - began) / trip_s
 
 
+@pytest.mark.slow
 def test_one_round_trip_confirms_the_waiters_of_a_batch() -> None:
     assert round_trips_for_40_jobs("BLPOP q 0", "RPUSH q {}".format) < 5, "too many round trips"
 
@@ -161,6 +163,7 @@ def test_one_round_trip_confirms_the_waiters_of_other_keys_and_commands(wait, pu
     assert round_trips_for_40_jobs(wait, push) < 5
 
 
+@pytest.mark.slow
 def test_waiters_too_far_away_to_be_waited_for_are_served_together() -> None:
     assert round_trips_for_40_jobs("BLPOP q 0", "RPUSH q {}".format, 1.5 * CONFIRM_S_MAX) < 6
 
@@ -186,6 +189,7 @@ def test_the_memory_of_waiters_is_bounded_and_comes_back(script) -> None:
         script.block(N2, "BLPOP c 0")
 
 
+@pytest.mark.slow
 def test_a_waiter_whose_node_has_fallen_silent_is_forgotten(script) -> None:
     script.block(N2, "BRPOP q 0")
     script.part(N2)
@@ -241,6 +245,7 @@ def test_a_wait_outlasts_a_lost_message(script, kind, after_s) -> None:
     assert script.replies(waiter) == [popped("q", "task")]
 
 
+@pytest.mark.slow
 def test_a_push_behind_the_seal_serves_the_waiter_once(script) -> None:
     waiter = script.block(N2, "BRPOP q 0")
     split_stages.copy_ahead(script)
@@ -250,6 +255,7 @@ def test_a_push_behind_the_seal_serves_the_waiter_once(script) -> None:
     assert script.say(N3, "LLEN q") == b":1\r\n"
 
 
+@pytest.mark.slow
 def test_xread_from_the_end_misses_nothing_that_is_added_while_its_node_seeks_the_leader(script) -> None:
     script.say(N1, "XADD s 1-1 f old")
     reader = script.block(N2, "XREAD BLOCK 0 STREAMS s $")
@@ -336,6 +342,7 @@ def test_more_waiters_than_fit_into_a_group_are_all_served_in_order(script) -> N
     assert [each.replies for each in waiters] == [[popped("q", str(n))] for n in range(1100)]
 
 
+@pytest.mark.slow
 def test_the_replies_that_are_kept_for_waiters_take_no_room_from_other_sessions() -> None:
     script = RedisScript(sessions={"bytes_max": 100_000})
     waiters = [script.begin(N2, "BLPOP q 0") for _ in range(10)]

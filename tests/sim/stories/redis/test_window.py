@@ -29,6 +29,7 @@ def script():
     script.check()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("keys_max", "other_reply"), [(1, b"*1\r\n:1\r\n"), (0, b"*-1\r\n")])
 def test_a_new_leader_knows_of_a_watched_key_that_came_and_went(script, monkeypatch, keys_max, other_reply):
     monkeypatch.setattr("kvstore.store.transient_keys.KEYS_MAX", keys_max)
@@ -49,6 +50,7 @@ def test_an_append_whose_answer_is_lost_happens_once(script) -> None:
     assert (script.replies(sent), script.get(N3, "k").body) == ([b":1\r\n"], b"x")
 
 
+@pytest.mark.slow
 def test_steps_that_meet_a_split_go_to_the_children_and_a_multi_over_both_does_nothing(script) -> None:
     split_stages.copy_ahead(script)
     split_stages.seal(script)
@@ -124,6 +126,7 @@ def commit_only_in_shard_1(script: RedisScript, coordinator: NodeId) -> str:
     return keys[0]
 
 
+@pytest.mark.slow
 def test_a_read_that_pauses_misses_no_transaction_that_was_seen_before_it() -> None:
     script = RedisScript(shards=2)
     key, process = commit_only_in_shard_1(script, N3), script.process(N2)

@@ -30,6 +30,7 @@ def handled_by(name: bytes, handler):
     return patch.dict(COMMANDS, {name: msgspec.structs.replace(COMMANDS[name], handler=handler)})
 
 
+@pytest.mark.slow
 def test_the_batches_of_one_turn_share_an_entry_and_keep_their_order(script) -> None:
     before = script.machine().applied
     sent = [script.begin(N2, f"SET k{n} 1", f"INCR k{n}", "INCR all", f"GET k{n}") for n in range(20)]
@@ -39,6 +40,7 @@ def test_the_batches_of_one_turn_share_an_entry_and_keep_their_order(script) -> 
     assert script.machine().applied == before + 1
 
 
+@pytest.mark.slow
 def test_pipelines_that_share_a_request_keep_their_own_protocols(script) -> None:
     process, replies = script.process(N2), []
     for protocol in (2, 3, 3, 2):
@@ -48,6 +50,7 @@ def test_pipelines_that_share_a_request_keep_their_own_protocols(script) -> None
     assert replies == [NIL, b"_\r\n", b"_\r\n", NIL]
 
 
+@pytest.mark.slow
 def test_many_small_writes_are_cut_into_entries_that_are_quick_to_apply(script) -> None:
     before = script.machine().applied
     with patch("kvstore.ports.redis.service.execution.executor.FULL_RECORDS", 10):
@@ -55,6 +58,7 @@ def test_many_small_writes_are_cut_into_entries_that_are_quick_to_apply(script) 
     assert script.machine().applied == before + 4
 
 
+@pytest.mark.slow
 def test_a_node_without_a_replica_reads_and_writes_through_the_leader() -> None:
     script = RedisScript(nodes=4)
     [outside] = [name for name in script.cluster.processes if 0 not in split_stages.hosted(script, name)]
@@ -63,6 +67,7 @@ def test_a_node_without_a_replica_reads_and_writes_through_the_leader() -> None:
     assert (script.say(outside, "GET a"), script.machine().applied) == (bulk("1"), before)
 
 
+@pytest.mark.slow
 def test_commands_that_change_nothing_cost_no_entry_but_need_a_quorum(script) -> None:
     script.say(N1, "SET a 1")
     before = script.machine().applied
@@ -83,6 +88,7 @@ def lose_an_answer_of_incr_with_its_leader(script: RedisScript) -> None:
     assert (script.replies(sent), script.say(N3, "GET n")) == ([b":1\r\n"], bulk("1")), "counted twice"
 
 
+@pytest.mark.slow
 def test_an_incr_whose_answer_is_lost_with_its_leader_counts_once(script) -> None:
     lose_an_answer_of_incr_with_its_leader(script)
 
@@ -180,6 +186,7 @@ def test_an_answer_that_is_lost_before_a_split_comes_from_the_child(script) -> N
     assert (script.replies(sent), script.say(N3, "GET n")) == ([b":1\r\n"], bulk("1"))
 
 
+@pytest.mark.slow
 def test_without_a_quorum_the_reply_says_whether_the_command_may_have_happened(script) -> None:
     script.kill(N2, N3)
     assert script.say(N1, "INCR n").startswith(b"-ERR outcome unknown: ")
@@ -302,6 +309,7 @@ def test_exec_sees_a_key_that_came_and_went_within_one_group(script) -> None:
     assert script.say(N2, multi("INCR n", w=revision)) == NO_ARRAY
 
 
+@pytest.mark.slow
 def test_exec_fails_if_a_watched_key_is_overdue_or_its_history_is_gone() -> None:
     script = RedisScript(history={"revisions": 3})
     script.say(N1, "SET w 1 PX 100")

@@ -161,6 +161,7 @@ def test_a_lower_replication_does_not_keep_the_damaged_copy() -> None:
             assert script.rotten() == [], "the last copy is damaged"
 
 
+@pytest.mark.slow
 def test_replicas_that_are_written_meanwhile_are_compared_at_one_index() -> None:
     with rotting() as script:
         for number in range(200):

@@ -49,6 +49,7 @@ def test_history_ends_without_writes_and_then_the_shard_rests() -> None:
     assert machine.applied == applied
 
 
+@pytest.mark.slow
 def test_a_full_node_is_refused_a_transfer_and_loses_the_election() -> None:
     script = _started()
     leave_free(script.cluster, N2, FREE_BYTES_MIN - 1)
@@ -62,6 +63,7 @@ def test_a_full_node_is_refused_a_transfer_and_loses_the_election() -> None:
     assert script.ask(N3, "DELETE", "/v1/kv/k").status == 200
 
 
+@pytest.mark.slow
 def test_a_full_node_leads_if_no_other_can() -> None:
     script = _started()
     script.part(N3)

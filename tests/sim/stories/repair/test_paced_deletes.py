@@ -97,6 +97,7 @@ def test_while_large_deletes_wait_small_ones_keepalives_and_compaction_go_on() -
     assert (large.status, script.get(N1, "k0").status) == (429, 200)
 
 
+@pytest.mark.slow
 @values_in_heads
 def test_a_held_delete_follows_the_leadership() -> None:
     script = SmallDisks()
@@ -112,6 +113,7 @@ def test_a_held_delete_follows_the_leadership() -> None:
     assert delete.status == 200
 
 
+@pytest.mark.slow
 @values_in_heads
 def test_a_majority_with_room_does_not_wait_long_for_one_node() -> None:
     script = SmallDisks()
@@ -146,6 +148,7 @@ def test_a_full_standby_takes_deletes_and_the_smaller_puts_beside_them() -> None
     assert script.step(growing)["status"] == 507
 
 
+@pytest.mark.slow
 def test_a_full_standby_that_is_far_behind_takes_the_deletes_of_all_keys() -> None:
     source, standby = SmallDisks(nodes=1), SmallDisks(nodes=1)
     source.fill(N1, 2, value=LARGE)

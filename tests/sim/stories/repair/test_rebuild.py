@@ -166,6 +166,7 @@ def test_a_node_that_lost_its_whole_log_gets_every_replica_again() -> None:
     story.until(lambda: story.hosted() == "n1/3" and "n1/3" in story.configuration().voters)
 
 
+@pytest.mark.slow
 def test_a_halted_replica_is_rebuilt_and_its_mark_outlives_the_process(story: Story) -> None:
     story.lead_elsewhere(N1)
     host = story.process(N1).node.host

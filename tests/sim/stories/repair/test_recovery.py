@@ -81,6 +81,7 @@ def test_the_sum_is_wrong_by_what_is_named_as_torn_and_nothing_else(seed: int) -
     bank.settle()
 
 
+@pytest.mark.slow
 def test_a_transaction_of_which_only_one_part_is_left_is_named() -> None:
     bank = Bank()
     script = bank.script
@@ -125,6 +126,7 @@ def test_no_request_is_served_before_transactions_are_settled() -> None:
     assert bank.balances() == [OPENING] * 3
 
 
+@pytest.mark.slow
 def test_revisions_go_on_above_and_old_ones_are_compacted() -> None:
     script = Script(seed=4)
     script.start()

@@ -76,6 +76,7 @@ def test_a_majority_that_nobody_knew_of_is_put_aside() -> None:
     assert script.value(N4, "since") == "v"
 
 
+@pytest.mark.slow
 def test_a_replica_is_kept_until_there_is_room_to_put_it_aside_and_named_until_it_is_dropped() -> None:
     script, written = _moved_without_n3((N3, N4))
     _recover_without(script, N4)

@@ -108,6 +108,7 @@ def test_a_difference_is_found_while_replicas_are_never_at_the_same_index() -> N
     assert script.process(N1).node.replication.state_hashes.differing(script.replica(N1)) == [N3]
 
 
+@pytest.mark.slow
 def test_the_advice_mends_the_shard() -> None:
     script = started()
     diverge(script, N3)

@@ -103,6 +103,7 @@ def test_what_a_relay_has_dropped_is_sent_again_once_the_link_works(link):
     assert script.put(N2, "k", "1", idempotency_key="a").status == 200
 
 
+@pytest.mark.slow
 def test_a_write_without_an_identity_is_not_sent_again():
     script = led_by_n1()
     before = script.replica(N1).machine.revision
@@ -143,6 +144,7 @@ def test_silent_connections_are_dialled_again(lanes):
     assert [script.put(name, "k", "2").status for name in (N1, N2, N3)] == [200] * 3
 
 
+@pytest.mark.slow
 def test_a_thin_link_is_not_dialled_again():
     script = led_by_n1()
     script.network.throttle(script.cluster.links_to(N2), mbit_s=0.5)
@@ -178,6 +180,7 @@ def test_idle_links_are_not_probed():
     assert not probes
 
 
+@pytest.mark.slow
 def test_a_leader_whose_entries_are_lost_steps_down():
     script = led_by_n1()
     drop_large(script, (N1, N2), (N1, N3))

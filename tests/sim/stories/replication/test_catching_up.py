@@ -107,6 +107,7 @@ def test_a_node_that_falls_behind_later_warns_and_passes_its_waiting_reads_on() 
     assert "caught_up" in dict(script.process(N3).node.health.troubles())
 
 
+@pytest.mark.slow
 def test_a_shard_that_has_lost_its_leader_does_not_keep_a_node_unready() -> None:
     script = returning(1, 1)
     script.run(2.0)

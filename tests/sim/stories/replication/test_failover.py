@@ -115,6 +115,7 @@ def test_a_lease_that_is_no_longer_used_costs_nothing() -> None:
     assert gap_after_kill(script) < 0.14
 
 
+@pytest.mark.slow
 def test_the_shards_of_a_dead_node_are_shared_out_in_one_term_each() -> None:
     script = led_by_n1(shards=4)
     script.run(0.01)
@@ -134,6 +135,7 @@ def test_the_second_voter_takes_over_if_the_first_lacks_an_entry() -> None:
     assert script.leader() == N3
 
 
+@pytest.mark.slow
 def test_a_failed_election_is_repeated_before_an_election_timeout() -> None:
     script = led_by_n1()
     term = script.replica(N1).core.term + 1
@@ -145,6 +147,7 @@ def test_a_failed_election_is_repeated_before_an_election_timeout() -> None:
 # ---- a leader that is alive
 
 
+@pytest.mark.slow
 def test_links_that_are_dialled_again_at_once_depose_no_leader() -> None:
     script = led_by_n1()
     term = script.replica(N1).core.term
@@ -154,6 +157,7 @@ def test_links_that_are_dialled_again_at_once_depose_no_leader() -> None:
     assert script.replica(N1).led_term == term, "the leader was deposed"
 
 
+@pytest.mark.slow
 def test_one_follower_without_a_link_deposes_no_leader() -> None:
     script = led_by_n1()
     term = script.replica(N1).core.term
@@ -163,6 +167,7 @@ def test_one_follower_without_a_link_deposes_no_leader() -> None:
     assert script.value(N2, "a") == "old"
 
 
+@pytest.mark.slow
 def test_reset_links_shorten_no_promise() -> None:
     script = led_by_n1()
     use_lease(script, 0.02)
@@ -181,6 +186,7 @@ def test_followers_keep_a_promise_that_is_longer_than_their_own_leases() -> None
     assert_no_stale_read(script)
 
 
+@pytest.mark.slow
 def test_a_promise_outlasts_the_lease_of_a_leader_with_a_slow_clock() -> None:
     script = Script(edit=LONG_LEASE)
     script.cluster.machines[N1].clock_rate = 0.91
@@ -192,6 +198,7 @@ def test_a_promise_outlasts_the_lease_of_a_leader_with_a_slow_clock() -> None:
     assert_no_stale_read(script)
 
 
+@pytest.mark.slow
 def test_a_clock_that_jumps_shortens_no_promise() -> None:
     script = led_by_n1(edit=LONG_LEASE)
     use_lease(script, 0.1)
@@ -262,6 +269,7 @@ def raise_level(script: Script, *names: NodeId) -> None:
             features.rise(levels.SHORT_PROMISES)
 
 
+@pytest.mark.slow
 def test_below_the_level_a_failover_takes_an_election_timeout() -> None:
     assert 0.9 < gap_after_kill(led_by_n1(OLD_LEVEL)) < 1.2
 

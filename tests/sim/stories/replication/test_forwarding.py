@@ -53,6 +53,7 @@ def test_a_read_is_sent_again_when_the_link_that_lost_its_reply_is_back():
     assert read.status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("headers", "status"), [({"Idempotency-Key": "once"}, 201), ({}, 504)])
 def test_a_write_whose_reply_was_lost_is_sent_again_only_with_an_identity(headers, status):
     script, outsider = with_outsider()
@@ -70,6 +71,7 @@ def test_a_node_without_a_replica_does_not_believe_that_it_leads():
     assert script.put(outsider, "k", "1").status == 200
 
 
+@pytest.mark.slow
 def test_probes_end_with_the_call_that_they_serve():
     script, outsider = with_outsider()
     script.part(outsider)
@@ -80,6 +82,7 @@ def test_probes_end_with_the_call_that_they_serve():
     assert not [each for each in sent if isinstance(each, peer.ForwardRead) and each.shard == SHARD]
 
 
+@pytest.mark.slow
 def test_large_answers_wait_for_room_on_the_link():
     assert burst(*with_outsider()) == [200] * 50 + [201], "replies are lost"
 
@@ -89,6 +92,7 @@ def test_large_reads_beyond_the_bound_are_refused(monkeypatch):
     assert {*burst(*with_outsider())} == {200, 201, 429}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_moved", [False, True])
 def test_a_held_read_is_answered_from_the_newest_state(is_moved):
     script, outsider = with_outsider()

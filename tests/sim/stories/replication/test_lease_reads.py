@@ -141,6 +141,7 @@ def test_a_lease_that_rests_on_hasty_nodes_is_caught_without_its_guard(
         the_others_run_a_shorter_timeout()
 
 
+@pytest.mark.slow
 def test_a_node_keeps_the_promise_of_its_earlier_life_that_had_a_longer_timeout() -> None:
     the_others_are_started_anew_with_a_shorter_timeout()
 
@@ -152,6 +153,7 @@ def test_a_forgotten_promise_is_caught_without_its_guard(monkeypatch: pytest.Mon
         the_others_are_started_anew_with_a_shorter_timeout()
 
 
+@pytest.mark.slow
 def test_leases_hold_while_one_node_differs_and_it_is_named() -> None:
     script = Script(edit=PATIENT)
     script.start()

@@ -165,6 +165,7 @@ def lines_of(file: io.BytesIO) -> list[Line]:
     return [json.loads(text) for text in file.getvalue().splitlines()]
 
 
+@pytest.mark.slow
 def test_a_trace_replays_to_one_history() -> None:
     file = io.BytesIO()
     run(file)

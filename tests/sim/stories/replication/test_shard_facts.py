@@ -141,6 +141,7 @@ def test_a_leader_without_its_majority_does_not_keep_a_follower_fresh():
     assert float(script.get("n2", "k", "stale").headers["KV-Staleness"]) > 0.85
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_one_of_five_voters_is_only_as_fresh_as_its_leaders_quorum(is_busy):
     """The follower itself goes on hearing all nodes."""

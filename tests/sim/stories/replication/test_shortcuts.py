@@ -37,6 +37,7 @@ def assert_no_stale_read(script: Script, name: NodeId, query: str = "") -> None:
     assert read.status != 200 or read.response.body == b"new", "stale read"
 
 
+@pytest.mark.slow
 def test_followers_of_the_next_term_confirm_no_read_of_a_deposed_leader() -> None:
     script = led_by_n1()
     script.process(N1).runtime.paused_until = script.world.now + 5.0

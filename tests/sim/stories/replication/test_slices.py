@@ -96,6 +96,7 @@ def test_a_replica_that_is_flushed_and_loses_power_in_an_entry_applies_it_again(
     assert [script.value(N2, key, "stale") for key in KEYS] == ["new"] * len(KEYS)
 
 
+@pytest.mark.slow
 def test_the_children_of_a_split_get_the_versions_that_were_written_ahead() -> None:
     script = filled()
     with slices(1, lambda replica: 0):

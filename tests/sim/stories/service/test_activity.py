@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from unittest.mock import patch
 
+import pytest
+
 from kvstore.node.features import SUPPORTED
 from kvstore.ports.redis.resp.port import RedisPort
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -24,6 +26,7 @@ def _activity(script: Script) -> dict:
     return json.loads(script.ask(N1, "GET", "/v1/activity").body)
 
 
+@pytest.mark.slow
 def test_the_view_adds_up_all_nodes_and_names_one_that_is_down() -> None:
     script = _started()
     for node in (N1, N2, N3):

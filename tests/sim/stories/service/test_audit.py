@@ -117,6 +117,7 @@ def test_every_way_to_write_a_gateway_token_shows_only_its_id() -> None:
     assert _lines(script) == expected * 2
 
 
+@pytest.mark.slow
 def test_repeats_share_a_line_and_displace_no_rare_one(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

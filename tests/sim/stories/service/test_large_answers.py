@@ -86,6 +86,7 @@ def test_gets_past_the_limit_are_refused_by_its_name_and_writes_still_happen(mor
         assert put["status"] == 201
 
 
+@pytest.mark.slow
 def test_large_answers_wait_while_the_node_holds_too_many_and_small_ones_do_not() -> None:
     script = filled(answers_bytes_max=1)
     assert {each["status"] for each in results(script, N1, gets(KEYS[:5]))} == {200}

@@ -115,6 +115,7 @@ def with_anns_lease(port):
     return users
 
 
+@pytest.mark.slow
 def test_a_lease_with_a_key_outside_the_grants_is_not_renewed_or_revoked() -> None:
     for port in PORTS:
         users = with_anns_lease(port)

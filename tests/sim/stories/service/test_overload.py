@@ -144,6 +144,7 @@ def test_redis_connections_wait_without_an_error_and_keep_their_order():
     assert replies == [["OK", len(VALUE)]] * CAPACITY
 
 
+@pytest.mark.slow
 def test_a_small_redis_write_runs_before_the_large_ones_that_share_its_request():
     script, large, small = started(), [], []
     links = [Link(script.process(N1), Random(0), replies.append) for replies in (large, large, small)]
@@ -163,6 +164,7 @@ def set_at_once(script, count):
     return links, replies
 
 
+@pytest.mark.slow
 @small_window
 @small_bound
 def test_redis_clients_wait_beyond_the_bound_and_the_timeout_while_the_shard_works():
@@ -172,6 +174,7 @@ def test_redis_clients_wait_beyond_the_bound_and_the_timeout_while_the_shard_wor
     assert replies == ["OK"] * CAPACITY
 
 
+@pytest.mark.slow
 @small_window
 def test_redis_clients_do_not_wait_beyond_the_timeout_for_a_shard_that_hangs():
     script = started(request_s=0.5)
@@ -182,6 +185,7 @@ def test_redis_clients_do_not_wait_beyond_the_timeout_for_a_shard_that_hangs():
     assert {reply.split()[0] for reply in replies} == {"ERR", "TRYAGAIN"}
 
 
+@pytest.mark.slow
 @small_window
 @small_bound
 def test_writes_of_redis_clients_that_have_left_are_dropped_only_beyond_the_bound():
@@ -211,6 +215,7 @@ def test_only_new_redis_connections_are_refused_and_only_after_many_have_given_u
     assert {reply.split()[0] for reply in later} == codes
 
 
+@pytest.mark.slow
 @small_window
 @small_bound
 def test_beyond_the_bound_a_long_redis_command_stays_in_its_socket():
@@ -243,6 +248,7 @@ def held(connections):
     return [each.socket.hold_input.call_args == call(True) for each in connections]
 
 
+@pytest.mark.slow
 @small_bound
 @pytest.mark.parametrize("ending", ["arrives", "disconnects", "stalls"])
 def test_a_long_redis_command_passes_its_room_on(ending):
@@ -322,6 +328,7 @@ def test_each_shard_takes_as_large_a_burst_as_its_setting_allows():
     assert not refused
 
 
+@pytest.mark.slow
 @small_window
 def test_a_resent_write_that_is_refused_may_have_been_applied():
     script = started()
@@ -395,6 +402,7 @@ def fill_budget(script, name):
     return budget.charge("others", budget.bytes_max)
 
 
+@pytest.mark.slow
 def test_a_leader_without_room_refuses_only_large_forwarded_writes_and_a_follower_still_replicates():
     script, replies = started(), []
     script.part(N3, N1, N2)
@@ -411,6 +419,7 @@ def test_a_leader_without_room_refuses_only_large_forwarded_writes_and_a_followe
     assert script.put(N1, "k", VALUE.decode()).status == 200
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [20_000, 300_000])
 def test_a_redis_command_without_room_is_refused_and_its_connection_goes_on(size):
     script, socket = started(), Mock(is_paused=False)

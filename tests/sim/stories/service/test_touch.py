@@ -22,6 +22,7 @@ def post(script: Script, target: str, **body: Any) -> int:
     return script.ask(N2, "POST", target, json.dumps(body).encode(), JSON).status
 
 
+@pytest.mark.slow
 def test_a_touched_key_lives_for_its_new_time_through_a_failover() -> None:
     script = started()
     for key, ttl in (("longer", 8), ("forever", None)):

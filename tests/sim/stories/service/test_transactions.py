@@ -94,6 +94,7 @@ def test_transfer_whose_coordinator_dies_happens_whole_or_not_at_all(
     )
 
 
+@pytest.mark.slow
 def test_all_nodes_die_after_the_votes() -> None:
     bank = Bank()
     answer = bank.transfer(N3)

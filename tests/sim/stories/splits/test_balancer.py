@@ -111,6 +111,7 @@ def test_a_dead_node_is_not_removed_while_a_child_has_a_voter_there() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_a_backup_holds_up_a_split_and_a_lower_number_cancels_it() -> None:
     script = begin()
     write(script, PinHistory(None, 60_000))

@@ -29,6 +29,7 @@ def test_a_put_during_the_copy_is_kept() -> None:
     script.check()
 
 
+@pytest.mark.slow
 def test_a_key_deleted_during_the_copy_stays_deleted() -> None:
     script, keys = copied()
     for key in keys:

@@ -116,6 +116,7 @@ def test_a_transaction_that_only_the_sealed_shard_has_committed_commits_everywhe
     script.check()
 
 
+@pytest.mark.slow
 def test_a_backup_that_has_begun_can_be_read_to_its_end() -> None:
     script = started()
     written = script.fill(N1, 4)

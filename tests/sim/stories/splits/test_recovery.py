@@ -75,6 +75,7 @@ def test_a_split_that_had_only_begun_to_copy_goes_on_after_the_recovery() -> Non
     _check_grown(script, written)
 
 
+@pytest.mark.slow
 def test_a_copy_whose_log_ends_with_the_seal_makes_children_that_are_recovered_in_turn() -> None:
     script, written = _ready()
     last_index = script.replica(N1).core.last_index
@@ -95,6 +96,7 @@ def test_a_copy_that_lacks_a_known_seal_is_recovered_and_sealed_again() -> None:
     _check_grown(script, written)
 
 
+@pytest.mark.slow
 def test_that_recovery_is_resumed_after_a_crash_between_opening_and_sealing() -> None:
     script, written = _sealed_without_n1()
     done(script, "take", dead=DEAD)
@@ -156,6 +158,7 @@ def _transfer(script: Script, at: NodeId, source: str, target: str) -> Any:
     return script.send(at, "POST", "/v1/txn", body, JSON)
 
 
+@pytest.mark.slow
 def test_a_torn_transaction_names_its_keys_in_both_children_of_a_participant() -> None:
     script = Script(shards=2)
     script.start()

@@ -28,6 +28,7 @@ def keys_of(events):
     return sorted(event["key"] for event in events)
 
 
+@pytest.mark.slow
 def test_a_watch_resumes_inside_a_revision_that_spans_both_halves():
     script = started()
     keys = sorted(script.fill(N1, 8))

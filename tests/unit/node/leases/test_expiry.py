@@ -173,6 +173,7 @@ def test_an_expire_behind_the_seal_expires_nothing_and_is_not_passed_on() -> Non
     assert _count(node) == 1
 
 
+@pytest.mark.slow
 def test_expiry_keeps_up_with_writes_far_beyond_its_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvstore.node.leases.expiry.EXPIRED_MAX", 8)
     group = _led()

@@ -256,6 +256,7 @@ def test_without_lupa_a_node_starts_and_says_what_is_missing(tmp_path, monkeypat
     assert "pip install '.[redis]'" in caplog.text
 
 
+@pytest.mark.slow
 def test_the_record_of_a_node_has_the_port_only_if_the_node_has_it():
     fields = ("d", "p:1", "c:1", "h", "z", 1.0, "0.3.0", 2)
     assert "resp" not in json.loads(encode(NodeRecord(*fields)))

@@ -67,6 +67,7 @@ class Tombstones:
                 raise TooManyDeleted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reverse", [False, True])
 @pytest.mark.parametrize("backlog", [1, 50])
 def test_the_front_of_a_queue_does_not_cost_the_items_that_have_left_it(reverse, backlog):

@@ -134,6 +134,7 @@ def test_transactions_that_read_and_that_change_a_queue_exclude_each_other(table
     assert tablet.run(Txn([], [second], [])) == [[LOCKED]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_random_ops_lose_no_item_repeat_no_id_and_keep_the_summary_true(tablet, seed, monkeypatch):
     monkeypatch.setattr(apply, "PURGED_MAX", 2)

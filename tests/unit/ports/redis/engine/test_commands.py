@@ -328,6 +328,7 @@ def test_an_intersection_scans_a_source_of_like_size_and_looks_into_a_larger_one
     assert [redis(*words) for words in commands] == whole
 
 
+@pytest.mark.slow
 def test_small_collections_are_scanned_whole_and_in_order(redis):
     numbers = [b"%d" % each for each in random.Random(1).sample(range(-500, 500), 128)]
     for rank, number in enumerate(numbers):

@@ -52,6 +52,7 @@ def random_conversation(seed, mode):
     return states, node.port.command_counts, node.port.error_counts, node.port.sent_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "mode"), [(1, "off"), (2, "observe"), (3, "on")])
 def test_replies_and_counts_are_the_same_without_sharing(seed, mode):
     with patch.object(connection, "CONNECTIONS_MIN", 100):
