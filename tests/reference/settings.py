@@ -7,6 +7,7 @@ from typing import Annotated, Literal, Union, get_args, get_origin, get_type_hin
 
 import msgspec
 
+from kvstore.base.config import reading as node_reading
 from kvstore.base.config import settings as node
 from kvstore.base.config.conversion import SettingsGroup
 from kvstore.gateway import __main__ as kvgateway
@@ -32,8 +33,7 @@ INTRODUCTION = """Every setting of a node and of the gateway, with its default a
 [Limits](limits.md) what happens to a request beyond a limit."""
 NODE = """All nodes get the same file, which `kvctl init` writes. `limits.key_bytes_max` is the entry
 `key_bytes_max` of the section `limits`. Write sizes and times as plain numbers, in the unit that the name
-has. A node also refuses values that contradict each other. Outside of `nodes` and `tls`, an environment
-variable overrides each setting: `KVSTORE_LIMITS_KEY_BYTES_MAX` sets `limits.key_bytes_max`, and so on."""
+has. An environment variable overrides the file. A node also refuses values that contradict each other."""
 GATEWAY = f"""[The gateway](../gateway/reference.md#the-file) has a whole file. A duration is seconds, or text
 like `750ms` or `2m`, up to {duration(gateway.DURATION_MS_MAX)}. A size is bytes, or text like `64KiB`. An
 environment variable overrides the file, and separates the items of a list by commas. `KVGATEWAY_ROUTES` has
@@ -51,9 +51,10 @@ WORDS = {
 
 
 def write():
+    node_variables = variables(node_reading.ENVIRONMENT_PREFIX, node_reading.SETTABLE)
     gateway_variables = variables(gateway_reading.PREFIX, gateway_reading.SETTABLE)
     parts = {
-        "cluster.yaml": [paragraph(NODE), *sections(node.Config, "", {}, {})],
+        "cluster.yaml": [paragraph(NODE), *sections(node.Config, "", node_variables, {})],
         "Options of kvstored": [options(kvstored.command_line())],
         "gateway.yaml": [
             paragraph(GATEWAY),

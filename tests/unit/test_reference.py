@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from kvstore.base.config.reading import SETTABLE
 from kvstore.base.config.settings import describe_settings
 from tests.reference import internal_bounds, limits, markdown, metrics
 from tests.reference.pages import WRITERS
@@ -38,3 +39,8 @@ def test_text_from_the_code_is_not_taken_for_markup() -> None:
     assert markdown.prose("/a/* or <id>, _etcd/ and `/b/*`") == r"/a/\* or \<id>, \_etcd/ and `/b/*`"
     assert markdown.table(("a",), [("x|y\n z",)]).endswith(r"| x\|y z |")
     assert "\n- " not in markdown.paragraph("x" * markdown.WIDTH + " - is stdin")
+
+
+def test_every_environment_variable_of_a_setting_can_be_searched_for() -> None:
+    page = (ROOT / "docs/reference/settings.md").read_text(encoding="utf-8")
+    assert [name for name in SETTABLE if f"`KVSTORE_{name.upper()}`" not in page] == []
