@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
+from functools import lru_cache
 
 import msgspec
 
@@ -48,6 +49,8 @@ class Top(msgspec.Struct, array_like=True, gc=False):
 
 
 _decode_block = msgspec.msgpack.Decoder(Block).decode
+_decode_cached = lru_cache(32)(_decode_block)
+_CACHED_BYTES = 64 << 10
 _decode_top = msgspec.msgpack.Decoder(Top).decode
 
 
@@ -68,11 +71,11 @@ def _count(get: Get, block: Block, start: bytes | None, end: bytes | None) -> in
     first = -1 if start is None else bisect_right(block.starts, start, 1) - 1
     last = len(block.children) if end is None else bisect_right(block.starts, end, 1) - 1
     if first == last:
-        return total + _count(get, read_block(get, block.children[first]), start, end)
+        return total + _count(get, _shared_block(get, block.children[first]), start, end)
     if start is not None:
-        total += _count(get, read_block(get, block.children[first]), start, None)
+        total += _count(get, _shared_block(get, block.children[first]), start, None)
     if end is not None:
-        total += _count(get, read_block(get, block.children[last]), None, end)
+        total += _count(get, _shared_block(get, block.children[last]), None, end)
     return total + sum(block.counts[first + 1 : last])
 
 
@@ -91,7 +94,17 @@ def read_top(get: Get) -> Top | None:
 
 
 def read_block(get: Get, block_id: int) -> Block:
+    return _decode_block(_record_of(get, block_id))
+
+
+def _shared_block(get: Get, block_id: int) -> Block:
+    """Like `read_block`, but the caller must not change the result. All counts pass the same upper blocks."""
+    record = _record_of(get, block_id)
+    return _decode_cached(record) if len(record) <= _CACHED_BYTES else _decode_block(record)
+
+
+def _record_of(get: Get, block_id: int) -> bytes:
     record = get(keys.index_block(block_id))
     if record is None:
         raise Corrupt(f"block {block_id} of the key index is missing")
-    return _decode_block(record)
+    return record

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from kvstore.ports.etcd.api.encoding import varint
 from kvstore.ports.etcd.api.messages import Message, pb
 
 LARGE_BYTES: Final = 1 << 20
@@ -25,27 +26,18 @@ async def protobuf_pieces(message: Message, pause: Callable[[], Awaitable[None]]
         if field.message_type is None:
             piece += type(message)(**{field.name: value}).SerializeToString()
             continue
-        tag = _varint(field.number << 3 | _LENGTH_DELIMITED)
+        tag = varint(field.number << 3 | _LENGTH_DELIMITED)
         for each in (value,) if hasattr(value, "ListFields") else value:
             if isinstance(each, CONTAINERS):
                 inner = await protobuf_pieces(each, pause)
-                pieces += (b"".join((piece, tag, _varint(sum(map(len, inner))))), *inner)
+                pieces += (b"".join((piece, tag, varint(sum(map(len, inner))))), *inner)
                 piece.clear()
                 await pause()
                 continue
             content = each.SerializeToString()
-            piece += tag + _varint(len(content)) + content
+            piece += tag + varint(len(content)) + content
             if len(piece) >= PIECE_BYTES:
                 pieces.append(bytes(piece))
                 piece.clear()
                 await pause()
     return [*pieces, bytes(piece)]
-
-
-def _varint(number: int) -> bytearray:
-    encoded = bytearray()
-    while number > 0x7F:
-        encoded.append(number & 0x7F | 0x80)
-        number >>= 7
-    encoded.append(number)
-    return encoded

@@ -21,19 +21,17 @@ class Outbox:
             self._pieces.append(piece)
             self.size += len(piece)
 
-    def take(self, count: int) -> bytes:
-        """Remove and return the first `count` bytes. `count` must not exceed `size`."""
+    def move(self, count: int, output: bytearray) -> None:
+        """Move the first `count` bytes to the end of `output`. `count` must not exceed `size`."""
         self.size -= count
-        taken = []
         while count and self._pieces:
             piece = self._pieces.popleft()
             if len(piece) > count:
                 whole = memoryview(piece)
                 piece = whole[:count]
                 self._pieces.appendleft(whole[count:])
-            taken.append(piece)
+            output += piece
             count -= len(piece)
-        return b"".join(taken)
 
     def clear(self) -> None:
         self._pieces = None
