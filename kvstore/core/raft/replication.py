@@ -7,7 +7,6 @@ Appends carry the commit index and the round number, so a peer that gets an appe
 
 from __future__ import annotations
 
-from collections.abc import Container
 from typing import TYPE_CHECKING
 
 from kvstore.core.raft.messages import AppendRequest, Heartbeat, Message, SnapshotMeta, SnapshotOffer
@@ -45,12 +44,10 @@ def flush(core: Core) -> None:
             core.notice_wanted = True
 
 
-def commit_notices(core: Core, skipped: Container[ReplicaId] = ()) -> list[Message]:
+def commit_notices(core: Core) -> list[Message]:
     """Return heartbeats for the peers that have all committed entries but were not sent the commit index."""
-    due = [peer for peer in core.peers if peer.commit_sent < core.commit <= peer.match]
-    notices: list[Message] = [_heartbeat(core, peer, 0) for peer in due if peer.replica not in skipped]
-    core.notice_wanted = len(notices) < len(due)
-    return notices
+    core.notice_wanted = False
+    return [_heartbeat(core, peer, 0) for peer in core.peers if peer.commit_sent < core.commit <= peer.match]
 
 
 def _heartbeat(core: Core, peer: Progress, round_number: int) -> Heartbeat:

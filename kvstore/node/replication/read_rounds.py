@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import count
 
 from kvstore.node.replication.calls import Call, live
-from kvstore.types import LogIndex
+from kvstore.types import LogIndex, Term
 
 Barrier = Callable[[LogIndex | None], None]
 """A callback for the read index of a round. It gets None if leadership was lost first."""
@@ -30,6 +30,7 @@ class ReadRounds:
         "is_forwarded",
         "new",
         "shown_index",
+        "shown_term",
         "wants_lease",
     )
 
@@ -41,8 +42,8 @@ class ReadRounds:
         self.is_forwarded = False
         """The leader was asked to answer the latest round's reads itself (`routing/forwarded_gets.py`)."""
         self.indexed: list[tuple[LogIndex, list[Call]]] = []
-        self.shown_index = LogIndex(0)
-        """The newest state that a forwarded get has shown. This replica may not have applied it yet."""
+        self.shown_index, self.shown_term = LogIndex(0), Term(0)
+        """The newest entry whose effect a forwarded get has shown. It may not be applied here yet."""
         self._barriers: dict[int, Barrier] = {}
         """Rounds that were started for the reads of other nodes, by context."""
         self._contexts = count(1)

@@ -40,8 +40,8 @@ def test_so_they_do_while_the_voters_change_and_followers_forward_gets(before, a
     clients = [EtcdClient(script.cluster, n, history, Random(n), ["k", "count"]) for n in range(5)]
     answers_to = forwarded_gets.answers_to
 
-    def counting(packed, leader, index):
-        if answers := answers_to(packed, leader, index):
+    def counting(packed, leader):
+        if answers := answers_to(packed, leader):
             voter_counts.add(len(leader.core.configuration.voters))
         return answers
 

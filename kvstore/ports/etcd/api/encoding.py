@@ -31,13 +31,9 @@ def field_size(content: bytes) -> int:
     return 1 + len(varint(len(content))) + len(content)
 
 
-def range_response(rows: list[Packed], count: int, has_more: bool = False) -> bytes:
-    parts = [_key_value(b"\x12", row) for row in rows]  # kvs
-    if has_more:
-        parts.append(b"\x18\x01")
-    if count:
-        parts.append(b"\x20" + varint(count))
-    return b"".join(parts)
+def range_response(rows: list[Packed]) -> bytes:
+    """The response of a get, which has one row or none."""
+    return _key_value(b"\x12", rows[0]) + b"\x20\x01" if rows else b""  # kvs, count
 
 
 def succeeded_txn(revision: int, *, is_delete: bool) -> bytes:
@@ -49,7 +45,7 @@ def succeeded_txn(revision: int, *, is_delete: bool) -> bytes:
 
 def failed_txn(revision: int, rows: list[Packed]) -> bytes:
     """The response of a Txn whose failure branch has read one key."""
-    return field(b"\x1a", field(b"\x0a", _inner_header(revision) + range_response(rows, len(rows))))
+    return field(b"\x1a", field(b"\x0a", _inner_header(revision) + range_response(rows)))
 
 
 def put_event(row: Packed, prev: Packed | None) -> bytes:

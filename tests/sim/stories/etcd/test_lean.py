@@ -58,7 +58,7 @@ def test_a_follower_forwards_a_small_get_and_shows_no_older_state_afterwards(vot
 @pytest.mark.slow
 def test_a_follower_reads_for_itself_if_the_value_is_large_or_its_leader_is_in_doubt() -> None:
     stage = Stage()
-    stage.call(N1, "Put", key=b"large", value=bytes(10_000))
+    stage.call(N1, "Put", key=b"large", value=bytes(40_000))
     stage.run(0.5)
     assert stage.is_forwarded(b"1")
     stage.call(N2, "Range", key=b"large")

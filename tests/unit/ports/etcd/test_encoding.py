@@ -23,20 +23,13 @@ def draw_row(rng):
 def test_responses_and_events():
     rng = Random(1)
     for _ in range(500):
-        rows, number, more = (
-            [draw_row(rng) for _ in range(rng.randrange(3))],
-            draw_number(rng),
-            rng.random() < 0.5,
-        )
+        rows, number = [draw_row(rng) for _ in range(rng.randrange(2))], draw_number(rng)
         kvs, inner = [key_value(*row) for row in rows], {"header": {"revision": number}}
         found, deleted = inner | {"kvs": kvs, "count": len(kvs)}, inner | {"deleted": 1}
         row, prev = draw_row(rng), rows[0] if rows else None
         event = pb.Event(kv=key_value(*row), prev_kv=prev and key_value(*prev))
         for encoded, message in (
-            (
-                encoding.range_response(rows, number - 1, more),
-                pb.RangeResponse(kvs=kvs, count=number - 1, more=more),
-            ),
+            (encoding.range_response(rows), pb.RangeResponse(kvs=kvs, count=len(kvs))),
             (encoding.failed_txn(number, rows), pb.TxnResponse(responses=[{"response_range": found}])),
             (
                 encoding.succeeded_txn(number, is_delete=False),
