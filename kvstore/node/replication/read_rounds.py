@@ -26,6 +26,7 @@ class ReadRounds:
         "_barriers",
         "_contexts",
         "confirming",
+        "forwarded_count",
         "indexed",
         "is_forwarded",
         "new",
@@ -41,6 +42,8 @@ class ReadRounds:
         self.confirming: dict[int, list[Call]] = {}
         self.is_forwarded = False
         """The leader was asked to answer the latest round's reads itself (`routing/forwarded_gets.py`)."""
+        self.forwarded_count = 0
+        """The gets that were forwarded since the replica last applied entries."""
         self.indexed: list[tuple[LogIndex, list[Call]]] = []
         self.shown_index, self.shown_term = LogIndex(0), Term(0)
         """The newest entry whose effect a forwarded get has shown. It may not be applied here yet."""

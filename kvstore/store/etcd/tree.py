@@ -89,6 +89,10 @@ class _FlatTxn(Shape, frozen=True, tag=TXN):
     failure: list[Range | Put | Delete]
 
 
+class _Flat(Shape, frozen=True):
+    root: Range | Put | Delete | _FlatTxn
+
+
 Tree = Range | Put | Delete | Txn
 _SHAPES: Final[dict[int, type[Tree]]] = {RANGE: Range, PUT: Put, DELETE: Delete, TXN: Txn}
 
@@ -147,7 +151,7 @@ def walk(root: Packed | Tree) -> Iterator[Tree]:
 
 def problem_of(root: Any, allowed: tuple[type[Tree], ...]) -> str | None:
     """Describes why `root` is not a tree of the `allowed` requests, if it is not."""
-    if type(root) is list and root[:1] == [TXN] and Txn in allowed and _is_valid_and_flat(root, allowed):
+    if _is_valid_and_flat(root, allowed):
         return None
     stack, part_count = [(root, 1)], 1
     try:
@@ -168,14 +172,17 @@ def problem_of(root: Any, allowed: tuple[type[Tree], ...]) -> str | None:
     return None
 
 
-def _is_valid_and_flat(root: Packed, allowed: tuple[type[Tree], ...]) -> bool:
+def _is_valid_and_flat(root: Any, allowed: tuple[type[Tree], ...]) -> bool:
     try:
-        txn = convert(root, _FlatTxn, builtin_types=(bytes,))
+        flat = convert([root], _Flat, builtin_types=(bytes,)).root
     except ValidationError:
         return False
-    requests = txn.success + txn.failure
+    if not isinstance(flat, _FlatTxn):
+        return type(flat) in allowed
+    requests = flat.success + flat.failure
     return (
-        len(txn.compares) + len(requests) < PARTS_MAX
+        Txn in allowed
+        and len(flat.compares) + len(requests) < PARTS_MAX
         and set(map(type, requests)).issubset(allowed)
-        and not any(map(Compare.problem, txn.compares))
+        and not any(map(Compare.problem, flat.compares))
     )

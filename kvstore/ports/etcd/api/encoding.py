@@ -28,7 +28,8 @@ def field(tag: bytes, content: bytes) -> bytes:
 
 
 def field_size(content: bytes) -> int:
-    return 1 + len(varint(len(content))) + len(content)
+    size = len(content)
+    return 1 + (1 if size < 128 else len(varint(size))) + size
 
 
 def range_response(rows: list[Packed]) -> bytes:
