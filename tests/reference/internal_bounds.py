@@ -160,7 +160,7 @@ base.runtime.stacks: DEPTH_MAX
 base.runtime.systemd: STATUS_CHARS_MAX
 service.keys.batch: HISTORY_READS_MAX
 ports.etcd.service.ranges: COUNTS_MAX REVISIONS_MIN
-ports.etcd.lean.path: BATCH_CALLS_MAX
+ports.etcd.lean.queue: BATCH_CALLS_MAX
 node.replication.routing.forwarded_gets: GETS_MAX BYTES_MAX
 service.coordination.locks: _ENTER_TRIES_MAX
 service.cluster.overview: INTERVAL_S_MAX INTERVAL_S_MIN

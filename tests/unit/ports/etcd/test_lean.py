@@ -12,7 +12,8 @@ from kvstore.errors import DiskFull
 from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.lean.calls import SMALL_VALUE_BYTES
-from kvstore.ports.etcd.lean.path import BUSY_WRITES, HOLD_S, LeanPath
+from kvstore.ports.etcd.lean.path import LeanPath
+from kvstore.ports.etcd.lean.queue import BUSY_CALLS, HOLD_S
 from kvstore.ports.etcd.service.reading import SMALL_BYTES
 from kvstore.ports.etcd.transport.frames import FRAME_BYTES_MAX
 from kvstore.ports.etcd.transport.http2 import LEAN_BYTES
@@ -197,7 +198,7 @@ def test_writes_keep_their_deadlines_and_their_order():
 def test_writes_wait_only_briefly_for_a_batch_that_hangs():
     client = Client(node := EtcdNode())
     node.router.held = []
-    client.ask(*[("Put", {"key": b"a"})] * BUSY_WRITES)
+    client.ask(*[("Put", {"key": b"a"})] * BUSY_CALLS)
     node.router.held = None
     number = client.start("Put", {"key": b"b"})
     node.runtime.run(HOLD_S)
