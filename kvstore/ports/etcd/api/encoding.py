@@ -12,15 +12,14 @@ from kvstore.store.ops import Packed
 
 _SHORT: Final = 1 << 14
 _VARINTS: Final = [bytes((n,) if n < 128 else (n & 127 | 128, n >> 7)) for n in range(_SHORT)]
-_LOW_BITS: Final = [bytes((n & 127 | 128, n >> 7 | 128)) for n in range(_SHORT)]
 
 
 def varint(number: int) -> bytes:
     """`number` must not be negative."""
     if number < _SHORT:
         return _VARINTS[number]
-    high = number >> 14
-    return _LOW_BITS[number % _SHORT] + (_VARINTS[high] if high < _SHORT else varint(high))
+    high = _VARINTS[number >> 14] if number < 1 << 28 else varint(number >> 14)
+    return b"%c%c%b" % (number & 127 | 128, number >> 7 & 127 | 128, high)
 
 
 def field(tag: bytes, content: bytes) -> bytes:
@@ -28,8 +27,7 @@ def field(tag: bytes, content: bytes) -> bytes:
 
 
 def field_size(content: bytes) -> int:
-    size = len(content)
-    return 1 + (1 if size < 128 else len(varint(size))) + size
+    return 1 + len(varint(len(content))) + len(content)
 
 
 def range_response(rows: list[Packed]) -> bytes:

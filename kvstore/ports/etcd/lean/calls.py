@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from kvstore.ports.etcd.api.encoding import field_size
-from kvstore.ports.etcd.api.messages import Message
+from kvstore.ports.etcd.api.encoding import field, field_size
+from kvstore.ports.etcd.api.messages import Message, pb
 from kvstore.ports.etcd.api.methods import Method
 from kvstore.ports.etcd.call import EtcdCall
 from kvstore.rules.access.caller import Caller
@@ -23,7 +23,7 @@ class LeanCall(msgspec.Struct, eq=False):
     """A transport that can answer without an `EtcdCall` leaves `call` empty, and overrides both methods."""
 
     method: Method
-    request: Message
+    request: bytes
     caller: Caller
     started_s: float
     deadline: float
@@ -53,19 +53,22 @@ class Operation(msgspec.Struct):
 
 
 def _get(lean: LeanCall) -> Operation | None:
-    key = lean.request.key
-    return Operation(lean, key, []) if lean.request.ByteSize() == field_size(key) else None
+    """The request must consist of the field `key`: its tag, a length of one or two bytes, and the key."""
+    request = lean.request
+    if 2 < (size := len(request)) < 130:
+        return Operation(lean, request[2:], []) if request[0] == 0x0A and request[1] == size - 2 else None
+    return Operation(lean, request[3:], []) if request == field(b"\x0a", request[3:]) else None
 
 
 def _put(lean: LeanCall) -> Operation | None:
-    if (put := _small_put(lean.request)) is None:
+    if (put := _small_put(pb.PutRequest.FromString(lean.request))) is None:
         return None
     _, key, _, lease = put
     return Operation(lean, key, [ETCD_TXN, put], lease)
 
 
 def _guarded_write(lean: LeanCall) -> Operation | None:
-    txn = lean.request
+    txn = pb.TxnRequest.FromString(lean.request)
     compares, success, failure = txn.compare, txn.success, txn.failure
     if len(compares) != 1 or len(success) != 1 or len(failure) > 1:
         return None
@@ -101,4 +104,5 @@ OPERATIONS: Final[dict[str, Callable[[LeanCall], Operation | None]]] = {
     "Put": _put,
     "Txn": _guarded_write,
 }
-"""For each method that may be lean, a function that returns None if the request is not."""
+"""For each method that may be lean, a function that returns None if the request is not. It may raise
+DecodeError."""
