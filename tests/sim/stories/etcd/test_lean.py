@@ -8,6 +8,7 @@ import pytest
 
 from kvstore.core.raft import Core
 from kvstore.core.wire import peer
+from kvstore.node.replication.host import DEFER_S
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -97,3 +98,13 @@ def test_a_create_succeeds_if_its_key_is_deleted_before_the_failure_branch_reads
     stage.mend()
     assert result_of(stage, create).succeeded, "the failure branch shows that the compare holds"
     assert stage.call(N3, "Range").kvs[0].value == b"mine"
+
+
+@pytest.mark.slow
+def test_a_follower_applies_a_backlog_of_several_slices_after_one_delay() -> None:
+    stage = Stage()
+    follower = stage.replica(N2)
+    follower.limits = follower.limits._replace(apply_bytes_max=1)
+    for _ in range(8):
+        revision = stage.call(N1, "Put").header.revision
+    stage.run_until(lambda: follower.machine.revision == revision, 3 * DEFER_S, "n2 has caught up")
