@@ -91,7 +91,7 @@ def test_deep_nesting_is_refused_and_not_a_crash() -> None:
 
 
 def test_a_later_version_may_add_fields_at_the_end() -> None:
-    longer = framed(msgspec.msgpack.encode([[8, 7, 3, None, 0, "new", 1]]))
+    longer = framed(msgspec.msgpack.encode([[8, 7, 3, None, 0, [], "new", 1]]))
     assert decode(longer) == [peer.IndexRequest(7, ShardId(3))]
 
 
