@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import count
 
 from kvstore.node.replication.calls import Call, live
-from kvstore.types import LogIndex, Term
+from kvstore.types import LogIndex
 
 Barrier = Callable[[LogIndex | None], None]
 """A callback for the read index of a round. It gets None if leadership was lost first."""
@@ -31,7 +31,6 @@ class ReadRounds:
         "is_forwarded",
         "new",
         "shown_index",
-        "shown_term",
         "wants_lease",
     )
 
@@ -45,7 +44,7 @@ class ReadRounds:
         self.forwarded_count = 0
         """The gets that were forwarded since the replica last applied entries."""
         self.indexed: list[tuple[LogIndex, list[Call]]] = []
-        self.shown_index, self.shown_term = LogIndex(0), Term(0)
+        self.shown_index = LogIndex(0)
         """The newest entry whose effect a forwarded get has shown. It may not be applied here yet."""
         self._barriers: dict[int, Barrier] = {}
         """Rounds that were started for the reads of other nodes, by context."""

@@ -80,10 +80,10 @@ def test_an_overwrite_leaves_the_index_alone_and_a_count_reads_few_blocks():
     tablet.run(commands.delete(PREFIX + b"10000"))
     for back in (0, 1):
         page = EtcdPage(packed(Range(b"00100", b"19000", limit=2)), machine.revision - back)
-        with patch.object(tree, "read_block", wraps=tree.read_block) as read:
+        with patch.object(tree, "_record_of", wraps=tree._record_of) as read:
             _, rows, count, rest = machine.query(page.packed())
         assert (len(rows), count, rest) == (3, 18_899 + back, None)
-        assert read.call_count <= 5
+        assert 0 < read.call_count <= 5
 
 
 @pytest.mark.slow

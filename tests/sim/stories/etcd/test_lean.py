@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from kvstore.core.raft import Core
+from kvstore.core.raft.messages import Heartbeat
 from kvstore.core.wire import peer
 from kvstore.node.replication.host import DEFER_S
 from kvstore.ports.etcd.api.methods import METHODS
@@ -108,3 +109,29 @@ def test_a_follower_applies_a_backlog_of_several_slices_after_one_delay() -> Non
     for _ in range(8):
         revision = stage.call(N1, "Put").header.revision
     stage.run_until(lambda: follower.machine.revision == revision, 3 * DEFER_S, "n2 has caught up")
+
+
+@pytest.mark.slow
+def test_a_follower_that_loses_its_leader_keeps_what_a_forwarded_get_has_shown() -> None:
+    stage = Stage()
+    stage.sift(lambda _, __, message: not isinstance(message, Heartbeat))
+    assert stage.is_forwarded(b"new")
+    stage.part(N2)
+    stage.run(3)
+    assert stage.call(N2, "Range", serializable=True).kvs[0].value == b"new"
+
+
+@pytest.mark.slow
+def test_a_stalled_tablet_neither_holds_up_a_forwarded_get_nor_shows_an_older_state() -> None:
+    stage = Stage()
+    engine = type(stage.replica(N1).machine.engine)
+    with patch.object(engine, "is_stalled", lambda own: own is stage.replica(N2).machine.engine):
+        assert stage.is_forwarded(b"1")
+        assert stage.call(N2, "Range", serializable=True).kvs[0].value == b"1"
+    stage.run(2)
+    with patch.object(engine, "is_stalled", lambda own: own is stage.replica(N1).machine.engine):
+        stage.begin(N1, "Put", value=b"2")
+        stage.run(0.02)
+        get = stage.begin(N2, "Range")
+        stage.run(0.15)
+        assert get.result().kvs[0].value == b"2"
