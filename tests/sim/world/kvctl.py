@@ -22,8 +22,8 @@ from unittest.mock import patch
 
 import click
 
-from kvstore.cli import global_settings, output
-from kvstore.cli.cluster import switchover
+from kvstore.cli import global_settings, output, progress
+from kvstore.cli.cluster import promote, switchover
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.main import cli
 from kvstore.client.blocking import driver
@@ -128,7 +128,7 @@ def virtual_kvctl(world: World) -> Iterator[None]:
     stand_ins = _stand_ins(world)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("KVCTL_")}
     with ExitStack() as stack:
-        for module in (driver, global_settings, output, switchover, *_modules()):
+        for module in (driver, global_settings, output, progress, promote, switchover, *_modules()):
             for name, value in list(vars(module).items()):
                 if id(value) in stand_ins:
                     stack.enter_context(patch.object(module, name, stand_ins[id(value)]))
