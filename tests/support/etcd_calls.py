@@ -133,3 +133,10 @@ def secured_etcd(**users):
         add_user(node, name, *grants)
     set_mode(node, "on")
     return node
+
+
+def result_of(script, call):
+    """Runs a simulated cluster until the call has succeeded, and returns its response."""
+    script.run_until(lambda: call.is_ended, 6.0, "the call is answered")
+    assert call.failure is None, call.failure
+    return call.result()

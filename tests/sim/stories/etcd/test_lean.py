@@ -13,8 +13,7 @@ from kvstore.node.replication.host import DEFER_S
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
 from tests.sim.stages.script import N1, N2, N3, Script
-from tests.sim.stories.etcd.test_writes import result_of
-from tests.support.etcd_calls import LocalCall
+from tests.support.etcd_calls import LocalCall, result_of
 from tests.support.etcd_requests import guarded
 
 

@@ -10,17 +10,11 @@ from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.store.etcd import pages
 from tests.sim.stages.script import N1, N2, N3, Script
-from tests.support.etcd_calls import LocalCall
+from tests.support.etcd_calls import LocalCall, result_of
 
 
 def start(script: Script, name: str, **fields) -> LocalCall:
     return LocalCall(EtcdPort(script.process(N2).etcd.service), name, METHODS[name].request(**fields))
-
-
-def result_of(script: Script, call: LocalCall):
-    script.run_until(lambda: call.is_ended, 6.0, "the call is answered")
-    assert call.failure is None, call.failure
-    return call.result()
 
 
 def test_a_put_that_its_leader_commits_but_never_answers_succeeds_once() -> None:

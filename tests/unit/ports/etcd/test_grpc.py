@@ -22,53 +22,20 @@ from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.api.methods import METHODS, Handler
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.transport import frame_meter, grpc, http2
-from kvstore.ports.etcd.transport.grpc import GrpcConnection
 from kvstore.store import commands
 from kvstore.store.etcd import pages
 from kvstore.store.kv.ops import CompactHistory
 from tests.support import http2_frames as wire
 from tests.support.etcd_calls import EtcdNode
+from tests.support.grpc_peer import LIMITS, Peer
 from tests.support.http2_frames import credit, data, frame, headers, opening, prefixed, reset, unary
 from tests.support.shares import few, few_rows
 
-LIMITS = http2.Limits(header_bytes_max=32_768, header_s=10, body_s=30, write_s=30, write_bytes_min=65_536)
 PUT = pb.PutRequest(key=b"a", value=b"1")
 GET = pb.RangeRequest(key=b"a")
 PING = frame(wire.PING, content=b"12345678")
 DEFAULTS = wire.PREFACE + frame(wire.SETTINGS)
 CALM = 11
-
-
-class Peer(wire.Received):
-    """The client, and the socket of its connection."""
-
-    def __init__(self, node, window=wire.WINDOW_MAX, first=None):
-        super().__init__()
-        self.node, self.held = node, node.port.held
-        self.is_closed = False
-        self.holds = []
-        self.http2 = GrpcConnection(node.port, self, LIMITS, "10.9.9.9", "").http2
-        self.send(first or opening(window))
-
-    def send(self, content):
-        self.http2.receive(content)
-        self.node.runtime.turn()
-
-    def wait(self, seconds):
-        self.node.runtime.run(seconds)
-        self.http2.sweep()
-        self.node.port.sweep()
-        self.node.runtime.turn()
-
-    def write(self, content):
-        assert not self.is_closed
-        self.feed(content)
-
-    def hold_input(self, is_held):
-        self.holds.append(is_held)
-
-    def hang_up(self, *, is_dropped):
-        self.is_closed = True
 
 
 @pytest.fixture

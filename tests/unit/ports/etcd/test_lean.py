@@ -22,10 +22,10 @@ from kvstore.store.etcd import apply
 from tests.support import http2_frames as wire
 from tests.support.etcd_calls import EtcdNode, secured_etcd
 from tests.support.etcd_requests import guarded
+from tests.support.grpc_peer import Peer
 from tests.support.http2_frames import credit, data, headers, prefixed, reset, unary
 from tests.support.shares import few
 from tests.support.users import add_user, token_of
-from tests.unit.ports.etcd.test_grpc import Peer
 
 KEY_BYTES = Limits().key_bytes_max
 KEYS = [b"a", b"ab", b"b"] * 6 + [b"a" * size for size in (0, 127, 128, KEY_BYTES, KEY_BYTES + 1)]
