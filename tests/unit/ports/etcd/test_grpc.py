@@ -376,7 +376,7 @@ def test_answers_that_together_pass_the_nodes_memory_wait_their_turn(monkeypatch
 
 
 def test_too_much_metadata_ends_only_its_call(node, monkeypatch):
-    monkeypatch.setitem(globals(), "LIMITS", LIMITS._replace(header_bytes_max=1000))
+    monkeypatch.setattr("tests.support.grpc_peer.LIMITS", LIMITS._replace(header_bytes_max=1000))
     peer = Peer(node)
     peer.send(headers(1, "Put", token="a" * 1000))
     assert (peer.status(1)[0], "limits.header_bytes_max" in peer.status(1)[1]) == (8, True)
