@@ -1,6 +1,6 @@
 """The key index, which counts the keys of any range without reading them.
 
-Nothing of it stays in memory. It changes at fixed points of an entry, so it is the same on all replicas.
+Only a few blocks are cached. It changes at fixed points of an entry, so it is the same on all replicas.
 An overwrite does not touch it. A block without names is deleted, but blocks are not merged.
 
 From feature level 4 on, the leader of a shard with 512 keys or more proposes `IndexKeys` until all are

@@ -1,4 +1,4 @@
-"""Encodes the most frequent responses by hand, which is several times faster than building their messages.
+"""Encodes the most frequent responses by hand, without building protobuf messages.
 
 The bytes are those that protobuf would write. A response's header comes first (`header.py`), and is left out
 here. Each literal is a field's tag: eight times its number, plus 2 if a length follows.
