@@ -228,6 +228,11 @@ LEVELS: Final = (
         queries=queries.names_of_level(6),
         settings=("storage.scrub_compares",),
     ),
+    Level(
+        release="0.8.0",
+        ops=commands.parts_of_level(7),
+        queries=queries.names_of_level(7),
+    ),
 )
 SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""

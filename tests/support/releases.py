@@ -19,6 +19,7 @@ RELEASES = {
     "0.4": "6fe02347",
     "0.5": "da47dc07",
     "0.6": "7fd086c3",
+    "0.7": "923bcb6d",
 }
 """The commit of each release, oldest first."""
 FIRST_RELEASE, SECOND_RELEASE = RELEASES["0.1"], RELEASES["0.2"]
