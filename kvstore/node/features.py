@@ -230,6 +230,7 @@ LEVELS: Final = (
     ),
     Level(
         release="0.8.0",
+        messages=(peer.LastServed,),
         ops=commands.parts_of_level(7),
         queries=queries.names_of_level(7),
     ),
@@ -273,6 +274,7 @@ class Features:
         self.bars_some = bool(above)
         self.has_short_promises = self.level >= levels.SHORT_PROMISES
         self.has_dated_messages = self.level >= levels.DATED_MESSAGES
+        self.logs_outages = self.level >= levels.OUTAGES
 
     def has(self, level: int) -> bool:
         """Whether a feature of `kvstore.levels` may be used."""

@@ -14,13 +14,14 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.reserved import REDIS
-from kvstore.store import deadlines
+from kvstore.store import deadlines, outages
 from kvstore.store.counters.apply import expire_counter
 from kvstore.store.etcd import leases as etcd_leases
 from kvstore.store.etcd.space import TAG as ETCD_TAG
 from kvstore.store.format import keys
 from kvstore.store.format.records import CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
+from kvstore.store.kv.attachments import find_lease, set_lease_deadline
 from kvstore.store.kv.ops import Expire, ExpireResult
 from kvstore.store.leases.apply import expire_lease
 from kvstore.store.leases.ends import expire_tombstone
@@ -87,6 +88,11 @@ def _expire_key(batch: WriteBatch, due_ms: int, key: bytes) -> bool:
 
 
 def _expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool | Steps[bool]:
+    lease = find_lease(batch, lease_id)
+    if lease is not None and (ends_ms := lease.ends_ms(outages.total_ms(batch))) > batch.clock_ms:
+        batch.remove_deadline(due_ms, deadlines.LEASE, lease_id)
+        set_lease_deadline(batch, lease_id, lease, ends_ms)
+        return True
     if lease_id.startswith(ETCD_TAG):
         return etcd_leases.expire(batch, lease_id)
     return expire_lease(batch, due_ms, lease_id)

@@ -22,7 +22,7 @@ from kvstore.store.etcd.space import lease_id
 from kvstore.store.format import keys
 from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE, CHANGE_FIELDS
 from kvstore.store.kv import mvcc
-from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
+from kvstore.store.kv.attachments import LeaseRecord, find_lease, set_lease_deadline
 from kvstore.store.leases.apply import EXPIRED, REVOKED, end, find_generation
 from kvstore.store.ops import applies
 from kvstore.store.results import LEASE_NOT_FOUND, OK, Result
@@ -43,8 +43,7 @@ def _apply_renew(batch: WriteBatch, op: EtcdRenew) -> Result:
         return RenewedResult(OK, batch.revision, 0).as_list()
     due_ms = batch.clock_ms + lease.ttl_ms
     batch.remove_deadline(lease.deadline_ms, deadlines.LEASE, stored_id)
-    write_lease(batch, stored_id, lease._replace(deadline_ms=due_ms))
-    batch.set_deadline(due_ms, deadlines.LEASE, stored_id)
+    set_lease_deadline(batch, stored_id, lease, due_ms)
     return RenewedResult(OK, batch.revision, lease.ttl_ms).as_list()
 
 

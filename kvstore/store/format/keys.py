@@ -17,6 +17,7 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `mt`, `mu` | the state of a standby's shard, and the ledger of its cuts (`standby/state.py`) |
 | `mw`, `mx` | the write barrier of a switchover, and its decision (`switchover/state.py`) |
 | `mo` | the shard clock at which a standby or a write barrier last ended (`queues/ops.py`) |
+| `md` | the total length of the shard's outages (`outages.py`) |
 | `mv` | the key of the first head that may still contain a large value (`kv/large_values.py`) |
 | `my` | the bound of the history in bytes, and a running total (`records.HistorySize`) |
 | `V` revision, key | a large value, to which versions of the key refer |
@@ -66,6 +67,7 @@ LEDGER: Final = b"mu"
 BARRIER: Final = b"mw"
 SWITCHOVER: Final = b"mx"
 CLOSED_UNTIL: Final = b"mo"
+OUTAGES: Final = b"md"
 SEPARATION: Final = b"mv"
 HISTORY_SIZE: Final = b"my"
 STAGING: Final = b"mg"

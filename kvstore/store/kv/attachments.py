@@ -10,6 +10,7 @@ import struct
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from kvstore.store import deadlines, outages
 from kvstore.store.format import keys
 from kvstore.store.results import LEASE_NOT_FOUND, REFUSED, Result
 from kvstore.store.write_batch import WriteBatch
@@ -23,6 +24,7 @@ ATTACHED: Final = "tied"
 lease id. The option is stored with the prepared transaction, but never appears in the Raft log."""
 
 _LEASE: Final = struct.Struct(">QQQBI")
+_LEASE_WITH_OUTAGES: Final = struct.Struct(">QQQBIQ")
 
 
 class LeaseRecord(NamedTuple):
@@ -33,13 +35,19 @@ class LeaseRecord(NamedTuple):
     """Whether keys of the lease's home shard may be attached to it."""
     shard_count: int
     """The number of other shards that are registered."""
+    outages_ms: int = 0
+    """The total of the shard's outages when the deadline was set. It is stored only if it is not 0."""
+
+    def ends_ms(self, outages_ms: int) -> int:
+        """The deadline, extended by the outages since it was set. `outages_ms` is their present total."""
+        return self.deadline_ms + outages_ms - self.outages_ms
 
     def pack(self) -> bytes:
-        return _LEASE.pack(*self)
+        return _LEASE_WITH_OUTAGES.pack(*self) if self.outages_ms else _LEASE.pack(*self[:-1])
 
     @classmethod
     def unpack(cls, record: bytes) -> LeaseRecord:
-        return cls(*_LEASE.unpack(record))
+        return cls(*(_LEASE if len(record) == _LEASE.size else _LEASE_WITH_OUTAGES).unpack(record))
 
 
 def find_lease(batch: WriteBatch, lease_id: bytes) -> LeaseRecord | None:
@@ -49,6 +57,12 @@ def find_lease(batch: WriteBatch, lease_id: bytes) -> LeaseRecord | None:
 
 def write_lease(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> None:
     batch.writes[keys.lease(lease_id)] = lease.pack()
+
+
+def set_lease_deadline(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord, due_ms: int) -> None:
+    """Writes the lease with a new deadline. The caller must first remove the old one, if there is any."""
+    write_lease(batch, lease_id, lease._replace(deadline_ms=due_ms, outages_ms=outages.total_ms(batch)))
+    batch.set_deadline(due_ms, deadlines.LEASE, lease_id)
 
 
 def refusal_of(batch: WriteBatch, options: Mapping[str, Any]) -> Result | None:

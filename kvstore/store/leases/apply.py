@@ -29,11 +29,11 @@ from typing import Final
 import msgspec
 
 from kvstore.core.backup.rows import LeaseRow
-from kvstore.store import deadlines
+from kvstore.store import deadlines, outages
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.journal import LeaseChanged
-from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
+from kvstore.store.kv.attachments import LeaseRecord, find_lease, set_lease_deadline, write_lease
 from kvstore.store.leases.ops import (
     Attach,
     GenerationResult,
@@ -80,8 +80,7 @@ def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
     generation = 1 + (0 if last is None else int.from_bytes(last, "big"))
     batch.writes[keys.LEASE_GENERATION] = keys.number(generation)
     due_ms = batch.clock_ms + op.ttl_ms
-    write_lease(batch, op.lease_id, LeaseRecord(generation, op.ttl_ms, due_ms, False, 0))
-    batch.set_deadline(due_ms, deadlines.LEASE, op.lease_id)
+    set_lease_deadline(batch, op.lease_id, LeaseRecord(generation, op.ttl_ms, 0, False, 0), due_ms)
     batch.events.append(LeaseChanged(batch.index, op.lease_id, None))
     return GenerationResult(OK, generation).as_list()
 
@@ -123,12 +122,11 @@ def _apply_renew_generations(batch: WriteBatch, op: RenewGenerations) -> Result:
 def _renew(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord | None) -> list[int] | None:
     if lease is None:
         return None
-    clock_ms, due_ms = batch.clock_ms, lease.deadline_ms
+    clock_ms, due_ms = batch.clock_ms, lease.ends_ms(outages.total_ms(batch))
     if is_worth_renewing(lease.ttl_ms, due_ms, clock_ms):
-        batch.remove_deadline(due_ms, deadlines.LEASE, lease_id)
+        batch.remove_deadline(lease.deadline_ms, deadlines.LEASE, lease_id)
         due_ms = clock_ms + lease.ttl_ms
-        write_lease(batch, lease_id, lease._replace(deadline_ms=due_ms))
-        batch.set_deadline(due_ms, deadlines.LEASE, lease_id)
+        set_lease_deadline(batch, lease_id, lease, due_ms)
     return [lease.ttl_ms, max(0, due_ms - clock_ms)]
 
 

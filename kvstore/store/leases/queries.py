@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from typing import Final
 
+from kvstore.store import outages
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
@@ -48,7 +49,7 @@ class FindLease(Query[LeaseAnswer | None], frozen=True, tag="lease"):
             None if self.shard is None else engine.get(keys.lease_shard(lease.generation, self.shard))
         )
         return LeaseAnswer(
-            lease.generation, lease.ttl_ms, lease.deadline_ms, registration is not None
+            lease.generation, lease.ttl_ms, lease.ends_ms(outages.total_ms(engine)), registration is not None
         ).as_list()
 
 
@@ -58,7 +59,9 @@ class FindLeases(Query[list[LeaseAnswer | None]], frozen=True, tag="leases"):
 
     def answer(self, engine: Engine, meta: Meta) -> list[Packed | None]:
         found = engine.get_many([keys.LEASE + lease_id for lease_id in self.lease_ids])
-        return [None if record is None else list(LeaseRecord.unpack(record)[:3]) for record in found]
+        leases = (None if record is None else LeaseRecord.unpack(record) for record in found)
+        outages_ms = outages.total_ms(engine)
+        return [lease and [lease.generation, lease.ttl_ms, lease.ends_ms(outages_ms)] for lease in leases]
 
 
 @since_level(1)
@@ -113,11 +116,12 @@ class LeaseList(Query[LeasePage], frozen=True, tag="lease_list"):
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         rows: list[Packed] = []
+        outages_ms = outages.total_ms(engine)
         for key, record in engine.scan(keys.LEASE + self.after + b"\x00" * bool(self.after), keys.LEASE_END):
             if len(rows) >= min(self.limit, LIST_MAX):
                 return LeasePage(rows, True).as_list()
             lease = LeaseRecord.unpack(record)
-            rows.append(LeaseRow(key[len(keys.LEASE) :], lease.ttl_ms, lease.deadline_ms).as_list())
+            rows.append(LeaseRow(key[len(keys.LEASE) :], lease.ttl_ms, lease.ends_ms(outages_ms)).as_list())
         return LeasePage(rows, False).as_list()
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 
 from msgspec import Meta
 
+from kvstore import levels
 from kvstore.store.ops import BaseOp, Count, Runs, Spec
 from kvstore.store.results import Fields, Ok
 
@@ -21,6 +22,7 @@ ENTER: Final = 24
 LEAVE: Final = 25
 RENEW: Final = 26
 ENTER_SEMAPHORE: Final = 64
+POLL: Final = 118
 
 CLAIM_BYTES_MIN: Final = 16
 CLAIM_BYTES_MAX: Final = 64
@@ -80,6 +82,18 @@ class EnterSemaphore(Enter, frozen=True, tag=ENTER_SEMAPHORE):
 
     SPEC = Spec(level=3)
     permits: Annotated[int, Meta(ge=2, le=PERMITS_MAX)]
+
+
+class Poll(Enter, frozen=True, tag=POLL):
+    """Like `EnterSemaphore`, for a caller that sends a new attempt after each `queue.poll_ms`."""
+
+    SPEC = Spec(level=levels.POLLING_WAITERS)
+    permits: Annotated[int, Meta(ge=1, le=PERMITS_MAX)]
+    answered: Count
+    """An attempt that has told the caller to ask again, or 0. The caller has abandoned all before it."""
+
+    def adds_data(self) -> bool:
+        return not self.answered
 
 
 class LeaveResult(LockResult):

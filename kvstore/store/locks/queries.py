@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore.store import outages
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
@@ -65,10 +66,11 @@ class FindHolder(Query[HolderAnswer | None], frozen=True, tag="holder"):
         if record is None:
             return None
         head = decode_head(record)
+        outages_ms = outages.total_ms(engine)
         first = head.holder if head.permits == 1 else 1
         found = engine.scan(prefix + keys.number(first), prefix + keys.number(head.holder + 1))
         entries = (decode_entry(record) for _, record in found)
-        oldest, *others = [(entry.value, entry.fence, entry.due_ms) for entry in entries]
+        oldest, *others = [(entry.value, entry.fence, entry.ends_ms(outages_ms)) for entry in entries]
         answer = HolderAnswer(*oldest, head.count - 1 - len(others), head.permits, others).as_list()
         return answer[:-2] if head.permits == 1 else answer
 
@@ -81,7 +83,8 @@ class LastHoldAnswer(Fields):
 
 @since_level(4)
 class LastHold(Query[LastHoldAnswer], frozen=True, tag="last_hold"):
-    """Answers with the latest deadline of a holder, in one page of the shard's locks."""
+    """Answers with the latest deadline of a holder, in one page of the shard's locks. It may leave out the
+    extensions that no answer to the holder has included."""
 
     start: bytes
 

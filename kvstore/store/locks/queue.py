@@ -26,7 +26,13 @@ empty queue sets that number. The key is written for each new holder, and delete
   caller. `not_after` does not order attempts reliably: different nodes estimate it.
 
 **Deadlines.** A waiting entry expires shortly after its wait. When it becomes the holder, the caller's node
-has `PICKUP_MS` to confirm by sending its `Enter` again. That op and each `Renew` start the entry's TTL.
+has `PICKUP_MS` to confirm by sending its `Enter` again. That op and each `Renew` start the entry's TTL. The
+shard's outages extend all these (`store/outages.py`).
+
+**Silent waiters.** An open connection does not show that its caller lives. So a waiter may *poll*: it sends a
+new attempt several times in each *span*, which is its TTL up to `SPAN_MS_MAX`. After a span of silence it is
+passed over, and soon afterwards removed. Waiters that went silent with the holder may have been heard a
+little later than it. So when a holder expires, a shorter silence is enough.
 """
 
 from __future__ import annotations
@@ -35,11 +41,20 @@ from typing import Final
 
 import msgspec
 
-from kvstore.store import deadlines
+from kvstore.store import deadlines, outages
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
-from kvstore.store.locks.ops import Enter, EnterRefused, EnterSemaphore, Leave, LeaveResult, LockResult, Renew
+from kvstore.store.locks.ops import (
+    Enter,
+    EnterRefused,
+    EnterSemaphore,
+    Leave,
+    LeaveResult,
+    LockResult,
+    Poll,
+    Renew,
+)
 from kvstore.store.ops import applies
 from kvstore.store.results import IDENTITY_MISMATCH, LOCK_LOST, OK, OTHER_PERMITS, QUEUE_FULL, REFUSED, Result
 from kvstore.store.write_batch import WriteBatch
@@ -52,6 +67,13 @@ long a withdrawn claim is remembered."""
 LATE_MS: Final = 5_000
 """A waiting entry outlives its wait by this much, so that its node normally withdraws it first."""
 PICKUP_MS: Final = 10_000
+SPAN_MS_MAX: Final = 30_000
+POLLS_PER_SPAN: Final = 3
+SILENT_PERCENT: Final = 60
+"""The part of a span for which a waiter may have been silent when a holder expires. A holder renews after a
+third of its TTL, so by then it has been dead for at least two thirds."""
+POLLING_PICKUP_MS: Final = 20_000
+"""More than `SILENT_PERCENT` of the longest span, so that a dead waiter is not followed by another."""
 ATTEMPTS_MAX: Final = 16
 """An entry remembers only this many of its latest attempts."""
 RELEASED: Final = 1
@@ -85,6 +107,22 @@ class QueueEntry(msgspec.Struct, array_like=True):
     is_taken: bool
     """The caller's node has learned that the entry holds the lock."""
     value: bytes
+    outages_ms: int = 0
+    """The total of the shard's outages when `due_ms` was set."""
+    polls: bool = False
+    """The latest attempt was a `Poll`."""
+
+    def pack(self) -> bytes:
+        """Leaves out the fields of feature level 7 while they are unused."""
+        return _encode(self if self.outages_ms or self.polls else msgspec.structs.astuple(self)[:-2])
+
+    def ends_ms(self, outages_ms: int) -> int:
+        """`due_ms`, extended by the outages since it was set. `outages_ms` is their present total."""
+        return self.due_ms + outages_ms - self.outages_ms
+
+    def stay_ms(self, wait_ms: int) -> int:
+        """How long the entry may wait after a new attempt."""
+        return (span_ms(self.ttl_ms) if self.polls else wait_ms) + LATE_MS
 
     def join(self, attempt: int) -> None:
         if attempt not in self.attempts:
@@ -92,6 +130,18 @@ class QueueEntry(msgspec.Struct, array_like=True):
 
     def drop(self, attempt: int) -> None:
         self.attempts = [each for each in self.attempts if each != attempt]
+
+    def drop_up_to(self, attempt: int) -> None:
+        if attempt in self.attempts:
+            del self.attempts[: self.attempts.index(attempt) + 1]
+
+
+def span_ms(ttl_ms: int) -> int:
+    return min(ttl_ms, SPAN_MS_MAX)
+
+
+def poll_ms(ttl_ms: int) -> int:
+    return span_ms(ttl_ms) // POLLS_PER_SPAN
 
 
 class ClaimRecord(msgspec.Struct, array_like=True):
@@ -123,6 +173,7 @@ class Queue:
         record = batch.get(self._prefix)
         head = QueueHead() if record is None else decode_head(record)
         self.holder, self._last, self.count, self.permits = head.holder, head.last, head.count, head.permits
+        self._outages_ms = outages.total_ms(batch)
 
     @property
     def has_free_permit(self) -> bool:
@@ -146,15 +197,20 @@ class Queue:
         self.batch.writes[self._prefix] = packed if self.count else None
 
     def write(self, order: int, entry: QueueEntry) -> None:
-        self.batch.writes[self._prefix + keys.number(order)] = _encode(entry)
+        self.batch.writes[self._prefix + keys.number(order)] = entry.pack()
 
     def set_due(self, order: int, entry: QueueEntry, due_ms: int) -> None:
         subject = keys.queue_subject(self.name, keys.number(order))
         if entry.due_ms:
             self.batch.remove_deadline(entry.due_ms, deadlines.LOCK_ENTRY, subject)
-        entry.due_ms = due_ms
+        entry.due_ms, entry.outages_ms = due_ms, self._outages_ms
         self.batch.set_deadline(due_ms, deadlines.LOCK_ENTRY, subject)
         self.write(order, entry)
+
+    def extend(self, order: int, entry: QueueEntry) -> None:
+        """Moves the entry's deadline by the outages since it was set."""
+        if entry.outages_ms != self._outages_ms:
+            self.set_due(order, entry, entry.ends_ms(self._outages_ms))
 
     def write_claim(self, claim: bytes, old: ClaimRecord | None, new: ClaimRecord | None) -> None:
         """Replaces a claim's record. A record without a queue entry gets a deadline."""
@@ -171,7 +227,7 @@ class Queue:
         holds = self.has_free_permit
         self._last = order = self._last + 1
         self.count += 1
-        left_ms = wait_ms + LATE_MS
+        left_ms = entry.stay_ms(wait_ms)
         if holds:
             self._make_holder(order, entry)
             entry.is_taken, left_ms = True, entry.ttl_ms
@@ -211,18 +267,26 @@ class Queue:
             self.write_claim(entry.claim, None, None)
 
     def _hand_over(self, kind: int) -> None:
-        """Gives the lock to the first waiting entry, dropping entries whose deadline has passed."""
+        """Gives the lock to the first waiting entry, dropping entries that are overdue or silent."""
         order = self.holder
         while not self.has_free_permit:
             order, entry = self._next(order)
-            if entry.due_ms > self.batch.clock_ms:
+            if self._is_waiting(entry, SILENT_PERCENT if kind == CHANGE_EXPIRE else 100):
                 self._make_holder(order, entry)
-                self.set_due(order, entry, self.batch.clock_ms + min(entry.ttl_ms, PICKUP_MS))
+                pickup_ms = POLLING_PICKUP_MS if entry.polls else PICKUP_MS
+                self.set_due(order, entry, self.batch.clock_ms + min(entry.ttl_ms, pickup_ms))
                 return
             self._remove(order, entry, EXPIRED)
         if not self.count:
             self.holder = 0
             mvcc.remove(self.batch, self.name, kind)
+
+    def _is_waiting(self, entry: QueueEntry, silent_percent: int) -> bool:
+        left_ms = entry.ends_ms(self._outages_ms) - self.batch.clock_ms
+        if not entry.polls:
+            return left_ms > 0
+        silent_ms = entry.stay_ms(0) - left_ms
+        return 100 * silent_ms < silent_percent * span_ms(entry.ttl_ms)
 
     def _next(self, after: int) -> tuple[int, QueueEntry]:
         # Start after the last holder: the engine would have to step over every deleted entry before it.
@@ -234,6 +298,7 @@ class Queue:
     def result_of(self, order: int, entry: QueueEntry) -> Result:
         """Returns the op result that reports whether `entry` holds the lock. The first such report to a new
         holder also marks the entry as confirmed (`is_taken`) and starts its TTL."""
+        self.extend(order, entry)
         if not entry.fence:
             return LockResult(OK, False, self.fence(), entry.due_ms - self.batch.clock_ms).as_list()
         if not entry.is_taken:
@@ -250,12 +315,13 @@ class Queue:
         return 0 if holder is None else holder.fence
 
 
+@applies(Poll)
 @applies(EnterSemaphore)
 @applies(Enter)
 def _enter(batch: WriteBatch, op: Enter) -> Result:
     claim, attempt, wait_ms, not_after_ms = op.claim, op.attempt, op.wait_ms, op.not_after_ms
     queue = Queue(batch, op.name)
-    permits = op.permits if isinstance(op, EnterSemaphore) else 1
+    permits = op.permits if isinstance(op, EnterSemaphore | Poll) else 1
     if not queue.count:
         queue.permits = permits
     known, entry = queue.claimed(claim)
@@ -266,9 +332,11 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
         if attempt not in entry.attempts:
             if not is_in_time or not_after_ms <= entry.not_after_ms:
                 return EnterRefused(REFUSED, entry.not_after_ms).as_list()
+            if isinstance(op, Poll):
+                entry.drop_up_to(op.answered)
             entry.join(attempt)
-            entry.not_after_ms, entry.is_taken = not_after_ms, False
-            due_ms = entry.due_ms if entry.fence else batch.clock_ms + wait_ms + LATE_MS
+            entry.not_after_ms, entry.is_taken, entry.polls = not_after_ms, False, isinstance(op, Poll)
+            due_ms = entry.due_ms if entry.fence else batch.clock_ms + entry.stay_ms(wait_ms)
             queue.set_due(known.order, entry, due_ms)
         return queue.result_of(known.order, entry)
     if known is not None and known.over:
@@ -286,6 +354,7 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
     if known is not None:
         queue.write_claim(claim, known, None)
     entry = QueueEntry(claim, not_after_ms, [attempt], op.ttl_ms, 0, 0, False, op.value)
+    entry.polls = isinstance(op, Poll)
     return queue.result_of(queue.add(entry, wait_ms), entry)
 
 
@@ -336,7 +405,9 @@ def expire_entry(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
     entry = queue.entry(order)
     # A hand-over earlier in the same EXPIRE may have removed the entry or moved its deadline.
     if entry is not None and entry.due_ms == due_ms:
-        queue.end(order, entry, CHANGE_EXPIRE)
+        queue.extend(order, entry)
+        if entry.due_ms <= batch.clock_ms:
+            queue.end(order, entry, CHANGE_EXPIRE)
     return True
 
 

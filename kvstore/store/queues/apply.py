@@ -10,8 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-from msgspec.structs import replace
-
+from kvstore.store import outages
 from kvstore.store.format import keys
 from kvstore.store.kv import mvcc
 from kvstore.store.ops import INT64_MAX, applies
@@ -96,11 +95,12 @@ def _take_many(batch: WriteBatch, op: TakeMany) -> Steps[Result]:
 
 
 def _new_hold(batch: WriteBatch, secret: bytes, ttl_ms: int, deliveries_max: int = 0) -> Hold:
-    return Hold(secret, 1, ttl_ms, batch.clock_ms + ttl_ms, deliveries_max=deliveries_max)
+    due_ms, outages_ms = batch.clock_ms + ttl_ms, outages.total_ms(batch)
+    return Hold(secret, 1, ttl_ms, due_ms, deliveries_max=deliveries_max, outages_ms=outages_ms)
 
 
 def _no_item(queue: StoredQueue) -> Result:
-    if any(queue.due(1)):
+    if any(queue.due(1)) or queue.has_extended:
         return [*TAKE_AGAIN]
     return [REFUSED, bool(queue.batch.intents.written_under(queue.keys.pins))]
 
@@ -149,9 +149,8 @@ def _extend(batch: WriteBatch, op: Extend) -> Result:
     with StoredQueue(batch, op.name) as queue:
         if (hold := queue.hold_of(op)) is None:
             return [ITEM_LOST]
-        extended = replace(hold, due_ms=batch.clock_ms + hold.ttl_ms, is_confirmed=True)
-        if hold.span_ms:
-            extended.span_ms += extended.due_ms - hold.due_ms
+        extended = hold.until(batch.clock_ms + hold.ttl_ms, outages.total_ms(batch))
+        extended.is_confirmed = True
         queue.write_hold(op.item_id, extended, hold.due_ms)
     return [OK, hold.ttl_ms]
 

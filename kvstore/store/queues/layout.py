@@ -91,6 +91,17 @@ class Hold(msgspec.Struct, array_like=True):
     """The time from the take to `due_ms`, or 0 if that is unknown, as it is below feature level 5."""
     excused_count: Count = 0
     """The deliveries that do not count, because a full or closed store has made them fail."""
+    outages_ms: Count = 0
+    """For a worker's hold: the total of the shard's outages when `due_ms` was set (`store/outages.py`)."""
+
+    def ends_ms(self, outages_ms: int) -> int:
+        """`due_ms`, extended by the outages since it was set. Delays are not extended. A standby's hold has
+        the total of its source, which may be higher than `outages_ms`."""
+        return self.due_ms + max(0, outages_ms - self.outages_ms) if self.secret else self.due_ms
+
+    def until(self, due_ms: int, outages_ms: int) -> Hold:
+        span_ms = self.span_ms and self.span_ms + due_ms - self.due_ms
+        return msgspec.structs.replace(self, due_ms=due_ms, span_ms=span_ms, outages_ms=outages_ms)
 
     @property
     def taken_count(self) -> int:
@@ -222,7 +233,7 @@ def needs_level_4(key: bytes, value: bytes) -> bool:
         return False
     record = decoded(value, Summary) if key.startswith(SUMMARIES) else hold_in(key, value)
     if isinstance(record, Hold):
-        record.span_ms = record.excused_count = 0  # Earlier releases ignore them.
+        record.span_ms = record.excused_count = record.outages_ms = 0  # Earlier releases ignore them.
     return key.startswith(DEATHS) if record is None else len(_used_fields(record)) > record.FIELDS_OF_LEVEL_3
 
 

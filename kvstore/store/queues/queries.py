@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
 from typing import Final
 
+from kvstore.store import outages
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import Meta
@@ -74,9 +75,10 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
 
     def _due(self, engine: Engine, layout: Layout, summary: Summary) -> Iterator[Due]:
         if summary.may_have_due(self.clock_ms):
-            closed_until = engine.get(keys.CLOSED_UNTIL)
+            closed_until, outages_ms = engine.get(keys.CLOSED_UNTIL), outages.total_ms(engine)
             for item_id, hold in holds(engine, layout, (summary.floor_ms, 0), self.clock_ms, LOOKED_AT_MAX):
-                yield Due(item_id, hold.run_out(closed_until))
+                if hold.ends_ms(outages_ms) <= self.clock_ms:
+                    yield Due(item_id, hold.run_out(closed_until))
 
 
 @since_level(4)
@@ -155,7 +157,7 @@ class HeldItems(Query[HeldPage], frozen=True, tag="queue_held"):
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         layout, rows, byte_count = Layout(self.name), list[Packed](), 0
-        clock_ms = self.clock_ms
+        clock_ms, outages_ms = self.clock_ms, outages.total_ms(engine)
         first = max((clock_ms + 1, 0), (self.first_due_ms, self.first_id))
         last_ms = running_until_ms(clock_ms) if self.is_running else INT64_MAX
         for count, (item_id, hold) in enumerate(
@@ -164,7 +166,8 @@ class HeldItems(Query[HeldPage], frozen=True, tag="queue_held"):
             if count == HOLDS_SEARCHED_MAX or len(rows) == ITEMS_LISTED_MAX or byte_count >= LISTED_BYTES_MAX:
                 return HeldPage(rows, [hold.due_ms, item_id]).as_list()
             if bool(hold.secret) == self.is_running:
-                value, left_ms = _read(engine, layout.item(item_id)) or b"", hold.due_ms - clock_ms
+                value = _read(engine, layout.item(item_id)) or b""
+                left_ms = hold.ends_ms(outages_ms) - clock_ms
                 rows.append(
                     HeldRow(item_id, hold.taken_count, left_ms, hold.age_ms(clock_ms), value).as_list()
                 )

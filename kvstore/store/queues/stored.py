@@ -8,6 +8,7 @@ from itertools import islice
 
 import msgspec
 
+from kvstore.store import outages
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes
 from kvstore.store.kv import mvcc
@@ -56,6 +57,7 @@ def adopt_hold(batch: WriteBatch, key: bytes, value: bytes, clock_ms: int) -> No
     if (old := hold_in(key, _read(batch, key))) is not None:
         _write(batch, due_key_of(key, old), None)
     hold = copied.moved(clock_ms, batch.clock_ms)
+    hold.outages_ms = outages.total_ms(batch)
     _write(batch, key, encoded(hold))
     _write(batch, due_key_of(key, hold), b"")
 
@@ -71,6 +73,8 @@ class StoredQueue:
         # A new queue's ids start above the shard's revision. Each put raises the revision, so an earlier
         # queue of this name cannot have used them.
         self.summary = decoded(self._stored, Summary) or Summary(batch.revision + 1, batch.revision + 1)
+        self.has_extended = False
+        """Whether `due` has met extended holds, behind which more items may be due."""
 
     def __enter__(self) -> StoredQueue:
         self.batch.share_revision(True)
@@ -105,8 +109,11 @@ class StoredQueue:
     def hold_of(self, op: HolderOp[Ok]) -> Hold | None:
         """Returns the item's hold if the op has its secret and it has not expired, and else None."""
         hold = self.hold(op.item_id)
-        is_held = hold is not None and hold.secret == op.secret and self.batch.clock_ms < hold.due_ms
-        return hold if is_held else None
+        return hold if hold is not None and hold.secret == op.secret and self._lasts(hold) else None
+
+    def _lasts(self, hold: Hold) -> bool:
+        clock_ms = self.batch.clock_ms
+        return clock_ms < hold.due_ms or clock_ms < hold.ends_ms(outages.total_ms(self.batch))
 
     def write_hold(self, item_id: int, hold: Hold, old_due_ms: int | None) -> None:
         summary = self.summary
@@ -133,7 +140,7 @@ class StoredQueue:
 
     def due(self, count: int) -> Iterator[Due]:
         """Yields about `count` items whose hold or delay has ended, except those that a prepared transaction
-        acknowledges."""
+        acknowledges. Holds that outages have extended get their new deadline instead."""
         clock_ms = self.batch.clock_ms
         if not self.summary.may_have_due(clock_ms):
             return
@@ -141,6 +148,11 @@ class StoredQueue:
         for due_ms, item_id in self.first_holds(count + len(pinned)):
             if due_ms <= clock_ms and self.keys.item_pin(item_id) not in pinned:
                 hold = self.hold(item_id) or Hold(b"", 0, 0, due_ms)
+                if hold.secret and hold.due_ms == due_ms and self._lasts(hold):
+                    outages_ms = outages.total_ms(self.batch)
+                    self.write_hold(item_id, hold.until(hold.ends_ms(outages_ms), outages_ms), due_ms)
+                    self.has_extended = True
+                    continue
                 hold = hold.run_out(self.batch.get(keys.CLOSED_UNTIL)) if hold.secret else hold
                 yield Due(item_id, msgspec.structs.replace(hold, due_ms=due_ms))
 

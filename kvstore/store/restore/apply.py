@@ -20,7 +20,7 @@ from kvstore.store import deadlines
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.kv import compaction, mvcc
-from kvstore.store.kv.attachments import find_lease, write_lease
+from kvstore.store.kv.attachments import find_lease, set_lease_deadline
 from kvstore.store.kv.ops import DELETE_RANGE, PUT, DeleteRangeResult
 from kvstore.store.leases.ops import PLACEHOLDER_MS, PLACEHOLDER_TTL_MS
 from kvstore.store.leftovers import has_visible_keys
@@ -233,8 +233,7 @@ def _apply_placeholders(batch: WriteBatch, op: StartPlaceholders) -> Steps[Resul
         lease = find_lease(batch, lease_id)
         if lease is not None and lease.ttl_ms == PLACEHOLDER_TTL_MS:
             batch.remove_deadline(lease.deadline_ms, deadlines.LEASE, lease_id)
-            write_lease(batch, lease_id, lease._replace(deadline_ms=due_ms))
-            batch.set_deadline(due_ms, deadlines.LEASE, lease_id)
+            set_lease_deadline(batch, lease_id, lease, due_ms)
         if batch.spend():
             yield
     return [OK]

@@ -72,6 +72,7 @@ RULES: Final[dict[bytes, Rule]] = {
     keys.STANDBY: BOTH,
     keys.BARRIER: BOTH,
     keys.CLOSED_UNTIL: BOTH,
+    keys.OUTAGES: BOTH,
     # Either child may get the retry of a request, or a late put with an ended lease.
     **dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY, keys.LEASE_TOMBSTONE), BOTH),
     **dict.fromkeys((keys.LEASE_GENERATION, keys.LIMITS, keys.RESTORE), BOTH),

@@ -21,11 +21,10 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.core.backup.changes import clocks_by_key
-from kvstore.store import deadlines
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes
 from kvstore.store.kv import attachments, large_values, mvcc
-from kvstore.store.kv.attachments import LeaseRecord, find_lease, write_lease
+from kvstore.store.kv.attachments import LeaseRecord, find_lease, set_lease_deadline, write_lease
 from kvstore.store.leases import apply as leases
 from kvstore.store.leases.ops import ATTACH, PLACEHOLDER_TTL_MS
 from kvstore.store.leftovers import has_visible_keys
@@ -414,5 +413,4 @@ def _start_holds(batch: WriteBatch, start: bytes, clocks: list[tuple[int, int]])
 
 def _start_lease(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> None:
     due_ms = batch.clock_ms + lease.ttl_ms
-    write_lease(batch, lease_id, lease._replace(deadline_ms=due_ms))
-    batch.set_deadline(due_ms, deadlines.LEASE, lease_id)
+    set_lease_deadline(batch, lease_id, lease, due_ms)
