@@ -23,6 +23,7 @@ from kvstore.client.results import Leader, LeaseInfo
 from kvstore.client.transport import codec, probes, sites
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import Event, Reply, Sleep
+from kvstore.client.transport.place import Place
 from kvstore.client.transport.plan import ApiCall, ClientCore, Kind, Plan, execute
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Ticket
@@ -35,6 +36,7 @@ from kvstore.errors import (
     NotApplied,
     NotFound,
     OutcomeUnknown,
+    is_unwritable,
 )
 from kvstore.reserved import ELECTIONS, LOCKS
 
@@ -44,12 +46,14 @@ if TYPE_CHECKING:
 RENEWALS_PER_TTL = 3
 """A claim is renewed after a third of its TTL, which leaves time to try again if a renewal fails."""
 RENEWAL_S_MIN = 0.02
-WAIT_S_MAX = 300.0
-"""How long one request waits in a queue. A caller that waits longer rejoins at the end of the queue."""
+ENDLESS_S = 1e9
+"""Stands for an endless wait, because a call computes with its times."""
 WAIT_SLACK_S = 0.5
 AGAIN_S = 0.2
 RELEASE_S_MAX = 2.0
-"""The timeout for releasing a claim. A claim that cannot be released expires by its TTL."""
+"""The timeout for releasing a claim. After that, `HeldClaim.give_up` goes on in the background."""
+GIVE_UP_S = 1.5
+"""The timeout of each of its calls, which closing the client waits for."""
 _MOVED = "the client has moved to another cluster"
 
 
@@ -72,6 +76,8 @@ Release = ApiCall[bool]
 class Granted(NamedTuple):
     id: str
     ttl_s: float
+    generation: str | None = None
+    """Tells the lease from later ones with its id. None below feature level 7."""
 
 
 def grant(ttl: Duration, lease: str | None) -> ApiCall[Granted]:
@@ -86,7 +92,7 @@ def _granted(reply: Reply) -> Granted:
     lease = fields.get("lease")
     if not isinstance(lease, str):
         raise Garbled("a grant without a lease")
-    return Granted(lease, codec.integer(fields, "ttl_ms") / 1000)
+    return Granted(lease, codec.integer(fields, "ttl_ms") / 1000, reply.headers.get("kv-generation"))
 
 
 def keep_lease(lease: str) -> ApiCall[float]:
@@ -138,14 +144,14 @@ def _lease_page(reply: Reply) -> tuple[list[LeaseInfo], str | None]:
     return [_lease_info(each) for each in found], cursor if isinstance(cursor, str) else None
 
 
-def revoke(lease: str) -> ApiCall[bool]:
+def revoke(lease: str, generation: str | None = None) -> ApiCall[bool]:
     """Revoke a lease and delete its keys. The result is False if the lease did not exist.
 
     The call has a sequence number, so that a delayed attempt cannot revoke a later lease with the same id."""
     return ApiCall(
         Kind.WRITE,
         "DELETE",
-        f"/v1/leases/{_segment(lease, 'a lease')}",
+        codec.query(f"/v1/leases/{_segment(lease, 'a lease')}", generation=generation),
         lambda reply: reply.status != 404,
         absent=("lease-not-found",),
     )
@@ -210,6 +216,7 @@ class ClaimQueue(NamedTuple):
             wait_s=wait_s,
             waiting=waiting,
             place_probe=probes.of_lock(self.path, self.permits),
+            place=Place(),
             on_identity=on_identity,
         )
 
@@ -310,6 +317,7 @@ class Acquisition:
         """The session and sequence number of a claim request whose outcome is still unknown."""
         self._routes = core.routes
         """Of the cluster to which that request was sent."""
+        self._place: Place | None = None
         self._token: str | None = None
         """The token of a claim that was granted but not yet handed to the caller."""
 
@@ -329,7 +337,7 @@ class Acquisition:
         while True:
             sent_at = clock()
             left_s = max(0.0, options.wait_s - (sent_at - began_at))
-            wait_s = min(left_s, WAIT_S_MAX)
+            wait_s = min(left_s, ENDLESS_S)
             try:
                 claimed = yield from self._ask(wait_s, event)
                 claim = HeldClaim(
@@ -352,10 +360,12 @@ class Acquisition:
 
     def _ask(self, wait_s: float, event: Event) -> Plan[Claimed]:
         call = self._queue.claim(self._options.ttl_s, wait_s, self._on_identity)
+        self._place = place = call.place
         try:
             claimed = yield from execute(self._core, call, wait_s + self._options.timeout_s, event)
-        except NotApplied:
-            self._ticket = None
+        except NotApplied as error:
+            if isinstance(error, Locked | LockLost) or not (place and place.poll):
+                self._ticket = None
             raise
         self._ticket, self._token = None, claimed.token
         return claimed
@@ -367,7 +377,7 @@ class Acquisition:
         """Release the claim if it was granted. If this raises, the claim expires by its TTL."""
         event, token, ticket = start, self._token, self._ticket
         if token is None and ticket is not None:
-            call = self._queue.ask_again(self._options.ttl_s, ticket)
+            call = self._queue.ask_again(self._options.ttl_s, ticket)._replace(place=self._place)
             token = (yield from execute(self._core, call, RELEASE_S_MAX, event)).token
             event = yield Sleep(0.0)
         if token is not None:
@@ -444,11 +454,36 @@ class HeldClaim:
         """Whether the claim has ended or may have expired, without having been released."""
         return self.why_lost is not None or (not self._is_over and self.remaining_s <= 0)
 
+    @property
+    def has_lapsed(self) -> bool:
+        """Whether the TTL has passed without a renewal. After an outage, the store may still have the
+        claim."""
+        return not self.is_gone and self._clock() >= self._until
+
     def release(self, core: ClientCore, call: Release, timeout_s: float, start: Event) -> Plan[None]:
         """Release the claim. A lease that may have expired is not revoked, because another client may have
         reused its id."""
         if self._has_token or self._clock() < self._until:
             yield from execute(core, call, min(RELEASE_S_MAX, timeout_s), start)
+
+    def give_up(
+        self,
+        core: ClientCore,
+        call: ApiCall[Any],
+        start: Event,
+        is_closing: Callable[[], bool] = lambda: False,
+    ) -> Plan[None]:
+        """Release the claim as soon as the store answers again, because an outage does not use up its TTL.
+        `call` must be harmless if the claim has expired."""
+        event = start
+        while not (self.is_gone or self.is_left_behind or is_closing()):
+            try:
+                yield from execute(core, call, GIVE_UP_S, event)
+                return
+            except KvError as error:
+                if not (error.retryable or isinstance(error, OutcomeUnknown) or is_unwritable(error)):
+                    return
+            event = yield Sleep(0.0 if is_closing() else GIVE_UP_S / 2 * event.rng)
 
     def gone(self, why: KvError | None = None) -> None:
         """Record that the store no longer has the claim."""

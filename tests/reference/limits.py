@@ -819,9 +819,19 @@ GROUPS = {
             "the stream counts as broken",
         ),
         (
-            "a client's wait for a lock at one place in its queue",
-            "client.coordination:WAIT_S_MAX",
-            "it queues again at the end",
+            "the wait for a lock in one request of a client",
+            "client.transport.place:WAIT_S_MAX",
+            "the next request takes over its place",
+        ),
+        (
+            "such a wait while the store refuses writes",
+            "client.transport.place:UNWRITABLE_S_MAX",
+            "it raises the refusal",
+        ),
+        (
+            "the silence of a waiter that polls, if its TTL is longer",
+            "store.locks.queue:SPAN_MS_MAX",
+            "it loses its place",
         ),
         (
             "the counters of a local `Limiter`, by default",

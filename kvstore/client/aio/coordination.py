@@ -44,6 +44,7 @@ class Renewer(BaseRenewer[asyncio.Event]):
             self._claim.end(error)
         if self._claim.why_lost is not None:
             self._report_loss()
+        self._give_up_if_lapsed()
 
     async def leave(self) -> bool:
         """Release the claim at the end of the block, and return whether it was held until now. The release
@@ -58,10 +59,16 @@ class Renewer(BaseRenewer[asyncio.Event]):
         if self._releasing is None:
             if self._renewals is not None:
                 self._renewals.cancel()
-            driver = self._driver
-            plan = self._claim.release(driver.core, self._release, driver.timeout_s, event())
-            self._releasing = driver.in_background(plan)
+            self._releasing = self._driver.in_task(self._release_or_give_up())
         return self._releasing
+
+    async def _release_or_give_up(self) -> None:
+        driver = self._driver
+        self._give_up_if_lapsed()
+        try:
+            await driver.drive(self._claim.release(driver.core, self._release, driver.timeout_s, event()))
+        except KvError:
+            self._give_up()
 
     def client_closes(self) -> None:
         """Mark the claim as lost and release it, because a closed client cannot renew it."""

@@ -7,12 +7,15 @@ leadership that the client holds, and that expires unless it is renewed.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from kvstore.base import forks
 from kvstore.client import coordination
 from kvstore.client.base.driver import BaseDriver
 from kvstore.client.coordination import Claimed, ClaimQueue, Granted, HeldClaim, Release
+from kvstore.client.transport.plan import ApiCall
 from kvstore.errors import KvError
 
 if TYPE_CHECKING:
@@ -43,6 +46,8 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         self._name, self._what = name, what
         self._lost = self._flag_type()
         self._is_inherited = False
+        self.late_release: Callable[[], ApiCall[Any]] | None = None
+        """Builds the call for `HeldClaim.give_up`, until it is used."""
 
     @property
     def claim(self) -> HeldClaim:
@@ -61,6 +66,17 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         if not self._lost.is_set():
             self._lost.set()
             log.warning("%s", self.lost_error().detail)
+
+    def _give_up_if_lapsed(self) -> None:
+        if self._claim.has_lapsed:
+            self._give_up()
+
+    def _give_up(self) -> None:
+        driver, call, self.late_release = self._driver, self.late_release, None
+        if call is not None and not (self.claim.is_gone or self._is_inherited or driver.is_closing):
+            driver.in_background(
+                self._claim.give_up(driver.core, call(), driver.event(), lambda: driver.is_closing)
+            )
 
     def _end_claim(self) -> bool:
         """Stop renewing at the end of the block. Returns whether the claim was held until now."""
@@ -89,6 +105,8 @@ class BaseLease(Generic[Flag]):
         """The seconds for which each renewal extends the lease."""
         self._driver = driver
         self._renewer = self._renewer_type(driver, claim, coordination.revoke(self.id), self.id, "lease")
+        if granted.generation is not None:
+            self._renewer.late_release = partial(coordination.revoke, self.id, granted.generation)
 
     @property
     def lost(self) -> Flag:
@@ -132,6 +150,7 @@ class BaseHeld(Generic[Flag]):
         self.token = claimed.token
         self._is_released = False
         self._renewer = self._renewer_type(driver, claim, queue.release(self.token), name, queue.what)
+        self._renewer.late_release = partial(queue.release, self.token)
 
     @property
     def lost(self) -> Flag:

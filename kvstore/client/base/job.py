@@ -35,6 +35,7 @@ class _Renewer(Protocol[Lost]):
     _is_inherited: bool
     _release: Release
     _claim: HeldClaim
+    late_release: Callable[[], ApiCall[Any]] | None
 
     @property
     def claim(self) -> HeldClaim: ...
@@ -73,6 +74,7 @@ class BaseJob(Generic[Flag]):
         self._renewer = type(self)._renewer_type(
             queue._driver, claim, release, queue.name, f"job {self.id} of queue"
         )
+        self._renewer.late_release = partial(queue._calls.release_excused, taken.token, 0.0)
         self._renewer.start()
 
     def __repr__(self) -> str:

@@ -6,7 +6,6 @@ A claim is a lease, lock or leadership that the client holds, and that expires u
 from __future__ import annotations
 
 import threading
-from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from kvstore.base.interruptions import Latch
@@ -56,6 +55,7 @@ class Renewer(BaseRenewer[threading.Event]):
         if claim.why_lost is not None:
             self._report_loss()
         self.holder = None
+        self._give_up_if_lapsed()
         self._end.wait()
         self._notice_fork()  # under gevent, this thread is a greenlet and survives a fork
         if self._is_inherited:
@@ -65,9 +65,11 @@ class Renewer(BaseRenewer[threading.Event]):
                 LockLost("its client was closed" if self._driver.is_closing else "its block was abandoned")
             )
             self._report_loss()
-        with suppress(KvError):
+        try:
             driver = self._driver
             driver.drive(claim.release(driver.core, self._release, driver.timeout_s, event()))
+        except KvError:
+            self._give_up()
 
     def stop(self) -> None:
         """Have the thread release the claim, without waiting for it."""

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from kvstore.client.transport import codec
 from kvstore.client.transport.exchange import OVERDUE, QUIET, Event, Failure, Fault, Pending, Request, Send
+from kvstore.client.transport.place import Place
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.sites import TICK_S
 
@@ -24,6 +25,8 @@ its way."""
 SILENCE_S_MAX = 30.0
 """A long poll is sent again after this time even if its probes pass. Passing probes prove little: the poll's
 own connection may be dead, or a load balancer may pass the probes to other nodes."""
+POLL_LATE_S = 2.0
+"""Likewise, a poll for a lock is sent again if its answer is this late."""
 UNAVAILABLE = (502, 503, 504)
 MANY_PERMITS = 16
 """A semaphore with more permits than this is too costly to read as a probe, because the answer lists its
@@ -62,7 +65,7 @@ def ask(routes: Routes, address: str, probe: Probe, start: Event) -> Generator[S
     event = yield Send(address, request, probe.timeout_s)
     if event.reply is not None and event.reply.status not in probe.bad_statuses:
         routes.note_answer(address)
-        return Event(event.now, event.rng)
+        return event
     got = "none either" if event.reply is None else event.reply.status
     return Event(event.now, event.rng, failure=Failure(Fault.TIMED_OUT, f"a probe got {got}"))
 
@@ -70,8 +73,8 @@ def ask(routes: Routes, address: str, probe: Probe, start: Event) -> Generator[S
 class Probing:
     """Sends the attempts of one long call. The caller must close it."""
 
-    def __init__(self, core: ClientCore, probe: Probe, *, has_place: bool) -> None:
-        self._core, self._probe, self._has_place = core, probe, has_place
+    def __init__(self, core: ClientCore, probe: Probe, place: Place | None = None) -> None:
+        self._core, self._probe, self._place = core, probe, place
         self._earlier: Pending | None = None
         """An abandoned attempt whose connection stays open until a later attempt has passed a probe. If the
         old node is alive after all, closing that connection sooner would make it give up the caller's place
@@ -84,11 +87,15 @@ class Probing:
         tick_count, ticks_per_probe = 0, math.ceil(probe.interval_s / TICK_S) if sites.is_watchful else 1
         pending = Pending(probe.interval_s / ticks_per_probe)
         failure: Failure | None = None
+        place = self._place if self._place and self._place.poll else None
+        silence_s_max = place.poll_s + POLL_LATE_S if place else SILENCE_S_MAX
+        if place:
+            self.close()
         try:
             event = yield send._replace(pending=pending)
             while event.failure is QUIET:
                 if failure is not None:
-                    if self._has_place and self._earlier is None:
+                    if self._place and self._earlier is None:
                         self._earlier = pending
                     return event._replace(failure=failure)
                 sites.tick(event.now)
@@ -98,11 +105,14 @@ class Probing:
                 if (
                     tick_count % ticks_per_probe == 0
                     and until - event.now > probe.timeout_s + probe.interval_s / 2
+                    and not (place and self._spares_probe(place, send.address, now, event.now))
                 ):
                     event = yield from ask(routes, send.address, probe, event)
                     if (failure := event.failure) is None:
                         self.close()
-                        if probe is not ALIVE and event.now - now >= SILENCE_S_MAX:
+                        if self._place and event.reply:
+                            self._place.on_probe(event.reply, event.now)
+                        if probe is not ALIVE and event.now - now >= silence_s_max:
                             failure = OVERDUE
                 if failure is not None:
                     pending.quiet_s = LAST_LOOK_S
@@ -111,6 +121,12 @@ class Probing:
         finally:
             if pending is not self._earlier:
                 pending.close()
+
+    def _spares_probe(self, place: Place, address: str, sent_at: float, now: float) -> bool:
+        """Polls test the node too. Until one is overdue, the waiters of a lock share their probes, and so do
+        those of a client."""
+        is_overdue = now - sent_at > place.poll_s + LAST_LOOK_S
+        return not (is_overdue or (now >= place.probe_at and self._core.routes.is_probe_due(address, now)))
 
     def close(self) -> None:
         if self._earlier is not None:

@@ -98,7 +98,10 @@ async def lease_grant(exchange: Exchange) -> None:
         exchange, ttl_ms, None if body.id is None else body.id.encode()
     )
     lease = Lease(lease=granted.lease_id.decode(), ttl_ms=ttl_ms)
-    exchange.reply(lease, 201, REPLAYED if granted.replayed else b"", granted.clock_ms)
+    head = REPLAYED if granted.replayed else b""
+    if granted.generation is not None:
+        head += b"KV-Generation: %b\r\n" % granted.generation.encode()
+    exchange.reply(lease, 201, head, granted.clock_ms)
 
 
 @routes.add(
@@ -181,6 +184,9 @@ async def lease_get(exchange: Exchange, encoded_id: str) -> None:
     "/v1/leases/{id}",
     grant=ANY_USER,
     headers=IDENTITY,
+    parameters=(
+        Parameter("generation", "string", "Revoke only the lease whose grant had this KV-Generation."),
+    ),
     answers={
         200: ("The lease is revoked, and its keys are deleted.", Revoked),
         202: ("The lease is revoked; the keys on `pending_shards` are not deleted yet.", Revoked),
@@ -190,7 +196,8 @@ async def lease_get(exchange: Exchange, encoded_id: str) -> None:
 async def lease_revoke(exchange: Exchange, encoded_id: str) -> None:
     """Revoke a lease and delete its keys. Answers 202 if some keys are not deleted before the timeout."""
     lease_id = _id_in_path(encoded_id)
-    pending_shards, clock_ms, replayed = await exchange.service.leases.revoke(exchange, lease_id)
+    only = api.text_of(exchange.query, "generation")
+    pending_shards, clock_ms, replayed = await exchange.service.leases.revoke(exchange, lease_id, only)
     revoked = Revoked(lease=lease_id.decode(), revoked=True)
     if pending_shards:
         revoked["pending_shards"] = [*pending_shards]

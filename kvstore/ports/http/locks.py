@@ -14,7 +14,7 @@ from kvstore.errors import KeyNotFound
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.kv import FRESHNESS, age_head, consistency_of
 from kvstore.ports.http.routes import IDENTITY, Routes
-from kvstore.service.coordination.locks import CurrentHolder, Queue, Terms
+from kvstore.service.coordination.locks import CurrentHolder, Queue, StillWaiting, Terms
 from kvstore.store.locks.ops import TTL_MS_MAX, TTL_MS_MIN, WAIT_MS_MAX
 
 
@@ -43,6 +43,11 @@ class Claimed(TypedDict):
     ttl_ms: int
 
 
+class Waiting(TypedDict):
+    poll: int
+    poll_ms: int
+
+
 class OneHolder(TypedDict):
     fence: int
     ttl_ms: int
@@ -69,9 +74,10 @@ class Released(TypedDict):
 
 
 _EXPECTED: Final = 'an object with "ttl", like "10s", and possibly "wait" and "value"'
+_WAITING: Final = ("Only with KV-Poll: repeat the request at once, with `poll` in that header.", Waiting)
 _TAKE: Final = {
     "grant": "lock",
-    "headers": IDENTITY,
+    "headers": (*IDENTITY, "KV-Poll"),
     "errors": (404, 409, 413, 421, 422, 429, 501, 503, 504, 507),
 }
 _SHOW: Final = {"grant": "lock", "parameters": FRESHNESS, "errors": (404, 421, 501, 503, 504)}
@@ -80,7 +86,9 @@ _HOLD: Final = {"grant": "lock", "errors": (404, 421, 429, 503, 504)}
 routes = Routes()
 
 
-@routes.add("POST", "/v1/locks/{name}", body=Claim, answers={200: ("Acquired.", Claimed)}, **_TAKE)
+@routes.add(
+    "POST", "/v1/locks/{name}", body=Claim, answers={200: ("Acquired.", Claimed), 202: _WAITING}, **_TAKE
+)
 async def lock(exchange: Exchange, name: str) -> None:
     """Acquire a fair lock or a permit of a semaphore, or wait for it. Each holder gets a higher fencing token
     (`fence`) than the last."""
@@ -109,7 +117,13 @@ async def lock_keepalive(exchange: Exchange, name: str, token: str) -> None:
     await _renew(exchange, _lock(exchange, name), token)
 
 
-@routes.add("POST", "/v1/elections/{name}", body=Candidacy, answers={200: ("Elected.", Claimed)}, **_TAKE)
+@routes.add(
+    "POST",
+    "/v1/elections/{name}",
+    body=Candidacy,
+    answers={200: ("Elected.", Claimed), 202: _WAITING},
+    **_TAKE,
+)
 async def campaign(exchange: Exchange, name: str) -> None:
     """Become the leader of an election. Without `wait`, wait as long as the request's timeout allows."""
     await _take(exchange, _election(exchange, name), exchange.body(Candidacy, _EXPECTED))
@@ -144,13 +158,18 @@ def _election(exchange: Exchange, name: str) -> Queue:
 async def _take(exchange: Exchange, queue: Queue, body: _Request, permits: int = 1) -> None:
     wait_ms = None if body.wait is None else units.duration_ms(str(body.wait), "$.wait", 0, WAIT_MS_MAX)
     ttl_ms = units.duration_ms(str(body.ttl), "$.ttl", TTL_MS_MIN, TTL_MS_MAX)
-    taking = queue.take(Terms(ttl_ms, wait_ms, bytes_of(body.value, body.value_b64, "value", "$"), permits))
-    request = exchange.request
+    request, value = exchange.request, bytes_of(body.value, body.value_b64, "value", "$")
+    offer = request.headers.get("KV-Poll")
+    poll = None if offer is None else api.integer(offer, "KV-Poll", 0, api.INT64_MAX)
+    taking = queue.take(Terms(ttl_ms, wait_ms, value, permits, poll))
     request.on_gone = request.on_end_of_input = taking.abandon
     try:
         held = await taking.run()
     finally:
         request.on_gone = request.on_end_of_input = None
+    if isinstance(held, StillWaiting):
+        exchange.reply(Waiting(poll=held.poll, poll_ms=held.poll_ms), 202)
+        return
     claimed = Claimed(token=taking.claim.hex(), fence=held.fence, ttl_ms=held.left_ms)
     exchange.reply(claimed, head=b"KV-Revision: %d\r\n" % held.fence)
 

@@ -29,7 +29,7 @@ _PARAMETERS: Final[dict[str, Schema]] = {
     "integer": _COUNT,
 }
 _HEADERS: Final[dict[str, Schema]] = {
-    **dict.fromkeys(("KV-Acked-Below", "KV-Epoch", "KV-Sequence", "KV-Since"), _COUNT),
+    **dict.fromkeys(("KV-Acked-Below", "KV-Epoch", "KV-Poll", "KV-Sequence", "KV-Since"), _COUNT),
     "Idempotency-Key": _matching(api.KEY_HEADER),
     "If-Match": {"type": "string", "pattern": r'^(\*|"[0-9]+")$'},
     "KV-Attempt": {"type": "integer", "minimum": 1, "maximum": api.INT64_MAX},

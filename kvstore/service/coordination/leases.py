@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from itertools import starmap
 from typing import Final, NamedTuple
 
+from kvstore import levels
 from kvstore.base.encoding import api
 from kvstore.base.runtime.promises import Promise, prefetched, spawn
 from kvstore.errors import (
@@ -21,7 +22,7 @@ from kvstore.errors import (
 )
 from kvstore.node.leases.deletion import shards_with_keys
 from kvstore.node.leases.owners import owners_of
-from kvstore.node.replication.calls import ReadAnswer
+from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.node.replication.routing.descendants import has_existed
 from kvstore.node.replication.routing.parts import read_shards
 from kvstore.rules.access.grants import ADMIN
@@ -35,7 +36,7 @@ from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import ANY_GENERATION, Renewal
 from kvstore.store.leases.queries import LeaseKeysPage, LeasePage, LeaseRow
 from kvstore.store.queries import A, Query
-from kvstore.store.results import PRECONDITION_FAILED, require_ok
+from kvstore.store.results import PRECONDITION_FAILED
 from kvstore.types import ShardId
 
 PAGE_ITEMS: Final = 1_000
@@ -48,6 +49,8 @@ class Granted(NamedTuple):
     lease_id: bytes
     clock_ms: int
     replayed: bool
+    generation: str | None
+    """Tells this lease from others with its id. None while some nodes may not know it in a revoke."""
 
 
 class LeaseDetails(NamedTuple):
@@ -108,8 +111,13 @@ class Leasing:
         answer = await self._leases.write_home(lease_id, command, identity is not None, context.deadline)
         if answer.code == PRECONDITION_FAILED:
             raise Conflict("a lease with this id exists", lease=lease_id.decode())
-        require_ok(answer.first)
-        return Granted(lease_id, answer.clock_ms, answer.result.replayed)
+        number = _generation_in(answer)
+        generation = self._name_of(number) if self._router.level >= levels.OUTAGES else None
+        return Granted(lease_id, answer.clock_ms, answer.result.replayed, generation)
+
+    def _name_of(self, generation: int) -> str:
+        """A copy of the cluster counts its generations anew, so the name includes the cluster."""
+        return f"{self._backend.view.cluster_id().hex()[:8]}-{generation}"
 
     async def renew(self, context: Context, lease_id: bytes) -> Renewal:
         self._locate(context, lease_id)
@@ -209,8 +217,9 @@ class Leasing:
             leases = [lease._replace(owner=owners.get(lease.lease_id)) for lease in leases]
         return LeaseListing(leases, next_cursor)
 
-    async def revoke(self, context: Context, lease_id: bytes) -> Revocation:
-        """End a lease, and wait until its keys are deleted or the deadline is near.
+    async def revoke(self, context: Context, lease_id: bytes, only: str | None = None) -> Revocation:
+        """End a lease, and wait until its keys are deleted or the deadline is near. With `only`, which is a
+        `Granted.generation`, any other lease with this id counts as absent.
 
         An id can be granted again, and each grant has its own generation number. The op names the generation
         that was read here, so even if it is delayed, it cannot end a later lease with the same id (pitfall
@@ -221,17 +230,14 @@ class Leasing:
         if generation == ANY_GENERATION:
             home = await self._leases.read_home(lease_id, queries.FindLease(lease_id, None), deadline)
             generation = None if home.value is None else home.value.generation
+        if generation is not None and only not in (None, self._name_of(generation)):
+            generation = None
         if generation is None and identity is None:
             raise LeaseNotFound(_NO_LEASE)
         # Even if the lease is gone, the session may hold the result of an earlier attempt to revoke it.
         op = ops.Revoke(lease_id, generation or 0)
         answer = await self._leases.write_home(lease_id, commands.encode(identity, [op]), True, deadline)
-        try:
-            revoked = answer.result_of(op)
-        except TypeError:
-            # The session has replayed the result of another kind of write with the same sequence number.
-            raise IdempotencyMismatch("this identity was used with another request") from None
-        pending = await self._leases.finish(lease_id, revoked.generation, REVOKED, deadline)
+        pending = await self._leases.finish(lease_id, _generation_in(answer), REVOKED, deadline)
         return Revocation(sorted(pending), answer.clock_ms, answer.result.replayed)
 
     def _locate(self, context: Context, lease_id: bytes) -> None:
@@ -252,6 +258,15 @@ class Leasing:
                 if await has_existed(self._router, ShardId(shard), context.deadline):
                     return ShardId(shard), after
         raise InvalidArgument("the cursor is not one this service gave out")
+
+
+def _generation_in(answer: Answer) -> int:
+    """The result of a grant or a revoke."""
+    try:
+        return answer.result_of(ops.Grant).generation
+    except TypeError:
+        # The session has replayed the result of another kind of write with the same sequence number.
+        raise IdempotencyMismatch("this identity was used with another request") from None
 
 
 def _check_limit(limit: int, lowest: int) -> None:

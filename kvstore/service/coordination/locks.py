@@ -8,6 +8,10 @@ A caller must never hold a lock without knowing it (pitfall 44 in docs/pitfalls.
 without the lock also withdraws its queue entry: when the wait is over, when the caller has disconnected, and
 when the outcome of entering is unknown. If the withdrawal fails because this node or the shard is down, the
 entry expires.
+
+A caller may *poll*: its request ends early with `StillWaiting`, the entry stays, and the caller asks again
+with the same identity. The entry also stays if the shard fails such a request, because a silent caller's
+entry soon ends by itself.
 """
 
 from __future__ import annotations
@@ -16,9 +20,19 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import asdict
 
+from kvstore import levels
 from kvstore.base.encoding import api
 from kvstore.base.runtime.promises import Promise
-from kvstore.errors import InvalidArgument, KvError, Locked, LockLost, NotApplied, Unavailable
+from kvstore.errors import (
+    InvalidArgument,
+    KvError,
+    Locked,
+    LockLost,
+    NotApplied,
+    OutcomeUnknown,
+    ReadTimeout,
+    Unavailable,
+)
 from kvstore.node.replication.calls import Answer, ReadAnswer
 from kvstore.reserved import ELECTIONS, LOCKS
 from kvstore.service.backend import Backend
@@ -28,7 +42,7 @@ from kvstore.store import commands
 from kvstore.store.locks import ops
 from kvstore.store.locks.ops import EnterRefused, LockResult
 from kvstore.store.locks.queries import ClaimAnswer, FindClaim, FindHolder
-from kvstore.store.locks.queue import AHEAD_MS_MAX
+from kvstore.store.locks.queue import AHEAD_MS_MAX, poll_ms
 from kvstore.store.results import REFUSED
 from kvstore.types import ShardId
 
@@ -39,7 +53,10 @@ WITHDRAWAL_S: Final = 10.0
 ENTER_DELAY_MS: Final = 10_000
 """The op that enters the queue stays valid for this long after the request's wait, in case the cluster is
 slow to apply it."""
+POLL_STEPS: Final = 20
+"""Polls end only at this many moments in each period, so that the next ones share log entries."""
 _ENTER_TRIES_MAX: Final = 5
+_OUTAGE: Final = (OutcomeUnknown, ReadTimeout, Unavailable)
 _ENTRY_EXPIRED: Final = "the request's entry in the queue has expired"
 
 
@@ -50,6 +67,13 @@ class Terms(NamedTuple):
     value: bytes
     permits: int = 1
     """How many claims may hold the lock at once."""
+    poll: int | None = None
+    """If the caller offers to poll: the number of its last `StillWaiting`, or 0."""
+
+
+class StillWaiting(NamedTuple):
+    poll: int
+    poll_ms: int
 
 
 class Holding(NamedTuple):
@@ -114,6 +138,10 @@ class Queue:
             raise InvalidArgument(f"$.permits must be from 1 to {ops.PERMITS_MAX}, got {terms.permits}")
         if terms.permits > 1:
             self.backend.guard.check_level(ops.EnterSemaphore.SPEC.level, "a semaphore")
+        if terms.poll is not None and self.context.identity is None:
+            raise InvalidArgument("KV-Poll needs an Idempotency-Key, or KV-Session and KV-Sequence")
+        if self.backend.router.level < levels.POLLING_WAITERS:
+            terms = terms._replace(poll=None)
         if (identity := self.context.identity) is None:
             claim = self.backend.fresh_bytes(ops.CLAIM_BYTES_MIN)
         else:
@@ -183,19 +211,33 @@ class Taking:
         # If the caller's timeout is shorter, end the wait early enough to withdraw.
         self._wait_until = started_s + min(wait_s, max(timeout_s - ANSWER_S, timeout_s / 2))
         self._deadline = started_s + timeout_s
+        self._keeps_place = False
+        """Whether the caller's wait goes on after this request."""
+        if terms.poll is not None:
+            self._wait_ms = min(self._wait_ms, poll_ms(terms.ttl_ms))
+            step_s = poll_ms(terms.ttl_ms) / 1000 / POLL_STEPS
+            poll_until = (started_s // step_s + POLL_STEPS) * step_s
+            self._keeps_place = poll_until + step_s < self._wait_until
+            if self._keeps_place:
+                self._wait_until = poll_until
         self._is_abandoned = False
         self._waiting: Promise[ReadAnswer[ClaimAnswer | None] | None] | None = None
 
-    async def run(self) -> LockResult:
-        """Return once the claim holds the lock. Raises: Locked, LockLost, or the error of the shard."""
+    async def run(self) -> LockResult | StillWaiting:
+        """Return once the claim holds the lock, or the poll is over.
+
+        Raises: Locked, LockLost, or the error of the shard."""
         has_entered = False
         try:
             result = await self._enter()
             has_entered = True
             if not result.holds and result.left_ms > 0:
-                result = await self._wait()
+                if (waited := await self._wait()) is None:
+                    return StillWaiting(self._attempt, poll_ms(self._terms.ttl_ms))
+                result = waited
         except KvError as error:
-            if has_entered or not isinstance(error, NotApplied):
+            is_retried = self._keeps_place and isinstance(error, _OUTAGE) and not self._is_abandoned
+            if (has_entered or not isinstance(error, NotApplied)) and not is_retried:
                 self._withdraw()
             raise
         if not result.holds:
@@ -228,9 +270,9 @@ class Taking:
             self._wait_ms = max(self._wait_ms, min(floor_ms + 1 - clock_ms - AHEAD_MS_MAX, ops.WAIT_MS_MAX))
         raise Unavailable("the shard's clock is not known well enough to enter the queue", retry_after=1)
 
-    async def _wait(self) -> LockResult:
+    async def _wait(self) -> LockResult | None:
         """Wait in the queue. If the lock is granted, confirm it with a second `Enter` op. If the wait ends
-        first, leave the queue."""
+        first, leave the queue. Return None if only the poll has ended."""
         failure: KvError | None = None
         fence: int | None = 0
         if not self._is_abandoned:
@@ -247,6 +289,10 @@ class Taking:
             if answer.code == REFUSED:
                 raise Locked(_ENTRY_EXPIRED)
             return answer.result_of(ops.Enter)
+        if self._keeps_place:
+            if failure is not None:
+                raise failure
+            return None
         # The lock may have been granted since the wait ended. In that case the caller still gets it.
         answer = await self._send_leave(self._deadline, keeps_lock=True)
         left = answer.result_of(ops.Leave)
@@ -287,7 +333,9 @@ class Taking:
             not_after_ms=self._not_after_ms,
             value=self._terms.value,
         )
-        if self._terms.permits > 1:
+        if self._terms.poll is not None:
+            op = ops.Poll(**asdict(op), permits=self._terms.permits, answered=self._terms.poll)
+        elif self._terms.permits > 1:
             op = ops.EnterSemaphore(**asdict(op), permits=self._terms.permits)
         return self._queue.write(op, self._deadline)
 

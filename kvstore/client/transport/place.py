@@ -1,0 +1,45 @@
+"""What a call that waits for a lock knows of its place in the queue.
+
+The call offers to poll. From feature level 7 on, a node then answers 202 after a few seconds and keeps the
+place, and the next attempt shows that the caller still lives. Other nodes ignore the offer.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+
+from kvstore.client.transport import codec
+from kvstore.client.transport.exchange import Reply
+
+WAIT_S_MAX = 300.0
+"""The longest wait that one attempt asks for. The next attempt takes over the place long before that."""
+UNWRITABLE_S_MAX = 30.0
+"""How long a waiter goes on while its polls are refused, as they are during a switchover."""
+PROBES_PER_S = 10
+"""How often all polling waiters of one lock together probe their nodes, at most."""
+
+
+class Place:
+    def __init__(self) -> None:
+        self.poll = 0
+        """The number from the last 202, with which the next attempt replaces the earlier ones. It is 0 after
+        an attempt without an answer: one that is abandoned in turn must not take the place with it."""
+        self.poll_s = 0.0
+        """The time within which a node answers a poll."""
+        self.kept_at = -math.inf
+        """When a node has last said that it keeps the place."""
+        self.probe_at = 0.0
+        """A poll that is not overdue needs no probe before this time."""
+
+    def on_kept(self, reply: Reply, now: float) -> None:
+        fields = codec.document(reply)
+        self.poll, self.poll_s = codec.integer(fields, "poll"), codec.integer(fields, "poll_ms") / 1000
+        self.kept_at = now
+
+    def on_probe(self, reply: Reply, now: float) -> None:
+        with suppress(codec.Garbled):
+            self.probe_at = now + codec.integer(codec.document(reply), "waiting") / PROBES_PER_S
+
+    def outlasts_refusal(self, now: float) -> bool:
+        return now - self.kept_at < UNWRITABLE_S_MAX
