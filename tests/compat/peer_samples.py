@@ -162,6 +162,7 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.PublishedRequest(7, 1_500_000),
     peer.PublishedReply(7, ((0, 1200, 900), (15, 0, 3))),
     peer.ShardReports((peer.ShardReport(SHARD, TERM, True, (N1,), 3, False, "paris", 1_800_000, "lyon"),)),
+    peer.LastServed(SHARD, 1_800_000),
     peer.MetricsRequest(7),
     peer.MetricsReply(7, b'kv_keys{node="n1+2"} 1.0\n'),
 ]

@@ -14,6 +14,8 @@ from kvstore.store.etcd.ops import EtcdAdvance, EtcdCountingShrink, EtcdCounting
 from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import PutOptions, RangeOptions
 from kvstore.store.leases.ops import Grant
+from kvstore.store.locks.ops import Poll
+from kvstore.store.outages import Outage
 from kvstore.store.queues import ops as queues
 from kvstore.store.redis.ops import ExpireAndNotify, Write
 from kvstore.store.restore import ops as backup_commands
@@ -99,6 +101,15 @@ EXCUSE_OPS: dict[str, commands.Op] = {
     "excuse-barrier": switchover.SetBarrier(7, "5f", "lyon", []),
     "excuse-holds": queues.ExcuseHolds(),
 }
+OUTAGE_OPS: dict[str, commands.Op] = {
+    "outage": Outage(700),
+    "outage-grant": Grant(b"l", 1_000),
+    "outage-put": queues.Enqueue(b"q", b"v"),
+    "outage-take": queues.TakeMany(b"q", SECRET, [1_000], 1, False),
+    "poll-holds": Poll(b"_locks/l", b"a" * 16, 1, 9_000, 3_000, 20_000, b"v", 1, 0),
+    "poll-waits": Poll(b"_locks/l", b"b" * 16, 2, 9_000, 3_000, 20_000, b"v", 1, 0),
+    "poll-again": Poll(b"_locks/l", b"b" * 16, 3, 9_000, 3_000, 21_000, b"v", 1, 2),
+}
 STRICT_OPS: dict[str, commands.Op] = {
     "strict-charge": StrictCharge(1, 300, (op_samples.ANN,), strict=(b"p",)),
     "strict-no-room": StrictCharge(
@@ -141,6 +152,7 @@ def current() -> dict[str, str]:
         INDEX_OPS,
         STRICT_OPS,
         LEFTOVER_OPS,
+        OUTAGE_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

@@ -63,5 +63,6 @@ def test_the_sample_holds_every_kind_of_record_that_is_copied() -> None:
         keys.TIMELINES,
         keys.BARRIER,
         keys.CLOSED_UNTIL,
+        keys.OUTAGES,
         keys.SWITCHOVER,
     }

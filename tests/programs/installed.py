@@ -35,6 +35,11 @@ def recipes():
     return _built("recipes.go", "go.etcd.io/etcd/client/v3/concurrency", ETCD_VERSION)
 
 
+def session():
+    """The program of `session.go`. Needs Go."""
+    return _built("session.go", "go.etcd.io/etcd/client/v3/concurrency", ETCD_VERSION)
+
+
 def inspector():
     """The program of `redis/inspector.go`. Needs Go."""
     return _built("redis/inspector.go", "github.com/hibiken/asynq", ASYNQ)

@@ -2,7 +2,7 @@
 
 import json
 import urllib.request
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 from chaos.etcd_requests import STORED_PREFIX
 from chaos.targets.local import LocalCluster, free_ports
@@ -65,6 +65,20 @@ class Nodes(ExitStack):
             # This fails while the successor is still catching up.
             kvctl(self.cluster, "shard", "transfer", str(self._explain()["shard"]), "--to", others[0])
 
+    @contextmanager
+    def frozen(self, address):
+        name = next(name for name, own in self._addresses.items() if own == address)
+        self.cluster.pause(name)
+        yield
+        self.cluster.resume(name)
+
+    @contextmanager
+    def killed(self):
+        for name in self._addresses:
+            self.cluster.kill(name)
+        yield
+        self.heal()
+
     def split(self):
         """Double the shards, and wait until the key space lies in a child."""
         cluster, parent = self.cluster, self._explain()["shard"]
@@ -114,18 +128,29 @@ class RealEtcd(ExitStack):
                 f"--initial-cluster={seeds}",
             ]  # fmt: skip
             self._members[client] = self.enter_context(Program(command, log=directory / f"e{number}.log"))
-        self._leader()
+        self.leader()
 
     def follower(self):
-        leader = self._leader()
+        leader = self.leader()
         return next(address for address in self.addresses if address != leader)
 
     def kill_leader(self):
         """Waits for the next leader, because etcd loses the writes that it passes on to a dead one."""
-        self._members.pop(self._leader()).kill()
-        self._leader()
+        self._members.pop(self.leader()).kill()
+        self.leader()
 
-    def _leader(self):
+    def frozen(self, address):
+        return self._members[address].frozen()
+
+    @contextmanager
+    def killed(self):
+        for member in self._members.values():
+            member.kill()
+        yield
+        for address, member in self._members.items():
+            self._members[address] = self.enter_context(Program(member.process.args))
+
+    def leader(self):
         def leads(address):
             status = post(address, "/v3/maintenance/status", {})
             return status.get("leader") == status["header"]["member_id"]

@@ -521,7 +521,7 @@ GROUPS = {
             "the connection is closed",
         ),
         (
-            "keepalives of a stream that are under way",
+            "keepalives of a stream that are renewed together",
             "ports.etcd.handlers.leases:RENEWALS_MAX",
             "the others wait",
         ),

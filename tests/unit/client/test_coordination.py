@@ -21,7 +21,7 @@ from kvstore.client.coordination import (
 )
 from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Request, Send, Sleep
 from kvstore.client.transport.plan import WAIT_ANSWER_S
-from kvstore.errors import InvalidArgument, OutcomeUnknown
+from kvstore.errors import InvalidArgument, OutcomeUnknown, ReadOnly
 from tests.support.client_script import Script, known_core, plain_core
 
 
@@ -382,3 +382,40 @@ def test_a_long_wait_survives_nodes_that_die_in_the_middle_of_it() -> None:
     stage.reply(200, {"token": "t", "fence": 7, "ttl_ms": 9000})
     claimed, _ = _renew_if_asked(stage)
     assert claimed == Claimed("t", 7)
+
+
+# Polling, and giving up.
+
+
+def test_a_waiter_polls_under_one_identity_for_as_long_as_it_waits():
+    stage = acquiring(wait_s=float("inf"))
+    sequence = stage.request.headers["KV-Sequence"]
+    for number in range(200):
+        headers = stage.request.headers
+        assert (headers["KV-Sequence"], headers["KV-Poll"]) == (sequence, str(number))
+        stage.reply(202, {"poll": number + 1, "poll_ms": 3000}, after_s=3)
+    stage.fail()
+    assert stage.request.headers["KV-Poll"] == "0"
+
+
+def test_a_waiter_outlasts_a_switchover_but_not_a_store_that_stays_closed():
+    stage = acquiring(wait_s=600)
+    stage.reply(202, {"poll": 1, "poll_ms": 3000})
+    while stage.now < 28:
+        stage.problem(409, "read-only")
+        stage.wake()
+    with pytest.raises(ReadOnly):
+        stage.problem(409, "read-only", after_s=3)
+
+
+def test_a_lost_claim_is_given_up_however_long_the_store_is_away():
+    def make(stage):
+        claim = HeldClaim(keep_lease("L"), 9.0, -10.0, stage.clock)
+        return claim.give_up(plain_core(is_routing=False), revoke("L", "g"), Event(0.0, 0.5))
+
+    stage = Stage(make)
+    while stage.now < 100 or isinstance(stage.effect, Sleep):
+        stage.wake() if isinstance(stage.effect, Sleep) else stage.time_out()
+    assert stage.request.target == "/v1/leases/L?generation=g"
+    stage.reply(200, {})
+    assert stage.is_over

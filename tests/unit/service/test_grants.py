@@ -275,7 +275,7 @@ CASES: dict[str, Case] = {
     "etcd.cluster.alarms": Case(ANY_USER, lambda s, c: s.etcd.cluster.alarms(c)),
     "etcd.cluster.defragment": Case("admin", lambda s, c: s.etcd.cluster.defragment(c)),
     "etcd.leases.grant": Case(ANY_USER, lambda s, c: s.etcd.leases.grant(c, 10)),
-    "etcd.leases.keep_alive": Case(ANY_USER, lambda s, c: s.etcd.leases.keep_alive(c, 7)),
+    "etcd.leases.keep_alive": Case(ANY_USER, lambda s, c: s.etcd.leases.keep_alive(c, [7])),
     "etcd.leases.revoke": Case(ANY_USER, lambda s, c: s.etcd.leases.revoke(c, 7)),
     "etcd.leases.get": Case(ANY_USER, lambda s, c: s.etcd.leases.get(c, 7)),
     "etcd.leases.numbers": Case("admin", lambda s, c: s.etcd.leases.numbers(c)),

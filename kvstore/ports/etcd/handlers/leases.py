@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections import deque
+from itertools import islice
 from typing import Final
 
-from kvstore.base.runtime.promises import Promise, spawn
+from kvstore.errors import Denied
 from kvstore.ports.etcd.api.messages import Message, pb
 from kvstore.ports.etcd.api.methods import Handlers
 from kvstore.ports.etcd.call import EtcdCall
 
 handlers = Handlers()
 
-RENEWALS_MAX: Final = 32
-"""One stream may have this many keepalives in flight, so that they can share log entries."""
+RENEWALS_MAX: Final = 1000
+"""The most keepalives of one stream that are renewed together."""
 
 
 @handlers.add("LeaseGrant")
@@ -46,23 +46,14 @@ async def leases(call: EtcdCall, request: Message) -> Message:
 @handlers.add("LeaseKeepAlive")
 async def keep_alive(call: EtcdCall) -> None:
     call.end_without_leader()
-    answers: deque[Promise[None]] = deque()
-    while (request := await call.receive()) is not None:
-        answers.append(spawn(_renew(call, request.ID, answers[-1] if answers else None)))
-        if len(answers) == RENEWALS_MAX:
-            await answers.popleft()
-    if answers:
-        await answers[-1]
-
-
-async def _renew(call: EtcdCall, number: int, previous: Promise[None] | None) -> None:
-    """Renews at once, but answers only after the `previous` answer."""
-    renewal = spawn(call.service.leases.keep_alive(call, number))
-    if previous is not None:
-        await previous
-    try:
-        lease = await renewal
-    except Exception as error:  # noqa: BLE001 - becomes the call's status
-        call.fail(error)
-    else:
-        call.send(pb.LeaseKeepAliveResponse(header=call.header(lease.revision), ID=number, TTL=lease.ttl_s))
+    while (first := await call.receive()) is not None:
+        # The keepalives that have arrived during one batch form the next.
+        requests = (first, *islice(iter(call.channel.take, None), RENEWALS_MAX - 1))
+        for lease in await call.service.leases.keep_alive(call, [each.ID for each in requests]):
+            if isinstance(lease, Denied):
+                raise lease
+            call.send(
+                pb.LeaseKeepAliveResponse(
+                    header=call.header(lease.revision), ID=lease.number, TTL=lease.ttl_s
+                )
+            )

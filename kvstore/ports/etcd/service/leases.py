@@ -6,6 +6,7 @@ may list them.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from kvstore.errors import Conflict, Denied, LeaseNotFound, OutOfRange, TooLarge
@@ -63,15 +64,29 @@ class EtcdLeases:
         require_ok(result)
         return Lease(state.revision, number, ttl_s)
 
-    async def keep_alive(self, context: Context, number: int) -> Lease:
-        """Resets the lease's TTL. The caller is authenticated again, because a stream may outlive a token."""
+    async def keep_alive(self, context: Context, numbers: Sequence[int]) -> list[Lease | Denied]:
+        """Resets the leases' TTLs. The caller is authenticated again, because a stream may outlive a
+        token."""
         self._guard.authenticate_again(context)
-        generation = await self._authorize(context, number, writes=True)
-        if generation is None:
-            return Lease((await self._space.state(context.deadline)).revision, number, 0)
-        op = EtcdRenew(number) if generation == ANY_GENERATION else EtcdRenewGeneration(number, generation)
-        renewed = op.result_of(await self._space.renew(op, context.deadline))
-        return Lease(renewed.revision, number, renewed.ttl_ms // 1000)
+        self._guard.require_user(context)
+        await self._space.open(context.deadline)
+        stored_ids = [lease_id(each) for each in numbers]
+        verdicts = await self._backend.lease_grants.authorize_all(context, stored_ids, writes=True)
+        outcomes: dict[int, Lease | Denied] = {}
+        ops: list[EtcdRenew] = []
+        revision = (await self._space.state(context.deadline)).revision if None in verdicts else 0
+        for number, verdict in dict(zip(numbers, verdicts, strict=True)).items():
+            if isinstance(verdict, int):
+                ops.append(
+                    EtcdRenew(number) if verdict == ANY_GENERATION else EtcdRenewGeneration(number, verdict)
+                )
+            else:
+                outcomes[number] = verdict or Lease(revision, number, 0)
+        results = await self._space.renew(ops, context.deadline) if ops else []
+        for op, result in zip(ops, results, strict=True):
+            renewed = op.result_of(result)
+            outcomes[op.lease] = Lease(renewed.revision, op.lease, renewed.ttl_ms // 1000)
+        return [outcomes[each] for each in numbers]
 
     async def revoke(self, context: Context, number: int) -> int:
         """Ends the lease, deletes its keys, and returns the revision. Keys that do not fit into one revision

@@ -36,6 +36,8 @@ NOT_BY_CLIENTS = {
     "redis.ShrinkAndTouch": "it takes the place of WriteAndTouch only on a full disk",
     "redis.DropStaged": "it deletes only hidden records, after a refusal",
     "etcd.EtcdShrink": "from feature level 3 on, EtcdLargeShrink takes its place",
+    "outages.": "leaders propose it after the faults",
+    "locks.Poll": "it differs from Enter only for waiters, which no copy has",
     "queues.ExcuseHolds": "promotions and cancelled switchovers propose it",
     "queues.Enqueue": "from feature level 4 on, Append takes its place",
     "queues.Take": "from feature level 4 on, TakeInTurn takes its place",

@@ -94,7 +94,10 @@ class Etcd(Users):
         await self.etcd.keys.run(self.by(user), tree.Put(key, b"", 7))
 
     async def renew(self, user):
-        if not (await self.etcd.leases.keep_alive(self.by(user), 7)).ttl_s:
+        [lease] = await self.etcd.leases.keep_alive(self.by(user), [7])
+        if isinstance(lease, Denied):
+            raise lease
+        if not lease.ttl_s:
             raise LeaseNotFound("its TTL is 0")
 
     async def revoke(self, user):

@@ -83,32 +83,47 @@ def test_every_keepalive_gives_the_whole_ttl():
     assert [(each.ID, each.TTL) for each in stream.read()] == [(7, 10), (7, 0)]
 
 
-def test_keepalives_run_together_up_to_a_limit_and_are_answered_in_order(monkeypatch):
-    monkeypatch.setattr(renewals, "FULL_COUNT", 1)
+def test_keepalives_run_together_up_to_a_limit_and_are_answered_in_order():
     node = leased()
     stream, numbers = node.open("LeaseKeepAlive"), range(1, port_leases.RENEWALS_MAX + 5)
     held = node.router.held = []
     for number in numbers:
         stream.write(ID=number)
     stream.half_close()
-    assert len(held) == port_leases.RENEWALS_MAX
+    batches = []
     while held:
         held.pop()()
-    assert [each.ID for each in stream.read()] == list(numbers)
+        batches.append([each.ID for each in stream.read()])
+        node.runtime.run(renewals.WAIT_S)
+    assert [len(each) for each in batches] == [1, port_leases.RENEWALS_MAX, 3]
+    assert sum(batches, []) == list(numbers)
     assert (stream.is_ended, stream.failure) == (True, None)
 
 
 def test_keepalives_that_share_a_command_get_their_own_answers():
     node = leased()
-    stream = node.open("LeaseKeepAlive")
+    streams = [node.open("LeaseKeepAlive") for _ in range(4)]
     held = node.router.held = []
-    for number in (7, 8, 7, 9):
+    for stream, number in zip(streams, (7, 8, 7, 9), strict=True):
         stream.write(ID=number)
     node.runtime.run(renewals.WAIT_S)
     assert len(held) == 2
     while held:
         held.pop()()
-    assert [(each.ID, each.TTL) for each in stream.read()] == [(7, 10), (8, 0), (7, 10), (9, 0)]
+    answers = [(each.ID, each.TTL) for stream in streams for each in stream.read()]
+    assert answers == [(7, 10), (8, 0), (7, 10), (9, 0)]
+
+
+def test_a_keepalive_that_is_repeated_in_a_batch_is_answered_each_time():
+    node = leased()
+    stream = node.open("LeaseKeepAlive")
+    held = node.router.held = []
+    for number in (9, 7, 8, 7):
+        stream.write(ID=number)
+    while held:
+        held.pop()()
+        node.runtime.run(renewals.WAIT_S)
+    assert [(each.ID, each.TTL) for each in stream.read()] == [(9, 0), (7, 10), (8, 0), (7, 10)]
 
 
 def test_a_revoke_whose_answer_is_lost_in_a_split_succeeds():

@@ -422,3 +422,58 @@ def test_a_claim_reports_its_state(tablet: Tablet) -> None:
 def test_ops_that_are_not_well_formed_are_refused(op: Op) -> None:
     with pytest.raises(InvalidArgument):
         commands.check(commands.encode(None, [op]))
+
+
+# --- waiters that poll
+
+
+def poll(tablet, claim, attempt=1, answered=0, ttl_ms=10_000):
+    not_after_ms = tablet.clock_ms + 10_000 + attempt
+    return run(tablet, lock_commands.Poll(NAME, claim, attempt, ttl_ms, 1, not_after_ms, claim, 1, answered))
+
+
+@pytest.mark.parametrize(("silent_ms", "successor"), [(5_999, B), (6_000, C)])
+def test_an_expiry_passes_over_waiters_that_went_silent_with_the_holder(tablet, silent_ms, successor):
+    take(tablet, A)
+    pass_ms(tablet, 10_000 - silent_ms)
+    poll(tablet, B)
+    take(tablet, C, wait_ms=60_000, value=C)
+    pass_ms(tablet, silent_ms)
+    assert holder(tablet)[0] == successor
+
+
+@pytest.mark.parametrize(("silent_ms", "successor"), [(9_999, B), (10_000, C)])
+def test_a_release_passes_over_waiters_that_were_silent_for_a_span(tablet, silent_ms, successor):
+    take(tablet, A, ttl_ms=60_000)
+    poll(tablet, B)
+    take(tablet, C, wait_ms=60_000, value=C)
+    pass_ms(tablet, silent_ms)
+    release(tablet, A)
+    assert holder(tablet)[0] == successor
+
+
+def test_a_dead_waiter_with_a_long_ttl_is_not_followed_by_another(tablet):
+    take(tablet, A)
+    for claim in (B, C):
+        poll(tablet, claim, ttl_ms=3_600_000)
+    release(tablet, A)
+    pass_ms(tablet, lock_queue.POLLING_PICKUP_MS)
+    assert holder(tablet) is None
+
+
+def test_a_poll_replaces_the_attempts_up_to_the_answered_one(tablet):
+    take(tablet, A)
+    for attempt, answered in ((1, 0), (2, 0), (3, 2)):
+        poll(tablet, B, attempt, answered)
+    give_up(tablet, B, 0, attempt=3)
+    assert holder(tablet)[3] == 0
+
+
+def test_a_late_poll_does_not_take_the_lock_from_a_later_attempt(tablet):
+    take(tablet, A)
+    poll(tablet, B, 1)
+    release(tablet, A)
+    assert poll(tablet, B, 2)[1]
+    poll(tablet, B, 3, answered=1)
+    give_up(tablet, B, 0, attempt=3)
+    assert holder(tablet)[0] == B
