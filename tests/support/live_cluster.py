@@ -211,6 +211,8 @@ class LiveCluster(Interceptor):
             played_s = seconds if seconds <= PLAYED_S_MAX else AFTER_JUMP_S
             for process in self._sim.processes.values():
                 process.runtime.offset += seconds - played_s
+                for replica in process.replicas():
+                    replica.outages.clear(process.runtime.now() + played_s)  # A jump looks like a stall.
             self._world.run_until(self._world.now + played_s)
 
         self._call(advance)

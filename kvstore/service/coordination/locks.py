@@ -53,7 +53,7 @@ WITHDRAWAL_S: Final = 10.0
 ENTER_DELAY_MS: Final = 10_000
 """The op that enters the queue stays valid for this long after the request's wait, in case the cluster is
 slow to apply it."""
-POLL_STEPS: Final = 20
+POLL_STEPS: Final = 10
 """Polls end only at this many moments in each period, so that the next ones share log entries."""
 _ENTER_TRIES_MAX: Final = 5
 _OUTAGE: Final = (OutcomeUnknown, ReadTimeout, Unavailable)

@@ -460,9 +460,8 @@ def test_a_forked_child_takes_a_session_of_its_own(cluster: LiveCluster) -> None
                 os._exit(status)
         assert os.waitpid(child, 0)[1] == 0
         client.put("c", "1")
-    sessions = [seen.headers["kv-session"] for seen in cluster.requests("PUT")]
-    assert sessions[0] == sessions[2]
-    assert sessions[1] != sessions[0]
+    sessions = {seen.target: seen.headers["kv-session"] for seen in cluster.requests("PUT")}
+    assert sessions["/v1/kv/a"] == sessions["/v1/kv/c"] != sessions["/v1/kv/b"]
 
 
 @pytest.mark.slow

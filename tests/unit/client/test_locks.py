@@ -9,7 +9,7 @@ import os
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, nullcontext
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from unittest.mock import create_autospec
 
 import pytest
@@ -506,3 +506,27 @@ def test_a_leader_repeats_its_job_only_after_an_outage_of_its_own_cluster(kv, cl
     with nullcontext() if is_own else pytest.raises(Unavailable):
         kv.lead("boss", job)
     assert len(runs) == 1 + is_own
+
+
+@pytest.mark.parametrize("ends_block", [False, True])
+@pytest.mark.parametrize("kind", ["lock", "lease", "job"])
+def test_a_hold_that_an_outage_has_kept_is_given_up_when_the_store_is_back(
+    kv, blocking, cluster, kind, ends_block
+):
+    cluster.stop_clock()
+    blocking.queue("q").put("v")
+    take, is_free = {
+        "lock": (lambda: kv.lock("jobs", ttl=1).acquire(), lambda: not is_taken(blocking)),
+        "lease": (lambda: kv.grant(1), lambda: not blocking.leases()),
+        "job": (lambda: kv.queue("q", ttl=1).take(), lambda: blocking.queue("q").stats().waiting),
+    }[kind]
+    with suppress(ZeroDivisionError), ExitStack() as block:
+        held = block.enter_context(take())
+        cluster.before = lambda seen: problem(503, "no-leader")
+        until(held.lost.is_set)
+        if ends_block:
+            block.__exit__(ZeroDivisionError, ZeroDivisionError(), None)
+        cluster.before = lambda seen: problem(503, "no-leader") if "keepalive" in seen.target else None
+        until(is_free)
+        assert held.lost.is_set()
+        raise ZeroDivisionError

@@ -76,7 +76,7 @@ def test_keys_and_delays_run_on_behind_many_extended_jobs(tablet):
     for _ in range(40):
         job(tablet)
     tablet.put(b"k", b"v", ttl_ms=5_000)
-    tablet.run(queues.Append(b"q", b"delayed", delay_ms=5_000, unix_ms=0))
+    tablet.run(queues.Append(b"q", b"delayed", delay_ms=5_000, unix_ms=0, nonce=SECRET))
     pass_ms(tablet, 5_000, is_outage=True)
     assert tablet.get(b"k") is None
     taken = next(each for _ in range(5) if (each := tablet.run(TAKE)[0]) != queues.TAKE_AGAIN)

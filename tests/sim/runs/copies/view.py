@@ -91,6 +91,7 @@ def _record_of_queue(ports: Ports, key: str, value: str) -> tuple[str, Fields]:
     hold = asdict(Hold(*ports.http("GET", f"/v1/kv/{quote(key)}")))
     hold["left_ms"] = max(0, hold.pop("due_ms") - ports.clock_ms)
     del hold["span_ms"], hold["excused_count"]  # A copy drops them (`Hold.moved`).
+    del hold["outages_ms"]  # Each shard has its own total.
     if not (hold["secret"] and hold["left_ms"]):
         hold["former_ttl_ms"] = hold.pop("ttl_ms")
     return key, hold
