@@ -170,6 +170,10 @@ class Caller:
         return self._node
 
     @property
+    def nodes(self) -> list[str]:
+        return list(self._endpoints)
+
+    @property
     def address(self) -> str:
         return self._endpoints[self.choose_node()]
 
