@@ -24,6 +24,7 @@ from tests.sim.runs.bad_day.scenario import BadDay
 from tests.sim.runs.cluster_changes import splits_shards
 from tests.sim.runs.copies.scenario import Copies
 from tests.sim.runs.from_one_node import FromOneNode
+from tests.sim.runs.holders.scenario import Holders
 from tests.sim.runs.scenario import FAULT_PHASE_S, Outcome, Scenario
 from tests.sim.runs.sick import Sick
 from tests.sim.runs.through_etcd import ThroughEtcd
@@ -40,6 +41,7 @@ KINDS: dict[str, type[Scenario]] = {
     "cores": WithCores,
     "copies": Copies,
     "sick": Sick,
+    "holders": Holders,
     "together": Together,
 }
 """By the flag that chooses them."""
@@ -71,6 +73,7 @@ def main() -> int:
     kinds.add_argument("--cores", action="store_true", help="machines with several cores, see with_cores.py")
     kinds.add_argument("--copies", action="store_true", help="backups and standbys, see copies/scenario.py")
     kinds.add_argument("--sick", action="store_true", help="one lasting fault, see sick.py")
+    kinds.add_argument("--holders", action="store_true", help="leases and locks, see holders/scenario.py")
     kinds.add_argument("--together", action="store_true", help="everything at once, see together/scenario.py")
     parser.add_argument("--fault", choices=FAULTS, help="with --sick: this fault in every seed")
     parser.add_argument("--parts", nargs="+", choices=PARTS, help="with --together: these in every seed")

@@ -38,6 +38,7 @@ from tests.sim.runs.scenario import (
 )
 from tests.sim.runs.together import conditions, people, switchover, work
 from tests.sim.runs.together.harm import COLD, NoHarm
+from tests.sim.runs.together.holding import Holding
 from tests.sim.runs.together.large_commands import LargeCommands
 from tests.sim.runs.together.mending import MEND_S, Mending
 from tests.sim.runs.together.part import Part
@@ -75,6 +76,7 @@ PARTS: dict[str, type[Part]] = {
     "etcd": people.Etcd,
     "redis": people.Redis,
     "queues": people.Queues,
+    "holding": Holding,
     "tunnel": Tunnel,
     "stop": people.Stop,
     "advice": people.Advice,
