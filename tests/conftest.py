@@ -22,6 +22,8 @@ from typing import TYPE_CHECKING, Any
 
 import pytest
 
+from tests import selection
+
 if TYPE_CHECKING:
     from xdist.scheduler import LoadScopeScheduling
 
@@ -56,6 +58,11 @@ LONGEST = (
 MARKS_OF_A_FILE = re.compile(r"^pytestmark = (.*)", re.MULTILINE)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--sample", metavar="SEED", help="run a sample of each table's rows, as .ci/run does")
+    parser.addoption("--part", metavar="K/N", help="run the Kth of N parts of the tests, as .ci/long does")
+
+
 @pytest.hookimpl(tryfirst=True)
 def pytest_cmdline_main(config: pytest.Config) -> None:
     option = config.option
@@ -84,8 +91,11 @@ def is_worker(config: pytest.Config) -> bool:
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling:
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling | None:
     from xdist.scheduler import LoadScopeScheduling
+
+    if config.option.dist == "worksteal":
+        return None
 
     class ByFile(LoadScopeScheduling):
         """Keeps a file's tests on one worker, so that module-scoped fixtures are created once."""
@@ -131,7 +141,14 @@ def pytest_make_collect_report(
     return report
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Runs last, to choose among the tests that `-m` and `-k` have left."""
+    for option, choose in (("sample", selection.sample), ("part", selection.part)):
+        if value := config.getoption(option):
+            chosen = choose(items, value)
+            config.hook.pytest_deselected(items=list(set(items) - set(chosen)))
+            items[:] = chosen
     if is_worker(config):
         items.sort(key=lambda item: (_turn(_sequence_of(item.nodeid, config)), str(item.path)))
 

@@ -20,6 +20,7 @@ from tests.support.following import done, recorded
 from tests.support.kvctl import run_kvctl
 from tests.support.local_cluster import PROJECT, LocalCluster, kvctl, served_cluster
 from tests.support.releases import RELEASES, released
+from tests.support.shares import oldest_and_newest
 
 pytestmark = pytest.mark.slow
 
@@ -119,7 +120,7 @@ def test_a_mirror_refuses_another_history_also_once_its_revisions_have_caught_up
                 standby.wait_until(lambda: keys_of(standby) == ["a", "b"], 120, "the standby has no new copy")
 
 
-@pytest.mark.parametrize("version", list(RELEASES)[3:])
+@pytest.mark.parametrize("version", oldest_and_newest(list(RELEASES)[3:]))
 def test_an_archive_of_an_earlier_release_restores_and_is_continued(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, version: str
 ) -> None:

@@ -16,6 +16,7 @@ import pytest
 from kvstore.client import Client
 from tests.support.local_cluster import LocalCluster, served_cluster
 from tests.support.releases import PROJECT, RELEASES, released
+from tests.support.shares import oldest_and_newest
 
 
 def etcd(cluster: LocalCluster, call: str, **body: str) -> dict:
@@ -27,7 +28,7 @@ def etcd(cluster: LocalCluster, call: str, **body: str) -> dict:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", ["source", "kvctl", "target"])
-@pytest.mark.parametrize(("level", "revision"), list(enumerate(RELEASES.values()))[3:])
+@pytest.mark.parametrize(("level", "revision"), oldest_and_newest(list(enumerate(RELEASES.values()))[3:]))
 def test_keys_arrive_with_their_attributes(tmp_path: Path, old: str, level: int, revision: str) -> None:
     code = dict.fromkeys(("source", "kvctl", "target"), PROJECT) | {old: released(revision, tmp_path)}
     environments = {side: {"PYTHONPATH": str(path)} for side, path in code.items()}

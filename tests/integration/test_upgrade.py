@@ -30,6 +30,7 @@ from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
 from tests.support.real_redis import RespPeer
 from tests.support.redis_nodes import wait_until_answering
 from tests.support.releases import FIRST_RELEASE, PROJECT, RELEASES, SECOND_RELEASE, released
+from tests.support.shares import oldest_and_newest
 
 RAISED = f'{{"feature_level": {SUPPORTED}}}\n'
 WRITES_BETWEEN = 200
@@ -147,7 +148,7 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
     await asyncio.to_thread(use_all_that_is_new, cluster)
 
 
-@pytest.mark.parametrize(("release", "revision"), list(RELEASES.items())[1:])
+@pytest.mark.parametrize(("release", "revision"), oldest_and_newest(RELEASES.items())[1:])
 async def test_a_cluster_of_a_later_release_is_renewed_and_taken_back_under_load(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, revision: str, release: str
 ) -> None:
@@ -186,6 +187,7 @@ async def test_a_cluster_of_a_later_release_is_renewed_and_taken_back_under_load
         assert not re.search("malformed|Traceback|the state on", logs)
 
 
+@pytest.mark.middle_release
 async def test_etcds_clients_go_on_through_an_upgrade_from_the_sixth_release(tmp_path: Path) -> None:
     """Both releases apply batches of guarded writes, and the new level lets followers forward gets."""
     with LocalCluster(tmp_path, shards=1, etcd=True) as cluster:
@@ -205,6 +207,7 @@ async def test_etcds_clients_go_on_through_an_upgrade_from_the_sixth_release(tmp
         assert not re.search("malformed|Traceback|the state on", "".join(map(cluster.log, cluster.names)))
 
 
+@pytest.mark.always
 @pytest.mark.parametrize(("level", "revision"), list(enumerate(RELEASES.values()))[1:])
 def test_a_joining_node_gets_exactly_the_settings_that_its_release_knows(
     tmp_path: Path, level: int, revision: str
@@ -221,6 +224,7 @@ def test_a_joining_node_gets_exactly_the_settings_that_its_release_knows(
     assert sent["shards"] == (16 if level == 1 else "auto")
 
 
+@pytest.mark.middle_release
 def test_a_node_of_the_second_release_joins_through_a_member_with_a_later_setting(tmp_path: Path) -> None:
     second = {"PYTHONPATH": str(released(SECOND_RELEASE, tmp_path))}
     with served_cluster(tmp_path, nodes=1, shards=1, environment=second) as cluster:
@@ -239,6 +243,7 @@ def test_a_node_of_the_second_release_joins_through_a_member_with_a_later_settin
         assert "does not know the setting etcd" in cluster.log("n1")
 
 
+@pytest.mark.middle_release
 def test_keys_that_level_2_reserves_hold_up_an_upgrade_and_a_restore(tmp_path: Path) -> None:
     backup, second = str(tmp_path / "backup"), {"PYTHONPATH": str(released(SECOND_RELEASE, tmp_path))}
     with served_cluster(tmp_path, nodes=1, shards=1, environment=second) as old:
@@ -259,6 +264,7 @@ def test_keys_that_level_2_reserves_hold_up_an_upgrade_and_a_restore(tmp_path: P
         assert kvctl(old, "put", "a", "1").returncode == 0
 
 
+@pytest.mark.middle_release
 def test_a_resp_address_that_a_release_ignored_does_not_stop_the_upgrade(tmp_path: Path) -> None:
     second = {"PYTHONPATH": str(released(SECOND_RELEASE, tmp_path))}
     with served_cluster(tmp_path, nodes=1, shards=1, environment=second, redis=True) as old:
@@ -295,6 +301,7 @@ for path in sys.stdin:
 """
 
 
+@pytest.mark.middle_release
 def test_limiters_and_gateways_of_the_second_release_obey_a_block_and_no_shadow(tmp_path: Path) -> None:
     (place := tmp_path / "release").mkdir()
     released(SECOND_RELEASE, place)
@@ -380,6 +387,7 @@ def use_all_that_is_new(cluster: LocalCluster) -> None:
 
 
 @pytest.mark.parametrize("level", [0, len(RELEASES) - 1])
+@pytest.mark.always
 def test_a_directory_of_the_first_or_last_release_opens_unchanged(tmp_path: Path, level: int) -> None:
     release = str(released(list(RELEASES.values())[level], tmp_path))
     with served_cluster(tmp_path, nodes=1, shards=1, environment={"PYTHONPATH": release}) as old:

@@ -13,6 +13,7 @@ from kvstore.ports.etcd.api.methods import VERSION as ETCD_VERSION
 from tests.released.differences import assert_listed
 from tests.released.selection import select
 from tests.support.releases import PROJECT, RELEASES, check_out
+from tests.support.shares import oldest_and_newest
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
@@ -23,7 +24,7 @@ def tree_of(tmp_path_factory):
     return cache(lambda release: check_out(RELEASES[release], tmp_path_factory.mktemp("release")))
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", oldest_and_newest(RELEASES))
 def test_the_tests_and_examples_of_a_release_pass(release, tree_of, tmp_path_factory):
     root = check_out(RELEASES[release], tmp_path_factory.mktemp("release"))
     later = map(tree_of, list(RELEASES)[list(RELEASES).index(release) + 1 :])

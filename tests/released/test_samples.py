@@ -16,6 +16,7 @@ from tests.support.releases import PROJECT, RELEASES, check_out
 pytestmark = pytest.mark.slow
 
 
+@pytest.mark.always
 @pytest.mark.parametrize("release", RELEASES)
 def test_the_sample_files_of_a_release_keep_their_meaning(release, tmp_path):
     root = check_out(RELEASES[release], tmp_path)

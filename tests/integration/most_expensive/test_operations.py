@@ -49,7 +49,9 @@ def all_cases():
         for port, (module, _, _) in PORTS.items():
             for case in (*module.CASES, None):
                 label = f"{name}-{port}-{case.name if case else 'restart'}"
-                yield pytest.param(size, port, case, id=label, marks=mark)
+                yield pytest.param(
+                    size, port, case, id=label, marks=mark if case else [mark, pytest.mark.always]
+                )
 
 
 @pytest.mark.timeout(3600)

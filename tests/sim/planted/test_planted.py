@@ -20,6 +20,7 @@ from tests.sim.planted.verdicts import Accident, Verdict, staged_test_of, try_se
 from tests.sim.runs.aim import Aim
 from tests.sim.stages.bank import OPENING, Bank
 from tests.sim.stages.script import N3
+from tests.support.shares import always
 
 SEEDS = recorded_seeds()
 
@@ -30,6 +31,7 @@ def test_every_pitfall_has_a_planted_bug() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.always
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_what_a_planted_bug_patches_is_there(name: str) -> None:
     with MUTATIONS[name].plant():
@@ -45,8 +47,10 @@ def test_every_planted_bug_has_one_record() -> None:
     assert by_seeds == SEEDS.keys(), "name a staged test, or run python -m tests.sim.planted --record NAME"
 
 
-@pytest.mark.sim_long
-@pytest.mark.parametrize("name", MUTATIONS)
+@pytest.mark.parametrize(
+    "name",
+    [pytest.param(name, marks=pytest.mark.sim_long) if name in SEEDS else always(name) for name in MUTATIONS],
+)
 def test_a_planted_bug_is_found(name: str) -> None:
     found = replay(MUTATIONS[name], SEEDS.get(name, 1))
     assert isinstance(found.result, Verdict), str(found)

@@ -16,7 +16,7 @@ from tests.sim.__main__ import report, run_seed
 from tests.sim.checks.coverage import FAKES, Coverage
 from tests.sim.runs.aim import Aim
 from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S, Scenario
-from tests.support.shares import few_slow
+from tests.support.shares import always, few_slow
 
 ROOT = Path(__file__).parents[3]
 
@@ -42,9 +42,8 @@ RARE_STATES = {"replica rebuilt": "rot", "joint configuration": "members", "disk
 SEEDS = sorted({*range(1, 51), *CORPUS, *RARE})
 QUICK_SEEDS = (7,)
 """The seeds of the default suite. They run again with `-m sim_long`."""
-SLOW_SEEDS = (2, 17, 43)
 
-LONG_SEEDS, SEEDS_PER_TEST = 2000, 50
+LONG_SEEDS, SEEDS_PER_TEST = 2000, 10
 
 
 @pytest.fixture(scope="module")
@@ -59,9 +58,7 @@ def test_a_few_seeds_hold(seed: int) -> None:
 
 
 @pytest.mark.sim_long
-@pytest.mark.parametrize(
-    "seed", [pytest.param(each, marks=pytest.mark.slow) if each in SLOW_SEEDS else each for each in SEEDS]
-)
+@pytest.mark.parametrize("seed", [always(each) if each in CORPUS else each for each in SEEDS])
 def test_seed_holds(seed: int, coverage: Coverage) -> None:
     outcome = run_seed(seed, SHORT_FAULT_PHASE_S)
     coverage.add(outcome)

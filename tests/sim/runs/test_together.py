@@ -13,7 +13,7 @@ from tests.sim.planted.verdicts import Verdict
 from tests.sim.runs.aim import Aim
 from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S
 from tests.sim.runs.together.scenario import PARTS, Together
-from tests.support.shares import few_slow
+from tests.support.shares import always
 
 BUGS = {
     "wrong_replica_answers": ("wrong_value scrub", "known to be wrong"),
@@ -30,6 +30,8 @@ BUGS = {
     "switchover_to_full_standby": ("mirror", "not exactly one site"),
 }
 """For each planted bug: the parts that it needs, and a pattern in the verdict."""
+CORPUS = (760004, 760038, 900126)
+"""Seeds that once failed."""
 
 
 def test_the_summary_counts_the_pairs_that_were_at_work_together():
@@ -43,7 +45,8 @@ def test_the_summary_counts_the_pairs_that_were_at_work_together():
     assert total.summary(1.0).endswith("every pair overlapped")
 
 
-@pytest.mark.parametrize("seed", few_slow([2, 4, 7, 760004, 760038, 900126], 2))
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [2, 4, 7, *map(always, CORPUS)])
 def test_mechanisms_that_overlap_do_no_harm(seed):
     outcome = run_seed(seed, kind=Together)
     assert not outcome.failures, report(outcome, FAULT_PHASE_S) + " --together"

@@ -21,6 +21,7 @@ NAMES = (
 
 
 @pytest.mark.parametrize("name", few(NAMES, 2))
+@pytest.mark.always
 def test_a_bug_finds_what_it_replaces(name: str) -> None:
     plant = f"import sitecustomize; sitecustomize.MUTANTS[{name!r}]()"
     subprocess.run([sys.executable, "-c", plant], check=True, env={"PYTHONPATH": f"{MUTANTS}:{ROOT}"})

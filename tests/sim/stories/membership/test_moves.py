@@ -16,7 +16,7 @@ from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.clients.key_clients import Client
 from tests.sim.stages.move_story import MoveStory
 from tests.sim.stages.rebuild_story import SHARD, cut_logs
-from tests.support.shares import few_slow
+from tests.support.shares import always, few_slow
 
 
 @pytest.fixture
@@ -287,7 +287,7 @@ def test_reverting_the_desired_placement_destroys_the_new_replica() -> None:
 CORPUS = {205: "an orphaned replica asked only nodes that did not lead, and blocked its successor"}
 
 
-@pytest.mark.parametrize("seed", few_slow([*CORPUS, *range(12)], 3))
+@pytest.mark.parametrize("seed", [*map(always, CORPUS), *few_slow(range(12), 3)])
 def test_moves_under_random_faults_lose_nothing(seed: int) -> None:
     """The desired placement changes amid crashes, cuts and a bad network; the last one is reached."""
     rng = Random(f"moves/{seed}")

@@ -212,6 +212,7 @@ class TestPitfall38:
         schedule()
 
     @pytest.mark.slow
+    @pytest.mark.always
     def test_pitfall_38_each_write_is_caught_without_its_guard(
         self, schedule: Callable[[], None], monkeypatch: pytest.MonkeyPatch
     ) -> None:

@@ -238,6 +238,7 @@ class TestPitfall43:
         SCHEDULES[name][0]()
 
     @pytest.mark.slow
+    @pytest.mark.always
     def test_pitfall_43_shows_without_its_guard(self, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         schedule, remove, sign = SCHEDULES[name]
         remove(monkeypatch)

@@ -250,6 +250,7 @@ def test_pitfall_44_no_departed_client_holds_a_lock(name: str) -> None:
 @pytest.mark.parametrize(
     ("name", "remove"), [(name, remove) for name, (_, guards) in SCHEDULES.items() for remove in guards]
 )
+@pytest.mark.always
 def test_pitfall_44_shows_without_each_guard(
     name: str, remove: Remove, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -278,6 +278,7 @@ class TestPitfall33:
         schedule()
 
     @pytest.mark.slow
+    @pytest.mark.always
     def test_pitfall_33_late_prepare_is_caught_without_its_guard(
         self, schedule: Callable[[], None], monkeypatch: pytest.MonkeyPatch
     ) -> None:
@@ -417,6 +418,7 @@ def test_pitfall_35_put_waits_or_conflicts_and_its_retry_is_done() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("remove", [_keep_conflicts_as_results, _write_over_locks])
+@pytest.mark.always
 def test_pitfall_35_wrong_answer_is_caught_without_its_guard(
     remove: Remove, monkeypatch: pytest.MonkeyPatch
 ) -> None:

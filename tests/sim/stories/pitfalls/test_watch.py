@@ -329,6 +329,7 @@ def test_pitfall_46_list_then_watch_shows_what_lies_between_once(name: str) -> N
 @pytest.mark.parametrize(
     ("name", "remove"), [(name, remove) for name, (_, _, guards) in SCHEDULES.items() for remove in guards]
 )
+@pytest.mark.always
 def test_pitfalls_24_and_46_show_without_each_guard(
     name: str, remove: Remove, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,6 +11,7 @@ from chaos.faults.rot import flip
 from kvstore.types import NodeId
 from tests.sim.stages.rotting import COLD, Rotting, rotting
 from tests.sim.stages.script import N1, N2, N3
+from tests.support.shares import always
 
 N4 = NodeId("n4")
 INTACT = dict.fromkeys((N1, N2, N3), "intact")
@@ -188,7 +189,10 @@ def test_a_start_leaves_the_files_of_an_incomplete_tablet_alone(is_cut: bool) ->
 
 @pytest.mark.parametrize(
     "seed",
-    [pytest.param(each, marks=slow if each in (6, 62) else pytest.mark.sim_long) for each in range(100)],
+    [
+        always(each) if each in (6, 62) else pytest.param(each, marks=pytest.mark.sim_long)
+        for each in range(100)
+    ],
 )
 def test_rot_at_one_node_at_a_time_heals_under_kills_cuts_a_join_and_a_split(seed: int) -> None:
     rng, written = Random(seed), dict(COLD)

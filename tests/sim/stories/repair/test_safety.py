@@ -236,6 +236,7 @@ def test_the_sealed_parent_of_a_disputed_replica_gives_no_snapshot() -> None:
 
 @slow
 @pytest.mark.parametrize("level", [4, SUPPORTED])
+@pytest.mark.always
 def test_what_release_0_5_has_stored_leads_only_to_a_new_comparison(level: int) -> None:
     with rotting(level=level) as script:
         falsify(script, N3)

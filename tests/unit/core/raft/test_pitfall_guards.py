@@ -182,6 +182,7 @@ GUARDS: list[tuple[Callable[[], None], Remove]] = [
     few_rows(GUARDS, 5),
     ids=[f"{schedule.__name__}-{remove.__name__[1:]}" for schedule, remove in GUARDS],
 )
+@pytest.mark.always
 def test_schedule_fails_when_its_guard_is_taken_away(
     schedule: Callable[[], None], remove: Remove, monkeypatch: pytest.MonkeyPatch
 ) -> None:
