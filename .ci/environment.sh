@@ -76,13 +76,31 @@ gate() {
   "$@"
 }
 
+# keep_logs OPTION COMMAND...: runs COMMAND, and gives it a temporary directory by OPTION. If it fails, the
+# directory stays, and the logs of its nodes and programs are copied to build/logs.
+keep_logs() {
+  local place logs
+  place=$(mktemp -d)
+  logs=$PWD/build/logs/${place##*/}
+  gate "${@:2}" "$1=$place" && { rm -rf "$place"; return 0; }
+  mkdir -p "$logs"
+  # RocksDB's 000001.log and the files in wal/ are data.
+  (cd "$place" && find . -type f ! -path '*/wal/*' \( -name log -o -name '[!0-9]*.log' \) -exec cp --parents -t "$logs" {} +)
+  echo "ci: the logs are in $logs, and all files in $place" >&2
+  return 1
+}
+
+run_tests() {
+  keep_logs --basetemp pytest "$@"
+}
+
 install_lowest() {
   python .ci/lowest.py >"$venv/lowest.txt" && install "$venv-lowest" --requirement "$venv/lowest.txt" -e .
 }
 
 # test_lowest ARGUMENTS...: runs tests with the lowest allowed version of each dependency.
 test_lowest() {
-  gate "$venv-lowest/bin/python" -m pytest "$@"
+  keep_logs --basetemp "$venv-lowest/bin/python" -m pytest "$@"
 }
 
 # Takes the newest supported Python from conda-forge, unless the machine has it.
@@ -98,7 +116,7 @@ install_newest() {
 
 # test_newest ARGUMENTS...: runs tests with the newest supported Python.
 test_newest() {
-  gate "$venv-newest/bin/python" -m pytest "$@"
+  keep_logs --basetemp "$venv-newest/bin/python" -m pytest "$@"
 }
 
 install_for_tests() {

@@ -6,26 +6,41 @@ on:
 permissions:
   contents: read
 jobs:
+  list:
+    runs-on: ubuntu-latest
+    outputs:
+      parts: ${{ steps.list.outputs.parts }}
+    steps:
+      - uses: actions/checkout@v5
+      - id: list
+        run: echo "parts=$(.ci/long --list | jq -Rnc '[inputs] - ["compose", "kubernetes"]')" >>"$GITHUB_OUTPUT"
   part:
+    needs: list
     strategy:
       fail-fast: false
       matrix:
-        part: [lowest, seeds, planted, chaos, programs, soak]
+        part: ${{ fromJSON(needs.list.outputs.parts) }}
     runs-on: ubuntu-latest
-    timeout-minutes: 300
+    timeout-minutes: 60
     # The tests use Debian's packages, and make network namespaces and loop devices.
     container:
       image: debian:12
       options: --privileged --init --volume /dev:/dev
     steps:
-      - run: apt-get update -qq && apt-get install -y -qq git python3-venv
+      - run: apt-get update -qq && apt-get install -y -qq ca-certificates git python3-venv
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
-      - if: matrix.part == 'programs'
-        uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: .ci/long ${{ matrix.part }}
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ matrix.part }}
+          path: build/logs
   # This part needs the machine's container engine, so it runs in no container.
   compose:
     runs-on: ubuntu-latest
@@ -33,6 +48,11 @@ jobs:
     steps:
       - uses: actions/checkout@v5
       - run: .ci/long compose
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-compose
+          path: build/logs
   kubernetes:
     runs-on: ubuntu-latest
     timeout-minutes: 90
