@@ -518,7 +518,7 @@ def test_a_hold_that_an_outage_has_kept_is_given_up_when_the_store_is_back(
     take, is_free = {
         "lock": (lambda: kv.lock("jobs", ttl=1).acquire(), lambda: not is_taken(blocking)),
         "lease": (lambda: kv.grant(1), lambda: not blocking.leases()),
-        "job": (lambda: kv.queue("q", ttl=1).take(), lambda: blocking.queue("q").stats().waiting),
+        "job": (lambda: kv.queue("q", ttl=1).take(), lambda: blocking.queue("q").peek()),
     }[kind]
     with suppress(ZeroDivisionError), ExitStack() as block:
         held = block.enter_context(take())
