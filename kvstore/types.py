@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import NewType
+from typing import NewType, cast
 
 NodeId = NewType("NodeId", str)
 ShardId = NewType("ShardId", int)
@@ -72,4 +72,5 @@ def shard_name(shard: int) -> int | str:
 
 def plain_text(given: object) -> str:
     """Like `str`, but a member of a `(str, Enum)` gives its value. `str` and f-strings give its name."""
-    return str.__str__(given) if isinstance(given, str) else str(given)
+    # A lazy string, like Django's, passes `isinstance` but is no `str`.
+    return str.__str__(cast("str", given)) if issubclass(type(given), str) else str(given)

@@ -6,6 +6,8 @@ import ast
 from enum import Enum
 
 import pytest
+from django.utils.functional import SimpleLazyObject
+from werkzeug.local import LocalProxy
 
 from kvstore import apps
 from kvstore.client import AsyncClient, Client, op, when
@@ -85,3 +87,13 @@ def results_of(program, kind, text):
 )
 def test_members_give_the_same_results_as_their_values(program, kind):
     assert results_of(program, kind, member) == results_of(program, kind, str)
+
+
+@pytest.mark.parametrize("proxy", [SimpleLazyObject, LocalProxy])
+def test_lazy_strings_are_text_too(proxy):
+    program = """
+kv.namespace("a/").queue("q").put("v"), kv.queue("a/q").length(), kv.put("k", "v", ttl="1h").version
+apps.Cache(9, ttl="1h").put(1, 2), apps.Limiter(kv).check(user="ann").headers
+with apps.override_flags(dict(e="b")): note(apps.Experiments(kv).variant(str("e"), user=1).name)
+"""
+    assert results_of(program, Client, lambda text: proxy(lambda: text)) == results_of(program, Client, str)
