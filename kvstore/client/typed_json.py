@@ -151,12 +151,26 @@ def _node_of(value: Any, text: bytes, shape: Shape) -> Node:
         texts = fields_of(text)
         values = _by_json_name(inner, list(texts))
         fields = {name: _node_of(values.get(name), texts[name], shape.part(name)) for name in texts}
-        return Node(value, kind, text, fields, [], shape.is_mapping and isinstance(inner, Mapping))
+        is_mapping = shape.is_mapping and isinstance(inner, Mapping)
+        return Node(value, kind, text, fields, [], is_mapping, _with_defaults(inner, fields, shape))
     items = items_of(text)
     if isinstance(inner, msgspec.Struct):
         inner = (None,) * (inner.__struct_config__.tag is not None) + msgspec.structs.astuple(inner)
     known = inner if isinstance(inner, Collection) and len(inner) == len(items) else [None] * len(items)
     return Node(value, kind, text, {}, list(map(_node_of, known, items, map(shape.part, count()))))
+
+
+def _with_defaults(value: Any, written: dict[str, Node], shape: Shape) -> dict[str, Node] | None:
+    """msgspec leaves the defaults of a dataclass that it decodes in the class, and then does not encode them.
+    It does encode those of an equal copy."""
+    if not dataclasses.is_dataclass(value) or not hasattr(value, "__dict__"):
+        return None
+    names, found = [each.name for each in dataclasses.fields(value)], dict(written)
+    for name in set(names).difference(written, vars(value)):
+        with suppress(AttributeError, TypeError):  # no default, or one like `UNSET` that is never encoded
+            default = getattr(value, name)
+            found[name] = _node_of(default, msgspec.json.encode(default), shape.part(name))
+    return {name: found[name] for name in names if name in found} if len(found) > len(written) else None
 
 
 def _pydantic_schema(adapter: Any) -> Any:

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 _IDS: Final = ("id", "_id", "Id", "ID")
-_NO_ID: Final = (b"null", b'""')
+_NO_ID: Final = (None, b"null", b'""')
 _NAMING: Final = re.compile(r"(?i:.*name|(.*_)?(id|uid|uuid|key))|.*[a-z](Id|ID)")
 """Matches the fields that usually say which thing an object stands for."""
 
@@ -31,6 +31,17 @@ class Node(NamedTuple):
     """Empty for an array without objects, which can have no unknown fields."""
     is_mapping: bool = False
     """The value is a `dict[K, V]`, whose keys are data and identify nothing."""
+    with_defaults: dict[str, Node] | None = None
+    """All fields of a dataclass whose JSON leaves some out."""
+
+    @property
+    def all_fields(self) -> dict[str, Node]:
+        return self.with_defaults or self.fields
+
+    def content(self) -> Hashable:
+        """Is equal for equal values, whether or not their JSON has the defaults."""
+        fields = tuple((name, each.content()) for name, each in self.all_fields.items())
+        return fields or tuple(map(Node.content, self.items)) or self.text
 
     @property
     def is_object(self) -> bool:
@@ -48,15 +59,15 @@ class Node(NamedTuple):
         found = next(filter(None, map(self.field, _IDS)), b"null")
         return None if found == b"null" else (self.kind, found)
 
-    def ids(self) -> dict[str, bytes]:
+    def ids(self) -> dict[str, Hashable]:
         names = () if self.is_mapping else _IDS
-        return {name: found for name in names if (found := self.field(name)) and found not in _NO_ID}
+        return {name: found for name in names if (found := self.field(name)) not in _NO_ID}
 
-    def field(self, name: str) -> bytes | None:
-        return self.fields[name].text if name in self.fields else None
+    def field(self, name: str) -> Hashable:
+        return self.all_fields[name].content() if name in self.all_fields else None
 
     def first_field(self) -> Hashable:
-        return next(((name, each.text) for name, each in self.fields.items()), None)
+        return next(((name, self.field(name)) for name in self.all_fields), None)
 
     def walk(self) -> Iterator[Node]:
         yield self
@@ -114,13 +125,13 @@ def items_of(text: bytes) -> list[bytes]:
 def _origins(old: list[Node], new: list[Node]) -> dict[int, int]:
     """Map the index of each new item that continues an old one to the old item's index."""
     origins: dict[int, int] = {}
-    for mark in (Node.address, Node.own_id, lambda each: each.text, Node.label):
+    for mark in (Node.address, Node.own_id, Node.content, Node.label):
         before, after = _unique(old, mark, {*origins.values()}), _unique(new, mark, {*origins})
         origins |= {at: before[found] for found, at in after.items() if found in before}
     if len(new) < len(old) or any(at != origin for at, origin in origins.items()):
         return origins
     # Nothing has moved, so each remaining item is either an edited copy or a replacement.
-    is_unchanged = all(one.text == other.text for one, other in zip(old, new, strict=False))
+    is_unchanged = all(one.content() == other.content() for one, other in zip(old, new, strict=False))
     before, after = (_unique(side, Node.first_field, set()) for side in (old, new))
     last_kept = max(origins, default=-1)
     for at, (one, other) in enumerate(zip(old, new, strict=False)):

@@ -2,7 +2,7 @@
 
 import copy
 import json
-from dataclasses import make_dataclass
+from dataclasses import dataclass, make_dataclass, replace
 
 import msgspec
 import pydantic
@@ -90,3 +90,37 @@ def test_an_item_that_is_replaced_by_one_with_another_number_inherits_nothing():
     row = make_dataclass("Row", [("pk", int)])
     stored = [{"pk": 1, "is_admin": True}, {"pk": 2}]
     assert updated(list[row], stored, lambda old: [row(3), old[1]]) == [{"pk": 3}, {"pk": 2}]
+
+
+@dataclass(frozen=True)
+class Phone:
+    number: int
+    land: str = "de"
+
+
+@dataclass(frozen=True)
+class Contact:
+    phone: Phone
+    role: str
+    nickname: str | None = None
+    _note: str = ""
+    age: int | msgspec.UnsetType = msgspec.UNSET
+
+
+@pytest.mark.parametrize(
+    ("change", "kept"),
+    [
+        (lambda old: [replace(each) for each in old[1:]], [1, 2]),
+        (lambda old: [replace(each, phone=replace(each.phone)) for each in old[::-1]], [2, 1, 0]),
+        (lambda old: [replace(each, phone=replace(each.phone), role="b") for each in old], [0, 1, 2]),
+        (lambda old: [replace(each, nickname="x") for each in old], [None] * 3),
+    ],
+)
+def test_items_are_compared_with_their_defaults_filled_in(change, kept):
+    stored = [{"phone": {"number": number}, "role": "a", "since": number} for number in range(3)]
+    assert [each.get("since") for each in updated(list[Contact], stored, change)] == kept
+
+
+def test_a_copy_does_not_inherit_from_an_equal_item_that_spells_out_a_default():
+    stored = [{"number": 1}, {"number": 1, "land": "de", "is_admin": True}]
+    assert updated(list[Phone], stored, lambda old: [replace(old[0])]) == [{"number": 1, "land": "de"}]
