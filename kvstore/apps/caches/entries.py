@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from kvstore.apps.caches.markers import Markers
 from kvstore.client import api_calls, arguments, cached, op
 from kvstore.client.op import Operation
-from kvstore.client.steps import Steps
+from kvstore.client.steps import Runner, Steps
 from kvstore.client.transport.plan import ApiCall
 from kvstore.errors import Conflict
 from kvstore.reserved import CACHED, CACHES, MARKERS
@@ -60,10 +60,10 @@ class MemoryEntries:
 class ReplicatedEntries:
     """Entries that are ordinary keys. From feature level 6, their loads have markers."""
 
-    def __init__(self, kv: Client | AsyncClient, name: str, ttl_s: float | None) -> None:
+    def __init__(self, kv: Client | AsyncClient, name: str, ttl_s: float | None, runner: Runner) -> None:
         self._kv, self.ttl_s = kv, ttl_s or REPLICATED_TTL_S
         self._prefix = CACHED + f"{name}/".encode()
-        self.markers = Markers(kv, MARKERS + f"{name}/".encode())
+        self.markers = Markers(kv, MARKERS + f"{name}/".encode(), runner)
 
     def get(self, key: str | bytes) -> Operation[Any]:
         return op.get(self.key_of(key))

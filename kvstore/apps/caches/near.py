@@ -12,7 +12,7 @@ from kvstore.apps.caches.functions import check_keys
 from kvstore.apps.caches.loads import ABSENT, Absent
 from kvstore.apps.caches.local import Cache
 from kvstore.apps.caches.markers import Mark, Markers
-from kvstore.apps.caches.outage import unless_unwritable
+from kvstore.apps.caches.outage import is_at_standby, unless_unwritable
 from kvstore.apps.caches.store_loads import loads_of
 from kvstore.client import Client, Delete, Expire, Put, arguments
 from kvstore.client.aio.awaited import awaited
@@ -116,14 +116,14 @@ class _Lookup:
     def __init__(self, cache: NearCache | AsyncNearCache, name: bytes) -> None:
         self._cache, self._name, self._runner = cache, name, cache._runner
         self._mark: Mark | None = None
-        self.is_outdated = False
+        self._cache_name = cache._copies.prefix.decode(errors="replace")
 
     def find(self) -> Any:
         return self._cache.get(self._name)
 
     @stepwise
     def begin_load(self) -> Steps[Any]:
-        if markers := self._cache._markers:
+        if (markers := self._cache._markers) and not self._is_at_standby():
             if not (yield from markers.are_supported()):
                 raise Unsupported("a near cache with `markers` needs feature level 6")
             with self._writing():
@@ -131,16 +131,16 @@ class _Lookup:
 
     @stepwise
     def fill(self, value: bytes) -> Steps[Any]:
+        is_current = not self._cache._markers or self._is_at_standby()
         if self._mark:
-            try:
-                with self._writing():
-                    yield from self._mark.fill(value)
-            except Conflict:
-                self.is_outdated = True
-        elif not self._cache._markers:
+            with suppress(Conflict), self._writing():
+                yield from self._mark.fill(value)
+                is_current = True
+        elif not (self._cache._markers or self._is_at_standby()):
             with suppress(Conflict), self._writing():
                 yield self._cache._kv.put(self._name, value, if_absent=True)
         self._cache._copies.values.delete(self._name)
+        return is_current
 
     @stepwise
     def end_load(self) -> Steps[Any]:
@@ -148,7 +148,10 @@ class _Lookup:
             yield from self._mark.withdraw()
 
     def _writing(self) -> AbstractContextManager[None]:
-        return unless_unwritable(self._cache._kv, self._cache._copies.prefix.decode(errors="replace"))
+        return unless_unwritable(self._cache._kv, self._cache_name)
+
+    def _is_at_standby(self) -> bool:
+        return is_at_standby(self._cache._kv, self._cache_name)
 
 
 class _BaseNearCache(Generic[C]):
@@ -165,7 +168,9 @@ class _BaseNearCache(Generic[C]):
         markers: str | bytes | None = None,
     ) -> None:
         self._kv: C = kv
-        self._markers = None if markers is None else Markers(kv, arguments.octets(markers, "markers"))
+        self._markers = (
+            None if markers is None else Markers(kv, arguments.octets(markers, "markers"), self._runner)
+        )
         copies = self._copies = _Copies(prefix, capacity, outage)
         self._following = self._watch_type(
             kv, copies.callbacks, prefix=copies.prefix, progress=True, resync=False

@@ -38,6 +38,9 @@ class CacheOutage:
         because the caller would probably wait for a second timeout."""
         return not self._is_open or self._breaker.is_healthy
 
+    def is_at_standby(self) -> bool:
+        return is_at_standby(self._kv, self._name)
+
     def asking(self) -> AbstractContextManager[float | None]:
         """Wrap an optional request, and yield its timeout (None for the client's default). With "open",
         suppress errors that indicate an outage. Others, such as a missing grant, are raised."""
@@ -76,6 +79,13 @@ class CacheOutage:
         if not self._breaker.is_healthy:
             log.info("the cache %s is in use again", self._name)
         self._breaker.answered()
+
+
+def is_at_standby(kv: Client | AsyncClient, name: str) -> bool:
+    """Whether a standby has refused this cache's writes. Each further refusal would wait for a survey of the
+    endpoints. The regular surveys notice a promotion."""
+    driver = kv._root._driver
+    return driver.core.routes.is_standby and name in driver.attached.get(unless_unwritable, ())
 
 
 @contextmanager

@@ -22,7 +22,7 @@ from kvstore.client.op import Operation
 from kvstore.client.steps import ASYNC, BLOCKING, Runner, Steps, stepwise
 from kvstore.client.telemetry import span
 from kvstore.client.transport.plan import is_session_unknown
-from kvstore.errors import Conflict, KvError, OutcomeUnknown
+from kvstore.errors import Conflict, DiskFull, KvError, OutcomeUnknown, QuotaExceeded, TooLarge
 from kvstore.rules.documents import check_name
 
 if TYPE_CHECKING:
@@ -45,13 +45,13 @@ class CachedOptions(TypedDict, total=False):
 class _Lookup:
     """One read of an entry, and after a miss the fill that belongs to it."""
 
-    __slots__ = ("_cache", "_key", "_runner", "_token", "_ttl_s", "is_outdated")
+    __slots__ = ("_cache", "_key", "_may_be_deleted", "_runner", "_token", "_ttl_s")
 
     def __init__(self, cache: _Shared[Any], key: str | bytes, ttl_s: float | None = None) -> None:
         self._cache, self._key, self._ttl_s, self._runner = cache, key, ttl_s, cache._runner
         self._token: Any = ABSENT
         """What the fill must present. ABSENT forbids the fill, which could not notice a delete."""
-        self.is_outdated = False
+        self._may_be_deleted = False
 
     def find(self) -> Any:
         return self._runner.run(self._find())
@@ -73,13 +73,17 @@ class _Lookup:
         if not isinstance(entries, ReplicatedEntries):
             return
         self._token, needs_marker = ABSENT, False
-        if outage.may_fill():
+        if outage.may_fill() and not outage.is_at_standby():
             with suppress(KvError), outage.asking() as timeout:
                 needs_marker = yield from entries.markers.are_supported(timeout)
                 self._token = ABSENT if needs_marker else None
         if needs_marker:
             with outage.filling() as timeout, span("cache.mark"):
-                self._token = yield from entries.markers.mark(entries.key_of(self._key), timeout)
+                try:
+                    self._token = yield from entries.markers.mark(entries.key_of(self._key), timeout)
+                except (DiskFull, QuotaExceeded):  # A full store takes deletes.
+                    self._may_be_deleted = True
+                    raise
 
     @stepwise
     def fill(self, value: bytes) -> Steps[Any]:
@@ -93,7 +97,19 @@ class _Lookup:
                     else:
                         yield cache._kv._call(entries.fill(self._key, value, self._ttl_s, token), timeout)
                 except Conflict:
-                    self.is_outdated = token is not None
+                    self._may_be_deleted = token is not None
+                except (TooLarge, DiskFull, QuotaExceeded):
+                    self._may_be_deleted = token is not None and not (yield from self._is_unchanged(timeout))
+                    raise
+        return not self._may_be_deleted
+
+    def _is_unchanged(self, timeout_s: float | None) -> Steps[bool]:
+        """Whether the entry has certainly not been deleted since the load began."""
+        if isinstance(self._token, Mark):
+            return (yield from self._token.revision_now(timeout_s)) is not None
+        return bool(
+            self._token == (yield self._cache._kv._call(self._cache._entries.get(self._key), timeout_s))
+        )
 
     @stepwise
     def end_load(self) -> Steps[Any]:
@@ -131,7 +147,9 @@ class _Shared(Generic[C]):
         self._kv: C = kv
         name, ttl_s = check_name(name), None if ttl is None else arguments.seconds(ttl, "ttl")
         self._entries: MemoryEntries | ReplicatedEntries
-        self._entries = (ReplicatedEntries if replicated else MemoryEntries)(kv, name, ttl_s)
+        self._entries = (
+            ReplicatedEntries(kv, name, ttl_s, self._runner) if replicated else MemoryEntries(kv, name, ttl_s)
+        )
         self._outage = CacheOutage(kv, name, on_outage)
         self._serializer = TypedJson() if serializer is None else check_serializer(serializer)
         self._cache = (name, replicated)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Awaitable, Callable, Hashable
-from typing import TYPE_CHECKING, Any, Protocol
+from itertools import count
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from kvstore.apps.caches.loads import Loads
 from kvstore.base.interruptions import Latch
@@ -14,26 +15,35 @@ from kvstore.client.steps import Runner, Steps
 if TYPE_CHECKING:
     from kvstore.client import AsyncClient, Client
 
+_moments: Final = count()
+"""Orders the events of this process."""
+
 
 class Lookup(Protocol):
     """The requests around one load. With an AsyncClient, each method returns an awaitable."""
 
-    is_outdated: bool
-    """The store has refused the fill, so the entry may have been deleted during the load."""
-
     def find(self) -> Any: ...
     def begin_load(self) -> Any: ...
-    def fill(self, value: bytes) -> Any: ...
+    def fill(self, value: bytes) -> Any:
+        """Return False if the store's answer means that the entry may have been deleted during the load."""
+
     def end_load(self) -> Any: ...
 
 
-class StoreLoads(Loads[Hashable, tuple[bytes, Lookup]]):
+class _Answer(NamedTuple):
+    value: bytes
+    current_at: int
+    """No delete that had returned at this moment is newer than the value."""
+
+
+class StoreLoads(Loads[Hashable, _Answer]):
     """A write to a key makes a running load of that key outdated, so the loaded value is not stored. If the
     load has already sent its put, the write waits for it. Otherwise the put could arrive later and undo the
     write.
 
-    Another process's delete shows only when the store refuses the fill. Those who waited for that load may
-    have come after the delete, so they try again. Once is enough: the next load begins after they came."""
+    A caller may have come after another process's delete. So it shares an answer only if it came before the
+    read was sent, the load began, or the fill that succeeded was sent. Otherwise it tries again. Once is
+    enough: the next read begins after it came."""
 
     def _reset(self) -> None:
         super()._reset()
@@ -43,27 +53,29 @@ class StoreLoads(Loads[Hashable, tuple[bytes, Lookup]]):
         """Return what the lookup finds in the store, or else call `load` and store its result. Unlike
         `write`, this is not a generator of `Steps`, because `load` may itself call a cached function."""
         find: Callable[[], bytes | None] = lookup.find
+        came_at = next(_moments)
         # If a load is running, read the store before waiting for it: another process may have put a newer
         # value.
         if self._is_loading(key) and (found := find()) is not None:
             return found
 
-        def work(_: Hashable) -> tuple[bytes, Lookup]:
-            found = find()
+        def work(_: Hashable) -> _Answer:
+            current_at, found = next(_moments), find()
             if found is None:
                 lookup.begin_load()
                 try:
-                    found = load()
-                    if self._begin_put(key, threading.get_ident()):
-                        lookup.fill(found)
+                    current_at, found = next(_moments), load()
+                    loaded_at = next(_moments)
+                    if self._begin_put(key, threading.get_ident()) and lookup.fill(found):
+                        current_at = loaded_at
                 except Exception:  # not `finally`: Ctrl-C and cancellation must not wait for the store
                     lookup.end_load()
                     raise
                 lookup.end_load()
-            return found, lookup
+            return _Answer(found, current_at)
 
-        value, source = self.get(key, work)
-        if source.is_outdated and source is not lookup:
+        value, current_at = self.get(key, work)
+        if current_at < came_at:
             value, _ = self.get(key, work)
         return value
 
@@ -71,25 +83,27 @@ class StoreLoads(Loads[Hashable, tuple[bytes, Lookup]]):
         self, key: Hashable, lookup: Lookup, load: Callable[[], Awaitable[bytes]]
     ) -> bytes:
         find: Callable[[], Awaitable[bytes | None]] = lookup.find
+        came_at = next(_moments)
         if self._is_loading(key) and (found := await find()) is not None:
             return found
 
-        async def work(_: Hashable) -> tuple[bytes, Lookup]:
-            found = await find()
+        async def work(_: Hashable) -> _Answer:
+            current_at, found = next(_moments), await find()
             if found is None:
                 await lookup.begin_load()
                 try:
-                    found = await load()
-                    if self._begin_put(key, asyncio.current_task()):
-                        await lookup.fill(found)
+                    current_at, found = next(_moments), await load()
+                    loaded_at = next(_moments)
+                    if self._begin_put(key, asyncio.current_task()) and await lookup.fill(found):
+                        current_at = loaded_at
                 except Exception:
                     await lookup.end_load()
                     raise
                 await lookup.end_load()
-            return found, lookup
+            return _Answer(found, current_at)
 
-        value, source = await self.get_async(key, work)
-        if source.is_outdated and source is not lookup:
+        value, current_at = await self.get_async(key, work)
+        if current_at < came_at:
             value, _ = await self.get_async(key, work)
         return value
 

@@ -3,15 +3,18 @@
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from itertools import count
+from contextlib import AsyncExitStack, suppress
+from itertools import accumulate, count
 
 import pytest
 
 from kvstore import levels
 from kvstore.apps import AsyncNearCache, AsyncSharedCache, NearCache, SharedCache
+from kvstore.apps.caches import markers
 from kvstore.apps.caches.loads import _Load
 from kvstore.base.config.settings import Limits
 from kvstore.client import AsyncClient, Client
+from kvstore.client.transport.routes import Routes
 from kvstore.errors import Unsupported
 from tests.support.live_cluster import LiveCluster, problem
 
@@ -165,6 +168,129 @@ async def test_tasks_that_come_after_a_delete_share_one_more_load(cluster, kind,
         mine, theirs = cache_on(one), cache_on(other)
         assert await mine.get_or_load("late", load) == b"0"
         assert await asyncio.gather(*late) == [b"1"] * 3
+
+
+@either_kind
+@pytest.mark.parametrize("slow", ["GET", "PUT"], ids=["hit", "fill"])
+def test_a_caller_after_a_delete_shares_no_answer_that_is_in_flight(cluster, caches, slow, monkeypatch):
+    mine, theirs = caches
+    is_waiting, wait, late = threading.Event(), _Load.wait, []
+    monkeypatch.setattr(_Load, "wait", lambda load: (is_waiting.set(), wait(load)))
+    monkeypatch.setattr("kvstore.client.transport.plan.ATTEMPT_S_MIN", 60)
+    if slow == "GET":
+        theirs.put("ann", "admin")
+
+    def hold(seen):
+        if seen.method == slow and "ann" in seen.target:
+            cluster.after = None
+            theirs.delete("ann")
+            late.append(pool.submit(mine.get_or_load, "ann", lambda _: "guest"))
+            assert is_waiting.wait(60)
+
+    cluster.after = hold
+    with ThreadPoolExecutor() as pool:
+        assert (mine.get_or_load("ann", lambda _: "admin"), late[0].result()) == (b"admin", b"guest")
+
+
+@either_kind
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_value_that_is_too_large_is_shared_unless_it_was_deleted(caches, is_deleted, monkeypatch):
+    mine, theirs = caches
+    is_waiting, wait, late = threading.Event(), _Load.wait, []
+    monkeypatch.setattr(_Load, "wait", lambda load: (is_waiting.set(), wait(load)))
+
+    def load(key):
+        if is_deleted:
+            theirs.delete(key)
+        late.append(pool.submit(mine.get_or_load, key, lambda _: "guest"))
+        assert is_waiting.wait(60)
+        return b"admin" + bytes(Limits().value_bytes_max)
+
+    with ThreadPoolExecutor() as pool:
+        mine.get_or_load(KEY, load)
+        assert late[0].result()[:5] == (b"guest" if is_deleted else b"admin")
+
+
+@pytest.mark.parametrize("replicated", [True])
+@pytest.mark.parametrize("good", range(3))
+@pytest.mark.parametrize("deleted_after", [None, 0, 1])
+async def test_loads_that_fail_do_not_cancel_a_good_one(cluster, caches, good, deleted_after):
+    begun, loads = asyncio.Queue(), []
+
+    async def load(_):
+        begun.put_nowait(outcome := asyncio.Future())
+        return str(1 // await outcome)
+
+    async with AsyncExitStack() as stack:
+        for number in range(3):
+            kv = await stack.enter_async_context(AsyncClient(*cluster.endpoints, timeout=60))
+            task = asyncio.create_task(AsyncSharedCache(kv, "roles", replicated=True).get_or_load("k", load))
+            loads.append((task, await begun.get()))
+            if number == deleted_after:
+                caches[0].delete("k")
+        for number in sorted(range(3), key=good.__eq__):
+            task, outcome = loads[number]
+            outcome.set_result(number == good)
+            with suppress(ZeroDivisionError):
+                await task
+        is_stored = deleted_after is None or good > deleted_after
+        assert caches[0].get("k") == (b"1" if is_stored else None)
+        assert not is_stored or await kv.count(prefix="_cached/~roles/") == 0
+
+
+@pytest.mark.parametrize("replicated", [True])
+@pytest.mark.parametrize("state", ["usual", "slow shards", "older level"])
+async def test_concurrent_misses_share_requests(cluster, caches, state, monkeypatch):
+    keys, database, alone = list(map(str, range(100))), asyncio.Barrier(100), []
+    monkeypatch.setattr("kvstore.client.transport.plan.ATTEMPT_S_MIN", 60)
+    if state == "older level":
+        monkeypatch.setattr(levels, "FILL_TOKENS", 1000)
+
+    async def load(key):
+        await database.wait()
+        kv._driver.core.slow.update(cluster.map.shards if state == "slow shards" else ())
+        return key
+
+    async with AsyncClient(*cluster.endpoints, timeout=60) as kv:
+        cache, call = AsyncSharedCache(kv, "roles", replicated=True), kv._driver.call_within
+        await cache.get("routes")
+        monkeypatch.setattr(kv._driver, "call_within", lambda *given: alone.append(1) or call(*given))
+        await asyncio.gather(*(cache.get_or_load(key, load) for key in keys))
+        assert len(alone) < 20
+        assert list(await cache.get_many(keys)) == keys
+
+
+@pytest.mark.parametrize("replicated", [True])
+async def test_fills_beyond_the_bound_wait_for_their_turn(cluster, caches, monkeypatch):
+    monkeypatch.setattr(markers, "TRANSACTIONS_MAX", 2)
+    keys, steps = list(map(str, range(20))), []
+    monkeypatch.setattr(cluster, "before", lambda seen: steps.append("marker=" in seen.target))
+    monkeypatch.setattr(cluster, "after", lambda seen: steps.append(-("marker=" in seen.target)))
+    monkeypatch.setattr("kvstore.client.transport.plan.ATTEMPT_S_MIN", 60)
+    async with AsyncClient(*cluster.endpoints, timeout=60) as kv:
+        cache = AsyncSharedCache(kv, "roles", replicated=True)
+        await asyncio.gather(*(cache.get_or_load(key, lambda key: asyncio.sleep(0, key)) for key in keys))
+        assert max(accumulate(steps)) <= 2
+        assert list(await cache.get_many(keys)) == keys
+
+
+@pytest.mark.parametrize("kind", ["replicated", "near", "marked"])
+def test_loads_write_to_a_standby_once_and_again_after_its_promotion(cluster, kind, monkeypatch):
+    with Client(*cluster.endpoints, timeout=60) as kv:
+        cache = SharedCache(kv, "standby", replicated=True)
+        if kind != "replicated":
+            cache = NearCache(kv, prefix=kind, markers="loading/" if kind == "marked" else None)
+        cache.get(kind)
+        cluster.seen.clear()
+        with monkeypatch.context() as patch:
+            patch.setattr(Routes, "is_standby", property(lambda _: True, lambda *_: None), raising=False)
+            patch.setattr(
+                cluster, "before", lambda seen: problem(409, "read-only") if seen.method != "GET" else None
+            )
+            assert [cache.get_or_load(kind, lambda _: "v") for _ in range(3)] == [b"v"] * 3
+        assert len(cluster.requests("PUT") + cluster.requests("POST", "/v1/txn")) == 1
+        cache.get_or_load(kind, lambda _: "v")
+        assert cache.delete(kind)
 
 
 @either_kind
