@@ -63,6 +63,8 @@ def read(start: bytes, rest: IO[bytes]) -> Dump:
         ]
     except (UnicodeError, msgspec.ValidationError) as error:
         raise InvalidArgument(str(error)) from None
+    if not answers:
+        raise InvalidArgument("it is empty")
     for answer in answers:
         kvs = answer.kvs or []
         if answer.count and not kvs:

@@ -52,23 +52,32 @@ def fields_of(item: Item, lease_ttl_ms: int | None) -> dict[str, Any]:
 
 def parse(text: bytes) -> Line:
     """Parses one line. Raises InvalidArgument, whose message never quotes a value: it may be a secret."""
+    return from_fields(fields_in(text))
+
+
+def fields_in(item: Any) -> dict[str, Any]:
+    """Returns the object in a line, or in JSON that is decoded already. Raises InvalidArgument."""
+    if isinstance(item, dict):
+        return item
+    if not isinstance(item, bytes):
+        raise InvalidArgument(f"expected {_EXPECTED}")
     try:
-        decoded = text.decode().removeprefix("\ufeff")  # Files that were joined may each have the mark.
+        decoded = item.decode().removeprefix("\ufeff")  # Files that were joined may each have the mark.
     except UnicodeDecodeError:
         raise InvalidArgument("not UTF-8") from None
-    return from_fields(object_of(decoded, _EXPECTED))
+    return object_of(decoded, _EXPECTED)
 
 
-def from_fields(fields: Any) -> Line:
-    """Like `parse`, for JSON that is decoded already."""
-    if not isinstance(fields, dict):
-        raise InvalidArgument(f"expected {_EXPECTED}")
-    if fields.keys() - _CONSUL_SCOPES == {"key", "flags", "value"}:
-        if any(fields.get(name, "default") != "default" for name in _CONSUL_SCOPES):
-            raise InvalidArgument(
-                "Consul's namespace and partition must be `default`: move others into the key"
-            )
-        return _of_consul(fields["key"], fields["flags"], fields["value"])
+def from_fields(fields: dict[str, Any]) -> Line:
+    """Reads an object in the format that it has when seen alone."""
+    return of_consul(fields) if has_flags(fields) else of_kvctl(fields)
+
+
+def has_flags(fields: dict[str, Any]) -> bool:
+    return fields.keys() - _CONSUL_SCOPES == {"key", "flags", "value"}
+
+
+def of_kvctl(fields: dict[str, Any]) -> Line:
     unknown = sorted(set(fields).difference(_TEXTS, _NUMBERS, _IGNORED))
     if unknown:
         known = ", ".join((*_TEXTS, *_NUMBERS))
@@ -98,15 +107,16 @@ def _checked(fields: dict[str, Any]) -> dict[str, Any]:
     return given
 
 
-def _of_consul(key: Any, flags: Any, value: Any) -> Line:
-    if type(flags) is not int:
+def of_consul(fields: dict[str, Any]) -> Line:
+    if not has_flags(fields := {"flags": 0} | fields):
+        raise InvalidArgument("expected Consul's fields: key, value, and optionally flags")
+    if any(fields.get(name, "default") != "default" for name in _CONSUL_SCOPES):
+        raise InvalidArgument("Consul's namespace and partition must be `default`: move others into the key")
+    if type(fields["flags"]) is not int:
         raise InvalidArgument("flags: expected a whole number, as in Consul's export")
-    try:
-        given = _checked({"key": key, "value": value})
-        put = op.put(_octets(given, "key"), _from_base64(given.get("value", ""), "value"))
-    except InvalidArgument as error:
-        raise InvalidArgument(f"{error.detail} (`flags` marks Consul's form)") from None
-    return Line(put, None, None, loses_flags=flags != 0)
+    given = _checked({"key": fields["key"], "value": fields["value"]})
+    put = op.put(_octets(given, "key"), _from_base64(given.get("value", ""), "value"))
+    return Line(put, loses_flags=fields["flags"] != 0)
 
 
 def object_of(text: bytes | str, expected: str) -> dict[str, Any]:

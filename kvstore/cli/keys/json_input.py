@@ -17,6 +17,8 @@ BYTES_MAX: Final = 4 << 30
 """Input other than JSON lines is held in memory."""
 _PIECE_BYTES: Final = 1 << 16
 _BLANK_LINES: Final = 1000
+_LAYOUT_LINES: Final = 1000
+_LAYOUT_BYTES: Final = 1 << 20
 _ARRAY_OR_INDENTED: Final = re.compile(rb'\s*+(\[\s*+[{\]]|\{([^\n]*,)?[ \t\r]*+\n\s*+")')
 _SPACE: Final = re.compile(r"[\s\ufeff]*")
 """Files that were joined may each have a byte order mark."""
@@ -73,6 +75,26 @@ def start_of(file: IO[bytes], line_bytes_max: int) -> bytes:
 def has_lines(start: bytes) -> bool:
     """Whether each line stands by itself."""
     return _ARRAY_OR_INDENTED.match(start) is None
+
+
+def beginning_of(start: bytes, rest: IO[bytes], line_bytes_max: int) -> bytes:
+    """Returns `start` and some more whole lines."""
+    beginning = bytearray(start)
+    for _ in range(_LAYOUT_LINES):
+        if len(beginning) > _LAYOUT_BYTES or not (line := rest.readline(line_bytes_max)):
+            break
+        beginning += line
+    return bytes(beginning)
+
+
+def is_broken(beginning: bytes) -> bool:
+    """Whether these lines are not JSON, whatever follows them."""
+    try:
+        list(values(beginning))
+    except InvalidArgument as error:
+        cause = error.__context__
+        return not isinstance(cause, json.JSONDecodeError) or cause.pos < len(cause.doc)
+    return False
 
 
 def content_of(start: bytes, rest: IO[bytes], line_bytes_max: int = 0) -> bytearray:

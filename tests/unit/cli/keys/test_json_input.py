@@ -2,10 +2,11 @@
 
 import json
 from base64 import b64encode
+from io import BytesIO
 
 import pytest
 
-from kvstore.cli.keys import json_input
+from kvstore.cli.keys import export, item_formats, json_input
 
 # In UTF-16, some of these contain the byte of a line feed.
 VALUES = {"a": "YQ==", "Łódź": "5 € \u010a\u0a05\u2028 😀", "c/": "", "d": '[{"\n\ufeff'}
@@ -94,7 +95,46 @@ def test_so_are_first_lines_that_look_like_the_start_of_another_layout(run, clus
 
 def test_the_items_of_an_array_are_numbered_and_lost_flags_are_reported(run, cluster):
     items = [CONSUL[0], CONSUL[1] | {"flags": 42}, CONSUL[2] | {"value": None}, CONSUL[3] | {"value": "?"}, 7]
-    done = run("import", "--from-line", "2", stdin=text_of(items).encode())
+    done = run("import", "--format", "consul", "--from-line", "2", stdin=text_of(items).encode())
     assert (done.exit_code, stored(cluster)) == (1, {key: VALUES[key] for key in ("Łódź", "c/")})
     for said in ("item 4: value: not base64", "item 5: expected an object", "flags of 1 key(s)"):
         assert said in done.stderr
+
+
+def items_of(*values, **more):
+    return [{"key": f"k{each}", "value": each, **more} for each in values]
+
+
+@pytest.mark.parametrize(
+    ("items", "format_", "exit_code", "values", "said"),
+    [
+        (items_of("YQ==", "YWJj", ""), None, 0, {"YQ==", "YWJj", ""}, "look like base64"),
+        (items_of("YQ==", "YWJj"), "consul", 0, {"a", "abc"}, ""),
+        (items_of("YQ=="), "kvctl", 0, {"YQ=="}, ""),
+        (items_of("true", "5432"), None, 0, {"true", "5432"}, ""),
+        (items_of("5432", "db.lan", flags=0), None, 1, set(), " 2 does not look like"),
+        (items_of("5432", "db.lan", flags=7), "kvctl", 0, {"5432", "db.lan"}, "flags of 2 key(s)"),
+        (items_of("AAAA", flags=0), None, 0, {"\0\0\0"}, "may be text"),
+        (items_of("YWJj") + items_of("YQ==", flags=0), None, 0, {"abc", "a"}, ""),
+        (items_of("YQ==", flags=0) + items_of("true"), None, 1, set(), "nothing was stored"),
+        (items_of("x") + items_of("true", flags=0), None, 1, {"x"}, " 2: unknown field 'flags'"),
+        (items_of("YQ==", flags=0) * 3 + items_of("true"), None, 1, {"a"}, " 4: expected `flags`"),
+        (items_of("x"), "etcd", 1, set(), "cannot read the output of etcdctl"),
+    ],
+)
+def test_the_beginning_or_an_option_decides_the_format(
+    run, cluster, monkeypatch, items, format_, exit_code, values, said
+):
+    monkeypatch.setattr(item_formats, "BATCH_OPS_MAX", 3)
+    for text in (text_of(*items), text_of(items, indent=1)):
+        done = run("import", *(["--format", format_] if format_ else []), stdin=text.encode())
+        assert (done.exit_code, {*stored(cluster).values()}) == (exit_code, values)
+        assert said in done.stderr if said else not done.stderr
+
+
+@pytest.mark.parametrize("first", ["", "[\n", '{\n"key"\n'])
+@pytest.mark.parametrize("more", [{}, {"flags": 0}])
+def test_only_a_beginning_is_read_before_the_first_line_is_stored(first, more):
+    file = BytesIO((first + text_of(*items_of(*map(str, range(1000, 4000)), **more))).encode())
+    item_formats.choose(None, *export._numbered_items(json_input.start_of(file, 1000), file))
+    assert len(file.readlines()) > 1900
