@@ -14,7 +14,8 @@ from typing import Self
 from msgspec.structs import replace
 
 from kvstore.backup.clocks import skew_ms_in, skew_text
-from kvstore.backup.events import Notice, OnEvent, Trouble, ignore
+from kvstore.backup.events import OnEvent, Trouble, ignore
+from kvstore.backup.outages import Outage
 from kvstore.base.interruptions import Latch
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
@@ -45,7 +46,7 @@ class ChangeStream:
         self._threads = ThreadPoolExecutor(PAGES_AT_ONCE, "kvctl-changes")
         self._skew_ms = 0
         self._no_skew_warning_until = 0.0
-        self._is_troubled = False
+        self._outage = Outage("the cluster", report)
         self._is_stopped = False
         self._stopped = Latch()
         self._is_closed = False
@@ -54,7 +55,7 @@ class ChangeStream:
     def __enter__(self) -> Self:
         try:
             while not (self._reader.has_pinned or self._is_stopped):
-                list(self._run(self._reader.report(), self._on_trouble))
+                list(self._run(self._reader.report(), self._outage.on_error))
         except NotFound as error:
             raise Unsupported("the change stream needs nodes of release 0.4.0 or later") from error
         threading.Thread(target=self._keep_reporting, name="kvctl-reports", daemon=True).start()
@@ -69,10 +70,9 @@ class ChangeStream:
         self._report_due.set()
 
     def __iter__(self) -> Iterator[Item]:
-        for item in self._run(self._reader.steps(), self._on_trouble):
-            if self._is_troubled and isinstance(item, Cut):
-                self._is_troubled = False
-                self._report(Notice("the cluster answers again"))
+        for item in self._run(self._reader.steps(), self._outage.on_error):
+            if isinstance(item, Cut):
+                self._outage.on_answer()
             yield replace(item, skew_ms=self._skew_ms) if isinstance(item, Cut) else item
 
     def confirm(self, cut: Cut, *, is_restorable: bool = True) -> None:
@@ -92,11 +92,6 @@ class ChangeStream:
             # Errors can be ignored here, because a lasting error also hits the thread that reads the stream.
             with suppress(KvError):
                 list(self._run(self._reader.report(), lambda _: None))
-
-    def _on_trouble(self, error: KvError) -> None:
-        if not self._is_troubled:
-            self._is_troubled = True
-            self._report(Notice(f"waiting for the cluster: {error.detail}"))
 
     def _run(self, steps: Steps[None], on_trouble: Callable[[KvError], None]) -> Iterator[Item]:
         answer: Outcomes | None = None

@@ -21,6 +21,7 @@ from kvstore.backup.events import Notice, OnEvent
 from kvstore.backup.full.copying import Copier
 from kvstore.backup.full.files import PartWriter
 from kvstore.backup.long_keys import LongKeys
+from kvstore.backup.outages import Outage
 from kvstore.backup.requests import cluster_of
 from kvstore.client import api_calls
 from kvstore.client.blocking.driver import Driver
@@ -191,7 +192,7 @@ class Mirror:
         Raises: StandbyRefused, TargetError. With `may_give_up`, it raises DiskFull after `FULL_TRIES`
         refusals for a full disk. If the standby has already committed the step's cut, it raises DiskFull at
         the first refusal, because the mirror's next `claim` step can finish applying that cut."""
-        is_troubled, is_committed, full_count = False, False, 0
+        outage, is_committed, full_count = Outage("the standby", self._report), False, 0
         while True:
             headers = (("Content-Type", codec.MSGPACK), api_calls.ACCEPT_MSGPACK)
             body = codec.pack(step)
@@ -209,14 +210,11 @@ class Mirror:
                 if may_give_up and full_count == FULL_TRIES:
                     self._refused_cuts += 1
                     raise
-                if not is_troubled:
-                    self._say(f"waiting for the standby: {error.detail}")
-                is_troubled = True
+                outage.on_error(error)
                 time.sleep(AGAIN_S)
                 continue
             if answer["done"]:
-                if is_troubled:
-                    self._say("the standby answers again")
+                outage.on_answer()
                 return answer
             # The standby ran out of time, so the loop sends the step again. The rows are sent again too,
             # because the standby would lose them if it were set back to an earlier state meanwhile.

@@ -23,6 +23,7 @@ from kvstore.units import seconds_of
 if TYPE_CHECKING:
     import ssl
 
+    from kvstore.base.tls.client import ClientTls
     from kvstore.client.blocking.client import Client
     from kvstore.client.blocking.driver import Driver
 
@@ -75,6 +76,8 @@ class Settings:
     kept: dict[tuple[object, ...], Client] | None = field(default=None, repr=False)
     """In `kvctl shell`: the clients that stay open from one command to the next, by their settings."""
     _context: dict[str, Any] | None = field(default=None, repr=False)
+    _tls: dict[tuple[str | None, ...], ClientTls] = field(default_factory=dict, repr=False)
+    """By the names of the files. A long command makes new clients, perhaps while a file is half written."""
 
     def form(self, default: str = "table") -> str:
         return self.output or default
@@ -164,7 +167,7 @@ class Settings:
                 timeout=self.timeout(),
                 direct=is_long,
                 patient=is_long,
-                tls=self.tls(endpoints),
+                tls=self._client_tls(endpoints),
                 token=self.token(),
             )
 
@@ -189,7 +192,7 @@ class Settings:
             self.timeout(default_s),
             is_routing=is_long,
             is_patient=is_long,
-            trust=self.tls(endpoints),
+            trust=self._client_tls(endpoints),
             token=self.token(),
         )
 
@@ -205,17 +208,24 @@ class Settings:
 
     def tls(self, endpoints: list[str]) -> ssl.SSLContext | None:
         """Returns the TLS context for these endpoints, or None if none uses https. Raises Failure."""
+        found = self._client_tls(endpoints)
+        return None if found is None else found.context
+
+    def _client_tls(self, endpoints: list[str]) -> ClientTls | None:
         files = {name: self._file(name) for name in ("ca", "cert", "key")}
         if not any(each.startswith("https://") for each in endpoints):
             if given := [f"--{name}" for name in files if self.sources.get(name) == f"--{name}"]:
                 raise click.UsageError(f"{given[0]} is for endpoints that begin with https://")
             return None
-        from kvstore.base.tls.certificates import CertificateError, client_context
+        from kvstore.base.tls.certificates import CertificateError
+        from kvstore.base.tls.client import ClientTls
 
-        try:
-            return client_context(files["ca"], files["cert"], files["key"])
-        except CertificateError as error:
-            raise Failure(str(error), exit_codes.USAGE) from error
+        if (paths := tuple(files.values())) not in self._tls:
+            try:
+                self._tls[paths] = ClientTls.of_files(*paths)
+            except CertificateError as error:
+                raise Failure(str(error), exit_codes.USAGE) from error
+        return self._tls[paths]
 
     def _file(self, name: str) -> str | None:
         found: str | None = self._given(name, getattr(self, f"{name}_file"))

@@ -33,12 +33,13 @@ def client_arguments(variables: Mapping[str, str], given: dict[str, Any]) -> tup
         except InvalidArgument as error:
             raise InvalidArgument(f"KVCTL_TOKEN: {error}") from None
     if is_tls and "tls" not in given:
-        from kvstore.base.tls.certificates import CertificateError, client_context
+        from kvstore.base.tls.certificates import CertificateError
+        from kvstore.base.tls.client import ClientTls
 
         # Under `kvctl watch --exec`, KVCTL_KEY is the changed key and not a file.
         key = None if "KVCTL_EVENT" in variables else read("KEY")
         try:
-            found["tls"] = client_context(read("CA"), read("CERT"), key)
+            found["tls"] = ClientTls.of_files(read("CA"), read("CERT"), key)
         except CertificateError as error:
             raise InvalidArgument(f"KVCTL_CA, KVCTL_CERT or KVCTL_KEY: {error}") from error
     return endpoints, found

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import ssl
 from collections.abc import Coroutine, Sequence
 from typing import Any, Final, TypeVar
 
@@ -13,6 +12,7 @@ from kvstore.apps.caches.near import AsyncNearCache
 from kvstore.apps.limits.async_limiter import AsyncLimiter
 from kvstore.apps.limits.shared_limits import WithoutPolicies
 from kvstore.base.runtime.promises import Promise
+from kvstore.base.tls.client import ClientTls
 from kvstore.client.aio.client import AsyncClient
 from kvstore.errors import Denied, KvError, RateLimited
 from kvstore.gateway import tokens
@@ -36,7 +36,7 @@ class Store:
         self,
         addresses: Sequence[str],
         token: str | None = None,
-        tls: ssl.SSLContext | None = None,
+        tls: ClientTls | None = None,
         policies_file: str | None = None,
         without_policies: WithoutPolicies = "open",
     ) -> None:

@@ -4,33 +4,46 @@ from __future__ import annotations
 
 import socket
 import ssl
+from collections.abc import Callable
 from typing import Any
 
+from kvstore.base.tls.certificates import client_context
 from kvstore.base.tls.failures import describe_tls_error, speaks_plain
+from kvstore.base.tls.renewal import ClientFiles
 
 
 class ClientTls:
-    def __init__(self, context: ssl.SSLContext) -> None:
-        self.context = context
+    def __init__(self, next_context: Callable[[], ssl.SSLContext], certificate: str | None = None) -> None:
+        """`certificate` is the file to name if a server refuses this side."""
+        self._next_context, self._certificate = next_context, certificate
+
+    @classmethod
+    def of_files(cls, ca: str | None, certificate: str | None = None, key: str | None = None) -> ClientTls:
+        """Each connection uses the files as they are then. Raises CertificateError."""
+        return cls(ClientFiles(client_context, ca, certificate, key).refresh, certificate)
+
+    @property
+    def context(self) -> ssl.SSLContext:
+        """The context for a new connection."""
+        return self._next_context()
 
     def wrap(self, connected: socket.socket, host: str) -> ssl.SSLSocket:
         """Run the handshake within the socket's timeout. Raises OSError."""
-        if (
-            ssl.SSLSocket.__module__.startswith("gevent")
-            and self.context.sslsocket_class is not ssl.SSLSocket
-        ):
+        context = self.context
+        if ssl.SSLSocket.__module__.startswith("gevent") and context.sslsocket_class is not ssl.SSLSocket:
             # The context was created before gevent patched `ssl`, so `wrap_socket` would return a socket that
             # blocks all greenlets. Create gevent's socket directly.
             patched: Any = ssl.SSLSocket
-            made: ssl.SSLSocket = patched(connected, server_hostname=host, _context=self.context)
+            made: ssl.SSLSocket = patched(connected, server_hostname=host, _context=context)
             return made
-        return self.context.wrap_socket(connected, server_hostname=host)
+        return context.wrap_socket(connected, server_hostname=host)
 
-    @staticmethod
-    def readable(error: Exception) -> OSError:
+    def readable(self, error: Exception) -> OSError:
         """Convert `error` to an OSError with a readable message."""
         if isinstance(error, ssl.SSLError):
             advice = ": leave out https://" if speaks_plain(error) else ""
+            if self._certificate and self.is_refusal(error):
+                advice = f": check {self._certificate}"
             return OSError(describe_tls_error(error) + advice)
         return error if isinstance(error, OSError) else OSError(str(error))
 

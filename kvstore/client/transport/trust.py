@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 
     from kvstore.base.tls.client import ClientTls
 
-    Trust = str | os.PathLike[str] | ssl.SSLContext
-    """The path of a CA file, or a fully configured context."""
+    Trust = str | os.PathLike[str] | ssl.SSLContext | ClientTls
+    """The path of a CA file, or a fully configured context. kvstore's own programs pass a `ClientTls`."""
 
 
 def tls_of(routes: Routes, trust: Trust | None) -> ClientTls | None:
@@ -26,12 +26,14 @@ def tls_of(routes: Routes, trust: Trust | None) -> ClientTls | None:
         if trust is None:
             return None
         raise InvalidArgument("tls is for endpoints that begin with https://, and these are plain")
-    from kvstore.base.tls.certificates import CertificateError, client_context
+    from kvstore.base.tls.certificates import CertificateError
     from kvstore.base.tls.client import ClientTls
 
+    if isinstance(trust, ClientTls):
+        return trust
     if trust is not None and not isinstance(trust, str | os.PathLike):
-        return ClientTls(trust)
+        return ClientTls(lambda: trust)
     try:
-        return ClientTls(client_context(None if trust is None else os.fspath(trust)))
+        return ClientTls.of_files(None if trust is None else os.fspath(trust))
     except CertificateError as error:
         raise InvalidArgument(f"tls: {error}") from error

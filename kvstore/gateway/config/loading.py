@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import os
-import ssl
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, NamedTuple
@@ -20,8 +19,10 @@ from kvstore.base.tls.certificates import (
     client_context,
     client_dates,
 )
-from kvstore.base.tls.dates import Dates
+from kvstore.base.tls.client import ClientTls
+from kvstore.base.tls.renewal import ClientFiles
 from kvstore.errors import InvalidArgument
+from kvstore.gateway.certificates import StoreFiles
 from kvstore.gateway.config.reading import parse
 from kvstore.gateway.settings import Settings
 from kvstore.reserved import LIMITS
@@ -46,8 +47,9 @@ class Loaded(NamedTuple):
     """The validated content of each JWT key file, by the place of its settings in `jwt_sections`."""
     certificate: Certificate | None
     """The certificate that callers see."""
-    store_tls: ssl.SSLContext | None
-    store_dates: Dates | None
+    store_tls: ClientTls | None
+    store_dates: StoreFiles | None
+    """Refreshing it also renews `store_tls`."""
     policies_file: str | None = None
 
 
@@ -102,13 +104,14 @@ def _certificate(settings: Settings) -> Certificate | None:
         raise ConfigError(settings.file, "tls", str(error)) from None
 
 
-def _store_tls(settings: Settings) -> tuple[ssl.SSLContext | None, Dates | None]:
+def _store_tls(settings: Settings) -> tuple[ClientTls | None, StoreFiles | None]:
     tls = settings.store_tls
     if tls is None:
         return None, None
     paths = [path and _resolved(settings, path) for path in (tls.ca, tls.certificate, tls.key)]
     try:
-        return client_context(*paths), client_dates(*paths)
+        files = ClientFiles(lambda *each: (client_context(*each), client_dates(*each)), *paths)
+        return ClientTls(lambda: files.loaded[0], paths[1]), files
     except CertificateError as error:
         raise ConfigError(settings.file, "store_tls", str(error)) from None
 
