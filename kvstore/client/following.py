@@ -6,10 +6,11 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable
-from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
+import kvstore.base.encoding.api
+import kvstore.client.blocking.eager  # noqa: F401 - with these two, the thread of a watch imports nothing
 from kvstore.base import forks
 from kvstore.base.interruptions import Latch, start
 from kvstore.client.base.client import Commands
@@ -20,17 +21,6 @@ if TYPE_CHECKING:
 
 PAUSE_S: Final = 1.0
 """The pause before a failed watch is restarted."""
-
-_WATCH_MODULES: Final = (
-    *(
-        "kvstore.client.blocking.watch",
-        "kvstore.client.transport.probes",
-        "kvstore.client.transport.resolver",
-    ),
-    *("kvstore.base.encoding.api", "kvstore.core.placement", "msgpack"),
-)
-"""The modules that a watch imports lazily. They are loaded before the watch's thread starts. If the process
-forked while that thread was importing a module, the child would wait forever for the module's lock."""
 
 log = logging.getLogger("kvstore.apps.following")
 """The logger keeps this old name, because existing programs configure it."""
@@ -105,8 +95,6 @@ class BackgroundWatch(_BaseWatch):
 
     def __init__(self, kv: Client, copy: WatchCallbacks, **watch: Any) -> None:
         check_client(kv, is_blocking=True)
-        for name in _WATCH_MODULES:
-            import_module(name)
         super().__init__(copy, watch)
         self._kv = kv
         self._reset()

@@ -10,7 +10,6 @@ would reach the recursion limit sooner.
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Callable, Generator
 from functools import wraps
@@ -50,6 +49,12 @@ async def run_async(steps: Steps[R]) -> R:
         return result
 
 
+async def _sleep_async(seconds: float) -> None:
+    import asyncio  # late, so that a blocking program does not load it
+
+    await asyncio.sleep(seconds)
+
+
 class Runner(NamedTuple):
     """How a class runs its steps, and how these wait. The functions of `ASYNC` return awaitables."""
 
@@ -60,7 +65,7 @@ class Runner(NamedTuple):
 
 # `time.sleep` is looked up at each call, because gevent may replace it later.
 BLOCKING: Final = Runner(run, lambda seconds: time.sleep(seconds), Latch.wait)
-ASYNC: Final = Runner(run_async, asyncio.sleep, Latch.wait_async)
+ASYNC: Final = Runner(run_async, _sleep_async, Latch.wait_async)
 
 
 def stepwise(steps: Callable[P, Steps[R]]) -> Callable[P, R]:

@@ -1,7 +1,7 @@
 """The methods of `Client` and `AsyncClient`.
 
 Modules that a plain put or get does not need are imported where they are used. This saves a third of the
-start time of a one-shot program.
+start time of a one-shot program. Other programs load them in advance: see `blocking/eager.py`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from kvstore.client import api_calls, arguments, op
 from kvstore.client.base.driver import BaseDriver, OneReader
-from kvstore.client.imports import preload
 from kvstore.client.item import Item
 from kvstore.client.transport import codec
 
@@ -124,7 +123,6 @@ class BaseClient(Generic[Scan, Watch, Lock]):
         """Return a view of this client that puts `prefix` before every key and before the names of locks and
         the like, and takes it off the keys that it returns. It shares the client's connections, so closing
         either closes both."""
-        preload(".namespace")
         from kvstore.client.namespace import view_of
 
         return view_of(self, prefix)
@@ -207,7 +205,6 @@ class BaseClient(Generic[Scan, Watch, Lock]):
             outage: raise Unavailable after this many seconds without contact to the cluster. By default, a
                 watch that has started retries forever.
         """
-        preload(".watching")
         from kvstore.client.watching import WatchOptions, optional_seconds, watched
 
         what = watched(key, prefix, prev=prev, from_=from_, snapshot=snapshot, keys=keys)
@@ -264,7 +261,6 @@ class BaseClient(Generic[Scan, Watch, Lock]):
         Raises:
             InvalidArgument: on acquiring, if the present holders of this name gave another `n`.
         """
-        preload(".coordination")
         from kvstore.client.coordination import ClaimOptions, ClaimQueue
 
         limit_s = self._driver.limit(timeout)
@@ -285,7 +281,6 @@ class BaseClient(Generic[Scan, Watch, Lock]):
 
         Arguments and errors are those of `lock`, except that the call waits forever unless `wait` is given.
         """
-        preload(".coordination")
         from kvstore.client.coordination import ClaimOptions, ClaimQueue
 
         options = ClaimOptions.of(ttl, wait, self._driver.limit(timeout), default_wait_s=math.inf)
@@ -412,7 +407,6 @@ class Commands(BaseClient[Scan, Watch, Lock]):
     ) -> int:
         """Count the keys that `scan` would yield. Without a `timeout`, the call lasts as long as the nodes
         make progress."""
-        preload(".counting")
         from kvstore.client.counting import count
 
         keys = api_calls.key_range(prefix, start, end, consistency=consistency)
@@ -471,14 +465,12 @@ class Commands(BaseClient[Scan, Watch, Lock]):
             TxnConflict: other transactions held the keys until the timeout. Nothing was applied.
             NotANumber, OutOfRange, …: one operation failed, so none was applied.
         """
-        preload(".transactions")
         from kvstore.client.transactions import commit
 
         return self._call(commit(compares, then, otherwise), timeout)
 
     def get_all(self, *keys: str | bytes, timeout: Duration | None = None) -> list[Item | None]:
         """Read several keys atomically, also across shards. A key that does not exist gives None."""
-        preload(".transactions")
         from kvstore.client.transactions import read_all
 
         if not keys:
@@ -487,14 +479,12 @@ class Commands(BaseClient[Scan, Watch, Lock]):
 
     def lease_info(self, id: str, *, timeout: Duration | None = None) -> LeaseInfo:
         """Return a lease's TTL, remaining time and keys. Raises LeaseNotFound."""
-        preload(".coordination")
         from kvstore.client.coordination import lease_info
 
         return self._driver.call(lease_info(id), timeout)
 
     def leases(self, *, timeout: Duration | None = None) -> list[LeaseInfo]:
         """Return all leases, without their keys. `timeout` applies to each page of the listing."""
-        preload(".coordination")
         from kvstore.client.coordination import all_leases
 
         driver = self._driver
@@ -502,21 +492,18 @@ class Commands(BaseClient[Scan, Watch, Lock]):
 
     def keep_alive(self, id: str, *, timeout: Duration | None = None) -> float:
         """Renew a lease and return the seconds until it expires. Raises LeaseNotFound."""
-        preload(".coordination")
         from kvstore.client.coordination import keep_lease
 
         return self._driver.call(keep_lease(id), timeout)
 
     def revoke(self, id: str, *, timeout: Duration | None = None) -> bool:
         """Revoke a lease and delete its keys. Returns False if the lease did not exist."""
-        preload(".coordination")
         from kvstore.client.coordination import revoke
 
         return self._driver.call(revoke(id), timeout)
 
     def queues(self, prefix: str = "", *, timeout: Duration | None = None) -> list[QueueInfo]:
         """Return the queues that have items, and whose names begin with `prefix`."""
-        preload(".queues")
         from kvstore.client.queues import all_queues
 
         driver, start = self._root._driver, arguments.octets(prefix, "prefix")
@@ -526,7 +513,6 @@ class Commands(BaseClient[Scan, Watch, Lock]):
 
     def leader(self, name: str | bytes, *, timeout: Duration | None = None) -> Leader | None:
         """Return the current leader of an election, or None if it has no leader."""
-        preload(".coordination")
         from kvstore.client.coordination import ClaimQueue
 
         return self._driver.call(ClaimQueue.election(name).leader(), timeout)

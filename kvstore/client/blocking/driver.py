@@ -16,7 +16,6 @@ from kvstore.base.forks import now_s
 from kvstore.base.interruptions import Latch, ignoring, start, try_start
 from kvstore.client.base.driver import FINISH_LOOK_S, BaseDriver, check_pause
 from kvstore.client.blocking.http import Pool, Stream
-from kvstore.client.imports import prepare_requests
 from kvstore.client.transport.exchange import (
     CLIENT_CLOSED,
     CLOSED,
@@ -372,7 +371,6 @@ class Driver(BaseDriver):
             effect: the pending effect of a plan that has already started.
         """
         self._notice_fork()
-        prepare_requests(self._is_routing)
         pool = pool or self._pool
         # A closed client refuses only new plans. A plan that has started must continue, so that it can tell
         # its callers the outcome.

@@ -12,7 +12,6 @@ from kvstore.client.base.watch import BaseWatch, Effect
 from kvstore.client.blocking.driver import Driver, event
 from kvstore.client.blocking.http import Stream
 from kvstore.client.changes import Change, elected
-from kvstore.client.imports import prepare_requests
 from kvstore.client.results import Leader
 from kvstore.client.transport import probes
 from kvstore.client.transport.exchange import (
@@ -114,7 +113,6 @@ class Watch(BaseWatch[Stream], Iterator[Change]):
         if self._driver.pool.is_closed:
             self.close()
             raise Unavailable(CLOSED.detail, reason=CLIENT_CLOSED)
-        prepare_requests()
         self._reader.enter()
         try:
             happened = None if self._effect is None else self._perform(self._effect, deadline)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import encodings.idna  # noqa: F401 - `getaddrinfo` would import it in the thread
 import math
 import socket
 import threading

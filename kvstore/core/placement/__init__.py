@@ -5,6 +5,19 @@ The two mappings are independent. Key to shard (`hashing`) changes only when a s
 its replicas really are. All functions are pure and give the same answer on every node.
 """
 
+from typing import TYPE_CHECKING
+
 from kvstore.core.placement.hashing import SHARDS_MAX, ShardMap, hash_tag, token_of
-from kvstore.core.placement.planner import Placement, plan_placement
-from kvstore.core.placement.ring import Member, Ring
+
+if TYPE_CHECKING:
+    from kvstore.core.placement.planner import Placement, plan_placement
+    from kvstore.core.placement.ring import Member, Ring
+else:
+
+    def __getattr__(name):
+        """Clients need only `hashing`, and start a fifth faster without the rest."""
+        if name not in ("Placement", "plan_placement", "Member", "Ring"):
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        from kvstore.core.placement import planner, ring
+
+        return getattr(ring if name in ("Member", "Ring") else planner, name)

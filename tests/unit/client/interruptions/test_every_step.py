@@ -149,23 +149,23 @@ IMPORTS = """
 import sys, threading
 from kvstore.client import Client
 
-def call():
-    kv.incr("k"), kv.get("k"), kv._driver.core.sites, kv.namespace("n").count(prefix="k")
-    with kv.txn() as t, kv.grant(60), kv.lock("l"), kv.watch(key="k"), kv.batch() as batch:
-        t.enqueue(kv.queue("q"), "v"), batch.get("k"), kv.typed(int).get("k")
-
 def note(event, arguments):
-    if event == "import" and threading.current_thread() in callers:
+    if event == "import" and (is_direct or threading.current_thread() is not threading.main_thread()):
         print(arguments[0])
 
-kv, callers = Client(sys.argv[1], timeout=60), [threading.Thread(target=call) for _ in range(8)]
+kv = Client(sys.argv[1], timeout=60, direct=(is_direct := sys.argv[2] == "True"))
 sys.addaudithook(note)
-sys.modules["kvstore.client.imports"].IMPORT_S = 60
-[each.start() for each in callers], [each.join() for each in callers]
+with kv.grant(60), kv.lock("l"), kv.txn() as t, kv.watch(key="k"), kv.batch() as batch:
+    t.enqueue(kv.queue("q"), "v"), batch.get("k")
+kv.incr("k"), kv.get("k"), kv._driver.core.sites, kv.namespace("n").count(prefix="k")
+kv.queue("q").take().ack()
+kv.close()
 """
 
 
 @pytest.mark.slow
-def test_threads_that_share_a_client_import_nothing_themselves(address):
-    done = subprocess.run([sys.executable, "-c", IMPORTS, address], cwd=ROOT, capture_output=True, check=True)
+@pytest.mark.parametrize("direct", [True, False])
+def test_only_a_one_shot_client_imports_in_a_call_and_only_in_the_callers_thread(address, direct):
+    command = [sys.executable, "-c", IMPORTS, address.replace("127.0.0.1", "localhost"), str(direct)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
     assert (done.stdout, done.stderr) == (b"", b"")

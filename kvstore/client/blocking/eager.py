@@ -1,0 +1,16 @@
+"""Imports all that the calls of a `Client` need, so that their own import statements find it loaded.
+
+An import in progress holds locks. If it is interrupted, or another thread forks, these can stay held for
+ever. So a client imports this module when it is made. With `direct=False`, which is for short programs, it
+does so only before it starts a thread that makes requests.
+"""
+
+# ruff: noqa: F401
+
+import msgpack
+
+from kvstore import phrases, reserved
+from kvstore.client import counting, namespace
+from kvstore.client.blocking import coalesce, lock, queue, txn, watch
+from kvstore.client.transport import probes, resolver, sites
+from kvstore.core.placement import hashing
