@@ -9,11 +9,15 @@ and again in its `except BaseException`. A `with` on a bare lock is safe. `threa
 
 from __future__ import annotations
 
+import math
 import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
+
+DAY_S = 86_400.0
+"""Longer waits are made in parts, because eventlet passes them to `poll`, which takes 24 days at most."""
 
 
 class Latch:
@@ -40,15 +44,17 @@ class Latch:
     def clear(self) -> None:
         self._is_set = False
 
-    def wait(self, timeout_s: float = threading.TIMEOUT_MAX) -> bool:
+    def wait(self, timeout_s: float = math.inf) -> bool:
         """Wait until the latch is set. Returns False on a timeout."""
         lock = threading.Lock()
         lock.acquire()
         self._wakers[wake := lock.release] = None
         try:
-            return self._is_set or (
-                timeout_s > 0 and lock.acquire(True, min(timeout_s, threading.TIMEOUT_MAX))
-            )
+            while not self._is_set and timeout_s > 0:
+                if lock.acquire(True, min(timeout_s, DAY_S)):
+                    return True
+                timeout_s -= DAY_S
+            return self._is_set
         finally:
             del self._wakers[wake]
 
