@@ -16,6 +16,7 @@ from typing import Final
 import msgspec
 
 from kvstore.base import forks
+from kvstore.base.interruptions import start
 from kvstore.errors import InvalidArgument
 
 BYTES_MAX: Final = 256 << 20
@@ -73,7 +74,7 @@ class DocumentFile(forks.PerProcess):
             self._latest = documents
             if not self._is_writing:
                 try:
-                    threading.Thread(target=self._write_latest, name="kvstore-file", daemon=False).start()
+                    start(self._write_latest, "kvstore-file", is_daemon=False)
                     self._is_writing = True
                 except RuntimeError as error:  # out of threads, or the process is exiting
                     log.warning("%s could not be written: %s", self._path, error)

@@ -9,13 +9,16 @@ and again in its `except BaseException`. A `with` on a bare lock is safe. `threa
 
 from __future__ import annotations
 
+import _thread
 import math
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any
 
+START_S = 10
+"""A thread that has not begun by then has died, as it can for lack of memory."""
 DAY_S = 86_400.0
 """Longer waits are made in parts, because eventlet passes them to `poll`, which takes 24 days at most."""
 
@@ -70,24 +73,39 @@ class Latch:
             del self._wakers[wake]
 
 
-def start(thread: threading.Thread) -> None:
-    """Start a thread. After an interruption it may or may not run."""
-    handled = sys.exception()
-    try:
-        thread.start()
-    except RuntimeError as error:
-        # An interruption of the `Event` in `Thread.start` can come out as "release unlocked lock".
-        if error.__context__ is not None and error.__context__ is not handled:
-            raise error.__context__ from None
-        raise
+def start(work: Callable[[], object], name: str, *, is_daemon: bool = True) -> threading.Thread:
+    """Run `work` in a new thread. After an interruption it may or may not run.
 
+    `Thread.start` waits without a limit for the thread's first steps. Until then Python 3.11 gives the thread
+    the id of its creator, whose time limit can therefore kill it. So a bare thread makes that call, and hands
+    back such an exception. It resumes a generator, because only that can begin inside of a `try`.
 
-def try_start(thread: threading.Thread) -> bool:
-    """Like `start`, but return False if the process is out of threads, or is exiting under Python 3.12."""
-    with ignoring(RuntimeError):
-        start(thread)
-        return True
-    return False
+    Raises:
+        RuntimeError: the process is out of threads or is exiting, and `work` will not run."""
+
+    def launch() -> Iterator[None]:
+        try:
+            yield
+            thread.start()
+        except BaseException as error:  # noqa: BLE001 - raised in the caller's thread
+            errors.append(error)
+        launched.set()
+
+    if sys.is_finalizing():
+        raise RuntimeError("can't create new thread at interpreter shutdown")
+    launched, errors, once = Latch(), list[BaseException](), threading.Lock()
+    thread = threading.Thread(target=lambda: once.acquire(False) and work(), name=name, daemon=is_daemon)
+    next(launcher := launch())
+    _thread.start_new_thread(next, (launcher, None))
+    for _ in range(START_S):  # Second by second, so that a pause of the whole process counts as one.
+        if launched.wait(1.0):
+            break
+    else:
+        if once.acquire(False):
+            raise RuntimeError("can't start new thread")
+    if errors:
+        raise errors.pop()
+    return thread
 
 
 def is_from_signal(error: BaseException) -> bool:

@@ -6,6 +6,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
@@ -114,10 +115,7 @@ class BackgroundWatch(_BaseWatch):
         """Start the thread, unless this process has already started it."""
         self._notice_fork()
         if self._thread is None:
-            thread = threading.Thread(
-                target=self._run, args=(self._process,), name="kvstore-following", daemon=True
-            )
-            start(thread)
+            thread = start(partial(self._run, self._process), "kvstore-following")
             self._thread = self._thread or thread  # type: ignore[redundant-expr] # `_run` sets it too
 
     def close(self) -> None:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.base import forks
 from kvstore.base.forks import now_s
-from kvstore.base.interruptions import Latch, ignoring, start, try_start
+from kvstore.base.interruptions import Latch, ignoring, start
 from kvstore.client.base.driver import FINISH_LOOK_S, BaseDriver, check_pause
 from kvstore.client.blocking.http import Pool, Stream
 from kvstore.client.transport.exchange import (
@@ -215,9 +215,8 @@ class Driver(BaseDriver):
     def in_thread(self, work: Callable[[], None], bell: Latch) -> threading.Thread:
         """Run `work` in a background thread. Closing the client sets `bell` and waits briefly for the
         thread."""
-        thread = threading.Thread(target=work, name="kvstore-background", daemon=True)
         try:
-            start(thread)
+            thread = _start(work, "kvstore-background")
             with self.lock:
                 self._threads = [each for each in self._threads if each[0].is_alive()]
                 self._threads.append((thread, bell))
@@ -268,7 +267,8 @@ class Driver(BaseDriver):
             with suppress(KvError):
                 self.drive(survey)
 
-        if try_start(thread := threading.Thread(target=run, name="kvstore-survey", daemon=True)):
+        with ignoring(RuntimeError):
+            thread = _start(run, "kvstore-survey")
             self._surveys = [each for each in (*self._surveys, thread) if each.is_alive()]
 
     def share(
@@ -343,11 +343,10 @@ class Driver(BaseDriver):
                 errors.append(error)
 
         try:
-            others = (
-                threading.Thread(target=assist, name="kvstore-batch", daemon=True)
-                for _ in plans[1:THREADS_MAX]
-            )
-            started = list(filter(try_start, others))
+            started = []
+            for _ in plans[1:THREADS_MAX]:
+                with ignoring(RuntimeError):
+                    started.append(_start(assist, "kvstore-batch"))
             run()
             for thread in started:
                 thread.join()
@@ -406,3 +405,9 @@ class Driver(BaseDriver):
         elif pause_s:
             self._sleep(pause_s, pool)
         return event() if isinstance(effect, Sleep) else event(pool.exchange(effect))
+
+
+def _start(work: Callable[[], None], name: str) -> threading.Thread:
+    import kvstore.client.blocking.eager  # noqa: F401 - so that the thread imports nothing
+
+    return start(work, name)

@@ -61,8 +61,7 @@ class Worker(BaseWorker["Job"]):
         with self._working(), self._driver.own_pool() as self._pool, self._stop.calling(self._end_waits):
             try:
                 for slot in self._slots.all:
-                    target = partial(copy_context().run, self._run_slot, slot)
-                    start(threading.Thread(target=target, name="kvstore-worker", daemon=True))
+                    start(partial(copy_context().run, self._run_slot, slot), "kvstore-worker")
                     self._started.add(slot)
                 self._watch()
             finally:

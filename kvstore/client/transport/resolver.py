@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from kvstore.base.forks import now_s
-from kvstore.base.interruptions import Latch, try_start
+from kvstore.base.interruptions import Latch, ignoring, start
 
 AGE_S_MAX = 10.0
 """How long a result is cached."""
@@ -61,10 +61,10 @@ class _LookUp:
         self.done_at = -math.inf
         self.ended = Latch()
         self.outcome: list[Any] | OSError = []
-        if not try_start(
-            threading.Thread(target=self._run, args=(host, port), name="kvstore-names", daemon=True)
-        ):
-            self._run(host, port)
+        with ignoring(RuntimeError):
+            start(lambda: self._run(host, port), "kvstore-names")
+            return
+        self._run(host, port)
 
     def _run(self, host: str, port: int) -> None:
         try:

@@ -174,6 +174,7 @@ def _stand_ins(world: World) -> dict[int, object]:
         (ThreadPoolExecutor, threads.ThreadPoolExecutor),
         (driver.now_s, lambda: world.now),
         (driver.Latch, Event),
+        (driver.start, threads.start),
         (driver.Pool, _Pool),
     )
     return {id(real): stand_in for real, stand_in in pairs}

@@ -96,6 +96,11 @@ class Thread:
         self._ended.wait(timeout)
 
 
+def start(work: Callable[[], object], _name: str) -> Thread:
+    (thread := Thread(work)).start()
+    return thread
+
+
 class Future:
     """The first outcome counts."""
 

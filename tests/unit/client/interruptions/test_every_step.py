@@ -22,9 +22,6 @@ from tests.support.live_cluster import LiveCluster
 from tests.unit.client.interruptions import strikes
 from tests.unit.client.interruptions.strikes import NAMES, Steps, TimeLimit, raising
 
-# An interrupted `Thread.start` may leave a thread that dies of a KeyError before it has begun.
-pytestmark = pytest.mark.filterwarnings("ignore:(?s).*_limbo:pytest.PytestUnraisableExceptionWarning")
-
 ROOT = Path(__file__).parents[4]
 SEED = 1
 STRIKES = {
