@@ -10,11 +10,14 @@ from kvstore.base.tls.failures import describe_tls_error, speaks_plain
 
 
 class ClientTls:
+    WOULD_BLOCK = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
     def __init__(self, context: ssl.SSLContext) -> None:
         self.context = context
 
     def wrap(self, connected: socket.socket, host: str) -> ssl.SSLSocket:
-        """Run the handshake within the socket's timeout. Raises OSError."""
+        """Run the handshake within the socket's timeout, unless that is 0. Raises OSError."""
+        options: Any = {"server_hostname": host, "do_handshake_on_connect": connected.gettimeout() != 0}
         if (
             ssl.SSLSocket.__module__.startswith("gevent")
             and self.context.sslsocket_class is not ssl.SSLSocket
@@ -22,9 +25,9 @@ class ClientTls:
             # The context was created before gevent patched `ssl`, so `wrap_socket` would return a socket that
             # blocks all greenlets. Create gevent's socket directly.
             patched: Any = ssl.SSLSocket
-            made: ssl.SSLSocket = patched(connected, server_hostname=host, _context=self.context)
+            made: ssl.SSLSocket = patched(connected, _context=self.context, **options)
             return made
-        return self.context.wrap_socket(connected, server_hostname=host)
+        return self.context.wrap_socket(connected, **options)
 
     @staticmethod
     def readable(error: Exception) -> OSError:

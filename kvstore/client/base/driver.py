@@ -21,6 +21,7 @@ from kvstore.errors import Unavailable
 if TYPE_CHECKING:
     from kvstore.base.tls.client import ClientTls
     from kvstore.client.arguments import Duration
+    from kvstore.client.transport.reachability import Probes
     from kvstore.client.transport.trust import Trust
 
 T = TypeVar("T")
@@ -86,8 +87,11 @@ class BaseDriver(forks.PerProcess):
         def spawn(survey: Plan[None]) -> None:
             driver.begin_survey(survey)
 
+        def probe(probes: Probes) -> None:
+            driver.begin_probes(probes)
+
         self._core = ClientCore(
-            Routes(self._endpoints, spawn), sessions, is_routing=self._is_routing, is_patient=self._is_patient
+            Routes(self._endpoints, probe), sessions, is_routing=self._is_routing, is_patient=self._is_patient
         )
         if self._follows_endpoints:
             self._core.spawn_survey = spawn
@@ -98,6 +102,9 @@ class BaseDriver(forks.PerProcess):
     def begin_survey(self, survey: Plan[None]) -> None:
         """Run a plan in the background. Unlike with `in_background`, `close` cuts it short."""
         raise NotImplementedError
+
+    def begin_probes(self, probes: Probes) -> None:
+        self.begin_survey(probes)
 
     @property
     def core(self) -> ClientCore:

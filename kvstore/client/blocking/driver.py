@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.base import forks
@@ -34,6 +34,7 @@ from kvstore.client.transport.session import BACKGROUND_S_MAX, end_session
 from kvstore.errors import KvError, Unavailable
 
 if TYPE_CHECKING:
+    from kvstore.client.transport.reachability import Probes
     from kvstore.client.transport.sharing import SharedPlan
 
 T = TypeVar("T")
@@ -73,6 +74,7 @@ class Driver(BaseDriver):
         self._lock = threading.RLock()
         self._threads: list[tuple[threading.Thread, Latch]] = []
         self._surveys: list[threading.Thread] = []
+        self._probes: dict[Generator[bool, None, None], None] = {}
 
     def _on_fork(self) -> None:
         parents = self._pool
@@ -143,6 +145,7 @@ class Driver(BaseDriver):
                 self.drive(end_session(self.core))
         finally:
             self.close_pool(self.pool)
+            self._advance_probes()
         until = now_s() + SURVEY_END_S
         for thread in self._surveys:
             if thread is not threading.current_thread():
@@ -271,6 +274,18 @@ class Driver(BaseDriver):
             thread = _start(run, "kvstore-survey")
             self._surveys = [each for each in (*self._surveys, thread) if each.is_alive()]
 
+    def begin_probes(self, probes: Probes) -> None:
+        """Probes get no thread, because a server may fork after a call. Later calls advance them."""
+        self._probes[_polled(probes, self._pool, self._lock)] = None
+
+    def _advance_probes(self) -> None:
+        for each in self._probes.copy():
+            with ignoring(ValueError):  # Another caller is running this generator.
+                is_waiting = not self._pool.is_closed and next(each, False)
+                if not is_waiting or self._pool.is_closed:
+                    each.close()
+                    self._probes.pop(each, None)
+
     def share(
         self,
         plan: SharedPlan,
@@ -398,13 +413,28 @@ class Driver(BaseDriver):
         self, effect: Send | Sleep, interrupt: Latch | None = None, pool: Pool | None = None
     ) -> Event:
         pool = pool or self.pool
+        if self._probes:
+            self._advance_probes()
         pause_s = effect.seconds if isinstance(effect, Sleep) else 0.0
         if interrupt is not None:
             if interrupt.wait(pause_s):
                 raise Unavailable("interrupted")
         elif pause_s:
             self._sleep(pause_s, pool)
-        return event() if isinstance(effect, Sleep) else event(pool.exchange(effect))
+        outcome = None if isinstance(effect, Sleep) else pool.exchange(effect)
+        if self._probes:
+            self._advance_probes()
+        return event(outcome)
+
+
+def _polled(probes: Probes, pool: Pool, lock: threading.RLock) -> Generator[bool, None, None]:
+    """Run a plan, and yield True wherever it would block."""
+    with closing(probes), suppress(StopIteration):
+        send = next(probes)
+        while True:
+            outcome = yield from pool.poll(send)
+            with lock:
+                send = probes.send(event(outcome))
 
 
 def _start(work: Callable[[], None], name: str) -> threading.Thread:

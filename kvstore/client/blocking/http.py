@@ -2,23 +2,36 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import select
 import socket
 import threading
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Generator
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore.base import forks
 from kvstore.base.forks import now_s
 from kvstore.base.interruptions import ignoring, is_from_signal
-from kvstore.client.transport.exchange import CLOSED, QUIET, Failure, Fault, Open, Pending, Reply, Send
+from kvstore.client.transport.exchange import (
+    CLOSED,
+    QUIET,
+    REJECTED,
+    Failure,
+    Fault,
+    Open,
+    Pending,
+    Reply,
+    Send,
+)
 from kvstore.client.transport.http1 import Response, describe_error, encode
 
 if TYPE_CHECKING:
     from kvstore.base.tls.client import ClientTls
     from kvstore.client.transport.resolver import Resolver
+
+T = TypeVar("T")
 
 CONNECT_S_MAX = 1.0
 IDLE_CONNECTIONS_MAX = 8
@@ -97,6 +110,61 @@ class Pool:
             stream.close()
         return Reply(200, connection.answer.headers, b""), stream
 
+    def poll(self, send: Send) -> Generator[bool, None, Reply | Failure]:
+        """Send a short request on a new connection, and return the head of the response. Yields True instead
+        of blocking. Each wait has its own timeout, because the caller may come back much later."""
+        host, _, port = send.address.rpartition(":")
+        host, failure = host.strip("[]"), REJECTED
+        try:
+            if not (addresses := _numeric(host, int(port))):
+                look_up = self._names().current(host, int(port), is_fresh=True)
+                addresses = yield from self._retry(look_up.poll, CONNECT_S_MAX)
+        except OSError as error:
+            return _probe_failure(error)
+        for each in addresses:
+            try:
+                return (yield from self._poll_at(each, host, send))
+            except (OSError, ValueError) as error:
+                failure = _probe_failure(error)
+        return failure
+
+    def _poll_at(self, resolved: Any, host: str, send: Send) -> Generator[bool, None, Reply]:
+        made = socket.socket(*resolved[:3])
+        try:
+            made.setblocking(False)
+            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with ignoring(BlockingIOError):
+                made.connect(resolved[4])
+            self._register(made)
+            yield from self._retry(lambda: _check_connected(made), CONNECT_S_MAX)
+            if self._tls is not None:
+                made = secure = self._tls.wrap(made, host)
+                self._register(made)
+                yield from self._retry(secure.do_handshake, send.timeout_s)
+            made.send(encode(send.request, send.address, self._token))  # It fits into an empty buffer.
+            answer = Response()
+            while not answer.status:
+                piece = yield from self._retry(lambda: made.recv(RECEIVED_BYTES_MAX), send.timeout_s)
+                if not piece:
+                    raise ConnectionResetError("closed")
+                answer.feed(piece)
+            return Reply(answer.status, answer.headers, b"")
+        finally:
+            made.close()
+
+    def _retry(self, attempt: Callable[[], T], timeout_s: float) -> Generator[bool, None, T]:
+        deadline = now_s() + timeout_s
+        while True:
+            with ignoring(BlockingIOError, *(self._tls.WOULD_BLOCK if self._tls else ())):
+                return attempt()
+            if now_s() > deadline:
+                raise TimeoutError("timed out")
+            yield True
+
+    def _register(self, made: socket.socket) -> None:
+        with self._lock:
+            self._sockets[made] = made.getsockname()
+
     def _ask(
         self, effect: Send | Open, deadline: float, pending: Pending | None = None
     ) -> _Connection | Failure:
@@ -166,8 +234,7 @@ class Pool:
                 made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if self._tls is not None:
                     made = self._tls.wrap(made, host.strip("[]"))
-                with self._lock:
-                    self._sockets[made] = made.getsockname()
+                self._register(made)
             except OSError as error:
                 failure = error if self._tls is None else self._tls.readable(error)
                 made.close()
@@ -177,8 +244,9 @@ class Pool:
         raise failure
 
     def _resolve(self, host: str, port: int, timeout_s: float, is_fresh: bool) -> list[Any]:
-        with ignoring(OSError):  # the host is a name, not an IP address
-            return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
+        return _numeric(host, port) or self._names().addresses(host, port, timeout_s, is_fresh=is_fresh)
+
+    def _names(self) -> Resolver:
         with self._lock:
             if self._resolver is None:
                 from kvstore.client.transport.resolver import (
@@ -186,7 +254,7 @@ class Pool:
                 )
 
                 self._resolver = Resolver()
-        return self._resolver.addresses(host, port, timeout_s, is_fresh=is_fresh)
+        return self._resolver
 
     def _take(self, address: str) -> _Connection | None:
         oldest = now_s() - IDLE_S_MAX
@@ -325,6 +393,30 @@ class Stream:
         connection, self._connection = self._connection, None
         if connection is not None:
             connection.close()
+
+
+def _numeric(host: str, port: int) -> list[Any]:
+    """Empty if the host is a name, not an IP address."""
+    with ignoring(OSError):
+        return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
+    return []
+
+
+def _check_connected(made: socket.socket) -> None:
+    """Raises BlockingIOError while the socket is connecting, and another OSError if that has failed."""
+    if number := made.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        raise OSError(number, os.strerror(number))
+    with ignoring(OSError):
+        made.getpeername()
+        return
+    raise BlockingIOError
+
+
+def _probe_failure(error: Exception) -> Failure:
+    _raise_if_interruption(error)
+    # A host of the local network is reported as unreachable after some seconds of silence.
+    is_silent = isinstance(error, TimeoutError) or getattr(error, "errno", None) == errno.EHOSTUNREACH
+    return Failure(Fault.TIMED_OUT, describe_error(error)) if is_silent else REJECTED
 
 
 def _raise_if_interruption(error: Exception) -> None:

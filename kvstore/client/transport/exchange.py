@@ -48,6 +48,8 @@ CLIENT_CLOSED = "client-closed"
 """The field `reason` of the error with which such a call ends."""
 QUIET = Failure(Fault.TIMED_OUT, "the request is still open")
 OVERDUE = Failure(Fault.TIMED_OUT, "although the node answers probes")
+REJECTED = Failure(Fault.LOST, "at some time since the last call")
+"""A probe has failed, but not by silence. Its event may be much later than the failure."""
 
 
 class Pending:

@@ -1,4 +1,4 @@
-"""Finds out in the background which of the nodes' announced addresses the client can reach.
+"""Finds out, beside the calls, which of the nodes' announced addresses the client can reach.
 
 Behind a tunnel or a load balancer, packets to these addresses may vanish, or arrive at another cluster. So
 calls prefer the endpoints, and the announced addresses that have answered. One that never has is left out
@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Generator, Iterable
+from inspect import GEN_CLOSED, getgeneratorstate
+from weakref import WeakSet
 
-from kvstore.client.transport.exchange import Event, Request, Send, Sleep
+from kvstore.client.transport.exchange import REJECTED, Event, Request, Send
 
-Probes = Generator[Send | Sleep, Event, None]
+Probes = Generator[Send, Event, None]
 
 WHICH = Request("GET", "/livez", {"KV-Cluster": "any", "KV-Timeout": "900ms", "Connection": "close"}, b"")
 """Asks where an address leads."""
@@ -24,7 +26,7 @@ CONCURRENT_MAX = 4
 
 
 class Reachability:
-    """`spawn` runs a plan in the background. Without it, every address counts as reached."""
+    """`spawn` runs a plan for which no call waits. Without it, every address counts as reached."""
 
     def __init__(self, endpoints: tuple[str, ...], spawn: Callable[[Probes], None] | None) -> None:
         self._endpoints, self.spawn = endpoints, spawn
@@ -37,9 +39,10 @@ class Reachability:
         call's time is better spent on another attempt at a load balancer."""
         self.cluster: object = None
         """The id of the cluster that has announced the addresses, if it gave one."""
-        self._began_at = self._ends_by = -math.inf
+        self._began_at = -math.inf
         self._gap_s = GAP_S_MIN
-        self._running_count = 0
+        self._round: WeakSet[Probes] = WeakSet()
+        """Weak, because an interruption may drop a plan before its end."""
 
     def announce(self, addresses: Iterable[str]) -> None:
         before, self._all = self._all, tuple(dict.fromkeys([*addresses, *self._endpoints]))
@@ -60,21 +63,20 @@ class Reachability:
         """Begin a round of probes if one is due."""
         if not self.unreached or self.spawn is None or now < self._began_at + self._gap_s:
             return
-        # A round that found no thread to run in never reports its end.
-        if self._running_count > 0 and now < self._ends_by:
+        if set(map(getgeneratorstate, self._round)) - {GEN_CLOSED}:
             return
         addresses = sorted(self.unreached)
-        count = self._running_count = min(CONCURRENT_MAX, len(addresses))
-        self._began_at, self._ends_by = now, now + ANSWER_S * math.ceil(len(addresses) / count)
-        self._gap_s = min(2 * self._gap_s, GAP_S_MAX)
+        count = min(CONCURRENT_MAX, len(addresses))
+        self._began_at, self._gap_s = now, min(2 * self._gap_s, GAP_S_MAX)
         for first in range(count):
-            self.spawn(self._probe(addresses[first::count], now))
+            self._round.add(plan := self._probe(addresses[first::count], now))
+            self.spawn(plan)
 
     def _probe(self, addresses: list[str], now: float) -> Probes:
         for address in addresses:
             event = yield Send(address, WHICH, ANSWER_S)
             if (reply := event.reply) is None:
-                is_dead_end = event.now - now > ANSWER_S / 2
+                is_dead_end = event.failure is not REJECTED and event.now - now > ANSWER_S / 2
             else:
                 named = reply.headers.get("kv-cluster")
                 is_dead_end = bool(named and self.cluster and named != self.cluster)
@@ -83,7 +85,6 @@ class Reachability:
             (self._dead_ends.add if is_dead_end else self._dead_ends.discard)(address)
             self._arrange()
             now = event.now
-        self._running_count -= 1
 
     def _arrange(self) -> None:
         self._dead_ends &= self.unreached

@@ -29,18 +29,16 @@ class Resolver:
 
     def look_up(self, host: str, port: int, *, is_fresh: bool = False) -> Future[list[Any]]:
         """Return a future of the result of `getaddrinfo`, or of its OSError. It cannot be cancelled."""
-        return self._current(host, port, is_fresh).answer
+        return self.current(host, port, is_fresh).answer
 
     def addresses(self, host: str, port: int, timeout_s: float, *, is_fresh: bool) -> list[Any]:
         """Wait for a look-up. This avoids its future, whose lock an interrupted thread could leave held."""
-        found = self._current(host, port, is_fresh)
+        found = self.current(host, port, is_fresh)
         if not found.ended.wait(timeout_s):
             raise OSError("the look-up of its name takes too long")
-        if isinstance(found.outcome, OSError):
-            raise found.outcome
-        return found.outcome
+        return found.poll()
 
-    def _current(self, host: str, port: int, is_fresh: bool) -> _LookUp:
+    def current(self, host: str, port: int, is_fresh: bool) -> _LookUp:
         with self._lock:
             newer, older = self._fresh.get((host, port)), self._found.get((host, port))
             if newer is not None and newer.done_at > max(
@@ -77,6 +75,14 @@ class _LookUp:
             self.done_at = now_s()
             self.ended.set()
             self.answer.set_result(self.outcome)
+
+    def poll(self) -> list[Any]:
+        """Return the addresses. Raises BlockingIOError while the look-up runs, and then its own error."""
+        if not self.ended.is_set():
+            raise BlockingIOError
+        if isinstance(self.outcome, OSError):
+            raise self.outcome
+        return self.outcome
 
     def is_old(self, age_s: float) -> bool:
         """Whether the look-up must be repeated: it has failed, or its result is older than `age_s`."""

@@ -12,7 +12,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from datetime import datetime
@@ -27,7 +27,7 @@ from kvstore.cli.cluster import promote, switchover
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.main import cli
 from kvstore.client.blocking import driver
-from kvstore.client.transport.exchange import CLOSED, QUIET, Failure, Fault, Reply, Send
+from kvstore.client.transport.exchange import CLOSED, QUIET, REJECTED, Failure, Fault, Reply, Send
 from tests.sim.world import threads
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.threads import Event, Future, Program, this_program
@@ -118,6 +118,19 @@ class _Pool:
             # Just before its deadline a client retries without a pause, so a refusal must take time.
             threads.sleep(0.001)
         return outcome
+
+    def poll(self, send: Send) -> Generator[bool, None, Reply | Failure]:
+        world, outcomes = this_program().world, []
+        deadline = world.now + send.timeout_s / 2
+
+        def run() -> None:
+            outcome = self.exchange(send)
+            outcomes.append(REJECTED if isinstance(outcome, Failure) and world.now < deadline else outcome)
+
+        this_program().spawn(run)
+        while not outcomes:
+            yield True
+        return outcomes[0]
 
     def close(self) -> None:
         self.is_closed = True

@@ -1,17 +1,24 @@
-"""Which addresses a client uses whose endpoint is a tunnel. The network is scripted, and time is virtual."""
+"""Which addresses a client uses whose endpoint is a tunnel."""
 
 import socket
+import subprocess
+import sys
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 
 import pytest
 
+from kvstore.base.forks import now_s
+from kvstore.base.tls.certificates import Certificate
 from kvstore.client import Client, batch, op
 from kvstore.client.transport import reachability
-from kvstore.client.transport.exchange import Event, Failure, Fault, Reply
+from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Sleep
 from kvstore.client.transport.plan import ClientCore
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Sessions
+from tests.support.certificates import Certificates
+from tests.support.live_cluster import LiveCluster
+from tests.support.processes import until
 
 TUNNEL, NODE = "tunnel:1", "n0:1"
 OUTCOMES = {
@@ -94,15 +101,69 @@ def test_a_batch_takes_one_request_for_each_leader_although_none_was_reached():
     assert {each.address for each in sent} == {*routes.seeds}
 
 
-def test_no_probe_outlives_its_client(monkeypatch):
-    monkeypatch.setattr("kvstore.client.blocking.driver.SURVEY_END_S", 60.0)
+def probing(client, address):
+    """Announce a leader. Returns a function that lets the probes advance as a call does."""
+    routes = client._driver.core.routes
+    routes.learn_leader(0, "n0", address)
+    routes.order(0, now_s())
+    return lambda: client._driver.perform(Sleep(0.0)) and routes
+
+
+def test_a_probe_needs_no_thread_and_ends_with_its_client():
     before = set(threading.enumerate())
     with socket.create_server(("127.0.0.1", 0)) as silent, Client(TUNNEL) as client:
-        routes = client._driver.core.routes
-        routes.learn_leader(0, "n0", f"127.0.0.1:{silent.getsockname()[1]}")
-        routes.order(0, 0.0)
-        [probe] = {each for each in threading.enumerate() if each.name == "kvstore-survey"} - before
-    assert not probe.is_alive()
+        probing(client, f"127.0.0.1:{silent.getsockname()[1]}")()
+        assert set(threading.enumerate()) <= before
+        with silent.accept()[0] as probe:
+            client.close()
+            while probe.recv(1000):
+                pass
+
+
+@pytest.mark.parametrize("how", ["refuses", "is silent", "drops packets", "answers"])
+@pytest.mark.parametrize("host", ["127.0.0.1", "localhost"])
+def test_a_client_that_comes_back_late_learns_what_became_of_its_probe(host, how, monkeypatch):
+    with ExitStack() as stack:
+        node, client = stack.enter_context(socket.socket()), stack.enter_context(Client(TUNNEL))
+        node.bind(("127.0.0.1", 0))
+        if how != "refuses":
+            node.listen(0)
+        if how == "drops packets":  # The listener's queue is full.
+            stack.enter_context(socket.create_connection(node.getsockname()))
+        address, now = f"{host}:{(port := node.getsockname()[1])}", now_s() + 60
+        for module in ("blocking.driver", "blocking.http", "transport.resolver"):
+            monkeypatch.setattr(f"kvstore.client.{module}.now_s", lambda: now)
+        client._driver.pool._resolve(host, port, 60, is_fresh=True)
+        routes = (advance := probing(client, address))()
+        if how == "answers":
+            stack.enter_context(node.accept()[0]).sendall(b"HTTP/1.1 200 OK\r\n\r\n")
+        now += 60
+        until(lambda: advance() and not client._driver._probes)
+    expected = {"answers": (address, TUNNEL), "refuses": (TUNNEL, address)}
+    assert routes.addresses == expected.get(how, (TUNNEL,))
+
+
+REACHES = """
+import sys
+from kvstore.client import Client
+
+kv = Client(sys.argv[1], tls=sys.argv[2] or None, timeout=60)
+while kv.get("k") or kv._driver._probes:
+    pass
+print(len(kv._driver.core.routes._reachability.preferred))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_tls", [False, True])
+@pytest.mark.parametrize(
+    "patch", ["", "from gevent import monkey; monkey.patch_all()", "import eventlet; eventlet.monkey_patch()"]
+)
+def test_calls_alone_bring_the_probes_to_all_nodes(patch, is_tls, tmp_path):
+    made = Certificates(tmp_path)
+    with LiveCluster(3, Certificate(made.node("n1")).accepting() if is_tls else None) as cluster:
+        command = [sys.executable, "-c", patch + REACHES, cluster.endpoints[0], made.ca if is_tls else ""]
+        assert subprocess.check_output(command, text=True) == "3\n"
 
 
 def test_probes_that_never_ran_are_begun_again():
