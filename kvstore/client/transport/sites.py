@@ -125,7 +125,8 @@ class Sites:
 
     def _consider(self, present: str | None, seen: dict[str, _Sighting], was_refused: bool) -> Plan[None]:
         """Move to a writable cluster, if the present one refuses writes or no endpoint leads to it. Failing
-        that, the client of a standby moves to the standby that has replaced it."""
+        that, the client of a standby moves to the standby that has replaced it. That is built in an empty
+        cluster, so such a client moves to no empty one but its standby's source."""
         here = next((address for address, each in seen.items() if each.cluster == present), None)
         # A node without a replica hears of a promotion a moment late, but asks the shards for `_IS_WRITABLE`.
         others = {each.cluster: at for at, each in seen.items() if was_refused or not each.is_read_only}
@@ -136,12 +137,16 @@ class Sites:
             offer = _routes_in(event, cluster)
             if not offer.get("writable"):
                 continue
+            own: Mapping[str, Any] = {}
             if here is not None:
                 # The refusal may be over, or have come from a replica that lags.
                 event = yield Send(here, _IS_WRITABLE, ANSWER_S)
-                may_move = not _routes_in(event, present).get("writable")
+                own = _routes_in(event, present)
+                may_move = not own.get("writable")
             else:
                 may_move = was_refused or self._is_abandoned(seen, offer)
+            if self._core.routes.is_standby and offer.get("empty") and own.get("source") != cluster:
+                continue
             if may_move and self._core.routes.cluster == present:
                 self._move(offer, address, event.now)
                 return
@@ -152,7 +157,8 @@ class Sites:
         for address, each in seen.items():
             if each.is_standby and self._is_abandoned(seen, {"cluster": each.cluster}):
                 event = yield Send(address, _IS_WRITABLE, ANSWER_S)
-                if (offer := _routes_in(event, each.cluster)) and self._core.routes.cluster == present:
+                offer = _routes_in(event, each.cluster)
+                if offer and not offer.get("empty") and self._core.routes.cluster == present:
                     self._move(offer, address, event.now)
                     self._core.routes.is_standby = True
                     return

@@ -67,6 +67,10 @@ class Switchovers:
             is_open &= standby_of(state.standby).phase != FOLLOWING
             if ledger := ledger_of(state.ledger):
                 routes = replace(routes, source=short_id(ledger.source_id))
+        if routes.source is not msgspec.UNSET:
+            routes = replace(routes, empty=not all(standby_of(each.standby).cut_ms for each in states))
+        elif states:
+            routes = replace(routes, empty=not any(each.key_count for each in states))
         if is_open and router.may_ask(FindSwitchover):
             found = await router.read(META_SHARD, FindSwitchover(), "linearizable", deadline)
             is_open = not barrier_of(found.value.barrier).target_id

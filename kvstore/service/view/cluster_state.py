@@ -102,6 +102,8 @@ class Routes(msgspec.Struct, frozen=True):
     """With `writable=1`: False for a standby, during a restore, and once a switchover has closed it."""
     source: str | msgspec.UnsetType = msgspec.UNSET
     """With `writable=1`, for a promoted standby: the `cluster` of its source."""
+    empty: bool | msgspec.UnsetType = msgspec.UNSET
+    """With `writable=1`: True for a standby until it has its first copy, and for others without keys."""
 
 
 def short_id(cluster_id: str) -> str:

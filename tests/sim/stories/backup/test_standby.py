@@ -61,6 +61,19 @@ def test_a_standby_serves_reads_and_refuses_writes_by_name_on_all_ports() -> Non
     standby.check()
 
 
+def test_the_routes_call_a_standby_empty_until_it_has_its_first_copy() -> None:
+    def is_empty(site: Standby) -> bool:
+        return site.json("GET", "/v1/routes?writable=1")["empty"]
+
+    new, used, standby = Standby(), Standby(), copied()
+    assert is_empty(new)
+    new.claim()
+    used.put(N1, "k", "v")
+    assert [is_empty(each) for each in (new, used, standby)] == [True, False, False]
+    standby.promote()
+    assert not is_empty(standby)
+
+
 def test_rows_that_were_staged_but_not_committed_never_show() -> None:
     standby = copied()
     late = standby.stage(all_at("crashed"), cut(2))

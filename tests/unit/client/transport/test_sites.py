@@ -31,11 +31,12 @@ def answer(state):
         return WITHOUT_ID[state]
     cluster, _, how = state.partition(" ")
     headers = {"kv-cluster": cluster} | ({"kv-read-only": "1"} if how in ("closed", "lagging") else {})
-    if how == "standby":
+    if how in ("standby", "copying", "mirroring"):
         headers |= {"kv-read-only": "1", "kv-standby": "1"}
     facts = {
-        "writable": how not in ("closed", "restoring", "standby"),
-        "source": "old" if how == "promoted" else "",
+        "writable": how not in ("closed", "restoring", "standby", "copying", "mirroring"),
+        "source": {"promoted": "old", "mirroring": "new"}.get(how, ""),
+        "empty": how in ("empty", "copying"),
     }
     return Reply(200, headers, json.dumps(routes_of(cluster) | facts).encode())
 
@@ -97,6 +98,12 @@ def test_what_the_endpoints_answer_decides_the_cluster(states, cluster, after_re
     [
         (["old standby", "new standby"], "new"),
         (["old standby", "dead", "new", "new standby", "old standby"], "old"),
+        (["old standby", "dead", "new empty", "new copying"], "old"),
+        (["old standby", "new empty", "new copying", "new standby"], "new"),
+        (["old standby, new empty"], "old"),
+        (["old mirroring, new empty"], "new"),
+        (["old standby", "new"], "new"),
+        (["old", "new empty"], "new"),
         (["old standby", "new closed"], "old"),
         (["old", "new standby"], "old"),
         (["old closed", "new standby"], "old"),
@@ -112,6 +119,13 @@ def test_only_the_client_of_a_standby_follows_it_when_it_is_built_anew(steps, cl
         stage.core.sites.tick(3.0 * number)
         stage.survey(3.0 * number)
     assert stage.core.routes.cluster == cluster
+
+
+def test_a_refused_write_does_not_take_a_standbys_client_to_an_empty_cluster():
+    stage = Stage("old standby", "new empty")
+    stage.core.sites.on_error(ReadOnly(), 3.0)
+    stage.survey(3.0)
+    assert stage.core.routes.cluster == "old"
 
 
 def test_after_five_idle_seconds_no_call_goes_to_the_old_site():
