@@ -211,7 +211,10 @@ class _BaseExperiments(Generic[C]):
 
     def _wait(self, limit_s: float | None) -> Steps[None]:
         if limit_s is not None and not self._copy.is_current:
-            yield self._wait_for_answer(limit_s)
+            deadline = self._driver.event().now + limit_s
+            while limit_s > 0 and not (self._copy.answered.is_set() or self._driver.is_closing):
+                yield self._wait_for_answer(min(limit_s, POLL_S))
+                limit_s = deadline - self._driver.event().now
         while limit_s is None and self._copy.is_worth_waiting(self._driver):
             yield self._wait_for_answer(POLL_S)
 

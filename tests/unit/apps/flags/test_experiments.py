@@ -34,6 +34,13 @@ def write(kv, name, document):
     kv.fetch("PUT", f"/v1/experiments/{name}", document)
 
 
+def test_ready_does_not_wait_for_a_closed_client(kv):
+    experiments = Experiments(kv)
+    kv.close()
+    with pytest.raises(Unavailable):
+        experiments.ready("1h")
+
+
 def test_it_follows_what_the_cluster_has(kv):
     write(kv, "button", ALL_NEW)
     with Experiments(kv) as experiments:
