@@ -7,11 +7,10 @@ import logging
 import threading
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
 
-import kvstore.base.encoding.api
-import kvstore.client.blocking.eager  # noqa: F401 - with these two, the thread of a watch imports nothing
 from kvstore.base import forks
 from kvstore.base.interruptions import Latch, start
 from kvstore.client.base.client import Commands
@@ -22,6 +21,9 @@ if TYPE_CHECKING:
 
 PAUSE_S: Final = 1.0
 """The pause before a failed watch is restarted."""
+
+_WATCH_MODULES: Final = ("kvstore.client.eager", "kvstore.client.blocking.watch", "kvstore.base.encoding.api")
+"""The modules that a watch imports lazily. They are loaded before the watch's thread starts."""
 
 log = logging.getLogger("kvstore.apps.following")
 """The logger keeps this old name, because existing programs configure it."""
@@ -96,6 +98,8 @@ class BackgroundWatch(_BaseWatch):
 
     def __init__(self, kv: Client, copy: WatchCallbacks, **watch: Any) -> None:
         check_client(kv, is_blocking=True)
+        for name in _WATCH_MODULES:
+            import_module(name)
         super().__init__(copy, watch)
         self._kv = kv
         self._reset()

@@ -1,7 +1,7 @@
 """The methods of `Client` and `AsyncClient`.
 
 Modules that a plain put or get does not need are imported where they are used. This saves a third of the
-start time of a one-shot program. Other programs load them in advance: see `blocking/eager.py`.
+start time of a one-shot program. Other programs load them in advance: see `client/eager.py`.
 """
 
 from __future__ import annotations

@@ -438,6 +438,6 @@ def _polled(probes: Probes, pool: Pool, lock: threading.RLock) -> Generator[bool
 
 
 def _start(work: Callable[[], None], name: str) -> threading.Thread:
-    import kvstore.client.blocking.eager  # noqa: F401 - so that the thread imports nothing
+    import kvstore.client.eager  # noqa: F401 - so that the thread imports nothing
 
     return start(work, name)

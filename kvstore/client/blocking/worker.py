@@ -10,6 +10,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import kvstore.client.eager  # noqa: F401 - so that the threads import nothing
 from kvstore.base.forks import now_s
 from kvstore.base.interruptions import start
 from kvstore.client import steps

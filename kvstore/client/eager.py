@@ -1,4 +1,4 @@
-"""Imports all that the calls of a `Client` need, so that their own import statements find it loaded.
+"""Imports what requests may need at any time, so that their own import statements find it loaded.
 
 An import in progress holds locks. If it is interrupted, or another thread forks, these can stay held for
 ever. So a client imports this module when it is made. With `direct=False`, which is for short programs, it
@@ -10,7 +10,6 @@ does so only before it starts a thread that makes requests.
 import msgpack
 
 from kvstore import phrases, reserved
-from kvstore.client import counting, namespace
-from kvstore.client.blocking import coalesce, lock, queue, txn, watch
+from kvstore.client import results
 from kvstore.client.transport import probes, resolver, sites
 from kvstore.core.placement import hashing
