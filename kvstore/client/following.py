@@ -6,6 +6,7 @@ import asyncio
 import logging
 import threading
 from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakSet
@@ -21,16 +22,8 @@ if TYPE_CHECKING:
 PAUSE_S: Final = 1.0
 """The pause before a failed watch is restarted."""
 
-_WATCH_MODULES: Final = (
-    *(
-        "kvstore.client.blocking.watch",
-        "kvstore.client.transport.probes",
-        "kvstore.client.transport.resolver",
-    ),
-    *("kvstore.base.encoding.api", "kvstore.core.placement", "msgpack"),
-)
-"""The modules that a watch imports lazily. They are loaded before the watch's thread starts. If the process
-forked while that thread was importing a module, the child would wait forever for the module's lock."""
+_WATCH_MODULES: Final = ("kvstore.client.eager", "kvstore.client.blocking.watch", "kvstore.base.encoding.api")
+"""The modules that a watch imports lazily. They are loaded before the watch's thread starts."""
 
 log = logging.getLogger("kvstore.apps.following")
 """The logger keeps this old name, because existing programs configure it."""
@@ -126,10 +119,7 @@ class BackgroundWatch(_BaseWatch):
         """Start the thread, unless this process has already started it."""
         self._notice_fork()
         if self._thread is None:
-            thread = threading.Thread(
-                target=self._run, args=(self._process,), name="kvstore-following", daemon=True
-            )
-            start(thread)
+            thread = start(partial(self._run, self._process), "kvstore-following")
             self._thread = self._thread or thread  # type: ignore[redundant-expr] # `_run` sets it too
 
     def close(self) -> None:

@@ -13,6 +13,8 @@ from kvstore.base.tls.renewal import ClientFiles
 
 
 class ClientTls:
+    WOULD_BLOCK = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
+
     def __init__(self, next_context: Callable[[], ssl.SSLContext], certificate: str | None = None) -> None:
         """`certificate` is the file to name if a server refuses this side."""
         self._next_context, self._certificate = next_context, certificate
@@ -28,15 +30,16 @@ class ClientTls:
         return self._next_context()
 
     def wrap(self, connected: socket.socket, host: str) -> ssl.SSLSocket:
-        """Run the handshake within the socket's timeout. Raises OSError."""
+        """Run the handshake within the socket's timeout, unless that is 0. Raises OSError."""
         context = self.context
+        options: Any = {"server_hostname": host, "do_handshake_on_connect": connected.gettimeout() != 0}
         if ssl.SSLSocket.__module__.startswith("gevent") and context.sslsocket_class is not ssl.SSLSocket:
             # The context was created before gevent patched `ssl`, so `wrap_socket` would return a socket that
             # blocks all greenlets. Create gevent's socket directly.
             patched: Any = ssl.SSLSocket
-            made: ssl.SSLSocket = patched(connected, server_hostname=host, _context=context)
+            made: ssl.SSLSocket = patched(connected, _context=context, **options)
             return made
-        return context.wrap_socket(connected, server_hostname=host)
+        return context.wrap_socket(connected, **options)
 
     def readable(self, error: Exception) -> OSError:
         """Convert `error` to an OSError with a readable message."""

@@ -7,16 +7,15 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Generator, Iterator
+from contextlib import closing, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.base import forks
 from kvstore.base.forks import now_s
-from kvstore.base.interruptions import Latch, ignoring, start, try_start
+from kvstore.base.interruptions import Latch, ignoring, start
 from kvstore.client.base.driver import FINISH_LOOK_S, BaseDriver, check_pause
 from kvstore.client.blocking.http import Pool, Stream
-from kvstore.client.imports import prepare_requests
 from kvstore.client.transport.exchange import (
     CLIENT_CLOSED,
     CLOSED,
@@ -35,6 +34,7 @@ from kvstore.client.transport.session import BACKGROUND_S_MAX, end_session
 from kvstore.errors import KvError, Unavailable
 
 if TYPE_CHECKING:
+    from kvstore.client.transport.reachability import Probes
     from kvstore.client.transport.sharing import SharedPlan
 
 T = TypeVar("T")
@@ -74,6 +74,7 @@ class Driver(BaseDriver):
         self._lock = threading.RLock()
         self._threads: list[tuple[threading.Thread, Latch]] = []
         self._surveys: list[threading.Thread] = []
+        self._probes: dict[Generator[bool, None, None], None] = {}
 
     def _on_fork(self) -> None:
         parents = self._pool
@@ -144,6 +145,7 @@ class Driver(BaseDriver):
                 self.drive(end_session(self.core))
         finally:
             self.close_pool(self.pool)
+            self._advance_probes()
         until = now_s() + SURVEY_END_S
         for thread in self._surveys:
             if thread is not threading.current_thread():
@@ -216,9 +218,8 @@ class Driver(BaseDriver):
     def in_thread(self, work: Callable[[], None], bell: Latch) -> threading.Thread:
         """Run `work` in a background thread. Closing the client sets `bell` and waits briefly for the
         thread."""
-        thread = threading.Thread(target=work, name="kvstore-background", daemon=True)
         try:
-            start(thread)
+            thread = _start(work, "kvstore-background")
             with self.lock:
                 self._threads = [each for each in self._threads if each[0].is_alive()]
                 self._threads.append((thread, bell))
@@ -269,8 +270,21 @@ class Driver(BaseDriver):
             with suppress(KvError):
                 self.drive(survey)
 
-        if try_start(thread := threading.Thread(target=run, name="kvstore-survey", daemon=True)):
+        with ignoring(RuntimeError):
+            thread = _start(run, "kvstore-survey")
             self._surveys = [each for each in (*self._surveys, thread) if each.is_alive()]
+
+    def begin_probes(self, probes: Probes) -> None:
+        """Probes get no thread, because a server may fork after a call. Later calls advance them."""
+        self._probes[_polled(probes, self._pool, self._lock)] = None
+
+    def _advance_probes(self) -> None:
+        for each in self._probes.copy():
+            with ignoring(ValueError):  # Another caller is running this generator.
+                is_waiting = not self._pool.is_closed and next(each, False)
+                if not is_waiting or self._pool.is_closed:
+                    each.close()
+                    self._probes.pop(each, None)
 
     def share(
         self,
@@ -344,11 +358,10 @@ class Driver(BaseDriver):
                 errors.append(error)
 
         try:
-            others = (
-                threading.Thread(target=assist, name="kvstore-batch", daemon=True)
-                for _ in plans[1:THREADS_MAX]
-            )
-            started = list(filter(try_start, others))
+            started = []
+            for _ in plans[1:THREADS_MAX]:
+                with ignoring(RuntimeError):
+                    started.append(_start(assist, "kvstore-batch"))
             run()
             for thread in started:
                 thread.join()
@@ -372,7 +385,6 @@ class Driver(BaseDriver):
             effect: the pending effect of a plan that has already started.
         """
         self._notice_fork()
-        prepare_requests(self._is_routing)
         pool = pool or self._pool
         # A closed client refuses only new plans. A plan that has started must continue, so that it can tell
         # its callers the outcome.
@@ -401,10 +413,31 @@ class Driver(BaseDriver):
         self, effect: Send | Sleep, interrupt: Latch | None = None, pool: Pool | None = None
     ) -> Event:
         pool = pool or self.pool
+        if self._probes:
+            self._advance_probes()
         pause_s = effect.seconds if isinstance(effect, Sleep) else 0.0
         if interrupt is not None:
             if interrupt.wait(pause_s):
                 raise Unavailable("interrupted")
         elif pause_s:
             self._sleep(pause_s, pool)
-        return event() if isinstance(effect, Sleep) else event(pool.exchange(effect))
+        outcome = None if isinstance(effect, Sleep) else pool.exchange(effect)
+        if self._probes:
+            self._advance_probes()
+        return event(outcome)
+
+
+def _polled(probes: Probes, pool: Pool, lock: threading.RLock) -> Generator[bool, None, None]:
+    """Run a plan, and yield True wherever it would block."""
+    with closing(probes), suppress(StopIteration):
+        send = next(probes)
+        while True:
+            outcome = yield from pool.poll(send)
+            with lock:
+                send = probes.send(event(outcome))
+
+
+def _start(work: Callable[[], None], name: str) -> threading.Thread:
+    import kvstore.client.eager  # noqa: F401 - so that the thread imports nothing
+
+    return start(work, name)

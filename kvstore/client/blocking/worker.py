@@ -10,6 +10,7 @@ from contextvars import copy_context
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+import kvstore.client.eager  # noqa: F401 - so that the threads import nothing
 from kvstore.base.forks import now_s
 from kvstore.base.interruptions import start
 from kvstore.client import steps
@@ -61,8 +62,7 @@ class Worker(BaseWorker["Job"]):
         with self._working(), self._driver.own_pool() as self._pool, self._stop.calling(self._end_waits):
             try:
                 for slot in self._slots.all:
-                    target = partial(copy_context().run, self._run_slot, slot)
-                    start(threading.Thread(target=target, name="kvstore-worker", daemon=True))
+                    start(partial(copy_context().run, self._run_slot, slot), "kvstore-worker")
                     self._started.add(slot)
                 self._watch()
             finally:
