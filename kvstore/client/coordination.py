@@ -216,7 +216,7 @@ class ClaimQueue(NamedTuple):
             wait_s=wait_s,
             waiting=waiting,
             place_probe=probes.of_lock(self.path, self.permits),
-            place=Place(),
+            place=Place(ttl),
             on_identity=on_identity,
         )
 

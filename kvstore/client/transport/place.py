@@ -9,11 +9,14 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 
+from kvstore import levels
 from kvstore.client.transport import codec
 from kvstore.client.transport.exchange import Reply
 
 WAIT_S_MAX = 300.0
 """The longest wait that one attempt asks for. The next attempt takes over the place long before that."""
+POLL_S_MAX = 10.0
+"""Nodes answer a poll within this time, or within a third of the TTL if that is less."""
 UNWRITABLE_S_MAX = 30.0
 """How long a waiter goes on while its polls are refused, as they are during a switchover."""
 PROBES_PER_S = 10
@@ -21,16 +24,20 @@ PROBES_PER_S = 10
 
 
 class Place:
-    def __init__(self) -> None:
+    def __init__(self, ttl_s: float) -> None:
         self.poll = 0
         """The number from the last 202, with which the next attempt replaces the earlier ones. It is 0 after
         an attempt without an answer: one that is abandoned in turn must not take the place with it."""
-        self.poll_s = 0.0
+        self.poll_s = min(ttl_s / 3, POLL_S_MAX)
         """The time within which a node answers a poll."""
         self.kept_at = -math.inf
         """When a node has last said that it keeps the place."""
         self.probe_at = 0.0
         """A poll that is not overdue needs no probe before this time."""
+
+    def is_polled(self, level: int | None) -> bool:
+        """Whether the nodes are known to answer polls. `level` is the cluster's feature level."""
+        return self.kept_at > -math.inf or (level or 0) >= levels.POLLING_WAITERS
 
     def on_kept(self, reply: Reply, now: float) -> None:
         fields = codec.document(reply)
