@@ -121,10 +121,9 @@ def waiter_stays_at_a_hung_node() -> Iterator[None]:
 @planted(
     44,
     "a waiter hangs up before it has asked again",
-    shown_by=WAITS + "test_waiters_keep_their_order_at_a_node_that_lives",
-    sign="out of turn",
+    aim=Aim("holders", ("lost_majority",), ("patient",), nodes=3),
+    sign="out of order",
 )
 def waiter_gives_up_its_place() -> Iterator[None]:
-    probing = probes.Probing
-    with patch.object(probes, "Probing", lambda *given, **_: probing(*given, has_place=False)):
+    with patch.object(probes.Probing, "_earlier", property(lambda _: None, lambda *_: None), create=True):
         yield
