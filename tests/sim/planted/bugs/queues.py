@@ -8,7 +8,6 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from kvstore.node.replication import shard_clocks
 from kvstore.service.coordination.queue_takes import Lines, Taking
 from kvstore.service.coordination.queues import Queue
 from kvstore.store.queues.layout import Hold, decoded
@@ -164,7 +163,7 @@ def retried_turn_runs_again() -> Iterator[None]:
 
 @planted(0, "the clock of a quiet queue is not saved", shown_by=TURNS + "a_delay_goes_on_after_a_restart")
 def restart_begins_a_delay_again() -> Iterator[None]:
-    with patch.object(shard_clocks, "has_queues", lambda _: False):
+    with patch("kvstore.node.replication.replica.has_queues", lambda _: False):
         yield
 
 
