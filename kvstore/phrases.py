@@ -28,6 +28,8 @@ ADMIN_PORT: Final = "admin port"
 
 # ---- whole values, which serve as their own code -------------------------------------------------
 
+HOLD_RAN_OUT: Final = "the hold ran out: its worker died or lost the network"
+"""The error of a dead letter whose last worker has reported none."""
 WRONG: Final = "its records are not those of a majority"
 """The damage of a replica that a majority contradicts: in replies, in the file `scrubs` and in the log."""
 END_OF_BACKUP: Final = "the end of a backup"

@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvstore.client import arguments
@@ -24,7 +25,7 @@ from kvstore.client.transport import codec, probes, sites
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import Event, Reply, Sleep
 from kvstore.client.transport.place import Place
-from kvstore.client.transport.plan import ApiCall, ClientCore, Kind, Plan, execute
+from kvstore.client.transport.plan import ApiCall, ClientCore, Kind, Plan, T, execute
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Ticket
 from kvstore.errors import (
@@ -52,8 +53,6 @@ WAIT_SLACK_S = 0.5
 AGAIN_S = 0.2
 RELEASE_S_MAX = 2.0
 """The timeout for releasing a claim. After that, `HeldClaim.give_up` goes on in the background."""
-GIVE_UP_S = 1.5
-"""The timeout of each of its calls, which closing the client waits for."""
 _MOVED = "the client has moved to another cluster"
 
 
@@ -216,7 +215,7 @@ class ClaimQueue(NamedTuple):
             wait_s=wait_s,
             waiting=waiting,
             place_probe=probes.of_lock(self.path, self.permits),
-            place=Place(ttl),
+            place=Place(ttl) if wait_s else None,
             on_identity=on_identity,
         )
 
@@ -364,7 +363,7 @@ class Acquisition:
         try:
             claimed = yield from execute(self._core, call, wait_s + self._options.timeout_s, event)
         except NotApplied as error:
-            if isinstance(error, Locked | LockLost) or not (place and place.poll):
+            if isinstance(error, Locked | LockLost) or not (place and place.has_queued):
                 self._ticket = None
             raise
         self._ticket, self._token = None, claimed.token
@@ -373,15 +372,22 @@ class Acquisition:
     def _on_identity(self, ticket: Ticket) -> None:
         self._ticket, self._routes = ticket, self._core.routes
 
-    def give_up(self, start: Event) -> Plan[None]:
-        """Release the claim if it was granted. If this raises, the claim expires by its TTL."""
+    def give_up(self, start: Event, is_closing: Callable[[], bool] = lambda: False) -> Plan[None]:
+        """Leave the queue, and release the claim if it was granted. If this raises, the claim expires.
+
+        Only a caller that had queued before an outage waits for its end. Otherwise each call that fails
+        during an outage would leave a task behind."""
+
+        def is_over() -> bool:
+            return not (self._place and self._place.has_queued) or is_closing()
+
         event, token, ticket = start, self._token, self._ticket
         if token is None and ticket is not None:
             call = self._queue.ask_again(self._options.ttl_s, ticket)._replace(place=self._place)
-            token = (yield from execute(self._core, call, RELEASE_S_MAX, event)).token
+            token = (yield from _through_outage(self._core, call, event, is_over)).token
             event = yield Sleep(0.0)
         if token is not None:
-            yield from execute(self._core, self._queue.release(token), RELEASE_S_MAX, event)
+            yield from _through_outage(self._core, self._queue.release(token), event, is_over)
 
 
 class HeldClaim:
@@ -397,6 +403,7 @@ class HeldClaim:
         "_sent_at",
         "_until",
         "ending",
+        "failure",
         "is_ending",
         "ttl_s",
         "why_lost",
@@ -424,6 +431,8 @@ class HeldClaim:
         self._is_over = False
         self.ttl_s = ttl_s
         self.why_lost: KvError | None = None
+        self.failure: KvError | None = None
+        """The error of the latest periodic renewal, if that has failed."""
         self.ending: Ticket | None = None
         """Identifies the holder's latest transaction that would end this claim by committing, such as one
         that acknowledges a job."""
@@ -456,9 +465,9 @@ class HeldClaim:
 
     @property
     def has_lapsed(self) -> bool:
-        """Whether the TTL has passed without a renewal. After an outage, the store may still have the
+        """Whether the TTL has passed while renewals failed. After an outage, the store may still have the
         claim."""
-        return not self.is_gone and self._clock() >= self._until
+        return self.failure is not None and not self.is_gone and self._clock() >= self._until
 
     def release(self, core: ClientCore, call: Release, timeout_s: float, start: Event) -> Plan[None]:
         """Release the claim. A lease that may have expired is not revoked, because another client may have
@@ -475,15 +484,13 @@ class HeldClaim:
     ) -> Plan[None]:
         """Release the claim as soon as the store answers again, because an outage does not use up its TTL.
         `call` must be harmless if the claim has expired."""
-        event = start
-        while not (self.is_gone or self.is_left_behind or is_closing()):
-            try:
-                yield from execute(core, call, GIVE_UP_S, event)
-                return
-            except KvError as error:
-                if not (error.retryable or isinstance(error, OutcomeUnknown) or is_unwritable(error)):
-                    return
-            event = yield Sleep(0.0 if is_closing() else GIVE_UP_S / 2 * event.rng)
+
+        def is_over() -> bool:
+            return self.is_gone or self.is_left_behind or is_closing()
+
+        if not is_over():
+            with suppress(KvError):
+                yield from _through_outage(core, call, start, is_over)
 
     def gone(self, why: KvError | None = None) -> None:
         """Record that the store no longer has the claim."""
@@ -496,7 +503,7 @@ class HeldClaim:
         self.why_lost = why
 
     def renewed(self, sent_at: float, ttl_s: float) -> None:
-        self._sent_at = sent_at
+        self._sent_at, self.failure = sent_at, None
         self._until = max(self._until, sent_at + ttl_s)
 
     def renew(self, core: ClientCore, timeout_s: float, start: Event) -> Plan[float]:
@@ -545,13 +552,27 @@ class HeldClaim:
                         # calling this a loss.
                         yield Sleep(RENEWAL_S_MIN)
                     return
-                except KvError:
+                except KvError as error:
+                    self.failure = error.with_traceback(None)
                     # After any other error, a later renewal may still succeed in time.
                     event = yield self._pause(self.ttl_s / 20)
 
     def _pause(self, seconds: float) -> Sleep:
         """No pause outlasts the claim, or its holder would learn of the loss late."""
         return Sleep(min(max(RENEWAL_S_MIN, seconds), self.remaining_s))
+
+
+def _through_outage(core: ClientCore, call: ApiCall[T], event: Event, is_over: Callable[[], bool]) -> Plan[T]:
+    """Repeat a call for as long as the store is down or closed, unless `is_over`."""
+    while True:
+        try:
+            return (yield from execute(core, call, RELEASE_S_MAX, event))
+        except KvError as error:
+            if is_over() or not (
+                error.retryable or isinstance(error, OutcomeUnknown) or is_unwritable(error)
+            ):
+                raise
+        event = yield Sleep(AGAIN_S * (0.5 + 3 * event.rng))
 
 
 def lease_claim(granted: Granted, sent_at: float, clock: Callable[[], float]) -> HeldClaim:

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from kvstore.client import coordination as claim_plans
 from kvstore.client.aio.awaited import awaited
 from kvstore.client.aio.driver import Driver, event
-from kvstore.client.base.coordination import BaseHeld, BaseLease, BaseRenewer, LeaseCommands
+from kvstore.client.base.coordination import BaseHeld, BaseLease, BaseRenewer, LeaseCommands, owed_revoke
 from kvstore.client.clock import claim_s
 from kvstore.client.coordination import Acquisition, ClaimOptions, ClaimQueue
 from kvstore.errors import KvError, LockLost
@@ -158,7 +158,8 @@ class Held(BaseHeld[asyncio.Event]):
 async def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name: str | bytes) -> Held:
     acquisition = Acquisition(driver.core, queue, options, claim_s)
     claimed, claim = await driver.claim(
-        acquisition.acquire(event()), lambda: acquisition.give_up(event()) if acquisition.is_open else None
+        acquisition.acquire(event()),
+        lambda: acquisition.give_up(event(), lambda: driver.is_closing) if acquisition.is_open else None,
     )
     acquisition.hand_over()
     held = Held(driver, queue, claimed, claim, name)
@@ -167,6 +168,8 @@ async def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name
 
 
 async def grant(driver: Driver, ttl: Duration, lease: str | None, timeout: Duration | None) -> Lease:  # noqa: ASYNC109 - like every call of a client
+    if revoke := owed_revoke(driver, lease):
+        await driver.call(revoke, timeout)
     sent_at = claim_s()
     granted = await driver.call(claim_plans.grant(ttl, lease), timeout)
     return Lease(driver, granted, claim_plans.lease_claim(granted, sent_at, claim_s))

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from weakref import WeakValueDictionary
 
 from kvstore.base import forks
 from kvstore.client import coordination
@@ -47,7 +48,8 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         self._lost = self._flag_type()
         self._is_inherited = False
         self.late_release: Callable[[], ApiCall[Any]] | None = None
-        """Builds the call for `HeldClaim.give_up`, until it is used."""
+        """Builds the call for `HeldClaim.give_up`."""
+        self.is_given_up = False
 
     @property
     def claim(self) -> HeldClaim:
@@ -72,10 +74,14 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
             self._give_up()
 
     def _give_up(self) -> None:
-        driver, call, self.late_release = self._driver, self.late_release, None
-        if call is not None and not (self.claim.is_gone or self._is_inherited or driver.is_closing):
+        driver, claim = self._driver, self.claim
+        if self.late_release and not (
+            self.is_given_up or claim.is_gone or self._is_inherited or driver.is_closing
+        ):
+            self.is_given_up, call = True, self.late_release()
+            # The plan keeps this object alive, for `owed_revoke`.
             driver.in_background(
-                self._claim.give_up(driver.core, call(), driver.event(), lambda: driver.is_closing)
+                claim.give_up(driver.core, call, driver.event(), lambda: self._driver.is_closing)
             )
 
     def _end_claim(self) -> bool:
@@ -107,6 +113,7 @@ class BaseLease(Generic[Flag]):
         self._renewer = self._renewer_type(driver, claim, coordination.revoke(self.id), self.id, "lease")
         if granted.generation is not None:
             self._renewer.late_release = partial(coordination.revoke, self.id, granted.generation)
+            driver.attached.setdefault(BaseLease, WeakValueDictionary())[self.id] = self._renewer
 
     @property
     def lost(self) -> Flag:
@@ -117,6 +124,16 @@ class BaseLease(Generic[Flag]):
     def remaining(self) -> float:
         """The seconds for which the lease is certain to last, by this machine's clock."""
         return self._renewer.claim.remaining_s
+
+
+def owed_revoke(driver: BaseDriver, lease: str | None) -> Release | None:
+    """Return the call that must precede a grant with this id, if the client is still giving up a lease that
+    has it."""
+    earlier = driver.attached.get(BaseLease, {}).get(lease) if isinstance(lease, str) else None
+    if earlier is None or not (earlier.claim.has_lapsed or earlier.is_given_up) or earlier._is_inherited:
+        return None
+    revoke: Release = earlier.late_release()
+    return revoke
 
 
 class LeaseCommands(BaseLease[Flag]):

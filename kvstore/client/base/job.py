@@ -20,7 +20,8 @@ from kvstore.client.queues import (
 )
 from kvstore.client.steps import BLOCKING, Steps
 from kvstore.client.transport.plan import ApiCall
-from kvstore.errors import InvalidArgument, ItemLost, KvError, Unsupported
+from kvstore.errors import InvalidArgument, ItemLost, KvError, Unsupported, is_unwritable
+from kvstore.phrases import HOLD_RAN_OUT
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -74,7 +75,7 @@ class BaseJob(Generic[Flag]):
         self._renewer = type(self)._renewer_type(
             queue._driver, claim, release, queue.name, f"job {self.id} of queue"
         )
-        self._renewer.late_release = partial(queue._calls.release_excused, taken.token, 0.0)
+        self._renewer.late_release = partial(_release_lapsed, queue, taken.token, claim)
         self._renewer.start()
 
     def __repr__(self) -> str:
@@ -174,6 +175,7 @@ class BaseJob(Generic[Flag]):
         if self._queue._retries.deliveries_max is not None:
             text = "".join(traceback.format_exception_only(error)).strip()
             self._renewer._release = self._queue._calls.release(self._token, self._delay_s, text)
+        self._renewer.late_release = self._renewer._release.as_call
 
     def _hand_over(self) -> bool:
         """Leave the acknowledgement to the worker, instead of the end of the `with` block. Returns whether
@@ -226,6 +228,16 @@ class BaseJob(Generic[Flag]):
             raise RuntimeError(f"{self!r} has been {self._outcome} already")
         self._end_renewals()
         return driver.call_then(call, limit_s, lambda _: setattr(self, "_outcome", outcome))
+
+
+def _release_lapsed(queue: BaseQueue[Any], token: str, claim: HeldClaim) -> ApiCall[Any]:
+    """Return the call that has the effect of the hold's expiry: no delay, and the delivery counts unless the
+    store was closed."""
+    if queue._retries.deliveries_max is None:
+        return queue._calls.release(token, 0.0)
+    if is_unwritable(claim.failure):
+        return queue._calls.release_excused(token, 0.0)
+    return queue._calls.release(token, 0.0, HOLD_RAN_OUT)
 
 
 class JobCommands(BaseJob[Flag]):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.base.interruptions import Latch
 from kvstore.client import coordination as claim_plans
-from kvstore.client.base.coordination import BaseHeld, BaseRenewer, LeaseCommands
+from kvstore.client.base.coordination import BaseHeld, BaseRenewer, LeaseCommands, owed_revoke
 from kvstore.client.blocking.driver import Driver, event
 from kvstore.client.clock import claim_s
 from kvstore.client.coordination import Acquisition, ClaimOptions, ClaimQueue, HeldClaim
@@ -156,7 +156,8 @@ class Held(BaseHeld[threading.Event]):
 def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name: str | bytes) -> Held:
     acquisition = Acquisition(driver.core, queue, options, claim_s)
     claimed, claim = driver.claim(
-        acquisition.acquire(event()), lambda: acquisition.give_up(event()) if acquisition.is_open else None
+        acquisition.acquire(event()),
+        lambda: acquisition.give_up(event(), lambda: driver.is_closing) if acquisition.is_open else None,
     )
     try:
         held = Held(driver, queue, claimed, claim, name)
@@ -164,12 +165,14 @@ def acquire(driver: Driver, queue: ClaimQueue, options: ClaimOptions, name: str 
         acquisition.hand_over()
     except BaseException:
         if acquisition.is_open:
-            driver.in_background(acquisition.give_up(event()))
+            driver.in_background(acquisition.give_up(event(), lambda: driver.is_closing))
         raise
     return held
 
 
 def grant(driver: Driver, ttl: Duration, lease: str | None, timeout: Duration | None) -> Lease:
+    if revoke := owed_revoke(driver, lease):
+        driver.call(revoke, timeout)
     sent_at = claim_s()
     granted = driver.call(claim_plans.grant(ttl, lease), timeout)
     return Lease(driver, granted, claim_plans.lease_claim(granted, sent_at, claim_s))

@@ -35,6 +35,11 @@ class Place:
         self.probe_at = 0.0
         """A poll that is not overdue needs no probe before this time."""
 
+    @property
+    def has_queued(self) -> bool:
+        """Whether the caller has waited at a shard that worked."""
+        return self.kept_at > -math.inf or self.probe_at > 0
+
     def is_polled(self, level: int | None) -> bool:
         """Whether the nodes are known to answer polls. `level` is the cluster's feature level."""
         return self.kept_at > -math.inf or (level or 0) >= levels.POLLING_WAITERS

@@ -34,6 +34,7 @@ from kvstore.store.queries import A, Query
 from kvstore.store.queues import layout, ops
 from kvstore.store.queues.layout import Layout, Summary
 from kvstore.store.queues.queries import (
+    CountExtended,
     DeadLetters,
     DeadPage,
     Decided,
@@ -273,6 +274,8 @@ class Queue:
             due = (self.keys.due(summary.floor_ms), self.keys.due(clock_ms + 1))
             page = await self._ask(CountKeys(*due, {"limit": RETURNED_COUNTED_MAX}), deadline)
             returned = min(page.count, summary.hold_count)
+            if returned and router.may_ask(CountExtended):
+                returned -= min(returned, await self._ask(CountExtended(self.name, clock_ms), deadline))
         waiting, oldest_ms = summary.fresh_count + returned, None
         if router.may_ask(Front):
             front = await self._ask(Front(self.name, clock_ms, False), deadline) if waiting else FrontAnswer()

@@ -23,7 +23,8 @@ empty queue sets that number. The key is written for each new holder, and delete
 - Until then the claim's record voids the withdrawn attempts. A retry has a higher `not_after` and may enter.
 - A claim that has held the lock, and released or lost it, cannot enter again.
 - An entry is removed only with its last attempt, because another attempt may have reported success to the
-  caller. `not_after` does not order attempts reliably: different nodes estimate it.
+  caller. `not_after` does not order attempts reliably: different nodes estimate it. A polling caller whose
+  wait is over leaves with all its attempts, because answered polls are never withdrawn.
 
 **Deadlines.** A waiting entry expires shortly after its wait. When it becomes the holder, the caller's node
 has `PICKUP_MS` to confirm by sending its `Enter` again. That op and each `Renew` start the entry's TTL. The
@@ -371,7 +372,7 @@ def _leave(batch: WriteBatch, op: Leave) -> Result:
                 queue.write(known.order, entry)
                 return [*queue.result_of(known.order, entry), False]
             entry.drop(op.attempt)
-            if entry.attempts:
+            if entry.attempts and not (entry.polls and op.keeps_lock):
                 queue.write(known.order, entry)
                 return queue.left(ended=False)
         queue.end(known.order, entry, CHANGE_DELETE)

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
+from kvstore.phrases import HOLD_RAN_OUT
 from kvstore.store import outages
 from kvstore.store.format import keys
 from kvstore.store.kv import mvcc
@@ -44,7 +45,6 @@ from kvstore.store.write_batch import WriteBatch
 
 PURGED_MAX: Final = 1000
 """The most items that one op deletes. It also stops at `mvcc.RANGE_BYTES_MAX`."""
-NO_ANSWER: Final = "the hold ran out: its worker died or lost the network"
 
 
 @applies(Enqueue)
@@ -120,7 +120,7 @@ def _living(queue: StoredQueue, deliveries_max: int) -> Iterator[Due]:
     for due in queue.due(LOOKED_AT_MAX):
         hold = due.hold
         if hold.is_last or 0 < deliveries_max <= hold.deliveries:
-            queue.bury(due.item_id, hold, NO_ANSWER if hold.secret else hold.error)
+            queue.bury(due.item_id, hold, HOLD_RAN_OUT if hold.secret else hold.error)
         else:
             yield due
 

@@ -158,21 +158,43 @@ class HeldItems(Query[HeldPage], frozen=True, tag="queue_held"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         layout, rows, byte_count = Layout(self.name), list[Packed](), 0
         clock_ms, outages_ms = self.clock_ms, outages.total_ms(engine)
-        first = max((clock_ms + 1, 0), (self.first_due_ms, self.first_id))
+        first_ms = _extended_from_ms(engine, layout, clock_ms) if self.is_running else clock_ms + 1
+        first = max((first_ms, 0), (self.first_due_ms, self.first_id))
         last_ms = running_until_ms(clock_ms) if self.is_running else INT64_MAX
         for count, (item_id, hold) in enumerate(
             holds(engine, layout, first, last_ms, HOLDS_SEARCHED_MAX + 1)
         ):
             if count == HOLDS_SEARCHED_MAX or len(rows) == ITEMS_LISTED_MAX or byte_count >= LISTED_BYTES_MAX:
                 return HeldPage(rows, [hold.due_ms, item_id]).as_list()
-            if bool(hold.secret) == self.is_running:
+            left_ms = hold.ends_ms(outages_ms) - clock_ms
+            if bool(hold.secret) == self.is_running and left_ms > 0:
                 value = _read(engine, layout.item(item_id)) or b""
-                left_ms = hold.ends_ms(outages_ms) - clock_ms
                 rows.append(
                     HeldRow(item_id, hold.taken_count, left_ms, hold.age_ms(clock_ms), value).as_list()
                 )
                 byte_count += len(value)
         return HeldPage(rows, None).as_list()
+
+
+@since_level(7)
+class CountExtended(Query[int], frozen=True, tag="queue_extended"):
+    """Counts the holds that last only because of outages, among the first `HOLDS_SEARCHED_MAX` that may."""
+
+    READS_KEYS = True
+    name: bytes
+    clock_ms: Count
+
+    def answer(self, engine: Engine, meta: Meta) -> int:
+        layout, outages_ms = Layout(self.name), outages.total_ms(engine)
+        first = (_extended_from_ms(engine, layout, self.clock_ms), 0)
+        found = holds(engine, layout, first, self.clock_ms, HOLDS_SEARCHED_MAX)
+        return sum(each.hold.ends_ms(outages_ms) > self.clock_ms for each in found)
+
+
+def _extended_from_ms(engine: Engine, layout: Layout, clock_ms: int) -> int:
+    """Returns the lowest stored deadline of a hold that may still last."""
+    summary = decoded(_read(engine, layout.summary), Summary) or Summary(0, 0)
+    return max(min(summary.floor_ms, clock_ms + 1), clock_ms + 1 - outages.total_ms(engine))
 
 
 def running_until_ms(clock_ms: int) -> int:

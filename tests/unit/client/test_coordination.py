@@ -419,3 +419,18 @@ def test_a_lost_claim_is_given_up_however_long_the_store_is_away():
     assert stage.request.target == "/v1/leases/L?generation=g"
     stage.reply(200, {})
     assert stage.is_over
+
+
+def test_a_claim_whose_holder_was_only_paused_is_left_to_expire():
+    stage, claim = keeping(9.0)
+    stage.wake(late_s=10)
+    assert (claim.is_lost, claim.has_lapsed) == (True, False)
+
+
+def test_a_waiter_that_had_queued_leaves_the_queue_after_an_outage():
+    stage, acquisition = taking(wait_s=600)
+    stage.reply(202, {"poll": 1, "poll_ms": 3000})
+    stage = Stage(lambda _: acquisition.give_up(Event(0.0, 0.5)))
+    while stage.now < 100 or isinstance(stage.effect, Sleep):
+        stage.wake() if isinstance(stage.effect, Sleep) else stage.time_out()
+    assert (stage.body["wait"], stage.request.headers["KV-Poll"]) == ("0ms", "0")

@@ -530,3 +530,23 @@ def test_a_hold_that_an_outage_has_kept_is_given_up_when_the_store_is_back(
         until(is_free)
         assert held.lost.is_set()
         raise ZeroDivisionError
+
+
+def test_the_id_of_a_lost_lease_can_be_granted_again_at_once(kv, cluster, monkeypatch):
+    monkeypatch.setattr("kvstore.client.coordination.HeldClaim.give_up", lambda *_: (each for each in ()))
+    cluster.stop_clock()
+    cluster.before = lambda seen: problem(503, "no-leader") if "keepalive" in seen.target else None
+    with pytest.raises(LeaseNotFound), kv.grant(1, id="service") as lease:
+        until(lease.lost.is_set)
+    assert kv.grant(1, id="service").id == "service"
+
+
+def test_a_job_that_fails_during_an_outage_keeps_its_error_and_its_limit(kv, blocking, cluster, monkeypatch):
+    monkeypatch.setattr("kvstore.client.coordination.RELEASE_S_MAX", 0.3)
+    blocking.queue("q").put("v")
+    with suppress(ZeroDivisionError), kv.queue("q", ttl=600, max_deliveries=1).take():
+        cluster.before = lambda seen: problem(503, "no-leader")
+        raise ZeroDivisionError
+    cluster.before = lambda seen: None
+    [dead] = until(lambda: cluster.ask("GET", "/v1/queues/q/dead")["items"])
+    assert dead["error"] == "ZeroDivisionError"

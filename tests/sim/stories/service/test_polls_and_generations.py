@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.sim.stages.script import N1, N2, Script
+from tests.sim.stages.script import N1, N2, N3, Script
 
 LOCK, WAIT = "/v1/locks/jobs", b'{"ttl": 3, "wait": 8}'
 
@@ -43,12 +43,13 @@ def test_a_waiter_keeps_its_place_between_polls():
     assert (poll(script, number).status, later.is_done) == (200, False)
 
 
-def test_the_last_poll_leaves_the_queue():
+@pytest.mark.parametrize("was_answer_read", [True, False])
+def test_the_last_poll_leaves_the_queue(was_answer_read):
     script = started()
     hold(script)
     number = json.loads(poll(script, 0).body)["poll"]
     assert waiting(script) == 1
-    assert poll(script, number, b'{"ttl": 3, "wait": 0}').status == 409
+    assert poll(script, number * was_answer_read, b'{"ttl": 3, "wait": 0}').status == 409
     assert waiting(script) == 0
 
 
@@ -75,3 +76,19 @@ def test_a_revoke_of_one_generation_spares_the_next():
     assert script.ask(N2, "DELETE", first := grant()).status == 200
     second = grant()
     assert [script.ask(N2, "DELETE", each).status for each in (first, second)] == [404, 200]
+
+
+def test_an_outage_that_ends_in_a_restart_counts_for_keys_but_not_for_jobs():
+    script = started()
+    script.ask(N1, "PUT", "/v1/kv/code?ttl=20s", b"x")
+    script.ask(N1, "POST", "/v1/queues/q/items", b"x")
+    script.ask(N1, "POST", "/v1/queues/q/take?ttl=20s")
+    script.run(1)
+    script.kill(N2, N3)
+    script.run(40)
+    script.kill(N1)
+    script.start(N1, N2)
+    script.run(2)
+    assert script.get(N1, "code").status == 404
+    assert json.loads(script.ask(N1, "GET", "/v1/queues/q").body)["waiting"] == 0
+    assert len(json.loads(script.ask(N1, "GET", "/v1/queues/q/running").body)["items"]) == 1

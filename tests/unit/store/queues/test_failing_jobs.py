@@ -91,7 +91,7 @@ def test_items_die_of_their_last_failure_or_silence_and_can_be_put_back(tablet):
         assert take(tablet, 2)[1] == b"kills"
         tablet.clock_ms += TTL_MS
     assert take(tablet)[1] == b"good"
-    assert dead(tablet) == [[2, "it failed", b"fails"], [2, apply.NO_ANSWER, b"kills"]]
+    assert dead(tablet) == [[2, "it failed", b"fails"], [2, apply.HOLD_RAN_OUT, b"kills"]]
     assert tablet.run(ClearDead(NAME, first, first, True)) == [[OK, 1, False, first]]
     assert tablet.run(TakeInTurn(NAME, SECRET, TTL_MS, 2)) == [[OK, first, SECRET, 1, [b"fails"]]]
     assert (tablet.run(Purge(NAME)), tablet.machine.key_count) == ([[OK, 3, False]], 0)
