@@ -14,6 +14,7 @@ from kvstore.apps.caches import markers
 from kvstore.apps.caches.loads import _Load
 from kvstore.base.config.settings import Limits
 from kvstore.client import AsyncClient, Client
+from kvstore.client.steps import ASYNC
 from kvstore.client.transport.routes import Routes
 from kvstore.errors import Unsupported
 from tests.support.live_cluster import LiveCluster, problem
@@ -262,16 +263,34 @@ async def test_concurrent_misses_share_requests(cluster, caches, state, monkeypa
 
 @pytest.mark.parametrize("replicated", [True])
 async def test_fills_beyond_the_bound_wait_for_their_turn(cluster, caches, monkeypatch):
-    monkeypatch.setattr(markers, "TRANSACTIONS_MAX", 2)
-    keys, steps = list(map(str, range(20))), []
+    monkeypatch.setattr(markers, "TRANSACTIONS_MAX", bound := len(cluster.map.shards))
+    monkeypatch.setattr(markers, "SHARD_TRANSACTIONS_MIN", 1)
+    keys, steps = list(map(str, range(10 * bound))), []
     monkeypatch.setattr(cluster, "before", lambda seen: steps.append("marker=" in seen.target))
     monkeypatch.setattr(cluster, "after", lambda seen: steps.append(-("marker=" in seen.target)))
     monkeypatch.setattr("kvstore.client.transport.plan.ATTEMPT_S_MIN", 60)
     async with AsyncClient(*cluster.endpoints, timeout=60) as kv:
         cache = AsyncSharedCache(kv, "roles", replicated=True)
         await asyncio.gather(*(cache.get_or_load(key, lambda key: asyncio.sleep(0, key)) for key in keys))
-        assert max(accumulate(steps)) <= 2
+        assert max(accumulate(steps)) <= bound
         assert list(await cache.get_many(keys)) == keys
+
+
+async def test_loads_at_a_hung_shard_leave_turns_for_the_others(cluster, monkeypatch):
+    async with AsyncClient(*cluster.endpoints, timeout=60) as kv:
+        await kv.get("routes")
+        shard_of, call = kv._driver.core.routes.shard_of, kv._call
+        hung, keys = shard_of(b"{hung}"), (b"%d" % each for each in count())
+        monkeypatch.setattr(
+            kv,
+            "_call",
+            lambda sent, limit: asyncio.Future() if shard_of(sent.key) == hung else call(sent, limit),
+        )
+        mark = markers.Markers(kv, b"turns/", ASYNC).mark
+        stuck = [asyncio.create_task(ASYNC.run(mark(b"{hung}"))) for _ in range(markers.TRANSACTIONS_MAX)]
+        await asyncio.sleep(0)
+        assert await ASYNC.run(mark(next(key for key in keys if shard_of(key) != hung), 10))
+        assert all(task.cancel() for task in stuck)
 
 
 @pytest.mark.parametrize("kind", ["replicated", "near", "marked"])
