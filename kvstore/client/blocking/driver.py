@@ -424,6 +424,8 @@ class Driver(BaseDriver):
         outcome = None if isinstance(effect, Sleep) else pool.exchange(effect)
         if self._probes:
             self._advance_probes()
+            if isinstance(effect, Send):
+                self._pool.wait_for_look_ups(effect.timeout_s / 4)
         return event(outcome)
 
 

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 CONNECT_S_MAX = 1.0
+LOOK_UPS_S = 0.25
+"""How long all calls of a client together wait for the look-ups of probes, so silent DNS costs this once."""
 IDLE_CONNECTIONS_MAX = 8
 """The number of idle connections that are kept per node. More may be in use."""
 IDLE_S_MAX = 60.0
@@ -54,6 +56,7 @@ class Pool:
         self._sockets: WeakKeyDictionary[socket.socket, Any] = WeakKeyDictionary()
         """Maps each open socket to its local address."""
         self._resolver: Resolver | None = None
+        self._look_ups_left_s = LOOK_UPS_S
         self._lock = threading.RLock()
         """Reentrant, so that a signal handler can send a request while the interrupted thread holds the
         lock."""
@@ -127,6 +130,12 @@ class Pool:
             except (OSError, ValueError) as error:
                 failure = _probe_failure(error)
         return failure
+
+    def wait_for_look_ups(self, limit_s: float) -> None:
+        """Let the threads that `poll` has started end. One that wakes while uWSGI forks hangs the worker."""
+        if self._resolver is not None and (limit_s := min(limit_s, self._look_ups_left_s)) > 0:
+            waited_s = self._resolver.join_fresh(now_s() + limit_s)
+            self._look_ups_left_s -= waited_s
 
     def _poll_at(self, resolved: Any, host: str, send: Send) -> Generator[bool, None, Reply]:
         made = socket.socket(*resolved[:3])

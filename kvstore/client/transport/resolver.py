@@ -38,6 +38,15 @@ class Resolver:
             raise OSError("the look-up of its name takes too long")
         return found.poll()
 
+    def join_fresh(self, deadline: float) -> float:
+        """Wait for the threads of fresh look-ups to end. Returns the seconds spent waiting."""
+        waited_s = 0.0
+        for each in self._fresh.copy().values():
+            if each.thread is not None and each.thread.is_alive():
+                each.thread.join(max(0.0, deadline - (began_at := now_s())))
+                waited_s += now_s() - began_at
+        return waited_s
+
     def current(self, host: str, port: int, is_fresh: bool) -> _LookUp:
         with self._lock:
             newer, older = self._fresh.get((host, port)), self._found.get((host, port))
@@ -59,8 +68,9 @@ class _LookUp:
         self.done_at = -math.inf
         self.ended = Latch()
         self.outcome: list[Any] | OSError = []
+        self.thread: threading.Thread | None = None
         with ignoring(RuntimeError):
-            start(lambda: self._run(host, port), "kvstore-names")
+            self.thread = start(lambda: self._run(host, port), "kvstore-names")
             return
         self._run(host, port)
 

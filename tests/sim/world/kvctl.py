@@ -132,6 +132,9 @@ class _Pool:
             yield True
         return outcomes[0]
 
+    def wait_for_look_ups(self, _limit_s: float) -> None:
+        pass
+
     def close(self) -> None:
         self.is_closed = True
 

@@ -143,6 +143,30 @@ def test_a_client_that_comes_back_late_learns_what_became_of_its_probe(host, how
     assert routes.addresses == expected.get(how, (TUNNEL,))
 
 
+@pytest.mark.parametrize("is_silent", [False, True])
+def test_a_call_leaves_no_look_up_running_unless_dns_is_silent(is_silent, monkeypatch):
+    real, released, threads = socket.getaddrinfo, threading.Event(), []
+
+    def look_up(host, port, **options):
+        if host == "localhost" and "flags" not in options:
+            threads.append(threading.current_thread())
+            released.wait(60 if is_silent else 0.5)
+        return real(host, port, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    monkeypatch.setattr("kvstore.client.transport.plan.ATTEMPT_S_MIN", 60)
+    if not is_silent:
+        monkeypatch.setattr("kvstore.client.blocking.http.LOOK_UPS_S", 60)
+    with LiveCluster(1) as cluster, Client(*cluster.endpoints, timeout=60) as client:
+        probing(client, cluster.endpoints[0].replace("127.0.0.1", "localhost"))
+        began_at = now_s()
+        for _ in range(100 if is_silent else 1):
+            client.get("k")
+        assert [each.is_alive() for each in threads] == [is_silent]
+        assert now_s() - began_at < 15
+        released.set()
+
+
 REACHES = """
 import sys
 from kvstore.client import Client
