@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from kvstore.cli import output
 from kvstore.cli.failures import Failure
-from kvstore.cli.keys.item_lines import Line, fields_in, has_flags, of_consul, of_kvctl
+from kvstore.cli.keys.item_lines import Line, fields_in, from_fields, has_flags, of_consul, of_kvctl
 from kvstore.client.batch import BATCH_BYTES_MAX, BATCH_OPS_MAX
 from kvstore.errors import InvalidArgument
 
@@ -25,22 +25,60 @@ def choose(given: str | None, unit: str, items: Items) -> tuple[Reader, Items]:
     """Returns the reader for all objects, and all items. Raises Failure if their beginning is ambiguous."""
     if given is not None:
         return of_consul if given == "consul" else _of_text, items
-    taken, objects = _beginning(items)
-    looks_encoded = any(map(_looks_encoded, objects.values()))
-    if not any(map(has_flags, objects.values())):
-        if looks_encoded and None not in map(_decoded, objects.values()):
-            output.warn(f"the values look like base64, but are stored as text: {_CHOICE}")
-        return _without_flags, chain(taken, items)
-    for number, fields in objects.items():
-        if _decoded(fields) is None or not _suits_consul(fields):
-            raise Failure(
-                f"the input has `flags`, like Consul's export, but {unit} {number} does not look like a key "
-                "with a base64 value; nothing was stored",
-                next_step=_CHOICE,
-            )
-    if not looks_encoded and any(each["value"] for each in objects.values()):
-        output.warn(f"the values may be text, but are decoded because of `flags`: {_CHOICE}")
-    return _with_flags, chain(taken, items)
+    guess = _Guess(unit)
+    taken = guess.judge(items)
+    if guess.obstacle:
+        raise Failure(f"{guess.obstacle}; nothing was stored", next_step=_CHOICE)
+    return guess.read, chain(taken, guess.rest(items))
+
+
+class _Guess:
+    """Values beside `flags` are base64, and others are text. Files that were joined have both kinds, so each
+    kind is judged once, by the objects where it begins."""
+
+    def __init__(self, unit: str) -> None:
+        self._unit = unit
+        self._judged: set[bool] = set()
+        """The kinds, as results of `has_flags`."""
+        self.obstacle = ""
+        """Why objects with `flags` are refused."""
+
+    def read(self, fields: dict[str, Any]) -> Line:
+        if self.obstacle and has_flags(fields):
+            raise InvalidArgument(f"{self.obstacle}: {_CHOICE}")
+        return from_fields(fields)
+
+    def rest(self, items: Items) -> Items:
+        for number, item in items:
+            try:
+                fields = fields_in(item)
+            except InvalidArgument:  # The import reports it.
+                yield number, item
+                continue
+            if has_flags(fields) not in self._judged and _has_value(fields):
+                yield from self.judge(chain([(number, item)], items))
+            else:
+                yield number, fields
+
+    def judge(self, items: Items) -> list[tuple[int, Any]]:
+        """Returns the items that it has taken."""
+        taken, objects = _beginning(items)
+        for is_flagged in sorted(set(map(has_flags, objects.values())) - self._judged):
+            self._judged.add(is_flagged)
+            own = {number: each for number, each in objects.items() if has_flags(each) == is_flagged}
+            plain = [number for number, each in own.items() if _decoded(each) is None]
+            looks_encoded = any(map(_looks_encoded, own.values()))
+            if not is_flagged:
+                if looks_encoded and not plain:
+                    output.warn(f"values without `flags` look like base64, but are stored as text: {_CHOICE}")
+            elif plain:
+                self.obstacle = (
+                    f"the input has `flags`, like Consul's export, but {self._unit} {plain[0]} does not look "
+                    "like a key with a base64 value"
+                )
+            elif not looks_encoded and any(each["value"] for each in own.values()):
+                output.warn(f"the values may be text, but are decoded because of `flags`: {_CHOICE}")
+        return taken
 
 
 def _beginning(items: Items) -> tuple[list[tuple[int, Any]], dict[int, dict[str, Any]]]:
@@ -52,10 +90,10 @@ def _beginning(items: Items) -> tuple[list[tuple[int, Any]], dict[int, dict[str,
         taken.append((number, item))
         with suppress(InvalidArgument):  # The import reports it.
             fields = fields_in(item)
-            if {"key", "value"} <= fields.keys() and isinstance(fields["value"], str | None):
+            if _has_value(fields):
                 objects[number], key = fields, str(fields["key"])
                 is_flagged |= has_flags(fields)
-                if _decoded(fields) is None or (key in keys and not is_flagged):
+                if not is_flagged and (_decoded(fields) is None or key in keys):
                     break
                 keys.add(key)
         bytes_count += len(item) if isinstance(item, bytes) else 0
@@ -64,27 +102,13 @@ def _beginning(items: Items) -> tuple[list[tuple[int, Any]], dict[int, dict[str,
     return taken, objects
 
 
-def _without_flags(fields: dict[str, Any]) -> Line:
-    if has_flags(fields):
-        raise InvalidArgument(f"unknown field 'flags', because the input begins without it: {_CHOICE}")
-    return of_kvctl(fields)
-
-
-def _with_flags(fields: dict[str, Any]) -> Line:
-    line = of_consul(fields)
-    if not _suits_consul(fields):
-        raise InvalidArgument(f"expected `flags`, as at the beginning of the input: {_CHOICE}")
-    return line
+def _has_value(fields: dict[str, Any]) -> bool:
+    return {"key", "value"} <= fields.keys() and isinstance(fields["value"], str | None)
 
 
 def _of_text(fields: dict[str, Any]) -> Line:
     line = of_kvctl({name: value for name, value in fields.items() if name != "flags"})
     return line._replace(loses_flags=bool(fields.get("flags")))
-
-
-def _suits_consul(fields: dict[str, Any]) -> bool:
-    """Consul's `flags` are optional. But an object without them may also come from a file that was joined."""
-    return has_flags(fields) or not fields["value"] or _looks_encoded(fields)
 
 
 def _looks_encoded(fields: dict[str, Any]) -> bool:
