@@ -90,11 +90,14 @@ class BaseDriver(forks.PerProcess):
         def probe(probes: Probes) -> None:
             driver.begin_probes(probes)
 
+        parents: ClientCore | None = getattr(self, "_core", None)
         self._core = ClientCore(
             Routes(self._endpoints, probe), sessions, is_routing=self._is_routing, is_patient=self._is_patient
         )
         if self._follows_endpoints:
             self._core.spawn_survey = spawn
+            if parents is not None and parents.routes.is_standby:
+                self._core.inherit_standby(parents.routes)
 
     def _owes_acks(self) -> bool:
         return not self.is_closing and any(is_busy() for is_busy in self.ackers.copy())

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from kvstore.client import op
+from kvstore.client import Client, op
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Sleep
 from kvstore.client.transport.plan import ClientCore, execute
@@ -126,6 +126,17 @@ def test_a_refused_write_does_not_take_a_standbys_client_to_an_empty_cluster():
     stage.core.sites.on_error(ReadOnly(), 3.0)
     stage.survey(3.0)
     assert stage.core.routes.cluster == "old"
+
+
+@pytest.mark.parametrize(("state", "cluster"), [("new empty", "old"), ("new standby", "new")])
+def test_a_forked_reader_of_a_standby_decides_as_its_parent_would(state, cluster):
+    stage, driver = Stage(state), Client("a:1")._driver
+    driver.core.learn_site({"kv-cluster": "old", "kv-standby": "1"}, "a:1", 0.0)
+    driver._on_fork()
+    stage.core, driver.core.spawn_survey = driver.core, stage.surveys.append
+    stage.core.sites.tick(3.0)
+    stage.survey(3.0)
+    assert stage.core.routes.cluster == cluster
 
 
 def test_after_five_idle_seconds_no_call_goes_to_the_old_site():
