@@ -25,7 +25,7 @@ from kvstore.client.transport import codec, probes, sites
 from kvstore.client.transport.codec import Garbled
 from kvstore.client.transport.exchange import Event, Reply, Sleep
 from kvstore.client.transport.place import Place
-from kvstore.client.transport.plan import ApiCall, ClientCore, Kind, Plan, T, execute
+from kvstore.client.transport.plan import ATTEMPT_S_MIN, ApiCall, ClientCore, Kind, Plan, T, execute
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Ticket
 from kvstore.errors import (
@@ -53,6 +53,8 @@ WAIT_SLACK_S = 0.5
 AGAIN_S = 0.2
 RELEASE_S_MAX = 2.0
 """The timeout for releasing a claim. After that, `HeldClaim.give_up` goes on in the background."""
+LATE_RELEASE_S = 60.0
+"""The timeout of its later calls. Each call begins its backoff anew."""
 _MOVED = "the client has moved to another cluster"
 
 
@@ -564,14 +566,16 @@ class HeldClaim:
 
 def _through_outage(core: ClientCore, call: ApiCall[T], event: Event, is_over: Callable[[], bool]) -> Plan[T]:
     """Repeat a call for as long as the store is down or closed, unless `is_over`."""
+    timeout_s = RELEASE_S_MAX
     while True:
         try:
-            return (yield from execute(core, call, RELEASE_S_MAX, event))
+            return (yield from execute(core, call, timeout_s, event))
         except KvError as error:
             if is_over() or not (
                 error.retryable or isinstance(error, OutcomeUnknown) or is_unwritable(error)
             ):
                 raise
+        call, timeout_s = call._replace(attempt_s_max=ATTEMPT_S_MIN), LATE_RELEASE_S
         event = yield Sleep(AGAIN_S * (0.5 + 3 * event.rng))
 
 

@@ -30,6 +30,7 @@ from kvstore.errors import (
     LockLost,
     NotApplied,
     OutcomeUnknown,
+    Overloaded,
     ReadTimeout,
     Unavailable,
 )
@@ -56,7 +57,7 @@ slow to apply it."""
 POLL_STEPS: Final = 10
 """Polls end only at this many moments in each period, so that the next ones share log entries."""
 _ENTER_TRIES_MAX: Final = 5
-_OUTAGE: Final = (OutcomeUnknown, ReadTimeout, Unavailable)
+_RETRIED: Final = (OutcomeUnknown, Overloaded, ReadTimeout, Unavailable)
 _ENTRY_EXPIRED: Final = "the request's entry in the queue has expired"
 
 
@@ -236,8 +237,10 @@ class Taking:
                     return StillWaiting(self._attempt, poll_ms(self._terms.ttl_ms))
                 result = waited
         except KvError as error:
-            is_retried = self._keeps_place and isinstance(error, _OUTAGE) and not self._is_abandoned
-            if (has_entered or not isinstance(error, NotApplied)) and not is_retried:
+            if self._keeps_place and isinstance(error, _RETRIED) and not self._is_abandoned:
+                if has_entered:
+                    error.fields["queued"] = True
+            elif has_entered or not isinstance(error, NotApplied):
                 self._withdraw()
             raise
         if not result.holds:

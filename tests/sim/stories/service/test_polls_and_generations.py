@@ -92,3 +92,13 @@ def test_an_outage_that_ends_in_a_restart_counts_for_keys_but_not_for_jobs():
     assert script.get(N1, "code").status == 404
     assert json.loads(script.ask(N1, "GET", "/v1/queues/q").body)["waiting"] == 0
     assert len(json.loads(script.ask(N1, "GET", "/v1/queues/q/running").body)["items"]) == 1
+
+
+def test_a_node_that_stops_leaves_a_polling_waiter_its_place_and_says_so():
+    script = started()
+    hold(script)
+    number = json.loads(poll(script, 0).body)["poll"]
+    script.process(N2).node.router.end_waits()
+    assert json.loads(poll(script, number).body)["queued"]
+    script.run(1)
+    assert waiting(script) == 1
