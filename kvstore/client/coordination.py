@@ -512,7 +512,7 @@ class HeldClaim:
         """Renew once and return the new `remaining_s`. Raises if the claim is lost or the renewal fails."""
         sent_at = self._clock()
         try:
-            ttl_s = yield from execute(core, self._renewal, timeout_s, start)
+            ttl_s = yield from execute(core, self._renewal._replace(is_renewal=True), timeout_s, start)
         except NotFound as error:
             self.gone(self.why_lost if self._is_over else error)  # the holder's own release is not a loss
             raise

@@ -434,3 +434,11 @@ def test_a_waiter_that_had_queued_leaves_the_queue_after_an_outage():
     while stage.now < 100 or isinstance(stage.effect, Sleep):
         stage.wake() if isinstance(stage.effect, Sleep) else stage.time_out()
     assert (stage.body["wait"], stage.request.headers["KV-Poll"]) == ("0ms", "0")
+
+
+def test_a_renewal_gives_a_slow_disk_all_its_remaining_time():
+    stage, _ = keeping(9.0)
+    stage.wake()
+    stage.problem(504, "outcome-unknown", after_s=0.9)
+    stage.wake()
+    assert stage.now + stage.effect.timeout_s == pytest.approx(6.0)
