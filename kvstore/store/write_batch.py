@@ -19,6 +19,8 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from sortedcontainers import SortedList
+
 from kvstore.base.checksums import extend_crc
 from kvstore.core.raft.messages import Configuration
 from kvstore.store.deadlines import Deadlines, deadline_key
@@ -56,6 +58,7 @@ PAGE_BYTES_MAX: Final = 256 << 10
 """The most records and bytes that `WriteBatch.stored_in_pages` reads at once."""
 
 _SCANNED_PER_WORK: Final = 32
+_UNSORTED_SCANS: Final = 16
 _WRITTEN_AHEAD: Final = b"\x00written ahead"
 """A placeholder in `WriteBatch.writes` for a large record that a pause has already written to the engine. It
 is compared by identity."""
@@ -74,7 +77,10 @@ class WriteBatch:
         "_first_revision",
         "_head_cache",
         "_olds",
+        "_scan_count",
         "_shared",
+        "_sorted",
+        "_sorted_count",
         "changes",
         "clock_ms",
         "compacted",
@@ -175,6 +181,8 @@ class WriteBatch:
         """The writes of the finished entries."""
         self.writes: dict[bytes, bytes | None] = {}
         """The writes of the current entry."""
+        self._scan_count = 0
+        """The scans of the current entry."""
         self.heads = head_cache.young
         """The current head records that were read or written, by record key."""
         self.large_heads: list[bytes] = []
@@ -331,12 +339,26 @@ class WriteBatch:
     def _with_writes(
         self, stored: Iterator[tuple[bytes, bytes]], start: bytes, end: bytes
     ) -> Iterator[tuple[bytes, bytes]]:
-        over = {key for layer in (self.pending, self.writes) for key in layer if start <= key < end}
-        self.work += (len(self.pending) + len(self.writes)) // _SCANNED_PER_WORK
+        over = self._written_between(start, end)
         if not over:
             return stored
         written = ((key, value) for key in sorted(over) if (value := self.get(key)) is not None)
         return heapq.merge((pair for pair in stored if pair[0] not in over), written)
+
+    def _written_between(self, start: bytes, end: bytes) -> set[bytes]:
+        """An entry that ends a thousand leases scans for each, so it keeps the written keys sorted."""
+        writes, self._scan_count = self.writes, self._scan_count + 1
+        if self._scan_count <= _UNSORTED_SCANS:
+            self.work += (len(self.pending) + len(writes)) // _SCANNED_PER_WORK
+            return {key for layer in (self.pending, writes) for key in layer if start <= key < end}
+        if self._scan_count == _UNSORTED_SCANS + 1:
+            self._sorted, self._sorted_count = SortedList(self.pending), 0
+        # During an entry, `pending` does not change and `writes` only grows.
+        added_count, self._sorted_count = len(writes) - self._sorted_count, len(writes)
+        self._sorted.update(islice(reversed(writes), added_count))
+        found = set(self._sorted.irange(start, end, inclusive=(True, False)))
+        self.work += RECORD_WORK + (added_count + len(found)) // _SCANNED_PER_WORK
+        return found
 
     def close_changes(self) -> Logged | None:
         """Writes the change record of the current entry, if the entry changed any key."""
@@ -421,7 +443,7 @@ class WriteBatch:
             self.pending.update(writes)
         else:
             self.pending = writes
-        self.writes = {}
+        self.writes, self._scan_count = {}, 0
 
     def _hash_in_slices(self, index: int, term: int) -> Steps[None]:
         """Computes the state hash of an entry that wrote records to the engine early. It reads those back one

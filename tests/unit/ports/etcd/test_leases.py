@@ -8,7 +8,8 @@ from kvstore.ports.etcd.service import leases as service_leases
 from kvstore.ports.etcd.service import renewals
 from kvstore.store import commands
 from kvstore.store.etcd import leases as store_leases
-from kvstore.store.etcd.space import PREFIX
+from kvstore.store.etcd.ops import EtcdRevoke
+from kvstore.store.etcd.space import PREFIX, lease_id
 from kvstore.store.txn.ops import Compare, Decide, Prepare
 from tests.support.etcd_calls import EtcdNode, secured_etcd
 from tests.support.users import add_user, token_of
@@ -193,3 +194,16 @@ def test_a_keepalive_stream_ends_when_its_user_may_no_longer_use_the_lease():
     add_user(node, "ann", "etcd-read a", by="root")
     stream.write(ID=7)
     assert (len(stream.read()), stream.failure.text) == (1, "etcdserver: permission denied")
+
+
+def test_leases_that_end_in_one_entry_see_its_earlier_writes():
+    node, numbers = EtcdNode(shard_count=1), range(1, 41)
+    for number in numbers:
+        node.call("LeaseGrant", ID=number, TTL=10)
+        node.call("Put", key=b"kept%02d" % number, value=b"v", lease=number)
+    ops = []
+    for number in numbers:
+        attached = commands.put(PREFIX + b"new%d" % number, b"v", lease=lease_id(number))
+        ops += [commands.put(PREFIX + b"kept%02d" % number, b"detached"), attached, EtcdRevoke(number)]
+    node.router._apply(node.router.shard_of(PREFIX), commands.encode(None, ops))
+    assert keys_of(node) == [b"kept%02d" % number for number in numbers]
