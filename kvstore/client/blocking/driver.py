@@ -44,6 +44,8 @@ THREADS_MAX = 16
 SOON_S = 0.1
 """The delay of `soon`. It must be well below the time until the first renewal of the shortest lock or
 hold."""
+SURVEY_JOINS_S = 0.25
+"""How long the first calls of the main thread together wait for surveys to end."""
 SURVEY_END_S = 0.1
 """How long `close` waits for surveys. Closing the pool ends them at once, unless they are connecting."""
 GRACE_S = 0.002
@@ -74,6 +76,7 @@ class Driver(BaseDriver):
         self._lock = threading.RLock()
         self._threads: list[tuple[threading.Thread, Latch]] = []
         self._surveys: list[threading.Thread] = []
+        self._joins_left_s = SURVEY_JOINS_S
         self._probes: dict[Generator[bool, None, None], None] = {}
 
     def _on_fork(self) -> None:
@@ -426,7 +429,16 @@ class Driver(BaseDriver):
             self._advance_probes()
             if isinstance(effect, Send):
                 self._pool.wait_for_look_ups(effect.timeout_s / 4)
+        if self._surveys and self._joins_left_s > 0 and isinstance(effect, Send):
+            self._join_survey(self._surveys[-1], effect.timeout_s / 4)
         return event(outcome)
+
+    def _join_survey(self, survey: threading.Thread, limit_s: float) -> None:
+        """uWSGI forks after an import, and a thread that is busy then can hang the worker."""
+        if survey.is_alive() and threading.current_thread() is threading.main_thread():
+            began_at = now_s()
+            survey.join(min(limit_s, self._joins_left_s))
+            self._joins_left_s -= now_s() - began_at
 
 
 def _polled(probes: Probes, pool: Pool, lock: threading.RLock) -> Generator[bool, None, None]:

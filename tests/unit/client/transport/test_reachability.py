@@ -159,12 +159,20 @@ def test_a_call_leaves_no_look_up_running_unless_dns_is_silent(is_silent, monkey
         monkeypatch.setattr("kvstore.client.blocking.http.LOOK_UPS_S", 60)
     with LiveCluster(1) as cluster, Client(*cluster.endpoints, timeout=60) as client:
         probing(client, cluster.endpoints[0].replace("127.0.0.1", "localhost"))
-        began_at = now_s()
         for _ in range(100 if is_silent else 1):
             client.get("k")
         assert [each.is_alive() for each in threads] == [is_silent]
-        assert now_s() - began_at < 15
+        assert (client._driver.pool._look_ups_left_s <= 0) == is_silent
         released.set()
+
+
+def test_a_call_at_import_leaves_no_survey_running(monkeypatch):
+    monkeypatch.setattr("kvstore.client.transport.plan.ATTEMPT_S_MIN", 60)
+    monkeypatch.setattr("kvstore.client.blocking.driver.SURVEY_JOINS_S", 60)
+    with LiveCluster(1) as cluster, Client(*cluster.endpoints, timeout=60) as client:
+        client._driver.begin_survey(each for each in [Sleep(0.3)])
+        client.get("k")
+        assert not client._driver._surveys[-1].is_alive()
 
 
 REACHES = """
