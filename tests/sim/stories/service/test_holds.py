@@ -102,3 +102,13 @@ def test_a_node_that_stops_leaves_a_polling_waiter_its_place_and_says_so():
     assert json.loads(poll(script, number).body)["queued"]
     script.run(1)
     assert waiting(script) == 1
+
+
+def test_in_a_burst_a_renewal_is_written_without_a_query(monkeypatch):
+    script = started()
+    script.ask(N1, "POST", "/v1/leases", b'{"ttl": 4, "id": "w"}')
+    script.run(2)
+    monkeypatch.setattr("kvstore.base.budget.Budget.is_busy", True)
+    monkeypatch.delattr("kvstore.node.leases.keepalive.FindLeases")
+    assert json.loads(script.ask(N2, "PUT", "/v1/leases/w/keepalive").body)["ttl_ms"] == 4000
+    assert script.ask(N2, "PUT", "/v1/leases/other/keepalive").status == 404
