@@ -25,6 +25,7 @@ RELEASED = {
     "A_LEADER": "a leader",
     "RUNS_TWICE": "node {} runs twice",
     "ADMIN_PORT": "admin port",
+    "HOLD_RAN_OUT": "the hold ran out: its worker died or lost the network",
     "WRONG": "its records are not those of a majority",
     "END_OF_BACKUP": "the end of a backup",
     "TABLET_GONE": "tablet {} is gone",

@@ -102,6 +102,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.base.tls.client",
         "kvstore.base.tls.dates",
         "kvstore.base.tls.failures",
+        "kvstore.base.tls.renewal",
         "kvstore.base.tls.transport",
     ),
 }

@@ -508,6 +508,7 @@ def test_a_leader_repeats_its_job_only_after_an_outage_of_its_own_cluster(kv, cl
     assert len(runs) == 1 + is_own
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ends_block", [False, True])
 @pytest.mark.parametrize("kind", ["lock", "lease", "job"])
 def test_a_hold_that_an_outage_has_kept_is_given_up_when_the_store_is_back(
@@ -516,9 +517,9 @@ def test_a_hold_that_an_outage_has_kept_is_given_up_when_the_store_is_back(
     cluster.stop_clock()
     blocking.queue("q").put("v")
     take, is_free = {
-        "lock": (lambda: kv.lock("jobs", ttl=1).acquire(), lambda: not is_taken(blocking)),
-        "lease": (lambda: kv.grant(1), lambda: not blocking.leases()),
-        "job": (lambda: kv.queue("q", ttl=1).take(), lambda: blocking.queue("q").peek()),
+        "lock": (lambda: kv.lock("jobs", ttl=3).acquire(), lambda: not is_taken(blocking)),
+        "lease": (lambda: kv.grant(3), lambda: not blocking.leases()),
+        "job": (lambda: kv.queue("q", ttl=3).take(), lambda: blocking.queue("q").peek()),
     }[kind]
     with suppress(ZeroDivisionError), ExitStack() as block:
         held = block.enter_context(take())
@@ -536,9 +537,9 @@ def test_the_id_of_a_lost_lease_can_be_granted_again_at_once(kv, cluster, monkey
     monkeypatch.setattr("kvstore.client.coordination.HeldClaim.give_up", lambda *_: (each for each in ()))
     cluster.stop_clock()
     cluster.before = lambda seen: problem(503, "no-leader") if "keepalive" in seen.target else None
-    with pytest.raises(LeaseNotFound), kv.grant(1, id="service") as lease:
+    with pytest.raises(LeaseNotFound), kv.grant(3, id="service") as lease:
         until(lease.lost.is_set)
-    assert kv.grant(1, id="service").id == "service"
+    assert kv.grant(3, id="service").id == "service"
 
 
 def test_a_job_that_fails_during_an_outage_keeps_its_error_and_its_limit(kv, blocking, cluster, monkeypatch):
