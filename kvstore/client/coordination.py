@@ -365,7 +365,7 @@ class Acquisition:
         try:
             claimed = yield from execute(self._core, call, wait_s + self._options.timeout_s, event)
         except NotApplied as error:
-            if isinstance(error, Locked | LockLost) or not (place and place.has_queued):
+            if isinstance(error, Locked | LockLost) or not (place and place.token):
                 self._ticket = None
             raise
         self._ticket, self._token = None, claimed.token
@@ -377,19 +377,19 @@ class Acquisition:
     def give_up(self, start: Event, is_closing: Callable[[], bool] = lambda: False) -> Plan[None]:
         """Leave the queue, and release the claim if it was granted. If this raises, the claim expires.
 
-        Only a caller that had queued before an outage waits for its end. Otherwise each call that fails
-        during an outage would leave a task behind."""
-
-        def is_over() -> bool:
-            return not (self._place and self._place.has_queued) or is_closing()
-
+        Only a release waits for the end of an outage. Asking again that late could acquire the lock."""
         event, token, ticket = start, self._token, self._ticket
         if token is None and ticket is not None:
             call = self._queue.ask_again(self._options.ttl_s, ticket)._replace(place=self._place)
-            token = (yield from _through_outage(self._core, call, event, is_over)).token
+            try:
+                token = (yield from execute(self._core, call, RELEASE_S_MAX, event)).token
+            except KvError as error:
+                if self._place is None or self._place.token is None or not _is_outage(error) or is_closing():
+                    raise
+                token = self._place.token
             event = yield Sleep(0.0)
         if token is not None:
-            yield from _through_outage(self._core, self._queue.release(token), event, is_over)
+            yield from _through_outage(self._core, self._queue.release(token), event, is_closing)
 
 
 class HeldClaim:
@@ -434,7 +434,8 @@ class HeldClaim:
         self.ttl_s = ttl_s
         self.why_lost: KvError | None = None
         self.failure: KvError | None = None
-        """The error of the latest periodic renewal, if that has failed."""
+        """The error of the latest periodic renewal, if that has failed. The refusal of a closed store stays
+        until one succeeds, because the last ones before a loss are too short to get an answer."""
         self.ending: Ticket | None = None
         """Identifies the holder's latest transaction that would end this claim by committing, such as one
         that acknowledges a job."""
@@ -555,13 +556,18 @@ class HeldClaim:
                         yield Sleep(RENEWAL_S_MIN)
                     return
                 except KvError as error:
-                    self.failure = error.with_traceback(None)
+                    if not is_unwritable(self.failure):
+                        self.failure = error.with_traceback(None)
                     # After any other error, a later renewal may still succeed in time.
                     event = yield self._pause(self.ttl_s / 20)
 
     def _pause(self, seconds: float) -> Sleep:
         """No pause outlasts the claim, or its holder would learn of the loss late."""
         return Sleep(min(max(RENEWAL_S_MIN, seconds), self.remaining_s))
+
+
+def _is_outage(error: KvError) -> bool:
+    return error.retryable or isinstance(error, OutcomeUnknown) or is_unwritable(error)
 
 
 def _through_outage(core: ClientCore, call: ApiCall[T], event: Event, is_over: Callable[[], bool]) -> Plan[T]:
@@ -571,9 +577,7 @@ def _through_outage(core: ClientCore, call: ApiCall[T], event: Event, is_over: C
         try:
             return (yield from execute(core, call, timeout_s, event))
         except KvError as error:
-            if is_over() or not (
-                error.retryable or isinstance(error, OutcomeUnknown) or is_unwritable(error)
-            ):
+            if is_over() or not _is_outage(error):
                 raise
         call, timeout_s = call._replace(attempt_s_max=ATTEMPT_S_MIN), LATE_RELEASE_S
         event = yield Sleep(AGAIN_S * (0.5 + 3 * event.rng))

@@ -34,8 +34,8 @@ class Place:
         """When a node has last said that it keeps the place."""
         self.probe_at = 0.0
         """A poll that is not overdue needs no probe before this time."""
-        self.has_queued = False
-        """Whether the caller has waited at a shard that worked."""
+        self.token: str | None = None
+        """Releasing it leaves the queue. A node names it in each answer after which the place is kept."""
 
     def is_polled(self, level: int | None) -> bool:
         """Whether the nodes are known to answer polls. `level` is the cluster's feature level."""
@@ -44,10 +44,9 @@ class Place:
     def on_kept(self, reply: Reply, now: float) -> None:
         fields = codec.document(reply)
         self.poll, self.poll_s = codec.integer(fields, "poll"), codec.integer(fields, "poll_ms") / 1000
-        self.kept_at, self.has_queued = now, True
+        self.kept_at, self.token = now, fields.get("token")
 
     def on_probe(self, reply: Reply, now: float) -> None:
-        self.has_queued = True
         with suppress(codec.Garbled):
             self.probe_at = now + codec.integer(codec.document(reply), "waiting") / PROBES_PER_S
 

@@ -46,6 +46,7 @@ class Claimed(TypedDict):
 class Waiting(TypedDict):
     poll: int
     poll_ms: int
+    token: str
 
 
 class OneHolder(TypedDict):
@@ -168,7 +169,7 @@ async def _take(exchange: Exchange, queue: Queue, body: _Request, permits: int =
     finally:
         request.on_gone = request.on_end_of_input = None
     if isinstance(held, StillWaiting):
-        exchange.reply(Waiting(poll=held.poll, poll_ms=held.poll_ms), 202)
+        exchange.reply(Waiting(poll=held.poll, poll_ms=held.poll_ms, token=taking.claim.hex()), 202)
         return
     claimed = Claimed(token=taking.claim.hex(), fence=held.fence, ttl_ms=held.left_ms)
     exchange.reply(claimed, head=b"KV-Revision: %d\r\n" % held.fence)

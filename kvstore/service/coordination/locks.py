@@ -239,7 +239,7 @@ class Taking:
         except KvError as error:
             if self._keeps_place and isinstance(error, _RETRIED) and not self._is_abandoned:
                 if has_entered:
-                    error.fields["queued"] = True
+                    error.fields["token"] = self.claim.hex()
             elif has_entered or not isinstance(error, NotApplied):
                 self._withdraw()
             raise

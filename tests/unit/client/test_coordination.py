@@ -429,11 +429,20 @@ def test_a_claim_whose_holder_was_only_paused_is_left_to_expire():
 
 def test_a_waiter_that_had_queued_leaves_the_queue_after_an_outage():
     stage, acquisition = taking(wait_s=600)
-    stage.reply(202, {"poll": 1, "poll_ms": 3000})
+    stage.reply(202, {"poll": 1, "poll_ms": 3000, "token": "T"})
     stage = Stage(lambda _: acquisition.give_up(Event(0.0, 0.5)))
     while stage.now < 100 or isinstance(stage.effect, Sleep):
         stage.wake() if isinstance(stage.effect, Sleep) else stage.time_out()
-    assert (stage.body["wait"], stage.request.headers["KV-Poll"]) == ("0ms", "0")
+    assert (stage.request.method, stage.request.target) == ("DELETE", "/v1/locks/jobs/T")
+
+
+def test_a_claim_that_lapses_remembers_that_the_store_was_closed():
+    stage, claim = keeping(9.0)
+    stage.wake()
+    stage.problem(409, "read-only")
+    while not stage.is_over:
+        stage.wake() if isinstance(stage.effect, Sleep) else stage.time_out()
+    assert isinstance(claim.failure, ReadOnly)
 
 
 def test_a_renewal_gives_a_slow_disk_all_its_remaining_time():

@@ -99,9 +99,11 @@ def test_a_node_that_stops_leaves_a_polling_waiter_its_place_and_says_so():
     hold(script)
     number = json.loads(poll(script, 0).body)["poll"]
     script.process(N2).node.router.end_waits()
-    assert json.loads(poll(script, number).body)["queued"]
+    refusal = poll(script, number)
     script.run(1)
-    assert waiting(script) == 1
+    assert (refusal.status, waiting(script)) == (429, 1)
+    script.ask(N1, "DELETE", f"{LOCK}/{json.loads(refusal.body)['token']}")
+    assert waiting(script) == 0
 
 
 def test_in_a_burst_a_renewal_is_written_without_a_query(monkeypatch):
