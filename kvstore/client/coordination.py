@@ -37,6 +37,7 @@ from kvstore.errors import (
     NotApplied,
     NotFound,
     OutcomeUnknown,
+    is_store_at_fault,
     is_unwritable,
 )
 from kvstore.reserved import ELECTIONS, LOCKS
@@ -384,7 +385,7 @@ class Acquisition:
             try:
                 token = (yield from execute(self._core, call, RELEASE_S_MAX, event)).token
             except KvError as error:
-                if self._place is None or self._place.token is None or not _is_outage(error) or is_closing():
+                if is_closing() or not (self._place and self._place.token and is_store_at_fault(error)):
                     raise
                 token = self._place.token
             event = yield Sleep(0.0)
@@ -566,10 +567,6 @@ class HeldClaim:
         return Sleep(min(max(RENEWAL_S_MIN, seconds), self.remaining_s))
 
 
-def _is_outage(error: KvError) -> bool:
-    return error.retryable or isinstance(error, OutcomeUnknown) or is_unwritable(error)
-
-
 def _through_outage(core: ClientCore, call: ApiCall[T], event: Event, is_over: Callable[[], bool]) -> Plan[T]:
     """Repeat a call for as long as the store is down or closed, unless `is_over`."""
     timeout_s = RELEASE_S_MAX
@@ -577,7 +574,7 @@ def _through_outage(core: ClientCore, call: ApiCall[T], event: Event, is_over: C
         try:
             return (yield from execute(core, call, timeout_s, event))
         except KvError as error:
-            if is_over() or not _is_outage(error):
+            if is_over() or not is_store_at_fault(error):
                 raise
         call, timeout_s = call._replace(attempt_s_max=ATTEMPT_S_MIN), LATE_RELEASE_S
         event = yield Sleep(AGAIN_S * (0.5 + 3 * event.rng))

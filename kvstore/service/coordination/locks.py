@@ -238,8 +238,8 @@ class Taking:
                 result = waited
         except KvError as error:
             if self._keeps_place and isinstance(error, _RETRIED) and not self._is_abandoned:
-                if has_entered:
-                    error.fields["token"] = self.claim.hex()
+                if has_entered:  # A copy, because other callers may get the same error.
+                    raise type(error)(error.detail, **error.fields, token=self.claim.hex()) from error
             elif has_entered or not isinstance(error, NotApplied):
                 self._withdraw()
             raise
