@@ -37,6 +37,9 @@ class Place:
         self.token: str | None = None
         """Releasing it leaves the queue. A node names it in each answer after which the place is kept."""
 
+    def attempt_wait_s(self, left_s: float) -> float:
+        return min(left_s, WAIT_S_MAX)
+
     def is_polled(self, level: int | None) -> bool:
         """Whether the nodes are known to answer polls. `level` is the cluster's feature level."""
         return self.kept_at > -math.inf or (level or 0) >= levels.POLLING_WAITERS
