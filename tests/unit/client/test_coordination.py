@@ -445,9 +445,10 @@ def test_a_claim_that_lapses_remembers_that_the_store_was_closed():
     assert isinstance(claim.failure, ReadOnly)
 
 
-def test_a_renewal_gives_a_slow_disk_all_its_remaining_time():
+def test_a_renewal_gives_a_slow_disk_all_its_remaining_time_at_another_node():
     stage, _ = keeping(9.0)
     stage.wake()
+    first = stage.effect.address
     stage.problem(504, "outcome-unknown", after_s=0.9)
-    stage.wake()
+    assert stage.effect.address != first
     assert stage.now + stage.effect.timeout_s == pytest.approx(6.0)

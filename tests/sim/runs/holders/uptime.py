@@ -41,6 +41,7 @@ class Uptime:
     def __init__(self, cluster: SimCluster) -> None:
         self._cluster, self._world = cluster, cluster.world
         self._looks: list[Look] = []
+        self._terms: dict[ShardId, int] = {}
         self._states: dict[bytes, list[int]] = {}
         """For each key that was asked for, the state of its shard at each look."""
         self._look()
@@ -89,8 +90,10 @@ class Uptime:
         core, cut = replica.core, self._cluster.network.cut
         voters = [*map(node_of, core.configuration.voters)]
         reached = [each for each in voters if self._runs(each) and (leader.name, each) not in cut]
+        is_new, self._terms[shard] = core.term > self._terms.get(shard, 0), core.term
         if not self._runs(leader.name) or len(reached) < majority(len(voters)):
-            return DOWN
+            # A leader that was elected and lost between two looks has ended one outage, and begun another.
+            return DOUBTFUL if is_new else DOWN
         if not self._writes(leader.name) or sum(map(self._writes, reached)) < majority(len(voters)):
             return DOUBTFUL
         is_changing = not core.has_committed_in_term or core.transfer_target or replica.machine.seal
