@@ -23,7 +23,7 @@ from kvstore.client.api_calls import JSON_BODY
 from kvstore.client.results import Leader, LeaseInfo
 from kvstore.client.transport import codec, probes, sites
 from kvstore.client.transport.codec import Garbled
-from kvstore.client.transport.exchange import Event, Reply, Sleep
+from kvstore.client.transport.exchange import CLIENT_CLOSED, Event, Reply, Sleep
 from kvstore.client.transport.place import Place
 from kvstore.client.transport.plan import ATTEMPT_S_MIN, ApiCall, ClientCore, Kind, Plan, T, execute
 from kvstore.client.transport.routes import Routes
@@ -347,8 +347,7 @@ class Acquisition:
                 )
                 if clock() - sent_at > options.ttl_s / (2 * RENEWALS_PER_TTL) or self._routes.is_left:
                     # We do not know when during the wait the TTL began. A renewal gives a known start.
-                    event = yield Sleep(0.0)
-                    yield from claim.renew(self._core, min(options.timeout_s, options.ttl_s), event)
+                    yield from self._confirm(claim)
                 return claimed, claim
             except (Locked, LockLost):
                 self._token = None
@@ -359,6 +358,23 @@ class Acquisition:
                     raise
                 self._ticket = None  # No copy of a cluster has its locks, so this claim is void.
             event = yield Sleep(AGAIN_S * (0.5 + event.rng))
+
+    def _confirm(self, claim: HeldClaim) -> Plan[None]:
+        """Renew a claim that was just granted. An outage does not end it, so this may take the whole timeout.
+        But no call takes longer than the TTL, which counts from the call's start."""
+        left_s = self._options.timeout_s
+        until = self._clock() + left_s
+        event = yield Sleep(0.0)
+        while True:
+            try:
+                yield from claim.renew(self._core, min(left_s, claim.ttl_s), event)
+                return
+            except KvError as error:
+                left_s = until - self._clock() - AGAIN_S
+                is_over = self._routes.is_left or error.fields.get("reason") == CLIENT_CLOSED
+                if left_s < AGAIN_S or is_over or not is_store_at_fault(error):
+                    raise
+            event = yield Sleep(AGAIN_S)
 
     def _ask(self, wait_s: float, event: Event) -> Plan[Claimed]:
         call = self._queue.claim(self._options.ttl_s, wait_s, self._on_identity)

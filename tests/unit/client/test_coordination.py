@@ -452,3 +452,22 @@ def test_a_renewal_gives_a_slow_disk_all_its_remaining_time_at_another_node():
     stage.problem(504, "outcome-unknown", after_s=0.9)
     assert stage.effect.address != first
     assert stage.now + stage.effect.timeout_s == pytest.approx(6.0)
+
+
+@pytest.mark.parametrize("outage_s", [10.0, 100.0])
+def test_a_turn_that_comes_as_an_outage_begins_is_kept_for_the_timeout(outage_s: float) -> None:
+    stage = acquiring(ttl_s=3.0, wait_s=600.0, timeout_s=20.0)
+    stage.reply(200, {"token": "t", "fence": 7}, after_s=0.9)
+
+    def go_through_outage() -> None:
+        while stage.now < outage_s or isinstance(stage.effect, Sleep):
+            stage.wake() if isinstance(stage.effect, Sleep) else stage.time_out()
+
+    if outage_s > 20.0:
+        with pytest.raises(Unavailable):
+            go_through_outage()
+        assert stage.now == pytest.approx(20.9, abs=0.5)
+    else:
+        go_through_outage()
+        stage.reply(200, {"ttl_ms": 3000})
+        assert (stage.result[0].fence, stage.result[1].is_lost) == (7, False)
