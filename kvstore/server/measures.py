@@ -10,10 +10,11 @@ from kvstore.core.wire.peer import Measures
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.service.diagnosis import checks, load
 
-_NAMES: Final = frozenset((*checks.METRICS, *load.METRICS))
+_NAMES: Final = frozenset((*checks.METRICS, *load.METRICS, "kv_storage_size_bytes"))
 _OBSERVING: Final = frozenset(
     (
         "overview",
+        "overview_metrics",
         "activity",
         "audit",
         "quotas",

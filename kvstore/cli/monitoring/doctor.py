@@ -84,7 +84,7 @@ def _examine(before: ClusterSample, client: Client, settings: Settings) -> list[
     from kvstore.cli.monitoring import stored_experiments, stored_patterns
 
     time.sleep(INTERVAL_S)
-    findings = checks.examine(before, samples.take(client, settings))
+    findings = checks.examine(before, samples.take(client, settings, before))
     return [*findings, stored_patterns.check(client), stored_experiments.check(client)]
 
 

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 from kvstore.base.config.addresses import split_address
 from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ShardRow, decode_status, single_nodes
 from kvstore.base.http.single_request import request_once
-from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
+from kvstore.errors import KvError
+from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, RelayedMetrics
 
 if TYPE_CHECKING:
     import ssl
@@ -22,8 +23,16 @@ if TYPE_CHECKING:
 THREADS_MAX = 16
 
 
-def take(client: Client, settings: Settings) -> ClusterSample:
-    """Fetches the cluster's status and scrapes every machine. Raises KvError if no node answers."""
+def take(client: Client, settings: Settings, before: ClusterSample | None = None) -> ClusterSample:
+    """Fetches the cluster's status and every node's metrics. Raises KvError if no node answers.
+
+    The metrics of a node that cannot be scraped come through the endpoint. If they did in `before`, the node
+    is not tried again, because each try may last until the timeout."""
+    relayed = (
+        {node: error for node, _ in before.metrics() if (error := before.scrapes[node].error)}
+        if before
+        else {}
+    )
     timeout_s = settings.timeout()
     tls, token = settings.tls(settings.endpoint_list()), settings.token()
     cluster = decode_status(client.fetch("GET", "/v1/cluster"), ClusterRow)
@@ -31,10 +40,34 @@ def take(client: Client, settings: Settings) -> ClusterSample:
     shards = decode_status(client.fetch("GET", "/v1/shards")["shards"], list[ShardRow])
     meta = decode_status(client.fetch("GET", "/v1/shards/meta"), ShardRow)
     at_s = time.monotonic()
+
+    def of_machine(machine: NodeRow) -> NodeScrape:
+        if machine.id in relayed:
+            return NodeScrape(None, relayed[machine.id])
+        return scrape(_address_of(machine), timeout_s, tls, token)
+
     with ThreadPoolExecutor(min(THREADS_MAX, len(nodes))) as threads:
-        found = threads.map(lambda each: scrape(_address_of(each), timeout_s, tls, token), nodes)
+        found = threads.map(of_machine, nodes)
+        # Before the scrapes have failed, because rates need all metrics from the time `at_s`.
+        through_endpoint = _relayed(client)
         scrapes = dict(part for pair in zip(nodes, found, strict=True) for part in by_node(*pair))
+    for node, each in scrapes.items():
+        if each.metrics is None and node in through_endpoint:
+            scrapes[node] = through_endpoint[node]._replace(error=each.error)
     return ClusterSample(at_s, cluster, nodes, shards, scrapes, meta)
+
+
+def _relayed(client: Client) -> dict[str, NodeScrape]:
+    """The result is empty if the endpoint's release is before 0.8."""
+    asked_s = time.time()  # noqa: TID251 - wall clocks are compared
+    try:
+        found = decode_status(client.fetch("GET", "/v1/overview/metrics")["nodes"], dict[str, RelayedMetrics])
+    except KvError:
+        return {}
+    return {
+        node: NodeScrape(Metrics(each["series"]), clock_s=each["time_s"] - asked_s)
+        for node, each in found.items()
+    }
 
 
 def _address_of(machine: NodeRow) -> str:

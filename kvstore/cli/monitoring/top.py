@@ -63,7 +63,7 @@ def top(settings: Settings, every_s: float, count: int | None, only_keys: bool, 
         while count is None or count > 0:
             time.sleep(every_s)
             try:
-                now = None if only_keys else samples.take(client, settings)
+                now = None if only_keys else samples.take(client, settings, before)
                 activity = client.fetch("GET", "/v1/activity") if only_keys else _activity(client)
             except KvError as error:
                 if count is not None:

@@ -13,6 +13,7 @@ from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, Parameter, Routes
 from kvstore.ports.http.shards import shard_in_path
 from kvstore.service.cluster.overview import Overview
+from kvstore.service.diagnosis.samples import RelayedMetrics
 from kvstore.service.view.cluster_state import (
     AddedNodeRow,
     CanStopRow,
@@ -26,6 +27,10 @@ from kvstore.types import NodeId
 
 class Nodes(TypedDict):
     nodes: list[NodeRow]
+
+
+class NodesMetrics(TypedDict):
+    nodes: dict[str, RelayedMetrics]
 
 
 _MOVE: Final = {"shard", "from", "to"}
@@ -46,6 +51,12 @@ async def overview(exchange: Exchange) -> None:
     """Show the cluster, its nodes and shards, their load, and the findings of `kvctl doctor`. The answer may
     be a second old."""
     exchange.reply(await exchange.service.overviews.current(exchange))
+
+
+@routes.add("GET", "/v1/overview/metrics", answers={200: ("", NodesMetrics)})
+async def overview_metrics(exchange: Exchange) -> None:
+    """Show the metrics behind the overview, of each node that answers."""
+    exchange.reply(NodesMetrics(nodes=await exchange.service.overviews.metrics(exchange)))
 
 
 @routes.add(

@@ -13,7 +13,7 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.diagnosis import checks, links
 from kvstore.service.diagnosis.load import ClusterLoad, cluster_load
-from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape
+from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, RelayedMetrics
 from kvstore.service.view.node_view import ClusterSurvey
 
 FRESH_S: Final = 1.0
@@ -60,6 +60,11 @@ class Overviews:
             self._stale_at_s = float("inf")
             self._latest = spawn(self._renew())
         return await self._latest
+
+    async def metrics(self, context: Context) -> dict[str, RelayedMetrics]:
+        context.caller.use(ADMIN)
+        measures = (await self._view.survey()).measures.items()
+        return {node: RelayedMetrics(time_s=each.wall_s, series=list(each.series)) for node, each in measures}
 
     async def _renew(self) -> Overview:
         try:

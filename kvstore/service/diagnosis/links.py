@@ -49,6 +49,10 @@ def better_witness(sample: ClusterSample) -> str | None:
     nodes, up = single_nodes(sample.nodes), running(sample)
     if all(each.up or each.id not in up for each in nodes):
         return None
-    counts = {node: sum(ms is not None for ms in row.values()) for node, row in matrix(sample).items()}
+    counts = {
+        node: sum(ms is not None for ms in row.values())
+        for node, row in matrix(sample).items()
+        if not sample.scrapes[node].error
+    }
     best = max(nodes, key=lambda each: counts.get(each.id, 0))
     return best.client if counts.get(best.id) else None

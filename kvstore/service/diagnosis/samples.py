@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
+from typing import NamedTuple, TypedDict
 
 from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ShardRow
 
@@ -59,12 +59,19 @@ def quantile(share: float, name: str, before: Metrics, now: Metrics) -> float | 
     return next(bound for bound in sorted(counts) if counts[bound] >= share * total)
 
 
+class RelayedMetrics(TypedDict):
+    """A node's Unix time, and the name, labels and value of the series that `doctor` and `top` read."""
+
+    time_s: float
+    series: list[tuple[str, dict[str, str], float]]
+
+
 class NodeScrape(NamedTuple):
     """The result of scraping one node."""
 
     metrics: Metrics | None
-    """None if the node could not be scraped; `error` then has the reason."""
     error: str = ""
+    """Why the node could not be scraped. It then has metrics only if another node has relayed them."""
     clock_s: float = 0.0
     """How far the node's clock is ahead of a common reference, accurate to a second or two."""
 

@@ -102,6 +102,7 @@ ROWS = {
         "backup_release": lambda h: h("backup_release", 0, id="b"),
         "changes_cut": lambda h: h("changes_cut", body={"cluster_id": h("cluster")["id"]}),
         "shard": lambda h: h("shard", 0),
+        "overview_metrics": lambda h: h("overview_metrics"),
         **{
             name: lambda h, name=name: h(name)
             for name in ("cluster", "overview", "nodes", "shards", "routes", "activity", "readyz", "metrics")

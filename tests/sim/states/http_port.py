@@ -35,7 +35,8 @@ ROWS = {
         "get, stale": lambda h: h("get", h.key(), consistency="stale"),
         "explain": lambda h: h("explain", h.name),
         "shard": lambda h: h("shard", 0),
-        **each("cluster overview nodes shards routes activity audit info livez metrics own_grants followers"),
+        **each("overview overview_metrics"),
+        **each("cluster nodes shards routes activity audit info livez metrics own_grants followers"),
     },
     LOCAL.but("switched away", DOWN): {
         "evaluate": lambda h: h("evaluate", h.created("experiment"), body=CONTEXT),

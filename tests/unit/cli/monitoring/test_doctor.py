@@ -464,3 +464,10 @@ def test_a_node_that_is_down_is_not_also_called_slow() -> None:
 def test_checksums_in_pure_python_give_a_warning():
     found = findings(survey(), survey("kv_interpreter_slow_checksums 1\n"))["interpreter"]
     assert (found.state, "google-crc32c" in found.next) == (WARNING, True)
+
+
+def test_a_node_that_is_the_only_unreachable_one_is_checked_and_named() -> None:
+    sample = survey(n2=NodeScrape(Metrics.parse(HEALTHY), "refused"))
+    found = findings(sample, sample)
+    assert (found["nodes"].state, found["clocks"].state) == (WARNING, OK)
+    assert "n2 (refused)" in found["nodes"].found

@@ -49,6 +49,7 @@ ADMIN_ROUTES = {
     "quota_delete": ("/v1/quotas/q", None),
     "usage": ("/v1/usage", None),
     "overview": ("/v1/overview", None),
+    "overview_metrics": ("/v1/overview/metrics", None),
     "cluster_set": ("/v1/cluster", {"shards": 64}),
     "reclaim": ("/v1/cluster/reclaim?keep_history=1", None),
     "upgrade": ("/v1/cluster/upgrade", None),
