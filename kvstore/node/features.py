@@ -44,6 +44,10 @@ QUOTAS_KEY: Final = b"quotas"
 """The meta shard key of all quotas (`quotas/record.py`)."""
 SUCCESSOR_KEY: Final = b"successor"
 """The meta shard key that names the cluster which has replaced this one (`meta/old_site.py`)."""
+SERVED_KEY: Final = b"served"
+RESTORED_KEY: Final = b"restored"
+MILESTONE_KEYS: Final = (RESTORED_KEY, SERVED_KEY)
+"""Meta shard keys that say by their presence what has happened to the cluster (`meta/milestones.py`)."""
 
 
 class Level(NamedTuple):
@@ -233,6 +237,7 @@ LEVELS: Final = (
         messages=(peer.LastServed,),
         ops=commands.parts_of_level(7),
         queries=queries.names_of_level(7),
+        meta_keys=MILESTONE_KEYS,
     ),
 )
 SUPPORTED: Final = len(LEVELS) - 1

@@ -189,6 +189,18 @@ def test_more_cores_with_the_resources_of_one_get_a_warning(requests: dict[str, 
     assert (done.returncode, "sized for one core" in done.stdout) == (0, not requests), done.stderr
 
 
+@pytest.mark.parametrize("options", [(), ("--is-upgrade",)])
+def test_a_restore_into_a_store_that_exists_gets_a_warning(tmp_path: Path, options: tuple[str, ...]) -> None:
+    # `helm template` prints no notes, so a template includes them.
+    chart = shutil.copytree(CHART, tmp_path / "chart")
+    notes = 'notes: {{ include (print .Template.BasePath "/NOTES.txt") . | quote }}'
+    (chart / "templates" / "notes.yaml").write_text(notes)
+    done = helm(
+        "template", "kvstore", str(chart), "--set=restore.from=archive,archive.enabled=true", *options
+    )
+    assert (done.returncode, "restores NOTHING" in done.stdout) == (0, bool(options)), done.stderr
+
+
 def test_affinity_of_the_values_adds_to_the_anti_affinity() -> None:
     required = "requiredDuringSchedulingIgnoredDuringExecution"
     nodes = {required: {"nodeSelectorTerms": [{"matchExpressions": [{"key": "ssd", "operator": "Exists"}]}]}}

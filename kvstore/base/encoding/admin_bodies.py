@@ -68,6 +68,8 @@ class Restore(msgspec.Struct, forbid_unknown_fields=True):
     rows: list[list[Any]] = []
     """Leases, keys, etcd's keys, Redis' records, queues' holds, or for `end` the records of the meta shard.
     `service/backup/restore.py` defines the rows."""
+    keep_closed: bool = False
+    """For `abort`: go on refusing clients, until another restore is complete or an `abort` lacks this."""
 
 
 class MirrorClaim(msgspec.Struct, forbid_unknown_fields=True, tag_field="step", tag="claim"):

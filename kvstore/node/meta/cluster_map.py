@@ -11,6 +11,7 @@
 | `followers` | the names of the change readers, separated by spaces |
 | `quotas` | a `Quota` for each name, as JSON |
 | `successor` | a `Successor` as JSON |
+| `served`, `restored` | empty |
 
 A node without a record may still be a member: founders write theirs after the first boot. The record of a
 removed node is kept forever. A desired placement is only a goal; the shard's committed Raft configuration
@@ -39,6 +40,7 @@ from kvstore.node.features import (
     ACCESS_KEY,
     CHANGE_READERS_KEY,
     LEVEL_KEY,
+    MILESTONE_KEYS,
     NODE_PREFIX,
     PLACEMENT_PREFIX,
     QUOTAS_KEY,
@@ -202,6 +204,7 @@ class ClusterMap:
         self.revision = 0
         """The revision of the meta shard up to which this copy is complete."""
         self.on_change: list[Callable[[], None]] = []
+        self.milestones: frozenset[bytes] = frozenset()
         self._member_at: dict[NodeId, int] = {}
         """For each peer, the revision at which its own map showed it as a member when it last connected."""
 
@@ -302,6 +305,7 @@ class ClusterMap:
             self.change_readers,
             self.quotas,
             self.successor,
+            self.milestones,
         )
 
     def _take(self, key: bytes, value: bytes | None) -> None:
@@ -311,6 +315,8 @@ class ClusterMap:
                 self.desired_placements.pop(shard, None)
             else:
                 self.desired_placements[shard] = decode_placement(value)
+        elif key in MILESTONE_KEYS:
+            self.milestones = self.milestones - {key} if value is None else self.milestones | {key}
         elif value is None:
             return
         elif key.startswith(NODE_PREFIX):
@@ -338,6 +344,7 @@ class ClusterMap:
             *access,
             *([(QUOTAS_KEY, self.quotas)] if self.quotas else []),
             *splits,
+            *((key, b"") for key in sorted(self.milestones)),
             *([(SUCCESSOR_KEY, encode(self.successor))] if self.successor.number else []),
             *([(CHANGE_READERS_KEY, self.change_readers)] if self.change_readers else []),
             *((node_key(node), encode(record)) for node, record in sorted(self.nodes.items())),

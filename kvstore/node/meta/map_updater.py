@@ -18,7 +18,7 @@ from kvstore.core.placement.splits import Splits
 from kvstore.errors import Compacted, KvError
 from kvstore.files import Files, join, read_atomic
 from kvstore.node.boot.sealed import seal, unseal
-from kvstore.node.features import QUOTAS_KEY, SPLITS_KEY, SUCCESSOR_KEY
+from kvstore.node.features import MILESTONE_KEYS, QUOTAS_KEY, SPLITS_KEY, SUCCESSOR_KEY
 from kvstore.node.meta.cluster_map import ClusterMap, Successor, encode, placement_key
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.router import Router
@@ -125,6 +125,7 @@ class MapUpdater:
         # A desired placement that the scan did not find was deleted while this node was out of contact.
         found: dict[bytes, bytes | None] = dict.fromkeys(map(placement_key, self._map.desired_placements))
         # Reset these records unless the scan finds them, because a recovery may have lost them.
+        found |= dict.fromkeys(MILESTONE_KEYS)
         found[QUOTAS_KEY] = b""
         found[SUCCESSOR_KEY] = encode(Successor())
         found[SPLITS_KEY] = encode(Splits(is_auto=self._map.splits.is_auto))

@@ -14,6 +14,7 @@ from kvstore.node.meta import old_site
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.balancer import Balancer
 from kvstore.node.meta.membership import Membership
+from kvstore.node.meta.milestones import Milestones
 from kvstore.node.meta.records import MetaRecords
 from kvstore.node.meta.removals import Removals
 from kvstore.node.meta.resizing import Resizing
@@ -40,6 +41,7 @@ class Control:
         self._splits = replicas.splits
         self.records = records = MetaRecords(router, runtime)
         self.change_readers = ChangeReaders(host, records, cluster_map)
+        self._milestones = Milestones(host, records, cluster_map)
 
         # Users.
         self.access = Access(router, runtime, records, resources.features, cluster_map)
@@ -84,6 +86,9 @@ class Control:
         self.upgrade.start(level)
         self._removals.start()
         self.balancer.start()
+
+    def tick(self) -> None:
+        self._milestones.tick()
 
     def stop(self) -> None:
         self.access.audit.close()

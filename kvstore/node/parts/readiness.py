@@ -9,7 +9,7 @@ from kvstore.node.health import JOIN_S, Check
 from kvstore.node.opening import Opening
 from kvstore.node.parts.replication import Replication
 from kvstore.node.replication.replica import Replica
-from kvstore.store.restore.apply import AWAITED
+from kvstore.store.restore.apply import AWAITED, KEPT_CLOSED
 
 
 class ReplicaReadiness:
@@ -88,4 +88,6 @@ class ReplicaReadiness:
             return Check("restored", False, detail, codes=(TroubleCode.RECOVERING,))
         if any(machine.awaits_restore for machine in closed):
             return Check("restored", False, AWAITED)
+        if any(machine.restore_id == KEPT_CLOSED for machine in closed):
+            return Check("restored", False, "closed until the next `kvctl backup restore`, or its --abort")
         return Check("restored", not closed, "a backup is being restored" if closed else "")

@@ -10,6 +10,7 @@ import msgspec
 from kvstore.core.wal import Recovered
 from kvstore.core.wire.boot_messages import ShardPlan
 from kvstore.node.disk.tablets import is_of_meta_shard
+from kvstore.node.features import SERVED_KEY
 from kvstore.node.health import PUT_ASIDE, Check, warning
 from kvstore.node.majority_loss.superseded import Superseded
 from kvstore.node.moves.driver import ChangeCheck, Moves
@@ -149,6 +150,7 @@ class Replicas:
             store_limits(config),
             self._resources.head_budget,
             expects_restore=config.awaits_restore and not is_of_meta_shard(engine),
+            has_served=lambda: SERVED_KEY in self._resources.cluster_map.milestones,
             on_overflow=self.overflows.note,
         )
 

@@ -22,6 +22,8 @@ DROPPED: Final = b"g"
 FLUSHING: Final = b"f"
 """While this record exists, the database's keys are being deleted and its commands wait."""
 PUBLISHED: Final = b"p"
+SCRIPTS: Final = b"x"
+"""The prefix of the loaded scripts, in database 0."""
 EVENT_SETTINGS: Final = tuple(prefix + b"e" for prefix in PREFIXES)
 """The key of each database's copy of the setting `notify-keyspace-events`."""
 NAME_AT: Final = len(KEYS) + 6

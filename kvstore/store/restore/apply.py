@@ -64,6 +64,8 @@ CLAIMED: Final = 5
 CLEARING: Final = 6
 """Some leftovers are deleted. FILLING follows when all are."""
 AWAITED: Final = "this new cluster waits for `kvctl backup restore`"
+KEPT_CLOSED: Final = b"kept closed"
+"""The id of a restore that adds nothing. It keeps a shard closed between an aborted restore and the next."""
 
 
 class RestoreState(msgspec.Struct, frozen=True, array_like=True):

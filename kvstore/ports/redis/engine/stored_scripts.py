@@ -10,10 +10,10 @@ from typing import Final
 
 from kvstore.ports.redis.engine.database import Database
 from kvstore.ports.redis.engine.outcomes import Work
+from kvstore.store.redis.space import SCRIPTS
 
 SCRIPTS_MAX: Final = 1000
 SHA_BYTES: Final = 40
-_SOURCES: Final = b"x"
 _AGES: Final = b"y"
 
 
@@ -22,7 +22,7 @@ def sha_of(source: bytes) -> bytes:
 
 
 def key_of(sha: bytes) -> bytes:
-    return _SOURCES + sha.lower()
+    return SCRIPTS + sha.lower()
 
 
 def find(database: Database, sha: bytes) -> bytes | None:

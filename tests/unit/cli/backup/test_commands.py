@@ -216,7 +216,7 @@ def test_the_owners_of_leases_are_restored(
     cluster.before = lambda seen: page if seen.target == "/v1/leases" else None
     assert run("backup", "create", str(tmp_path)).exit_code == 0
     assert restore(run, new, tmp_path).exit_code == 0
-    assert restore_steps(new)[1]["rows"] == [[b"a", 5000, b"ann"], [b"b", 1000]]
+    assert restore_steps(new)[2]["rows"] == [[b"a", 5000, b"ann"], [b"b", 1000]]
 
 
 @pytest.mark.slow
@@ -291,7 +291,7 @@ def test_a_node_that_would_drop_the_users_is_not_opened(run: Run, new: LiveClust
     of_an_earlier_release = Answer(200, {"id": b"r", "state": "filling"})
     new.after = lambda seen: of_an_earlier_release if b"begin" in seen.body else None
     refused = restore(run, new, with_shop)
-    assert (refused.exit_code, [step["step"] for step in restore_steps(new)]) == (7, ["begin"])
+    assert (refused.exit_code, [step["step"] for step in restore_steps(new)]) == (7, ["status", "begin"])
     assert "stays closed" in refused.stderr
 
 

@@ -6,10 +6,12 @@ import subprocess
 import sys
 from contextlib import contextmanager
 
+import msgpack
 import pytest
 
 from kvstore.cli.exit_codes import CHECK_FAILED
 from kvstore.core.backup.manifest import MANIFEST
+from kvstore.store.redis.space import EVENT_SETTINGS, PREFIXES, SCRIPTS, pack_events
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
 from tests.support.processes import until
@@ -48,6 +50,26 @@ def test_the_newest_backup_with_the_data_is_restored_once(tmp_path):
         never_restored.fill({b"stray": b"1"})
         kvctl(never_restored, *create)
         assert "several clusters" in kvctl(fourth, *restore, code=2)
+
+
+def test_a_restore_names_the_scripts_and_key_events_that_it_drops(tmp_path):
+    with LiveCluster(seed=1) as lost, LiveCluster(seed=2) as used, LiveCluster(seed=3) as unused:
+        lost.fill({b"a": b"1"})
+        kvctl(lost, "backup", "create", tmp_path)
+        used.fill({PREFIXES[0] + SCRIPTS + b"0" * 40: b"return 7", EVENT_SETTINGS[0]: pack_events(1, b"xE")})
+        said = kvctl(used, "backup", "restore", tmp_path)
+        assert "scripts are dropped" in said
+        assert "CONFIG SET notify-keyspace-events xE" in said
+        assert "Redis" not in kvctl(unused, "backup", "restore", tmp_path)
+
+
+def test_an_abort_says_whether_clients_get_in():
+    with LiveCluster(seed=1) as new:
+        begin = msgpack.packb({"step": "begin", "id": b"backup"})
+        new.exchange("n1", "POST", "/v1/restore", {"Content-Type": "application/msgpack"}, begin)
+        assert "needs --abort" in kvctl(new, "backup", "restore", "-", "--keep-closed", code=2)
+        assert "empty and closed" in kvctl(new, "backup", "restore", "--abort", "--keep-closed")
+        assert "warning: the store is open" in kvctl(new, "backup", "restore", "--abort")
 
 
 def test_a_damaged_backup_is_passed_over_only_for_a_newer_one_with_keys(tmp_path):
