@@ -53,10 +53,16 @@ class _Collector:
 
 
 def fetch(
-    steps: Sequence[Step], path: str, fields: str, request_id: str, now_s: float
+    steps: Sequence[Step],
+    path: str,
+    fields: str,
+    request_id: str,
+    now_s: float,
+    page: GatewayCall | None = None,
 ) -> tuple[GatewayCall, Promise[bytes]]:
     """GET `path` with the header lines `fields`. The promise gives the body of a successful response (JSON
-    `null` for 204 and 205), or fails with a `KvError`. To cancel, use `leave` or `time_out` of the call."""
+    `null` for 204 and 205), or fails with a `KvError`. To cancel, use `leave` or `time_out` of the call.
+    The request counts for the caller of `page`."""
     if not path.isascii():
         path = quote(path, safe=punctuation, errors="surrogateescape")
     collector = _Collector()
@@ -64,6 +70,8 @@ def fetch(
     call.path, question, query = path.partition("?")
     call.query = question + query
     call.fields = fields
+    if page is not None:
+        call.principal, call.address = page.principal, page.address
     answer: Promise[bytes] = Promise()
 
     def on_end(call: GatewayCall, error: BaseException | None) -> None:

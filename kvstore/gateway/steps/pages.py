@@ -141,7 +141,7 @@ class PageComposer:
         fields = call.fields + _ACCEPT
         for number, name in self._starts:
             section, section_id = self._sections[name], f"{call.id}.{number}"
-            running[name], promise = fetch(section.steps, paths[name], fields, section_id, began_s)
+            running[name], promise = fetch(section.steps, paths[name], fields, section_id, began_s, call)
             promise.on_done(partial(on_end, name))
         return done
 
