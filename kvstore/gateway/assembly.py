@@ -160,8 +160,11 @@ def _through(upstream: Upstream, page: str, section: str, parts: Parts) -> list[
     """The steps of a section. An optional section has its own view of the backend."""
     backend, shedder = upstream
     own = parts.registry.section_backends.get((page, section))
-    admit = shedder if own is None else partial(shedder.lend, f"{section} of {page}", own.timeout_s)
-    return [admit, Proxy(own or backend, parts.now, shedder.offer)]
+    queue, proxy = parts.registry.queues.get(backend.name), Proxy(own or backend, parts.now, shedder.offer)
+    if own is None:
+        return [queue or shedder, proxy]
+    lend = partial(shedder.lend, f"{section} of {page}", own.timeout_s)
+    return [lend, proxy] if queue is None else [queue.give_way, lend, proxy]
 
 
 def _to_backend(route: RouteSettings, parts: Parts, cors: CorsSettings | None) -> list[Step]:
@@ -180,7 +183,8 @@ def _to_backend(route: RouteSettings, parts: Parts, cors: CorsSettings | None) -
         stream_idle_s=route.stream_idle or None,
         rewriting=Rewriting(*changes) if any(changes) else None,
     )
+    admit: Step = upstream.shedder if has_streams else registry.queues.get(route.backend, upstream.shedder)
     if route.sticky is UNSET:
-        return [upstream.shedder, proxy]
+        return [admit, proxy]
     sticky = Sticky(route.sticky, upstream.backend, is_cross_site=cors is not None and cors.credentials)
-    return [upstream.shedder, partial(proxy.stick, sticky)]
+    return [admit, partial(proxy.stick, sticky)]

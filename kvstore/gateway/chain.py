@@ -7,7 +7,7 @@
 5. Buffer the body.
 6. Replay the stored response, if the Idempotency-Key has one.
 7. Build the headers for the backend, including the passport.
-8. Acquire a slot at the backend, or shed the request.
+8. Acquire a slot at the backend, wait for one in its queue, or shed the request.
 9. Pass the circuit breaker and proxy to the backend, or compose a page from several backends.
 
 Cheap steps come first. Authentication comes before the shared limits, so anonymous callers cannot use them

@@ -1,11 +1,11 @@
-"""State that survives a configuration reload: connections, breakers, shedders and the address limit."""
+"""State that survives a configuration reload: connections, breakers, shedders, queues, the address limit."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 from collections.abc import Iterable
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from msgspec import UNSET
 
@@ -27,8 +27,11 @@ from kvstore.gateway.settings import (
     origin_of,
 )
 from kvstore.gateway.steps.paths import base_path_of
+from kvstore.gateway.steps.queue import SlotQueue
 from kvstore.gateway.steps.rate_limit import AddressLimit
 from kvstore.gateway.steps.shedder import Shedder
+
+_SLOT_SETTINGS: Final = "concurrent, queue and concurrent_per_caller"
 
 
 class _Key(NamedTuple):
@@ -62,6 +65,8 @@ class Registry:
         """Each backend with its shedder (the limit on concurrent requests), by backend name."""
         self.stream_upstreams: dict[str, Upstream] = {}
         """The same for routes that set `streams`, by route name. Each has its own shedder."""
+        self.queues: dict[str, SlotQueue] = {}
+        """By name, for the backends that have or once had `queue` or `concurrent_per_caller`."""
         self.section_backends: dict[tuple[str, str], Backend] = {}
         """The backend of each optional section, with targets of its own, by page and section."""
         self.route_names: set[str] = set()
@@ -78,6 +83,7 @@ class Registry:
         Raises: ConfigError."""
         self._configure_tls(wanted)
         self._configure_backends(wanted)
+        self._configure_queues(wanted)
         self._configure_streams(wanted.routes)
         if wanted.address_limit is None:
             self.address_limit = None
@@ -133,7 +139,7 @@ class Registry:
                 if key not in targets:
                     targets[key] = self._targets.get(key) or self._target(key)
                 of_backend.append(targets[key])
-            shedder = _shedder(self.upstreams.get(name), name, each.concurrent)
+            shedder = _shedder(self.upstreams.get(name), name, each.concurrent, _SLOT_SETTINGS)
             upstreams[name] = Upstream(
                 Backend(name, of_backend, each.timeout, each.breaker.statuses), shedder
             )
@@ -163,11 +169,20 @@ class Registry:
                 )
         return targets
 
+    def _configure_queues(self, wanted: Settings) -> None:
+        earlier, self.queues, loop = self.queues, {}, self._loop
+        for name, each in wanted.backends.items():
+            if name in earlier or each.queue is not None or each.concurrent_per_caller:
+                shedder = self.upstreams[name].shedder
+                self.queues[name] = earlier.get(name) or SlotQueue(shedder, loop.time, loop.call_later)
+                self.queues[name].configure(each)
+
     def _configure_streams(self, routes: Iterable[RouteSettings]) -> None:
         upstreams: dict[str, Upstream] = {}
         for route in routes:
             if route.streams is not UNSET and (name := route.pattern().text) not in upstreams:
-                shedder = _shedder(self.stream_upstreams.get(name), f"the route {name}", route.streams)
+                earlier = self.stream_upstreams.get(name)
+                shedder = _shedder(earlier, f"the route {name}", route.streams, "streams")
                 upstreams[name] = Upstream(self.upstreams[route.backend].backend, shedder)
         self.stream_upstreams = upstreams
 
@@ -181,9 +196,9 @@ def _breaker(key: _Key) -> Breaker:
     return Breaker(key.breaker.failures, key.breaker.open, min(2 * key.timeout, key.breaker.open))
 
 
-def _shedder(earlier: Upstream | None, name: str, limit: int) -> Shedder:
+def _shedder(earlier: Upstream | None, name: str, limit: int, settings: str) -> Shedder:
     """Reuse the earlier shedder, so that requests which started before a reload still count."""
     if earlier is None:
-        return Shedder(name, limit)
+        return Shedder(name, limit, settings)
     earlier.shedder.limit = limit
     return earlier.shedder

@@ -15,6 +15,8 @@ from kvstore.rules.patterns import Pattern
 from kvstore.units import bytes_of, duration_ms
 
 DURATION_MS_MAX: Final = 86_400_000
+QUEUE_WAIT_S_MAX: Final = 30
+"""A passport is signed before the wait and lasts 60 s, and a stopping gateway gives its requests 30 s."""
 
 Count = Annotated[int, Meta(ge=1)]
 Auth = Literal["token", "jwt", "none"]
@@ -111,6 +113,15 @@ class BackendTlsSettings(SettingsGroup, frozen=True):
     """Its private key."""
 
 
+class QueueSettings(SettingsGroup, frozen=True):
+    """Lets requests wait for one of the `concurrent` slots. Without this section they are shed at once."""
+
+    length: Count = 1000
+    """Requests that may wait in each worker. More get 503 `shed`."""
+    wait: Seconds = Seconds(5)
+    """The longest wait, up to 30 s, after which a request gets 503 `shed`. It is not part of `timeout`."""
+
+
 class BackendSettings(SettingsGroup, frozen=True):
     """A service behind the gateway."""
 
@@ -119,7 +130,11 @@ class BackendSettings(SettingsGroup, frozen=True):
     timeout: Seconds = Seconds(2)
     """Limits the wait for the response head, and then each wait for a piece of the body."""
     concurrent: Count = 50
-    """Requests that each worker may have running at the backend. More get 503 `shed`."""
+    """Requests that each worker may have running at the backend. More wait in its `queue`, or get 503
+    `shed`."""
+    concurrent_per_caller: Count | None = None
+    """How many of those may be of one token, JWT subject or anonymous address. By default all."""
+    queue: QueueSettings | None = None
     breaker: BreakerSettings = BreakerSettings()
     health: HealthSettings | None = None
     tls: BackendTlsSettings | None = None

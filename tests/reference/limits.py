@@ -764,6 +764,7 @@ GROUPS = {
             "gateway.monitoring.access_log:WAITING_MAX",
             "further ones are dropped",
         ),
+        ("a backend's `queue.wait`", "gateway.settings:QUEUE_WAIT_S_MAX", "the file is invalid"),
         ("a duration in gateway.yaml", "gateway.settings:DURATION_MS_MAX", "the file is invalid"),
     ),
     "kvctl, files and the Python library": (

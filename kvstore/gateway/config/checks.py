@@ -17,7 +17,15 @@ from kvstore.errors import InvalidArgument
 from kvstore.gateway import passport
 from kvstore.gateway.config.caller_checks import wrong_for_callers
 from kvstore.gateway.config.route_checks import wrong_in_host, wrong_in_route
-from kvstore.gateway.settings import Auth, BackendSettings, PageSettings, RouteSettings, Settings, origin_of
+from kvstore.gateway.settings import (
+    QUEUE_WAIT_S_MAX,
+    Auth,
+    BackendSettings,
+    PageSettings,
+    RouteSettings,
+    Settings,
+    origin_of,
+)
 from kvstore.gateway.steps.paths import base_path_of, why_unmatchable
 from kvstore.gateway.steps.routes import covers_host, in_order
 from kvstore.rules.access.tokens import id_of
@@ -100,6 +108,8 @@ def _wrong_in_backend(where: str, backend: BackendSettings) -> Iterator[tuple[st
             yield f"{where}.urls[{number}]", f"expected https://, because the backend has tls, found {url!r}"
     if backend.tls is not None and backend.tls.key is not None and backend.tls.certificate is None:
         yield f"{where}.tls", "expected the certificate that belongs to the key"
+    if backend.queue is not None and (wait_s := backend.queue.wait) > QUEUE_WAIT_S_MAX:
+        yield f"{where}.queue.wait", f"expected at most {QUEUE_WAIT_S_MAX}s, found {wait_s:g}s"
     if backend.health is not None and not re.fullmatch("/[!-~]*", path := backend.health.path):
         yield f"{where}.health.path", f'expected a path like "/healthz", percent-encoded, found {path!r}'
 

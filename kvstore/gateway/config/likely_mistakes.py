@@ -13,6 +13,7 @@ from kvstore.rules.patterns import METHODS
 def likely_mistakes(parsed: Settings) -> Iterator[tuple[str, str]]:
     yield from _unknown_methods("cors", parsed.cors)
     yield from _guessed_splits(parsed)
+    yield from _unfit_slots(parsed)
     for number, route in enumerate(parsed.routes):
         where = f"routes[{number}]"
         yield from _unknown_methods(f"{where}.cors", route.cors)
@@ -38,6 +39,23 @@ def _guessed_splits(parsed: Settings) -> Iterator[tuple[str, str]]:
                 "set split_scopes to true for two, or to false for one"
             )
             yield f"{where}.scope_claim", problem
+
+
+def _unfit_slots(parsed: Settings) -> Iterator[tuple[str, str]]:
+    for name, backend in parsed.backends.items():
+        where, share = f"backends.{name}", backend.concurrent_per_caller
+        if share and share >= backend.concurrent:
+            yield f"{where}.concurrent_per_caller", f"has no effect: concurrent is only {backend.concurrent}"
+        routes = [route for route in parsed.routes if route.backend == name]
+        is_used = any(not route.streams for route in routes)
+        for path, page in parsed.pages.items():
+            count = sum(each.required and each.backend == name for each in page.sections.values())
+            is_used = is_used or count > 0
+            if share and share < count and backend.queue is None:
+                problem = f"is below the {count} required sections of {path}, which fails without a queue"
+                yield f"{where}.concurrent_per_caller", problem
+        if routes and not is_used and (share or backend.queue is not None):
+            yield where, "queue and concurrent_per_caller have no effect on routes with streams"
 
 
 def _unfilled_words(where: str, parameters: PageParameters, page: PageSettings) -> Iterator[tuple[str, str]]:

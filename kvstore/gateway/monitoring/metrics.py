@@ -31,6 +31,7 @@ class GatewayMetrics(Metrics):
         )
         backend, url = ("backend",), ("backend", "url")
         self.running = self.gauge("kvgateway_backend_requests", "Requests in flight at the backend.", backend)
+        self.queued = self.gauge("kvgateway_backend_queued", "Requests that wait for a slot.", backend)
         self.shed = self.counter("kvgateway_backend_shed_total", "Requests shed for lack of a slot.", backend)
         self.open = self.gauge(
             "kvgateway_backend_open",
@@ -66,7 +67,7 @@ class GatewayMetrics(Metrics):
 
     def show(self, registry: Registry) -> None:
         """Update the backend metrics, and drop the series of removed backends and routes."""
-        for family in (self.running, self.shed, self.open, self.links):
+        for family in (self.running, self.queued, self.shed, self.open, self.links):
             family.cells.clear()
         for backend, shedder in (*registry.upstreams.values(), *registry.stream_upstreams.values()):
             self.running.of(backend.name).value += shedder.running
@@ -74,6 +75,8 @@ class GatewayMetrics(Metrics):
             for target in backend.targets:
                 self._show_breaker(backend.name, target)
                 self.links.of(backend.name, target.url).value = target.connection_count
+        for name, queue in registry.queues.items():
+            self.queued.of(name).value = queue.waiting_count
         for section, backend in registry.section_backends.items():
             for target in backend.targets:
                 self._show_breaker(backend.name, target, *section)

@@ -2,27 +2,40 @@
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Callable
+
 from kvstore.gateway.call import GatewayCall
+from kvstore.gateway.failure_log import FailureLog
 from kvstore.gateway.problems import Shed
+
+log = logging.getLogger(__name__)
 
 
 class Shedder:
-    """Has `limit` slots, one per running request. There is no queue: a request that finds no slot gets a
-    503."""
+    """Has `limit` slots, one per running request. A request that finds no slot gets a 503, and the log
+    then names `settings`."""
 
     __slots__ = (
         "_aborted",
         "_borrowers",
         "_late",
         "_offered",
+        "_settings",
+        "_sheds",
         "_slow",
         "limit",
         "name",
+        "on_room",
         "running",
         "shed_count",
     )
 
-    def __init__(self, name: str, limit: int) -> None:
+    def __init__(self, name: str, limit: int, settings: str = "concurrent") -> None:
+        self._settings = settings
+        self._sheds = FailureLog(log)
+        self.on_room: Callable[[], None] | None = None
+        """Called when a slot is released or offered."""
         self.limit = limit
         self.name = name
         self.running = 0
@@ -38,10 +51,8 @@ class Shedder:
         """The optional sections that were late, or were displaced before another request was. An answer in
         time removes a section from here and from `_aborted`."""
 
-    def acquire(self) -> None:
-        """Take a slot, if necessary by aborting a request that was passed to `offer` or `lend`.
-
-        Raises: Shed."""
+    def make_room(self) -> bool:
+        """Abort requests that were passed to `offer` or `lend` until a slot is free. False if none is."""
         while self.running >= self.limit:
             # Abort the newest, so that the oldest can time out and count as a failure for the circuit
             # breaker. A caller that has half-closed may still be reading, so it comes last.
@@ -57,8 +68,8 @@ class Shedder:
             elif self._offered:
                 self._offered.popitem()[0].leave()
             else:
-                raise self._shed()
-        self.running += 1
+                return False
+        return True
 
     def lend(self, section: str, timeout_s: float, call: GatewayCall) -> None:
         """Give an optional section a slot until another request needs it. It displaces no late request,
@@ -91,6 +102,8 @@ class Shedder:
 
     def release(self) -> None:
         self.running -= 1
+        if self.on_room is not None:
+            self.on_room()
 
     def offer(self, call: GatewayCall) -> None:
         """Mark a call whose caller has probably left, to be aborted when another call needs its slot."""
@@ -99,9 +112,15 @@ class Shedder:
         calls = self._late if call.is_late else self._offered
         calls[call] = None
         call.at_end(lambda: calls.pop(call, None))
+        if self.on_room is not None:
+            self.on_room()
 
     def __call__(self, call: GatewayCall) -> None:
-        self.acquire()
+        if self.running >= self.limit and not self.make_room():
+            reason = f"all {self.limit} slots are taken; see its {self._settings}"
+            self._sheds.write(call.started_s, f"{self.name} shed a request: {reason}")
+            raise self._shed()
+        self.running += 1
         call.at_end(self.release)
 
     def _shed(self) -> Shed:
