@@ -10,12 +10,15 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import sys
 from collections.abc import Callable
 from typing import Final
 
 ACCEPTS_PER_TURN: Final = 128
 BUSY_ACCEPTS_PER_TURN: Final = 32
 """During a burst of large requests, each new connection is likely to bring a long first read."""
+OVERDRAFT: Final = 16
+"""Connections that may be accepted beyond `files_left`, to replace others or to be refused."""
 
 
 class Acceptor:
@@ -24,7 +27,9 @@ class Acceptor:
         listening_fd: int,
         new_protocol: Callable[[], asyncio.BaseProtocol],
         is_busy: Callable[[], bool] = bool,
+        files_left: Callable[[], int] = lambda: sys.maxsize,
     ) -> None:
+        self._files_left = files_left
         self._is_busy = is_busy
         self._loop = asyncio.get_running_loop()
         self._new_protocol = new_protocol
@@ -42,7 +47,8 @@ class Acceptor:
             await asyncio.wait(self._opening)
 
     def _accept(self) -> None:
-        for _ in range(BUSY_ACCEPTS_PER_TURN if self._is_busy() else ACCEPTS_PER_TURN):
+        room = self._files_left() + OVERDRAFT - len(self._opening)
+        for _ in range(min(room, BUSY_ACCEPTS_PER_TURN if self._is_busy() else ACCEPTS_PER_TURN)):
             try:
                 accepted, _address = self._socket.accept()
             except OSError:

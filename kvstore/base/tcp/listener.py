@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import socket
 import ssl
+import sys
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
@@ -74,6 +75,8 @@ class Listener:
         if budget is not None:
             budget.buffers.append(lambda: self.buffered_bytes)
         self._stages = stages
+        self.files_left: Callable[[], int] = lambda: sys.maxsize
+        """How many more connections have a file. Set it before `start`, if other sockets compete for them."""
         self.loop: asyncio.AbstractEventLoop = None  # type: ignore[assignment] # set by start
         self.now_s = 0.0
         """The loop time of the last sweep. It is cheap to read, and exact enough for idle times."""
@@ -127,7 +130,8 @@ class Listener:
         self._servers.append(server)
         if not isinstance(self.loop, asyncio.BaseEventLoop):  # asyncio's own loop empties the backlog itself.
             self._acceptors += (
-                Acceptor(each.fileno(), new_protocol, self._is_busy) for each in server.sockets
+                Acceptor(each.fileno(), new_protocol, self._is_busy, self.files_left)
+                for each in server.sockets
             )
         if self._sweeper is None:
             self._sweep()
@@ -190,7 +194,11 @@ class Listener:
         address = connection.address
         self.accepted += 1
         listeners, caps = self._sharing, self._sharing[0].limits
-        if sum(each._addresses[address] for each in listeners) >= caps.connections_per_address_max:
+        if self.files_left() <= 0:
+            # A refused connection lingers above the cap, so dropping one may not be enough.
+            while self._make_room(None, connection) and self.files_left() <= 0:
+                pass
+        elif sum(each._addresses[address] for each in listeners) >= caps.connections_per_address_max:
             self._make_room(address, connection)
         elif sum(each.connection_count for each in listeners) >= caps.connections_max:
             self._make_room(None, connection)
@@ -199,13 +207,15 @@ class Listener:
         if self._is_stopping:
             connection.stop()
 
-    def _make_room(self, address: str | None, newcomer: Connection) -> None:
+    def _make_room(self, address: str | None, newcomer: Connection) -> bool:
+        """Drop a connection, or else refuse `newcomer` and return False."""
         for find in (Listener._oldest_lingering, Listener._slowest, Listener._idlest):
             for listener in self._sharing:
                 if (victim := find(listener, address)) is not None:
                     listener.drop(victim)
-                    return
+                    return True
         newcomer.refuse_busy()
+        return False
 
     def replace(self, old: Connection, new: Connection) -> None:
         """Hand the open socket of `old` over to `new`, a connection that speaks another protocol. Both must
