@@ -24,6 +24,7 @@ from kvstore.base.tcp.listener import TlsPort
 from kvstore.errors import Fatal
 from kvstore.gateway.assembly import Parts, assemble
 from kvstore.gateway.backends.breaker import Breaker
+from kvstore.gateway.backends.files import FileBudget
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.certificates import GatewayCertificates
 from kvstore.gateway.chain import Chain
@@ -47,8 +48,8 @@ log = logging.getLogger(__name__)
 
 STDOUT = 1
 CONNECTIONS_MAX = 16_000
-FILES_RESERVED = 1000
-"""File descriptors reserved for backend connections and logs."""
+FILES_WANTED = 2 * CONNECTIONS_MAX + 1000
+"""Enough for each caller to have a WebSocket."""
 POLL_S = 1.0
 """Interval at which the configuration files are checked for changes."""
 SETTLE_S = 0.2
@@ -92,8 +93,10 @@ class Server:
         self._store = (
             Store(endpoints, loaded.settings.store_token, loaded.store_tls, *in_outage) if endpoints else None
         )
+        files = raise_limit(FILES_WANTED)
+        budget = FileBudget(files)
         self._parts = Parts(
-            registry=Registry(loop),
+            registry=Registry(loop, budget),
             bodies=BodyHolder(),
             via=f"kvgateway-{name}",
             now=time.monotonic,  # uvloop's clock has a resolution of only one millisecond
@@ -109,10 +112,7 @@ class Server:
         self._access_log = AccessLog(STDOUT, is_shared=is_worker)
         self._journal = Journal(self._publish, wall_s, loop.call_later)
         self._gateway = Gateway(self._assemble(loaded), time.monotonic, self._journal.note, name)
-        files = raise_limit(CONNECTIONS_MAX + FILES_RESERVED)
-        connections = (
-            CONNECTIONS_MAX if files is None else max(100, min(CONNECTIONS_MAX, files - FILES_RESERVED))
-        )
+        connections = min(CONNECTIONS_MAX, budget.callers_max)
         if connections < CONNECTIONS_MAX:
             log.warning("at most %d connections: the process may open %d files", connections, files)
         # Behind a load balancer all callers share one address, so there is no lower limit per address.
@@ -124,6 +124,8 @@ class Server:
             takes_uploads=True,
             stages=self._parts.registry.stages,
         )
+        budget.count_callers = lambda: self._http.connection_count
+        self._http.files_left = budget.left_for_callers
         admin = Admin(
             self.readiness, lambda: self.metrics().exposition(), lambda: document(self._loaded.settings)
         )

@@ -88,9 +88,11 @@ async def read_body(fields: dict[str, str], reader: asyncio.StreamReader) -> byt
 
 
 @asynccontextmanager
-async def backend(*answers: bytes | Answer, tls: ssl.SSLContext | None = None) -> AsyncIterator[Backend]:
+async def backend(
+    *answers: bytes | Answer, tls: ssl.SSLContext | None = None, at: tuple[str, int] = ("127.0.0.1", 0)
+) -> AsyncIterator[Backend]:
     serving = Backend(*answers)
-    server = await asyncio.start_server(serving.serve, "127.0.0.1", 0, limit=1 << 20, ssl=tls)
+    server = await asyncio.start_server(serving.serve, *at, limit=1 << 20, ssl=tls)
     serving.port = server.sockets[0].getsockname()[1]
     try:
         yield serving

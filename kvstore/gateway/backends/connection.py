@@ -18,6 +18,7 @@ from kvstore.base.tcp.stages import bypass_stages
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.backends.early_answer import SpareSocket
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
+from kvstore.gateway.backends.files import FileBudget
 from kvstore.gateway.backends.heads import NO_BODY, AnswerHead, read_head
 
 HEAD_BYTES_MAX: Final = 98_304
@@ -75,7 +76,9 @@ class BackendConnection(asyncio.Protocol):
         on_free: Callable[[BackendConnection], None],
         on_lost: Callable[[BackendConnection], None],
         age_s_max: float,
+        files: FileBudget,
     ) -> None:
+        self._files = files
         self._loop = loop
         self._reusable_until_s = loop.time() + age_s_max
         self._on_free = on_free
@@ -138,8 +141,16 @@ class BackendConnection(asyncio.Protocol):
         self._restart_timeout(spent_s)
         if (len(request) > ONE_WRITE_BYTES or not is_complete) and not self._transport.is_closing():
             with suppress(OSError):  # the request can do without, if no file descriptor is left
-                self._spare = SpareSocket(self._transport)
+                self._spare = self._open_spare(self._transport)
         self._transport.write(request)
+
+    def _open_spare(self, transport: asyncio.Transport) -> SpareSocket:
+        self._files.take()
+        try:
+            return SpareSocket(transport)
+        except OSError:
+            self._files.give_back()
+            raise
 
     def write(self, piece: bytes) -> bool:
         """Send a piece of the request body. Returns False if the send buffer is full: wait for `on_drain`."""
@@ -251,6 +262,7 @@ class BackendConnection(asyncio.Protocol):
         self._transport = None
         spare, self._spare = self._spare, None
         if spare is not None:
+            self._files.give_back()
             with closing(spare):
                 if self._receiver is not None and (unread := spare.unread()):
                     self.data_received(unread)
@@ -326,6 +338,7 @@ class BackendConnection(asyncio.Protocol):
     def _finish(self, *, is_reusable: bool) -> None:
         self._receiver = self._body = None
         if self._spare is not None:
+            self._files.give_back()
             self._spare.close()
             self._spare = None
             is_reusable = is_reusable and not self._is_paused  # the backend may never read the rest

@@ -18,3 +18,13 @@ class BackendFailure(KvError):
 
 class BackendTimeout(BackendFailure):
     code, http_status, title = "backend-timeout", 504, "The backend did not answer in time"
+
+
+class OwnShortage(BackendFailure):
+    """The gateway lacked a file, a thread or memory to connect, which says nothing about the backend."""
+
+    code, http_status, title, retryable = "shed", 503, "Too many requests at once", True
+
+    def __init__(self, detail: str) -> None:
+        super().__init__(detail, is_sent=False)
+        self.fields["retry_after"] = 1

@@ -7,7 +7,7 @@ import logging
 
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.backends.connection import BackendConnection
-from kvstore.gateway.backends.failures import BackendFailure
+from kvstore.gateway.backends.failures import BackendFailure, OwnShortage
 from kvstore.gateway.backends.heads import AnswerHead
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.settings import HealthSettings
@@ -62,12 +62,13 @@ class HealthCheck:
         raise AssertionError("a check ends with the head of its response")
 
     def on_failure(self, failure: BackendFailure) -> None:
-        self._end(failure.detail)
+        self._end(failure.detail, is_counted=not isinstance(failure, OwnShortage))
 
-    def _end(self, problem: str | None) -> None:
+    def _end(self, problem: str | None, *, is_counted: bool = True) -> None:
         self._hang_up()
         if not self._is_stopped:
-            self._count(problem)
+            if is_counted:
+                self._count(problem)
             self._timer = self._target.loop.call_later(self._settings.interval, self._connect)
 
     def _hang_up(self) -> None:

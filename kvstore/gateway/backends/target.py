@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import ssl
 from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Final
@@ -13,13 +14,17 @@ from weakref import WeakSet
 from kvstore.base.tcp.stages import StagedTransport, Stages
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.connection import BackendConnection
-from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
+from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout, OwnShortage
+from kvstore.gateway.backends.files import SHORTAGES, FileBudget
+from kvstore.gateway.backends.names import Names
 from kvstore.gateway.backends.tls import BackendTls
 from kvstore.gateway.failure_log import FailureLog
 
 NAME_S: Final = 5.0
 """A connection to a host name is reused only for this long. Each new connection resolves the name again, so
 even a busy gateway follows DNS changes."""
+UNCONFIRMED_S: Final = 1.0
+"""The same for a connection to a last good address, which the running look-up may replace."""
 
 log = logging.getLogger(__name__)
 
@@ -38,6 +43,8 @@ class Target:
         path: str = "",
         tls: BackendTls | None = None,
         stages: Stages | None = None,
+        files: FileBudget | None = None,
+        names: Names | None = None,
     ) -> None:
         scheme, _, authority = origin.partition("://")
         host, _, port = authority.rpartition(":")
@@ -54,7 +61,8 @@ class Target:
         self.loop = loop
         self._stages = stages or Stages(loop)
         self._host, self._port = host.strip("[]"), int(port)
-        self._age_s_max = math.inf if _is_address(self._host) else NAME_S
+        self._files = files or FileBudget()
+        self._name = None if _is_address(self._host) else (names or Names(loop)).of(self._host)
         self._failures = FailureLog(log)
         self._tls = (tls or BackendTls(None, None, None)) if scheme == "https" else None
         self._idle: list[BackendConnection] = []
@@ -65,7 +73,8 @@ class Target:
     def for_section(self, section: str, breaker: Breaker) -> Target:
         """Return a target with its own breaker, idle connections and log throttle. It obeys this target's
         breaker too, but never takes its probe, and tells it only of successes and of failures to connect."""
-        own = Target(self.loop, self.origin, breaker, self.path, self._tls, self._stages)
+        own = Target(self.loop, self.origin, breaker, self.path, self._tls, self._stages, self._files)
+        own._name = self._name
         own.parent, own.name, own._connections = self, f"{self.url} for {section}", self._connections
         self._sections.add(own)
         return own
@@ -132,23 +141,19 @@ class Target:
         """Open a connection in the background, then call `on_open` or `on_failure`."""
 
         async def open_one() -> None:
-            connection = BackendConnection(self.loop, self._free, self._forget, self._age_s_max)
             try:
                 async with asyncio.timeout(timeout_s):
-                    await self.loop.create_connection(
-                        lambda: StagedTransport(connection, self._stages),
-                        self._host,
-                        self._port,
-                        ssl=None if self._tls is None else self._tls.context,
-                    )
+                    connection = await self._open(timeout_s)
             except TimeoutError:
                 on_failure(BackendTimeout(f"connecting took more than {timeout_s:g} s", is_sent=False))
-            except (OSError, UnicodeError) as error:  # UnicodeError: the name is not valid in DNS
+            except (OSError, UnicodeError) as error:  # UnicodeError: the name is not valid in TLS
                 reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-                on_failure(BackendFailure(f"it cannot be reached: {reason}", is_sent=False))
+                if getattr(error, "errno", None) in SHORTAGES:
+                    on_failure(OwnShortage(f"the gateway itself cannot open a connection: {reason}"))
+                else:
+                    on_failure(BackendFailure(f"it cannot be reached: {reason}", is_sent=False))
             else:
                 if connection.is_open:
-                    self._connections.add(connection)
                     on_open(connection)
                 else:
                     on_failure(BackendFailure("it closed the connection at once", is_sent=False))
@@ -157,6 +162,38 @@ class Target:
         task = self.loop.create_task(open_one())
         self._openings.add(task)
         task.add_done_callback(self._openings.discard)
+
+    async def _open(self, timeout_s: float) -> BackendConnection:
+        """Connect to the first of the host's addresses that accepts. Raises: OSError."""
+        if self._name is None:
+            return await self._open_at(self._host, math.inf)
+        *others, last = await self._name.addresses(timeout_s)
+        age_s_max = UNCONFIRMED_S if self._name.is_pending else NAME_S
+        for address in others:
+            try:
+                return await self._open_at(address, age_s_max)
+            except OSError as error:
+                if isinstance(error, ssl.SSLError) or error.errno in SHORTAGES:
+                    raise
+        return await self._open_at(last, age_s_max)
+
+    async def _open_at(self, address: str, age_s_max: float) -> BackendConnection:
+        connection = BackendConnection(self.loop, self._free, self._forget, age_s_max, self._files)
+        self._files.take()
+        try:
+            await self.loop.create_connection(
+                lambda: StagedTransport(connection, self._stages),
+                address,
+                self._port,
+                ssl=None if self._tls is None else self._tls.context,
+                server_hostname=None if self._tls is None else self._host,
+            )
+            if connection.is_open:
+                self._connections.add(connection)
+        finally:
+            if connection not in self._connections:
+                self._files.give_back()
+        return connection
 
     def retire(self) -> None:
         """Close the idle connections now, and each busy connection when its request ends."""
@@ -171,7 +208,9 @@ class Target:
             self._idle.append(connection)
 
     def _forget(self, connection: BackendConnection) -> None:
-        self._connections.discard(connection)
+        if connection in self._connections:
+            self._connections.remove(connection)
+            self._files.give_back()
         if connection in self._idle:
             self._idle.remove(connection)
 

@@ -16,7 +16,7 @@ from kvstore.errors import InvalidArgument, KvError
 from kvstore.gateway import headers
 from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.backends.connection import BackendConnection
-from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
+from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout, OwnShortage
 from kvstore.gateway.backends.heads import AnswerHead
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.backends.tunnel import Tunnel
@@ -196,6 +196,8 @@ class _Relay:
         call = self._call
         if not isinstance(failure, BackendFailure) or isinstance(failure, BackendTimeout) or call.is_late:
             return False
+        if isinstance(failure, OwnShortage):
+            return False  # another URL would end a sticky session at a healthy one
         if len(self._tried) + 1 == ATTEMPTS_MAX or not (is_stale or len(self._proxy.backend.targets) > 1):
             return False
         return not failure.is_sent or (call.method in REPEATABLE and call.request.upload is None)
@@ -233,6 +235,8 @@ class _Relay:
 
     def _is_excused(self, failure: BackendFailure) -> bool:
         """Whether a healthy backend could also cause this failure."""
+        if isinstance(failure, OwnShortage):
+            return True
         if isinstance(failure, BackendTimeout):
             return self._head is not None and self._head.length is None  # a stream that has nothing to send
         upload = self._call.request.upload

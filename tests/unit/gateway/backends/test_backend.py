@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 
 import pytest
 
@@ -67,24 +66,6 @@ async def test_retry_prefers_a_busy_url_to_one_that_has_just_failed():
                 _, listener = await listen(running)
                 assert status_of(await running.exchange(LAST)) == 200
                 listener.close()
-
-
-async def test_changed_address_of_a_name_is_followed_under_steady_traffic(monkeypatch):
-    monkeypatch.setattr("kvstore.gateway.backends.connection.IDLE_S", 3600)
-    loop = asyncio.get_running_loop()
-    async with backend() as old, backend() as new, gateway(to("http://service.test")) as running:
-        ports = [old.port]
-
-        async def look_up(*arguments, **keywords):
-            return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", ("127.0.0.1", ports[-1]))]
-
-        monkeypatch.setattr(loop, "getaddrinfo", look_up)
-        await running.exchange(LAST)
-        ports.append(new.port)
-        time = loop.time
-        monkeypatch.setattr(loop, "time", lambda: time() + 6)
-        assert [status_of(await running.exchange(LAST)) for _ in range(2)] == [200, 200]
-        assert new.requests
 
 
 # --- the breaker ----------------------------------------------------------------------------------

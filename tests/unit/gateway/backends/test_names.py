@@ -1,0 +1,128 @@
+"""Host names of backends, with a resolver that the test controls."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+import threading
+from collections import Counter
+
+import pytest
+
+from kvstore.gateway.backends.names import Name
+from tests.support.gateway import OK, backend, gateway, to
+from tests.support.http_socket import get, problem_of, status_of, until
+
+LAST = get(more=b"Connection: close\r\n")
+CLOSING = OK.replace(b"OK\r\n", b"OK\r\nConnection: close\r\n")
+
+
+class Dns:
+    def __init__(self):
+        self.answer = ["127.0.0.1"]
+        self.silent = set()
+        self.is_back = threading.Event()
+        self.asked = Counter()
+
+    def __call__(self, host, port, **_):
+        self.asked[host] += 1
+        if host in self.silent:
+            self.is_back.wait()
+        if isinstance(self.answer, Exception):
+            raise self.answer
+        return [(socket.AF_INET, socket.SOCK_STREAM, 0, "", (each, 0)) for each in self.answer]
+
+
+@pytest.fixture
+def dns(monkeypatch):
+    monkeypatch.setattr(socket, "getaddrinfo", mock := Dns())
+    monkeypatch.setattr("kvstore.gateway.backends.connection.IDLE_S", 3600)
+    monkeypatch.setattr("kvstore.gateway.backends.names.PATIENCE_S", 3600)
+    yield mock
+    mock.is_back.set()
+
+
+def skip(monkeypatch, seconds):
+    loop = asyncio.get_running_loop()
+    time = loop.time
+    monkeypatch.setattr(loop, "time", lambda: time() + seconds)
+
+
+def named(behind, more=""):
+    return to(f"http://shop.test:{behind.port}", more=f"timeout: 1h, {more}")
+
+
+async def test_silent_names_have_one_look_up_each_and_delay_no_other(dns):
+    dns.silent = {f"{number}.test" for number in range(40)}
+    names = [Name(asyncio.get_running_loop(), host) for host in dns.silent]
+    waiting = asyncio.gather(*(name.addresses(1) for name in names * 3))
+    await until(lambda: len(dns.asked) == 40)
+    async with backend() as behind, gateway(named(behind)) as running:
+        assert status_of(await running.exchange(LAST)) == 200
+    dns.is_back.set()
+    assert await waiting == [["127.0.0.1"]] * 120
+    assert set(dns.asked.values()) == {1}
+
+
+async def test_changed_address_of_a_name_is_followed_under_steady_traffic(dns, monkeypatch):
+    async with backend() as old, backend(at=("127.0.0.2", old.port)) as new, gateway(named(old)) as running:
+        await running.exchange(LAST)
+        dns.answer = ["127.0.0.2"]
+        skip(monkeypatch, 6)
+        assert [status_of(await running.exchange(LAST)) for _ in range(2)] == [200, 200]
+        assert new.requests
+
+
+async def test_last_addresses_serve_across_a_reload_until_dns_answers(dns, monkeypatch):
+    monkeypatch.setattr("kvstore.gateway.backends.names.PATIENCE_S", 0.01)
+    async with backend() as old, backend(at=("127.0.0.2", old.port)) as new, gateway(named(old)) as running:
+        await running.exchange(LAST)
+        dns.silent, dns.answer = {"shop.test"}, ["127.0.0.2"]
+        running.reconfigure(named(old, "breaker: {failures: 1}"))
+        assert (status_of(await running.exchange(LAST)), old.connections) == (200, 2)
+        dns.is_back.set()
+        await until(lambda: not running.parts.registry.targets[0]._name.is_pending)
+        skip(monkeypatch, 1.1)
+        assert [status_of(await running.exchange(LAST)) for _ in range(2)] == [200, 200]
+        assert new.requests
+
+
+@pytest.mark.parametrize(("code", "status"), [(socket.EAI_AGAIN, 200), (socket.EAI_NONAME, 502)])
+async def test_only_a_name_that_no_longer_exists_loses_its_addresses(dns, caplog, code, status):
+    async with backend(CLOSING) as behind, gateway(named(behind)) as running:
+        await running.exchange(LAST)
+        dns.answer = socket.gaierror(code, "no luck")
+        assert status_of(await running.exchange(LAST)) == status
+    assert "no luck" in caplog.text
+
+
+async def test_first_address_that_accepts_is_used(dns):
+    dns.answer = ["127.0.0.2", "127.0.0.1"]
+    async with backend() as behind, gateway(named(behind)) as running:
+        with socket.socket() as deaf:
+            deaf.bind(("127.0.0.2", behind.port))
+            assert status_of(await running.exchange(LAST)) == 200
+        assert running.parts.registry.files.backend_count == 1
+
+
+async def test_lack_of_threads_opens_no_breaker(dns, monkeypatch):
+    def start(_):
+        raise RuntimeError("can't start new thread")
+
+    async with backend(CLOSING) as behind, gateway(named(behind, "breaker: {failures: 1}")) as running:
+        for status in (503, 200):
+            with monkeypatch.context() as patch:
+                patch.setattr(threading.Thread, "start", start)
+                assert status_of(await running.exchange(LAST)) == status
+            assert status_of(await running.exchange(LAST)) == 200
+
+
+async def test_lack_of_files_fails_no_health_check(dns):
+    dns.answer = OSError(errno.EMFILE, "Too many open files")
+    checked = "breaker: {failures: 1}, health: {path: /, interval: 1ms, failures: 1}"
+    async with backend() as behind, gateway(named(behind, checked)) as running:
+        await until(lambda: dns.asked["shop.test"] > 2)
+        answer = await running.exchange(LAST)
+        assert (problem_of(answer)["code"], b"Retry-After: 1" in answer) == ("shed", True)
+        assert running.parts.registry.targets[0].breaker.is_closed
