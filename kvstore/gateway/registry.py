@@ -10,13 +10,12 @@ from typing import Final, NamedTuple
 from msgspec import UNSET
 
 from kvstore.base.config import ConfigError
-from kvstore.base.tcp.stages import Stages
 from kvstore.base.tls.certificates import CertificateError
 from kvstore.gateway.backends.backend import Backend
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.files import FileBudget
 from kvstore.gateway.backends.health import HealthCheck
-from kvstore.gateway.backends.names import Names
+from kvstore.gateway.backends.resources import Resources
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.backends.tls import BackendTls
 from kvstore.gateway.settings import (
@@ -58,9 +57,8 @@ class Upstream(NamedTuple):
 class Registry:
     def __init__(self, loop: asyncio.AbstractEventLoop, files: FileBudget | None = None) -> None:
         self._loop = loop
-        self.files = files or FileBudget()
-        self._names = Names(loop)
-        self.stages = Stages(loop)
+        self.resources = Resources(loop, files)
+        self.stages = self.resources.stages
         """Shared by the connections of callers and to backends."""
         self._targets: dict[_Key, Target] = {}
         self._checks: dict[_Key, HealthCheck] = {}
@@ -191,9 +189,7 @@ class Registry:
         self.stream_upstreams = upstreams
 
     def _target(self, key: _Key) -> Target:
-        return Target(
-            self._loop, key.origin, _breaker(key), key.path, key.tls, self.stages, self.files, self._names
-        )
+        return Target(self._loop, key.origin, _breaker(key), key.path, key.tls, self.resources)
 
 
 def _breaker(key: _Key) -> Breaker:

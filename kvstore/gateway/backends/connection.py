@@ -10,16 +10,17 @@ import asyncio
 import errno
 import socket
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from typing import Final, Protocol, cast
 
 from kvstore.base.http.body import Body, ChunkedBody, SizedBody
 from kvstore.base.tcp.stages import bypass_stages
+from kvstore.client.aio.listening import Timer
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.backends.early_answer import SpareSocket
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
-from kvstore.gateway.backends.files import FileBudget
 from kvstore.gateway.backends.heads import NO_BODY, AnswerHead, read_head
+from kvstore.gateway.backends.resources import Resources
 
 HEAD_BYTES_MAX: Final = 98_304
 ONE_WRITE_BYTES: Final = 16_384
@@ -76,9 +77,10 @@ class BackendConnection(asyncio.Protocol):
         on_free: Callable[[BackendConnection], None],
         on_lost: Callable[[BackendConnection], None],
         age_s_max: float,
-        files: FileBudget,
+        resources: Resources,
     ) -> None:
-        self._files = files
+        self._files, self._clock = resources.files, resources.clock
+        self._while_open = ExitStack()
         self._loop = loop
         self._reusable_until_s = loop.time() + age_s_max
         self._on_free = on_free
@@ -98,8 +100,10 @@ class BackendConnection(asyncio.Protocol):
         self._is_reading = True
         self._on_drain: Callable[[], None] | None = None
         self._timeout_s = IDLE_S
+        self._fresh_until_s = 0.0
         self._due_s = 0.0
-        self._timer: asyncio.TimerHandle | None = None
+        """Like `_timer_at_s`, a time of `_clock`. The others are times of the loop."""
+        self._timer: Timer | None = None
         self._timer_at_s = 0.0
         self.has_answered = False
         """Whether any bytes of the current response have arrived."""
@@ -113,7 +117,7 @@ class BackendConnection(asyncio.Protocol):
     @property
     def is_fresh(self) -> bool:
         """Whether the connection is open and has been idle for less than `IDLE_S`."""
-        return self._transport is not None and self._loop.time() < self._due_s
+        return self._transport is not None and self._loop.time() < self._fresh_until_s
 
     # --- requests ---------------------------------------------------------------------------------
 
@@ -185,7 +189,7 @@ class BackendConnection(asyncio.Protocol):
     def limit_waits(self, timeout_s: float) -> None:
         """Shorten the timeout of the current request, counting from now."""
         if timeout_s < self._timeout_s:
-            left_s = min(timeout_s, self._due_s - self._loop.time()) if self._is_reading else timeout_s
+            left_s = min(timeout_s, self._due_s - self._clock.time()) if self._is_reading else timeout_s
             self._timeout_s = timeout_s
             self._restart_timeout(timeout_s - left_s)
 
@@ -220,6 +224,7 @@ class BackendConnection(asyncio.Protocol):
         # A cast is used instead of an `isinstance` check, because uvloop's transports are not subclasses of
         # asyncio's.
         self._transport = cast("asyncio.Transport", transport)
+        self._while_open.enter_context(self._clock)
 
     def pause_writing(self) -> None:
         self._is_paused = True
@@ -260,6 +265,7 @@ class BackendConnection(asyncio.Protocol):
 
     def connection_lost(self, error: BaseException | None) -> None:
         self._transport = None
+        self._while_open.close()
         spare, self._spare = self._spare, None
         if spare is not None:
             self._files.give_back()
@@ -354,7 +360,8 @@ class BackendConnection(asyncio.Protocol):
         self.is_reused = True
         # The timer is not rescheduled for this deadline, so an idle socket may stay open longer. That is
         # cheaper than a new timer per request.
-        self._due_s = now_s + IDLE_S
+        self._due_s = self._clock.time() + IDLE_S
+        self._fresh_until_s = now_s + IDLE_S
         self._on_free(self)
 
     def _fail(self, failure: BackendFailure) -> None:
@@ -367,21 +374,21 @@ class BackendConnection(asyncio.Protocol):
 
     def _restart_timeout(self, spent_s: float = 0.0) -> None:
         """Restart the timeout. The timer is rescheduled only if it would otherwise fire too late."""
-        due_s = self._due_s = self._loop.time() + self._timeout_s - spent_s
+        due_s = self._due_s = self._clock.time() + self._timeout_s - spent_s
         if self._timer is not None:
             if self._timer_at_s <= due_s:
                 return
             self._timer.cancel()
         self._timer_at_s = due_s
-        self._timer = self._loop.call_at(due_s, self._on_timer)
+        self._timer = self._clock.call_at(due_s, self._on_timer)
 
     def _on_timer(self) -> None:
         self._timer = None
-        now_s = self._loop.time()
+        now_s = self._clock.time()
         is_backends_turn = self._is_reading and (self._is_sent_completely or self._is_paused)
         if now_s < self._due_s - TIMER_STEP_S or not is_backends_turn:
             self._timer_at_s = self._due_s if is_backends_turn else now_s + self._timeout_s
-            self._timer = self._loop.call_at(self._timer_at_s, self._on_timer)
+            self._timer = self._clock.call_at(self._timer_at_s, self._on_timer)
             return
         if self._receiver is None:
             self.close()

@@ -39,7 +39,7 @@ class HealthCheck:
         self._hang_up()
 
     def _connect(self) -> None:
-        self._began_s = self._target.loop.time()
+        self._began_s = self._target.clock.time()
         self._target.connect(self._timeout_s, self._send, self.on_failure)
 
     def _send(self, connection: BackendConnection) -> None:
@@ -47,7 +47,7 @@ class HealthCheck:
         if self._is_stopped:
             self._hang_up()
             return
-        spent_s = self._target.loop.time() - self._began_s
+        spent_s = self._target.clock.time() - self._began_s
         connection.send(self._request, self, self._timeout_s, spent_s, is_head=False, is_complete=True)
 
     def on_interim(self, head: AnswerHead) -> None: ...

@@ -11,12 +11,13 @@ from ipaddress import ip_address
 from typing import Final
 from weakref import WeakSet
 
-from kvstore.base.tcp.stages import StagedTransport, Stages
+from kvstore.base.tcp.stages import StagedTransport
+from kvstore.client.aio.listening import time_limit
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.connection import BackendConnection
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout, OwnShortage
-from kvstore.gateway.backends.files import SHORTAGES, FileBudget
-from kvstore.gateway.backends.names import Names
+from kvstore.gateway.backends.files import SHORTAGES
+from kvstore.gateway.backends.resources import Resources
 from kvstore.gateway.backends.tls import BackendTls
 from kvstore.gateway.failure_log import FailureLog
 
@@ -42,9 +43,7 @@ class Target:
         breaker: Breaker,
         path: str = "",
         tls: BackendTls | None = None,
-        stages: Stages | None = None,
-        files: FileBudget | None = None,
-        names: Names | None = None,
+        resources: Resources | None = None,
     ) -> None:
         scheme, _, authority = origin.partition("://")
         host, _, port = authority.rpartition(":")
@@ -59,10 +58,10 @@ class Target:
         self.running = 0
         """The number of requests in flight to this URL. Those of a section count in its `parent`."""
         self.loop = loop
-        self._stages = stages or Stages(loop)
+        self._resources = resources = resources or Resources(loop)
+        self.clock, self._files = resources.clock, resources.files
         self._host, self._port = host.strip("[]"), int(port)
-        self._files = files or FileBudget()
-        self._name = None if _is_address(self._host) else (names or Names(loop)).of(self._host)
+        self._name = None if _is_address(self._host) else resources.names.of(self._host)
         self._failures = FailureLog(log)
         self._tls = (tls or BackendTls(None, None, None)) if scheme == "https" else None
         self._idle: list[BackendConnection] = []
@@ -73,8 +72,7 @@ class Target:
     def for_section(self, section: str, breaker: Breaker) -> Target:
         """Return a target with its own breaker, idle connections and log throttle. It obeys this target's
         breaker too, but never takes its probe, and tells it only of successes and of failures to connect."""
-        own = Target(self.loop, self.origin, breaker, self.path, self._tls, self._stages, self._files)
-        own._name = self._name
+        own = Target(self.loop, self.origin, breaker, self.path, self._tls, self._resources)
         own.parent, own.name, own._connections = self, f"{self.url} for {section}", self._connections
         self._sections.add(own)
         return own
@@ -142,8 +140,9 @@ class Target:
 
         async def open_one() -> None:
             try:
-                async with asyncio.timeout(timeout_s):
-                    connection = await self._open(timeout_s)
+                with self.clock:
+                    async with time_limit(self.clock, self.clock.time() + timeout_s):
+                        connection = await self._open(timeout_s)
             except TimeoutError:
                 on_failure(BackendTimeout(f"connecting took more than {timeout_s:g} s", is_sent=False))
             except (OSError, UnicodeError) as error:  # UnicodeError: the name is not valid in TLS
@@ -178,11 +177,11 @@ class Target:
         return await self._open_at(last, age_s_max)
 
     async def _open_at(self, address: str, age_s_max: float) -> BackendConnection:
-        connection = BackendConnection(self.loop, self._free, self._forget, age_s_max, self._files)
+        connection = BackendConnection(self.loop, self._free, self._forget, age_s_max, self._resources)
         self._files.take()
         try:
             await self.loop.create_connection(
-                lambda: StagedTransport(connection, self._stages),
+                lambda: StagedTransport(connection, self._resources.stages),
                 address,
                 self._port,
                 ssl=None if self._tls is None else self._tls.context,

@@ -114,10 +114,10 @@ class _Relay:
             self._send(connection, timeout_s, 0.0)
             return
         self._connection = None
-        began_s = self._proxy.now()
+        began_s = target.clock.time()
         target.connect(
             timeout_s,
-            lambda opened: self._send(opened, timeout_s, self._proxy.now() - began_s),
+            lambda opened: self._send(opened, timeout_s, target.clock.time() - began_s),
             self.on_failure,
         )
 

@@ -7,6 +7,7 @@ import logging
 
 import pytest
 
+from kvstore.gateway.backends.connection import BackendConnection
 from kvstore.gateway.monitoring.metrics import GatewayMetrics
 from kvstore.gateway.steps.body import BodyHolder
 from tests.support.gateway import OK, backend, dead_port, gateway, to
@@ -69,6 +70,23 @@ async def test_retry_prefers_a_busy_url_to_one_that_has_just_failed():
 
 
 # --- the breaker ----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ["__init__", "send"], ids=["connecting", "sending"])
+async def test_long_turn_of_the_gateways_own_loop_is_no_timeout(monkeypatch, name):
+    loop = asyncio.get_running_loop()
+
+    def stalling(method):
+        def stall(*arguments, **keywords):
+            result, time = method(*arguments, **keywords), loop.time
+            monkeypatch.setattr(loop, "time", lambda: time() + 2.1)
+            return result
+
+        return stall
+
+    monkeypatch.setattr(BackendConnection, name, stalling(getattr(BackendConnection, name)))
+    async with backend() as behind, gateway(to(behind.url, more="timeout: 2s")) as running:
+        assert status_of(await running.exchange(LAST)) == 200
 
 
 @pytest.mark.slow

@@ -35,7 +35,7 @@ async def test_both_files_of_an_upload_are_counted_and_given_back(answer, kept):
         writer.write(answer)
 
     async with backend(count) as behind, gateway(to(behind.url)) as running:
-        files = running.parts.registry.files
+        files = running.parts.registry.resources.files
         await running.exchange(put(bytes(20_000), b"Connection: close\r\n"))
         await until(lambda: files.backend_count == kept)
     assert (counts, files.backend_count) == ([2], 0)

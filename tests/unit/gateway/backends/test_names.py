@@ -103,7 +103,7 @@ async def test_first_address_that_accepts_is_used(dns):
         with socket.socket() as deaf:
             deaf.bind(("127.0.0.2", behind.port))
             assert status_of(await running.exchange(LAST)) == 200
-        assert running.parts.registry.files.backend_count == 1
+        assert running.parts.registry.resources.files.backend_count == 1
 
 
 async def test_lack_of_threads_opens_no_breaker(dns, monkeypatch):
