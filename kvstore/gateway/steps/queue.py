@@ -95,21 +95,31 @@ class SlotQueue:
 
     def _admit(self) -> None:
         self._is_scheduled = False
-        for _ in range(self._shedder.limit):
-            if (waiter := self._turns.first()) is None or not self._shedder.make_room():
-                return
-            caller, call, admitted = waiter
-            if call.request.upload is not None and call.request.upload.error is not None:
-                admitted.fail(call.request.upload.error)
-            elif not admitted.is_done:  # `make_room` may start a pipelined request that displaces it
-                self._take_slot(caller, call)
-                admitted.resolve(None)
-        self._schedule()
+        if all(self._admit_first() for _ in range(self._shedder.limit)):
+            self._schedule()
+
+    def _admit_first(self) -> bool:
+        """Return False if no request is due, or no slot can be had."""
+        if (waiter := self._turns.first()) is None or not self._shedder.make_room():
+            return False
+        caller, call, admitted = waiter
+        if call.request.upload is not None and call.request.upload.error is not None:
+            admitted.fail(call.request.upload.error)
+        elif not admitted.is_done:  # `make_room` may start a pipelined request that displaces it
+            self._take_slot(caller, call)
+            admitted.resolve(None)
+        return True
 
     def _take_slot(self, caller: str, call: GatewayCall) -> None:
         self._shedder(call)
         self._turns.hold(caller)
-        call.at_end(partial(self._turns.release, caller))
+        call.at_end(partial(self._release, caller, call))
+
+    def _release(self, caller: str, call: GatewayCall) -> None:
+        self._turns.release(caller)
+        # After a whole response the slot can be passed on at once. In a burst, the loop's turns are long.
+        if call.status and not call.code:
+            self._admit_first()
 
     def _time_out(self, admitted: Promise[None], wait_s: float) -> None:
         settings = "queue.wait, concurrent and concurrent_per_caller"
