@@ -1,4 +1,4 @@
-"""State that survives a configuration reload: connections, breakers, shedders, queues, the address limit."""
+"""State that survives a configuration reload: connections, breakers, slots, queues and the address limit."""
 
 from __future__ import annotations
 

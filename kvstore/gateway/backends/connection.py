@@ -360,7 +360,6 @@ class BackendConnection(asyncio.Protocol):
         self.is_reused = True
         # The timer is not rescheduled for this deadline, so an idle socket may stay open longer. That is
         # cheaper than a new timer per request.
-        self._due_s = self._clock.time() + IDLE_S
         self._fresh_until_s = now_s + IDLE_S
         self._on_free(self)
 
@@ -385,6 +384,8 @@ class BackendConnection(asyncio.Protocol):
     def _on_timer(self) -> None:
         self._timer = None
         now_s = self._clock.time()
+        if self._receiver is None:
+            self._due_s = now_s + self._fresh_until_s - self._loop.time()
         is_backends_turn = self._is_reading and (self._is_sent_completely or self._is_paused)
         if now_s < self._due_s - TIMER_STEP_S or not is_backends_turn:
             self._timer_at_s = self._due_s if is_backends_turn else now_s + self._timeout_s
