@@ -751,8 +751,8 @@ GROUPS = {
         ),
         (
             "look-ups of new tokens from one address at once",
-            "gateway.steps.lookups:AT_ONCE",
-            "the others wait",
+            "gateway.steps.lookups:AT_ONCE_MAX",
+            "the others wait, for up to a minute. It begins at ten, and each valid token adds one",
         ),
         (
             "the time that a response is stored for a retry",

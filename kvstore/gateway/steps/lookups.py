@@ -13,6 +13,7 @@ from weakref import WeakValueDictionary
 from kvstore.apps.caches.local import Cache
 from kvstore.apps.limits.limiter import Limiter
 from kvstore.base.runtime.promises import Promise
+from kvstore.errors import KvError, Unavailable
 from kvstore.gateway.problems import LimitReached
 from kvstore.gateway.store import TOKENS_MAX, Store
 from kvstore.gateway.tokens import PREFIX
@@ -23,9 +24,21 @@ UNKNOWN_S: Final = 10
 MISSES: Final = "10/second"
 """Allowed rate of unknown tokens per address. Above this rate, new tokens are rejected without a lookup."""
 AT_ONCE: Final = 10
-"""Concurrent lookups of new tokens per address. Bounded so that a burst of guesses cannot outrun `MISSES`."""
-TURN_S: Final = 5.0
-"""Maximum wait for one of the `AT_ONCE` lookup slots."""
+"""Concurrent lookups of new tokens per address, at first. So a burst of guesses cannot outrun `MISSES`."""
+AT_ONCE_MAX: Final = 512
+"""Each valid token adds a slot, up to this many, until the address has no lookups left."""
+TURN_S: Final = 60.0
+"""Maximum time of a lookup, including its wait for a slot."""
+
+
+class _Turns:
+    """The slots of one address."""
+
+    def __init__(self) -> None:
+        self.slots = asyncio.Semaphore(AT_ONCE)
+        self.found_count = 0
+        self.outage_count = 0
+        """Lookups that failed while no other found a token. Each also fails the lookups that wait."""
 
 
 class Lookups:
@@ -37,7 +50,7 @@ class Lookups:
         self._misses = Limiter({"rate": MISSES, "algorithm": "fixed-window"})
         self._paused: Cache[str, bool] = Cache(UNKNOWN_MAX)
         """Addresses that have exceeded `MISSES`."""
-        self._turns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+        self._turns: WeakValueDictionary[str, _Turns] = WeakValueDictionary()
         self._running: dict[tuple[str, str | None], Promise[bytes | None]] = {}
 
     def is_unknown(self, digest: str) -> bool:
@@ -67,17 +80,25 @@ class Lookups:
             raise LimitReached("too many unknown tokens came from this address", {"Retry-After": "1"})
 
     async def _read_in_turn(self, digest: str, source: str) -> bytes | None:
-        turns = self._turns.setdefault(source, asyncio.Semaphore(AT_ONCE))
-        async with asyncio.timeout(TURN_S):
-            await turns.acquire()
-        try:
+        turns = self._turns.setdefault(source, _Turns())
+        outage_count = turns.outage_count
+        async with asyncio.timeout(TURN_S), turns.slots:
             self._check(source)
-            value = await self._read(digest)
-            if value is None and not (verdict := self._misses.judge(source)).remaining:
+            if turns.outage_count != outage_count:
+                raise Unavailable("the lookup of an earlier token has failed")
+            found_count = turns.found_count
+            try:
+                value = await self._read(digest)
+            except KvError:
+                turns.outage_count += turns.found_count == found_count
+                raise
+            if value is not None:
+                turns.found_count += 1
+                if AT_ONCE + turns.found_count <= AT_ONCE_MAX:
+                    turns.slots.release()
+            elif not (verdict := self._misses.judge(source)).remaining:
                 self._paused.put(source, True, ttl=max(1, verdict.reset_ms) / 1000)
             return value
-        finally:
-            turns.release()
 
     async def _read(self, digest: str) -> bytes | None:
         value = await self._store.tokens.get(PREFIX + digest)

@@ -9,7 +9,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from kvstore.apps.caches import near as near_caches
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, Unavailable
+from kvstore.gateway.steps.lookups import Lookups
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import hash_of, parse_record, read_token
 from tests.support.gateway import backend, gateway, to
@@ -276,3 +277,28 @@ async def test_a_token_may_come_in_x_api_key_and_then_does_not_reach_the_backend
         assert await status(f"Authorization: Bearer {SECRET}\r\n") == 401
         assert await status(f"{key}Authorization: Bearer theirs\r\n") == 200
         assert behind.fields()["authorization"] == "Bearer theirs"
+
+
+async def test_each_valid_token_lets_its_address_look_up_one_more_at_once(cluster, monkeypatch):
+    monkeypatch.setattr("kvstore.gateway.steps.lookups.AT_ONCE_MAX", 50)
+    reads = []
+
+    def read(_):
+        reads.append(asyncio.Future())
+        return reads[-1]
+
+    async def running(count):
+        await until(lambda: asyncio.sleep(0, sum(not each.done() for each in reads) == count))
+        return reads[-count:]
+
+    async with protected(cluster) as (_, store, _):
+        monkeypatch.setattr(store.tokens, "get", read)
+        lookups = Lookups(store)
+        found = [lookups.look_up(str(number), "192.0.2.1") for number in range(300)]
+        for count in (10, 20, 40, 50):
+            for each in await running(count):
+                each.set_result(b"{}")
+        for each in await running(50):
+            each.set_exception(Unavailable("an outage"))
+        await until(lambda: asyncio.sleep(0, all(each.error for each in found[120:])))
+        assert len(reads) == 170, "those that waited fail without a timeout of their own"
