@@ -9,7 +9,7 @@ import ssl
 import struct
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from http.client import HTTPConnection, HTTPResponse, IncompleteRead
 
 import pytest
@@ -121,7 +121,7 @@ def test_a_slow_optional_section_leaves_workers_to_the_routes(tmp_path):
 
 
 @contextmanager
-def answered_and_reset(directory, scheme, request, answer, more=b""):
+def answered_and_reset(directory, scheme, request, answer, more=b"", is_ended=False):
     """Yields the response. The gateway finds `more` of the request, the backend's `answer` and its
     reset all at once, as a busy one does."""
     made = Certificates(directory / "certs")
@@ -147,6 +147,8 @@ def answered_and_reset(directory, scheme, request, answer, more=b""):
                 os.waitpid(running.process.pid, os.WUNTRACED)
                 caller.sendall(more)
                 served.sendall(answer)
+                if is_ended:
+                    served.shutdown(socket.SHUT_WR)
             running.process.send_signal(signal.SIGCONT)
             with closing(HTTPResponse(caller)) as response:
                 response.begin()
@@ -164,3 +166,14 @@ def test_an_answer_without_a_length_that_ends_by_a_reset_looks_cut(tmp_path, sch
     request, answer = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n", b"HTTP/1.0 200 OK\r\n\r\nhalf"
     with answered_and_reset(tmp_path, scheme, request, answer) as response, pytest.raises(IncompleteRead):
         response.read()
+
+
+@pytest.mark.parametrize("is_ended", [True, False])
+def test_an_early_answer_without_a_length_is_whole_if_it_ended_before_the_reset(tmp_path, scheme, is_ended):
+    request = b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 20000000\r\n\r\n" + bytes(9 << 20) + b"\xff"
+    answer = b"HTTP/1.0 401 Unauthorized\r\n\r\nlog in"
+    with (
+        answered_and_reset(tmp_path, scheme, request, answer, bytes(30_000), is_ended) as response,
+        nullcontext() if is_ended else pytest.raises(IncompleteRead),
+    ):
+        assert (response.status, response.read()) == (401, b"log in")

@@ -279,7 +279,10 @@ class BackendConnection(asyncio.Protocol):
         receiver, self._receiver = self._receiver, None
         if receiver is None:
             return
-        if isinstance(self._body, _UntilClose) and error is None:
+        # A write fails with EPIPE if the backend ended its output before the reset, and else with ECONNRESET.
+        # Only with the spare socket has all of that output been read.
+        has_ended = error is None or (spare is not None and isinstance(error, BrokenPipeError))
+        if isinstance(self._body, _UntilClose) and has_ended:
             receiver.on_piece(b"", True)
             return
         what = "in the middle of its answer" if self.has_answered else "without an answer"
