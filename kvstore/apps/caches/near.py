@@ -56,6 +56,9 @@ class _Copies:
     def on_fork(self) -> None:
         """Start empty: a forked child has no watch yet, and the parent's threads may have held locks."""
         self.values: Cache[bytes, bytes | None] = Cache(self._capacity, policy="sieve")
+        self.spares: dict[bytes, tuple[bytes | None, float]] = {}
+        """Values from before a break in the watch, which are served only in an outage. Each has the time from
+        which changes may have been missed for good; that is infinite if the watch has resumed."""
         self._confirmed_at = self._failed_at = -math.inf
         self._first_read_at = math.inf
 
@@ -66,17 +69,35 @@ class _Copies:
         return name
 
     def on_start(self) -> None:
-        self.values.clear()
+        self._set_aside(self._confirmed_at)
         self._confirmed_at = claim_s()
 
     def on_change(self, change: Change) -> None:
         if isinstance(change, Put | Delete | Expire):
-            self.values.delete(change.key)
+            self.drop(change.key)
             return
         if not self.are_current:
             # After the silence the watch may still be behind, and direct reads have returned newer values.
-            self.values.clear()
+            self._set_aside(math.inf)
         self._confirmed_at = claim_s()
+
+    def _set_aside(self, missed_from: float) -> None:
+        """Turn the values into spares, of which the newest `capacity` are kept."""
+        with self.values._loads.lock:
+            if self._outage_s:
+                entries, names = self.values._entries, self.values._entries.keys()
+                spares = self.spares | {name: (entries.peek(name), math.inf) for name in names}
+                newest = list(spares.items())[-self._capacity :]
+                self.spares = {name: (value, min(at, missed_from)) for name, (value, at) in newest}
+            self.values.clear()
+
+    def drop(self, name: bytes) -> None:
+        self.values.delete(name)
+        self.spares.pop(name, None)
+
+    def clear(self) -> None:
+        self.values.clear()
+        self.spares = {}
 
     @property
     def are_current(self) -> bool:
@@ -91,8 +112,10 @@ class _Copies:
 
     def for_outage(self, name: bytes) -> bytes | None | Absent:
         """Return the value that may be served if the store is unreachable, or ABSENT."""
-        if claim_s() - self._confirmed_at < self._outage_s:
-            return self.values.get(name, ABSENT)
+        spare, missed_from = self.spares.get(name, (ABSENT, math.inf))
+        if claim_s() - min(self._confirmed_at, missed_from) < self._outage_s:
+            return self.values.get(name, spare)
+        self.spares.pop(name, None)
         return ABSENT
 
     @property
@@ -105,8 +128,8 @@ class _Copies:
     def answered(self, name: bytes, value: bytes | None) -> bytes | None:
         """Record a direct read. A different cached value is dropped, so that later reads cannot go back in
         time."""
-        if value != self.values.get(name, value):
-            self.values.delete(name)
+        if value != self.for_outage(name):
+            self.drop(name)
         return value
 
 
@@ -139,7 +162,7 @@ class _Lookup:
         elif not (self._cache._markers or self._is_at_standby()):
             with suppress(Conflict), self._writing():
                 yield self._cache._kv.put(self._name, value, if_absent=True)
-        self._cache._copies.values.delete(self._name)
+        self._cache._copies.drop(self._name)
         return is_current
 
     @stepwise
@@ -182,28 +205,32 @@ class _BaseNearCache(Generic[C]):
         self._following.close()
 
     @stepwise
-    def _read(self, name: bytes) -> Steps[Any]:
-        item = yield self._kv.get(name)
+    def _read(self, name: bytes, timeout: float | None = None) -> Steps[Any]:
+        item = yield self._kv.get(name, timeout=timeout)
         return None if item is None else item.value
 
     @stepwise
     def _read_anew(self, name: bytes) -> Steps[Any]:
-        """Read a key while the locally cached copies are not known to be current. During an outage, the
+        """Read a key whose locally cached copy is not known to be current. During an outage, the
         result may be an old copy."""
         copies, kept = self._copies, self._copies.for_outage(name)
+        load = copies.values.get_or_load if self._runner is BLOCKING else copies.values.get_or_await
         if kept is ABSENT:
             value = yield self._read(name)
             while copies.awaits_first_watch():
                 yield self._runner.sleep(FIRST_WATCH_LOOK_S)
-            load = copies.values.get_or_load if self._runner is BLOCKING else copies.values.get_or_await
             return (yield load(name, self._read)) if copies.are_current else value
         if copies.may_ask:
+            read = partial(self._read, timeout=OUTAGE_READ_S)
             try:
-                item = yield self._kv.get(name, timeout=OUTAGE_READ_S)
+                if not copies.are_current:
+                    return copies.answered(name, (yield read(name)))
+                value = yield load(name, read)
             except (Unavailable, ReadTimeout):
                 copies.failed()
             else:
-                return copies.answered(name, None if item is None else item.value)
+                copies.spares.pop(name, None)
+                return value
         return kept
 
     def _write(self, key: str | bytes, call: Callable[[bytes], object]) -> Steps[Any]:
@@ -211,7 +238,7 @@ class _BaseNearCache(Generic[C]):
         try:
             return (yield from self._loads.write(self._runner, [name], partial(call, name)))
         finally:
-            self._copies.values.delete(name)
+            self._copies.drop(name)
 
     @stepwise
     def _delete(self, name: bytes) -> Steps[Any]:
@@ -254,7 +281,10 @@ class NearCache(_BaseNearCache[Client]):
         not exist."""
         copies, name = self._copies, self._copies.name(key)
         self._following.start()
-        value = copies.values.get_or_load(name, self._read) if copies.are_current else self._read_anew(name)
+        if copies.are_current and name not in copies.spares:
+            value = copies.values.get_or_load(name, self._read)
+        else:
+            value = self._read_anew(name)
         return default if value is None else value
 
     def get_many(self, keys: Iterable[K]) -> dict[K, bytes]:
@@ -264,7 +294,7 @@ class NearCache(_BaseNearCache[Client]):
 
     def clear(self) -> None:
         """Drop the copies in this process. The keys stay in the store."""
-        self._copies.values.clear()
+        self._copies.clear()
 
     @stepwise
     def put(self, key: str | bytes, value: str | bytes, *, ttl: Duration | None = None) -> Steps[None]:
@@ -319,7 +349,7 @@ class AsyncNearCache(_BaseNearCache["AsyncClient"]):
         not exist."""
         copies, name = self._copies, self._copies.name(key)
         self._following.start()
-        if copies.are_current:
+        if copies.are_current and name not in copies.spares:
             value = await copies.values.get_or_await(name, self._read)
         else:
             value = await self._read_anew(name)
@@ -331,7 +361,7 @@ class AsyncNearCache(_BaseNearCache["AsyncClient"]):
 
     async def clear(self) -> None:
         """Drop the copies in this process. The keys stay in the store."""
-        self._copies.values.clear()
+        self._copies.clear()
 
     def peek(self, key: str | bytes) -> tuple[bytes | None, bool]:
         """Return the cached value (None if there is none), and whether it is current, without any I/O. For

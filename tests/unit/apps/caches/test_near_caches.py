@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import os
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -313,3 +314,36 @@ def test_get_many_returns_the_keys_that_exist_and_clear_drops_only_the_copies(ma
     assert (near.get_many(keys), reads(cluster)) == (expected, before + 3)
     with pytest.raises(TypeError, match="a list of keys"):
         near.get_many("cfg/a")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_new_watch", [False, True])
+def test_values_outlast_further_outages_unless_they_have_changed(make, cluster, other, clock, is_new_watch):
+    keys = ["cfg/idle", "cfg/read", "cfg/deleted"]
+    for key in keys:
+        other.put(key, "1")
+    near = make(outage="10m")
+    near.begin()
+    assert len(near.get_many(keys)) == 3
+    copies = near.near._copies
+    for _ in range(2):
+        clock[0] += 200
+        copies.on_start() if is_new_watch else copies.on_change(Progress("p0"))
+    asked = reads(cluster)
+    assert [near.get("cfg/read") for _ in range(3)] == [b"1"] * 3
+    assert reads(cluster) == asked + 1
+    other.delete("cfg/deleted")
+    near.until(lambda: b"cfg/deleted" not in copies.spares)
+    begin_outage(cluster, near)
+    cluster.cuts_watch = lambda _: True
+
+    def served():
+        for key in keys:
+            with suppress(Unavailable):
+                yield near.get(key) and key
+
+    assert list(served()) == keys[:2]
+    clock[0] += 300  # A new watch may have missed a change 700 s ago.
+    assert list(served()) == keys[is_new_watch:2]
+    clock[0] += 300
+    assert not list(served())
