@@ -20,6 +20,7 @@ apps.caches.local: TTL_MS_MAX
 apps.flags.experiments: WARNED_MAX
 apps.flags.exposures: EXPOSURES_S_MAX
 apps.caches.functions: KEY_CHARS_MAX DEPTH_MAX DEFAULTS_MAX
+apps.limits.check_coalescer: FULL_REQUESTS_MAX TURN_S_MAX
 apps.limits.limiter: HELD_S_MAX
 apps.caches.markers: LEVEL_AGE_S_MAX SHARD_TRANSACTIONS_MIN TRANSACTIONS_MAX
 apps.caches.near: SILENCE_S_MAX
@@ -48,6 +49,7 @@ cli.processes.process_group: KILLED_S_MAX
 cli.shell.suggestions: PAGES_MAX
 client.base.worker: CONCURRENCY_MAX
 client.queues: DELAY_S_MAX DELIVERIES_MAX ERROR_BYTES_MAX ITEMS_MAX TTL_S_MAX
+client.aio.coalesce: UNROUTED_MAX
 client.aio.http: CONNECT_S_MAX IDLE_S_MAX UNREAD_BYTES_MAX
 client.arguments: INT64_MAX INT64_MIN
 client.blocking.driver: THREADS_MAX

@@ -9,7 +9,7 @@ from kvstore.apps.limits import limit_requests
 from kvstore.apps.limits.limit_requests import Outcome
 from kvstore.client.batch import OnOutcome
 from kvstore.client.transport.exchange import Event, Send
-from kvstore.client.transport.plan import ClientCore, Plan, execute
+from kvstore.client.transport.plan import FAIR_ATTEMPT_S, ClientCore, Plan, execute
 from kvstore.errors import KvError, NotApplied, Unavailable
 
 
@@ -39,10 +39,13 @@ def ask(
         while True:
             if breaker.is_starting and was_silent and heard_at == start.now and not isinstance(effect, Send):
                 raise Unavailable("no node can be reached")
+            others_heard_at = breaker.heard_at
             event = yield effect
             now = event.now
+            if breaker.heard_at != others_heard_at:  # a response to another request disproves silence too
+                heard_at = max(heard_at, min(now, breaker.heard_at))
             if event.reply is not None:
-                heard_at = now
+                heard_at = breaker.heard_at = now
             elif isinstance(effect, Send) and now - heard_at >= SILENCE_S:
                 # One silent node is no outage if others are known to answer, so the next one is tried.
                 others_answer = heard_at > start.now or (
@@ -54,6 +57,10 @@ def ask(
             if isinstance(effect, Send):
                 was_silent = event.reply is None
             effect = plan.send(event)
+            if was_silent and isinstance(effect, Send) and len(core.routes.addresses) == 1:
+                # With no other node to try, a retry gets only what is left of the allowed silence.
+                left_s = max(FAIR_ATTEMPT_S, heard_at + SILENCE_S - now)
+                effect = effect._replace(timeout_s=min(effect.timeout_s, left_s))
     except StopIteration:
         pass
     except KvError as error:

@@ -1,24 +1,57 @@
-"""Lets the checks of an `AsyncLimiter` share requests, at little cost for each."""
+"""Lets the checks of an `AsyncLimiter` share requests, at little cost for each.
+
+A burst must not look like an outage. So its requests take turns, their timeouts begin when they are sent, and
+time in which the event loop is busy does not count.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from typing import Any, cast
+from collections import deque
+from collections.abc import Callable
+from functools import cached_property
+from typing import Any, Final, cast
 
+from kvstore.apps.breaker import OUTAGE_FAILURES, CircuitBreaker
 from kvstore.client.aio.coalesce import Coalescer
+from kvstore.client.aio.driver import Driver, event
+from kvstore.client.aio.listening import ListeningClock, time_limit
 from kvstore.client.batch import BATCH_BYTES_MAX
-from kvstore.client.coalesce import NO_SHARD, CoalescingQueue, Combiner
+from kvstore.client.coalesce import (
+    NO_SHARD,
+    OPS_MAX,
+    CoalescingQueue,
+    Combiner,
+    QueueKey,
+    ShardCalls,
+    send_group,
+)
+from kvstore.client.transport.exchange import Event, Send, Sleep
+from kvstore.errors import Unavailable
+
+FULL_REQUESTS_MAX: Final = OUTAGE_FAILURES
+"""How many full requests are in flight at once. They are enough to open the circuit breaker."""
+TURN_S_MAX: Final = 10.0
+"""A request that has waited this long for its turn is sent anyway."""
 
 
 class CheckCoalescer(Coalescer):
     """Only the first check of a request looks for a fork, the event loop and its queue. The others just join
     it. So all calls must have the same `combiner` and `limit_s`, and the owner must check the event loop and
-    call `forget_queue` after a fork."""
+    make a new object after a fork."""
 
-    _queue: CoalescingQueue[Any] | None = None
+    def __init__(self, driver: Driver, breaker: CircuitBreaker) -> None:
+        super().__init__(driver)
+        self._breaker = breaker
+        self._queue: CoalescingQueue[Any] | None = None
+        self._full_count = 0
+        """The full requests that are in flight or wait for their turn."""
+        self._turns: deque[asyncio.Future[bool]] = deque()
+        """Each tells a waiting request whether it may be sent."""
 
-    def forget_queue(self) -> None:
-        self._queue = None
+    @cached_property
+    def clock(self) -> ListeningClock:
+        return ListeningClock(self._driver.check_loop())
 
     def combine(self, combiner: Combiner, call: bytes, limit_s: float) -> asyncio.Future[Any]:
         queue = self._queue
@@ -32,3 +65,56 @@ class CheckCoalescer(Coalescer):
         if queue.group.is_full:
             self._leave(queue.key, queue.group)
         return waiter
+
+    async def _run(
+        self, queue_key: QueueKey, parts: list[ShardCalls], began_at: float, on_answer: Callable[[int], None]
+    ) -> None:
+        [part] = parts
+        with self.clock:
+            if len(part.calls) < OPS_MAX:
+                await self._ask(queue_key, part, on_answer)
+                return
+            self._full_count += 1
+            try:
+                if self._full_count - len(self._turns) > FULL_REQUESTS_MAX:
+                    await self._wait_for_turn()
+                await self._ask(queue_key, part, on_answer)
+            finally:
+                self._full_count -= 1
+                if not self._breaker.is_healthy:
+                    while self._turns:
+                        self._turns.popleft().set_result(False)
+                elif self._turns:
+                    self._turns.popleft().set_result(True)
+
+    async def _wait_for_turn(self) -> None:
+        turn = self.clock.loop.create_future()
+        self._turns.append(turn)
+        try:
+            async with time_limit(self.clock, self.clock.time() + TURN_S_MAX):
+                if not await asyncio.shield(turn):
+                    raise Unavailable("the checks before this one got no verdict")
+        except TimeoutError:
+            pass
+        finally:
+            if not turn.done():
+                self._turns.remove(turn)
+
+    async def _ask(self, queue_key: QueueKey, part: ShardCalls, on_answer: Callable[[int], None]) -> None:
+        driver, clock, start = self._driver, self.clock, event()
+        # The plan's time begins at the loop's, because the routes and the circuit breaker go by that.
+        offset_s = start.now - clock.time()
+        waiters = cast("dict[asyncio.Future[Any], bytes]", part.calls)
+
+        async def perform(effect: Send | Sleep) -> Event:
+            if isinstance(effect, Send):
+                happened = event(await driver.connections.exchange(effect, clock))
+            else:
+                if self._turns and any(each.done() and not each.cancelled() for each in waiters):
+                    # Only some shards have answered. Their checks must not queue behind those of the others.
+                    while self._turns:
+                        self._turns.popleft().set_result(True)
+                happened = await driver.perform(effect)
+            return happened._replace(now=clock.time() + offset_s)
+
+        await driver.share(send_group(driver.core, queue_key, [part], start.now, on_answer, start), perform)

@@ -7,7 +7,8 @@ those requests, to be sent together.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -32,6 +33,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+UNROUTED_MAX = 64
+"""How many operations a new client sends alone at once. The others wait for its routes, to share requests."""
+
 
 class _TimedGroup(Group):
     timer: asyncio.TimerHandle | None = None
@@ -42,11 +46,13 @@ class Coalescer(forks.PerProcess):
         super().__init__()
         self._driver = driver
         self._queues: CoalescingQueues[_TimedGroup] = CoalescingQueues(driver.core)
+        self._unrouted = asyncio.Semaphore(UNROUTED_MAX)
         self._tasks = set[asyncio.Task[None]]()
 
     def _on_fork(self) -> None:
         """Forget the parent's requests, which are not in flight in this process."""
         self._queues = CoalescingQueues(self._driver.core)
+        self._unrouted = asyncio.Semaphore(UNROUTED_MAX)
 
     def call(self, call: Operation[T] | ApiCall[T], within: Duration | None) -> Awaitable[T]:
         """Send a call, sharing a request with concurrent calls if possible. The result must be awaited at
@@ -57,6 +63,8 @@ class Coalescer(forks.PerProcess):
         now = loop.time()
         route = self._queues.route(call, limit_s, now)
         if route is None:
+            if isinstance(call, Operation) and self._lacks_route(call):
+                return self._call_unrouted(call, limit_s)
             return self._driver.call_within(call.as_call(), limit_s)
         queue, shard = route
         group = queue.group
@@ -87,6 +95,27 @@ class Coalescer(forks.PerProcess):
         if is_alone or group.is_full:
             self._leave(queue.key, group)
         return waiter
+
+    def _lacks_route(self, call: Operation[T]) -> bool:
+        core = self._driver.core
+        return core.is_routing and call.key is not None and core.routes.shard_of(call.key) is None
+
+    async def _call_unrouted(self, call: Operation[T], limit_s: float) -> T:
+        """Wait for a slot for at most half of the timeout. The routes usually come in that time."""
+        slots, loop = self._unrouted, asyncio.get_running_loop()
+        if not slots.locked():
+            async with slots:
+                return await self._driver.call_within(call.as_call(), limit_s)
+        deadline = loop.time() + limit_s
+        with suppress(TimeoutError):
+            async with asyncio.timeout(limit_s / 2) as waiting, slots:
+                waiting.reschedule(None)
+                if self._lacks_route(call):
+                    return await self._driver.call_within(call.as_call(), deadline - loop.time())
+        left_s = round(deadline - loop.time() - 0.05, 1)  # only equal timeouts share a batch
+        if self._lacks_route(call) or left_s <= 0:
+            return await self._driver.call_within(call.as_call(), deadline - loop.time())
+        return await self.call(call, left_s)
 
     async def _go_first(
         self,
@@ -140,9 +169,8 @@ class Coalescer(forks.PerProcess):
 
     async def _send(self, shared: InFlight[_TimedGroup], parts: list[ShardCalls], began_at: float) -> None:
         on_answer = partial(self._answered, shared)
-        plan = coalesce.send_group(self._driver.core, shared.queue.key, parts, began_at, on_answer, event())
         try:
-            await self._driver.share(plan)
+            await self._run(shared.queue.key, parts, began_at, on_answer)
         except Exception as error:  # noqa: BLE001 - the callers raise it; a KvError would pass for an outage
             for part in parts:
                 part.fail(error)
@@ -152,3 +180,9 @@ class Coalescer(forks.PerProcess):
                 part.abandon()
                 on_answer(part.shard)
             raise
+
+    def _run(
+        self, queue_key: QueueKey, parts: list[ShardCalls], began_at: float, on_answer: Callable[[int], None]
+    ) -> Awaitable[object]:
+        plan = coalesce.send_group(self._driver.core, queue_key, parts, began_at, on_answer, event())
+        return self._driver.share(plan)

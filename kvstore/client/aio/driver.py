@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from weakref import WeakSet
@@ -188,7 +188,9 @@ class Driver(BaseDriver):
         with suppress(KvError):
             await self.drive(plan)
 
-    async def share(self, plan: SharedPlan) -> list[asyncio.Task[None]]:
+    async def share(
+        self, plan: SharedPlan, perform: Callable[[Send | Sleep], Awaitable[Event]] | None = None
+    ) -> list[asyncio.Task[None]]:
         """Run a plan that sends several calls in one request. Returns the tasks of the plans that it spawned,
         for example to retry one of the calls."""
         self.check_loop()
@@ -201,7 +203,7 @@ class Driver(BaseDriver):
                 effect = next(plan) if happened is None else plan.send(happened)
                 match effect:
                     case Send() | Sleep():
-                        happened = await self.perform(effect)
+                        happened = await (perform or self.perform)(effect)
                     case Open():
                         reply, stream = await self.connections.open(effect)
                         happened = event(reply)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any, cast
 
 from kvstore.base import forks
+from kvstore.client.aio.listening import Clock, time_limit
 from kvstore.client.transport.exchange import CLOSED, QUIET, Failure, Fault, Open, Pending, Reply, Send
 from kvstore.client.transport.http1 import Response, describe_error, encode
 from kvstore.client.transport.resolver import Resolver
@@ -43,9 +43,10 @@ class Connections:
             connection.close()
         await asyncio.sleep(0)  # lets the transports close their sockets
 
-    async def exchange(self, send: Send) -> Reply | Failure:
-        until = asyncio.get_running_loop().time() + send.timeout_s
-        begun = await self._ask(send, until, _Until.COMPLETE, send.pending)
+    async def exchange(self, send: Send, clock: Clock | None = None) -> Reply | Failure:
+        """`clock` measures the timeout, in place of the event loop."""
+        clock = clock or asyncio.get_running_loop()
+        begun = await self._ask(send, clock, clock.time() + send.timeout_s, _Until.COMPLETE, send.pending)
         if isinstance(begun, Failure):
             return begun
         self.recycle(send.address, begun)
@@ -54,7 +55,7 @@ class Connections:
     async def open(self, opening: Open) -> tuple[Reply | Failure, Stream | None]:
         """Send a request. Return the status and headers and, if the status is 200, the stream of the body."""
         until = asyncio.get_running_loop().time() + opening.timeout_s
-        begun = await self._ask(opening, until, _Until.HEAD)
+        begun = await self._ask(opening, asyncio.get_running_loop(), until, _Until.HEAD)
         if isinstance(begun, Failure):
             return begun, None
         answer = begun.answer
@@ -67,7 +68,7 @@ class Connections:
         return Reply(answer.status, answer.headers, begun.take()), None
 
     async def _ask(
-        self, effect: Send | Open, until: float, what: _Until, pending: Pending | None = None
+        self, effect: Send | Open, clock: Clock, until: float, what: _Until, pending: Pending | None = None
     ) -> _Connection | Failure:
         """Send a request, and wait for the part of its response that `what` specifies."""
         encoded = encode(effect.request, effect.address, self._token)
@@ -78,7 +79,9 @@ class Connections:
             if self.is_closed:
                 return CLOSED
             try:
-                connection = await self._connect(effect.address, effect.timeout_s * CONNECT_SHARE, is_fresh)
+                connection = await self._connect(
+                    effect.address, effect.timeout_s * CONNECT_SHARE, is_fresh, clock
+                )
             except OSError as error:
                 return Failure(Fault.NOT_SENT, describe_error(error))
         if resumed is None:
@@ -86,29 +89,29 @@ class Connections:
                 connection.close()
                 return CLOSED
             connection.ask(encoded)
-        if pending and (quiet_at := asyncio.get_running_loop().time() + pending.quiet_s) < until:
+        if pending and (quiet_at := clock.time() + pending.quiet_s) < until:
             # Set this before waiting, so that the plan closes the connection if the wait is cancelled.
             pending.connection = connection
-            failure = await connection.wait(_Until.SOME, quiet_at)
+            failure = await connection.wait(_Until.SOME, quiet_at, clock)
             if failure is not None and failure.fault is Fault.TIMED_OUT:
                 return QUIET
             pending.take()
-        return await connection.wait(what, until) or connection
+        return await connection.wait(what, until, clock) or connection
 
-    async def _connect(self, address: str, timeout_s: float, is_fresh: bool) -> _Connection:
+    async def _connect(self, address: str, timeout_s: float, is_fresh: bool, clock: Clock) -> _Connection:
         """Resolve the host and try each of its addresses, all within the timeout. Raises OSError."""
         loop = asyncio.get_running_loop()
-        until = loop.time() + min(CONNECT_S_MAX, timeout_s)
+        until = clock.time() + min(CONNECT_S_MAX, timeout_s)
         host, _, port = address.rpartition(":")
-        async with _limit(until, "the look-up of its name takes too long"):
+        async with time_limit(clock, until, "the look-up of its name takes too long"):
             addresses = await self._resolve(host.strip("[]"), int(port), is_fresh)
         failure = OSError("its name stands for no address")
         for number, (family, kind, protocol, _, address_info) in enumerate(addresses):
-            share_s = (until - loop.time()) / (len(addresses) - number)
+            share_s = (until - clock.time()) / (len(addresses) - number)
             made = socket.socket(family, kind, protocol)
             made.setblocking(False)
             try:
-                async with _limit(loop.time() + share_s, "no connection in time"):
+                async with time_limit(clock, clock.time() + share_s, "no connection in time"):
                     await loop.sock_connect(made, address_info)
                     transport, connection = await loop.create_connection(
                         lambda: _Connection(self._open, self._tls), sock=made
@@ -271,15 +274,15 @@ class _Connection(asyncio.Protocol):
         else:
             self._transport.write(encoded)
 
-    async def wait(self, what: _Until, until: float) -> Failure | None:
-        """Wait until the part `what` of the response has arrived, or until the loop time `until`. Return None
+    async def wait(self, what: _Until, until: float, clock: Clock | None = None) -> Failure | None:
+        """Wait until the part `what` of the response has arrived, or until the time `until`. Return None
         on success. A timeout or cancellation closes the connection, unless `what` is `SOME` (a stream)."""
         begun_at, is_there = self._loop.time(), self._is_there(what)
         if not is_there and self._failure is None:
             self._awaited, self._waiter = what, self._loop.create_future()
             if self._pieces:
                 self._resume_reading()
-            timer = self._loop.call_at(until, self._wake)
+            timer = (clock or self._loop).call_at(until, self._wake)
             try:
                 await self._waiter
             except BaseException:
@@ -323,13 +326,3 @@ class _Connection(asyncio.Protocol):
     def _wake(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
-
-
-@asynccontextmanager
-async def _limit(until: float, message: str) -> AsyncIterator[None]:
-    """Raise TimeoutError, which is an OSError, with `message` if the block has not ended by `until`."""
-    try:
-        async with asyncio.timeout_at(until):
-            yield
-    except TimeoutError as error:
-        raise TimeoutError(message) from error

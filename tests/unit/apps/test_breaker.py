@@ -157,3 +157,19 @@ def test_a_refusal_of_the_request_is_an_answer():
         with pytest.raises(InvalidArgument):
             cluster.ask({"user": "ann"})
     assert cluster.breaker.may_ask(cluster.now)
+
+
+@pytest.mark.parametrize("recovers", [True, False])
+def test_silence_counts_from_the_last_answer_to_any_request(recovers):
+    def answer(cluster):
+        cluster.breaker.heard_at = 100.25
+        return 0.1 if recovers and len(cluster.sent) > 1 else 9.0, ALLOWED
+
+    cluster = Cluster(answer)
+    cluster.core.routes = Routes(("127.0.0.1:1",))
+    if recovers:
+        assert cluster.ask({"user": "ann"}) == {0: {"allowed": True}}
+    else:
+        with pytest.raises(Unavailable):
+            cluster.ask({"user": "ann"})
+        assert cluster.now == pytest.approx(100.25 + SILENCE_S)
