@@ -12,7 +12,7 @@ from collections.abc import Callable
 from functools import cached_property
 from typing import Any, Final, cast
 
-from kvstore.apps.breaker import OUTAGE_FAILURES, CircuitBreaker
+from kvstore.apps.breaker import CircuitBreaker
 from kvstore.client.aio.coalesce import Coalescer
 from kvstore.client.aio.driver import Driver, event
 from kvstore.client.aio.listening import ListeningClock, time_limit
@@ -29,8 +29,8 @@ from kvstore.client.coalesce import (
 from kvstore.client.transport.exchange import Event, Send, Sleep
 from kvstore.errors import Unavailable
 
-FULL_REQUESTS_MAX: Final = OUTAGE_FAILURES
-"""How many full requests are in flight at once. They are enough to open the circuit breaker."""
+FULL_REQUESTS_MAX: Final = 2
+"""How many full requests are in flight at once. A node answers them together, so more make all slower."""
 TURN_S_MAX: Final = 10.0
 """A request that has waited this long for its turn is sent anyway."""
 
@@ -93,6 +93,8 @@ class CheckCoalescer(Coalescer):
         try:
             async with time_limit(self.clock, self.clock.time() + TURN_S_MAX):
                 if not await asyncio.shield(turn):
+                    now = self.clock.loop.time()
+                    self._breaker.failed(now, now)
                     raise Unavailable("the checks before this one got no verdict")
         except TimeoutError:
             pass
