@@ -163,7 +163,7 @@ def _through(upstream: Upstream, page: str, section: str, parts: Parts) -> list[
     queue, proxy = parts.registry.queues.get(backend.name), Proxy(own or backend, parts.now, shedder.offer)
     if own is None:
         return [queue or shedder, proxy]
-    lend = partial(shedder.lend, f"{section} of {page}", own.timeout_s)
+    lend = partial(shedder.lend, f"{section} of {page}")
     return [lend, proxy] if queue is None else [queue.give_way, lend, proxy]
 
 

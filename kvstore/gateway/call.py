@@ -83,6 +83,8 @@ class GatewayCall:
     sent_bytes: int = 0
     is_displaced: bool = False
     """True if this call fetches an optional or late section, and another request has taken its slot."""
+    on_displaced: Callable[[], None] | None = None
+    """Called when an optional section loses its slot. Its call may go on."""
     on_gone: Callable[[], None] | None = None
     """Called if the caller disconnects. A step that waits sets this callback, to stop waiting."""
     on_maybe_gone: Callable[[], None] | None = None

@@ -109,13 +109,16 @@ class PageComposer:
                     self._failures[name].write(now_s, what)
             found[name]["ms"] = round((now_s - began_s) * 1000)
             if len(found) == len(self._sections):
-                timer.cancel()
+                if not any(each.is_displaced for each in running.values()):  # these may yet turn out late
+                    timer.cancel()
                 done.resolve({each: found[each] for each in self._sections})
 
         def on_end(name: str, promise: Promise[bytes]) -> None:
+            running[name].on_displaced = None
             if not running[name].is_displaced:
                 settle(name, promise)
-                return
+
+        def on_displaced(name: str) -> None:
             shed: Promise[bytes] = Promise()
             shed.fail(Shed("a required request needed its slot"))
             # Answering the page now could start its caller's next request, which would take the slot.
@@ -142,6 +145,7 @@ class PageComposer:
         for number, name in self._starts:
             section, section_id = self._sections[name], f"{call.id}.{number}"
             running[name], promise = fetch(section.steps, paths[name], fields, section_id, began_s, call)
+            running[name].on_displaced = partial(on_displaced, name)
             promise.on_done(partial(on_end, name))
         return done
 

@@ -17,8 +17,8 @@ class Shedder:
     then names `settings`."""
 
     __slots__ = (
-        "_aborted",
         "_borrowers",
+        "_displaced",
         "_late",
         "_offered",
         "_settings",
@@ -45,60 +45,69 @@ class Shedder:
         """Sections whose page has been answered without them."""
         self._borrowers: dict[GatewayCall, str] = {}
         """The calls of optional sections, each with its section's name."""
-        self._aborted: dict[str, float] = {}
-        """By optional section, until when workers may still be busy with its displaced requests."""
+        self._displaced: dict[GatewayCall, str] = {}
+        """Former borrowers, which have lost their slots but still wait for the backend."""
         self._slow: set[str] = set()
-        """The optional sections that were late, or were displaced before another request was. An answer in
-        time removes a section from here and from `_aborted`."""
+        """The optional sections that were late, and have not been answered in time since."""
 
     def make_room(self) -> bool:
-        """Abort requests that were passed to `offer` or `lend` until a slot is free. False if none is."""
+        """Displace requests that were passed to `offer` or `lend` until a slot is free. False if none is."""
         while self.running >= self.limit:
             # Abort the newest, so that the oldest can time out and count as a failure for the circuit
             # breaker. A caller that has half-closed may still be reading, so it comes last.
             if self._late:
-                call = self._late.popitem()[0]
-                call.is_displaced = True
-                call.leave()
+                self._displace(self._late.popitem()[0])
             elif self._borrowers:
                 self.shed_count += 1
-                call = self._borrowers.popitem()[0]
-                call.is_displaced = True
-                call.leave()
+                self._displace(next(reversed(self._borrowers)))
             elif self._offered:
                 self._offered.popitem()[0].leave()
             else:
                 return False
         return True
 
-    def lend(self, section: str, timeout_s: float, call: GatewayCall) -> None:
+    def _displace(self, call: GatewayCall) -> None:
+        """A worker usually stays busy with an aborted request, and only an answer shows when it is free. So
+        as many requests of optional sections stay open as `lend` needs to hold these sections back."""
+        call.is_displaced = True
+        section, displaced = self._borrowers.pop(call, None), self._displaced
+        if section is None:
+            call.leave()
+            return
+        self._offered.pop(call, None)
+        self.release()
+        if call.on_displaced is not None:
+            call.on_displaced()
+        if call.status or (2 * len(displaced) >= self.limit and section in displaced.values()):
+            call.leave()
+        else:
+            displaced[call] = section
+
+    def lend(self, section: str, call: GatewayCall) -> None:
         """Give an optional section a slot until another request needs it. It displaces no late request,
-        because the backend's worker usually stays busy with an aborted one. Raises: Shed."""
+        because that frees no worker of the backend. Raises: Shed."""
         if self.running >= self.limit:
             raise self._shed()
-        late = self._late
-        if section in self._slow:
-            if call.started_s < self._aborted.get(section, 0.0):
+        if self._late or self._displaced or section in self._slow:
+            # A slow section's new requests will be late too, and could take all workers before that shows.
+            slow = self._slow if section in self._slow else ()
+            calls = self._borrowers | self._displaced
+            late = {each: name for each, name in calls.items() if each.is_late or name in slow}
+            if 2 * len(self._late | late) >= self.limit and section in late.values():
                 self.shed_count += 1
-                raise Shed(f"{self.name} may still be busy with its aborted requests", retry_after=1)
-            # Its new requests will be late too, and could take all workers before their budget shows it.
-            late = late | {each: None for each, name in self._borrowers.items() if name in self._slow}
-        if 2 * len(late) >= self.limit and section in map(self._borrowers.get, late):
-            self.shed_count += 1
-            raise Shed(f"late requests hold half of the {self.limit} slots of {self.name}", retry_after=1)
-        self(call)
+                raise Shed(f"late requests hold half of the {self.limit} slots of {self.name}", retry_after=1)
+        self.running += 1
         self._borrowers[call] = section
-        call.at_end(lambda: self._take_back(section, timeout_s, call))
+        call.at_end(lambda: self._take_back(section, call))
 
-    def _take_back(self, section: str, timeout_s: float, call: GatewayCall) -> None:
-        self._borrowers.pop(call, None)
-        if call.is_displaced:
-            self._aborted[section] = max(call.started_s + timeout_s, self._aborted.get(section, 0.0))
+    def _take_back(self, section: str, call: GatewayCall) -> None:
+        self._displaced.pop(call, None)
+        if self._borrowers.pop(call, None) is not None:
+            self.release()
         if call.is_late:
             self._slow.add(section)
         elif call.status and not call.is_displaced:
             self._slow.discard(section)
-            self._aborted.pop(section, None)
 
     def release(self) -> None:
         self.running -= 1
@@ -107,8 +116,10 @@ class Shedder:
 
     def offer(self, call: GatewayCall) -> None:
         """Mark a call whose caller has probably left, to be aborted when another call needs its slot."""
-        if call.is_late:
-            self._slow.update(self._aborted)
+        if call.is_late and (section := self._borrowers.get(call) or self._displaced.get(call)):
+            self._slow.add(section)
+        if call.is_displaced:
+            return
         calls = self._late if call.is_late else self._offered
         calls[call] = None
         call.at_end(lambda: calls.pop(call, None))

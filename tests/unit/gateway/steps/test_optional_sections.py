@@ -29,14 +29,16 @@ pages:
 @asynccontextmanager
 async def site(answers: dict[str, bytes], more: str = "breaker: {failures: 1, open: 1h}"):
     """A gateway before one service, which answers `GOOD` unless `answers` has the path."""
+    writers = []
 
     async def by_path(reader, writer):
+        writers.append(writer)
         writer.write(answers.get(service.requests[-1].split()[1].decode(), GOOD))
 
     async with backend(by_path) as service:
         config = to(service.url, more=f"timeout: 1h, {more}") + PAGES
         async with gateway(config) as running:
-            running.service, running.config = service, config
+            running.service, running.config, running.writers = service, config, writers
             yield running
 
 
@@ -174,30 +176,37 @@ async def test_once_late_it_gets_half_of_the_slots_until_it_answers_in_time():
         assert await slots_of_a_crowd() == 4
 
 
-async def test_it_pauses_while_a_worker_may_be_busy_with_its_aborted_late_request():
-    async with site({"/news": b""}, "concurrent: 1") as running:
-        running.reconfigure(running.config.replace("{budget: 60s", "{budget: 10ms"))
-        assert await codes(running, "/extra") == {"news": "backend-timeout"}
-        assert status_of(await ask(running, "/other")) == 200
-        shedder = running.parts.registry.upstreams["b"].shedder
-        assert (await codes(running, "/extra"), shedder.running) == ({"news": "shed"}, 0)
-        shedder._aborted["news of /extra"] -= 3600
-        assert await codes(running, "/extra") == {"news": "backend-timeout"}
-
-
 @pytest.mark.parametrize("is_late", [False, True])
-async def test_displaced_within_its_budget_it_pauses_only_if_the_backend_is_then_late(is_late):
+async def test_displaced_it_pauses_for_as_long_as_a_worker_is_busy_with_its_late_request(is_late):
+    answers = {"/news": b""}
+    async with site(answers, "concurrent: 1") as running:
+        shedder = running.parts.registry.upstreams["b"].shedder
+        running.reconfigure(running.config.replace("{budget: 60s", "{budget: 100ms"))
+        page = asyncio.create_task(codes(running, "/extra"))
+        await until(lambda: running.writers and (page.done() or not is_late))
+        assert status_of(await ask(running, "/other")) == 200
+        await until(lambda: page.done() and shedder._slow)
+        running.reconfigure(running.config)
+        answers.clear()
+        assert (await codes(running, "/extra"), shedder.running) == ({"news": "shed"}, 0)
+        running.writers[0].write(GOOD)
+        await until(lambda: not shedder._displaced)
+        assert (await codes(running, "/extra"), shedder.running) == ({}, 0)
+
+
+async def test_if_it_was_never_late_it_does_not_pause_and_few_displaced_requests_stay_open():
     answers = {"/news": b"", "/me": b""}
     async with site(answers, "concurrent: 1") as running:
-        hanging = asyncio.create_task(codes(running, "/extra"))
-        await until(lambda: running.service.requests)
-        await ask(running, "/other")
-        assert await hanging == {"news": "shed"}
-        if is_late:
-            running.reconfigure(running.config.replace(" budget: 60s", " budget: 10ms"))
-            assert [status_of(await ask(running, path)) for path in ("/home", "/other")] == [503, 200]
+        for count in (1, 3, 5):
+            hanging = asyncio.create_task(codes(running, "/extra"))
+            await until(lambda count=count: len(running.service.requests) == count)
+            await ask(running, "/other")
+            assert await hanging == {"news": "shed"}
+        assert running.parts.registry.targets[0].running == 1
+        running.reconfigure(running.config.replace(" budget: 60s", " budget: 10ms"))
+        assert [status_of(await ask(running, path)) for path in ("/home", "/other")] == [503, 200]
         answers.clear()
-        assert await codes(running, "/extra") == ({"news": "shed"} if is_late else {})
+        assert await codes(running, "/extra") == {}
 
 
 async def test_it_avoids_a_url_that_is_busy_with_other_requests():
