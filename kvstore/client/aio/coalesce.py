@@ -98,7 +98,7 @@ class Coalescer(forks.PerProcess):
 
     def _lacks_route(self, call: Operation[T]) -> bool:
         core = self._driver.core
-        return core.is_routing and call.key is not None and core.routes.shard_of(call.key) is None
+        return core.is_routing and core.routes.shard_of(call.key) is None
 
     async def _call_unrouted(self, call: Operation[T], limit_s: float) -> T:
         """Wait for a slot for at most half of the timeout. The routes usually come in that time."""
