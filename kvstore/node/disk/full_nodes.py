@@ -43,7 +43,7 @@ class FullNodes:
         self._update()
         for replica in host.replicas.values():
             is_shunned = is_full and self.shuns(host.me, map(node_of, replica.core.configuration.voters))
-            replica.core.is_reluctant = is_shunned or replica.is_wrong
+            replica.core.is_reluctant = is_shunned or not replica.may.lead
             if is_shunned and replica.core.is_leader:
                 self._hand_over(replica)
         if is_full or was_full:

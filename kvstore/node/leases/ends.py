@@ -63,7 +63,7 @@ class LeaseEnds:
         now = self._host.runtime.now()
         open_homes = []
         for shard, replica in self._host.replicas.items():
-            if replica.led_term is None or replica.is_wrong or not replica.machine.has_lease_ends:
+            if replica.led_term is None or not replica.may.lead or not replica.machine.has_lease_ends:
                 self._homes.pop(shard, None)
                 continue
             home = self._homes.setdefault(shard, _Home())

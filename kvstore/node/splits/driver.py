@@ -110,7 +110,7 @@ class LocalSplits:
         if (
             copy is None
             and parent.damage is not None
-            and (parent.has_failed_read or parent.machine.seal is None)
+            and (parent.health.has_failed_read or parent.machine.seal is None)
         ):
             self._report(parent.shard, "its tablet is damaged")
             return

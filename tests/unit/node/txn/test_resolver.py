@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from kvstore.node.replication.health import RIGHTS, State
 from kvstore.node.txn import resolver as recovery
 from kvstore.node.txn.resolver import AGAIN_S_MAX, ASK_S, FORCE_S, LOOK_EVERY_S, REMIND_S, TxnResolver
 from kvstore.store.results import NOT_A_NUMBER, OK
@@ -35,7 +36,7 @@ class Post:
             shard=shard,
             led_term=Term(1),
             has_applied_all=True,
-            is_wrong=False,
+            may=RIGHTS[State.HEALTHY],
             machine=SimpleNamespace(is_closed=False, intents=SimpleNamespace(pending=self.pending)),
             stamp_ms=lambda now: int((now - begun) * 1000),
         )
@@ -154,7 +155,9 @@ def test_committed_record_stays_while_a_shard_was_not_reached() -> None:
     assert post.shards.ops(FINISH) == []
 
 
-@pytest.mark.parametrize("change", [{"led_term": None}, {"has_applied_all": False}, {"is_wrong": True}])
+@pytest.mark.parametrize(
+    "change", [{"led_term": None}, {"has_applied_all": False}, {"may": RIGHTS[State.WRONG]}]
+)
 def test_only_a_leader_that_knows_the_present_looks(change: dict[str, Any]) -> None:
     post = Post(PREPARED)
     vars(post.replica).update(change)
