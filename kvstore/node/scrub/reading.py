@@ -37,7 +37,7 @@ Reading = Generator[bytes | None, None, None]
 
 
 def is_damage(error: BaseException) -> bool:
-    """Whether the error of a read is the tablet's fault, and not, say, a full disk or a wrong permission."""
+    """Whether the error of a read is the tablet's fault, and not, say, a full disk or an `IncompleteCopy`."""
     return type(error) in (Corrupt, Fatal)
 
 

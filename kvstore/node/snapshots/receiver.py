@@ -44,6 +44,7 @@ from kvstore.node.snapshots.transfer import (
     manifest_problem,
     total_bytes,
 )
+from kvstore.store.engine.interface import IncompleteCopy
 from kvstore.types import NodeId, ShardId
 
 log = logging.getLogger(__name__)
@@ -388,7 +389,7 @@ class SnapshotReceiver:
         except (Unavailable, DiskFull, Fatal) as error:
             if not fetch.is_over:
                 self._fail(fetch, f"the copy from node {fetch.source} cannot be read: {error}")
-                if is_damage(error):
+                if is_damage(error) or isinstance(error, IncompleteCopy):
                     self._report_damage(fetch.shard, fetch.source)
         if not fetch.is_over:
             self._finished(fetch)

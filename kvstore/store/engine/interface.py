@@ -17,12 +17,16 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final, Protocol
 
-from kvstore.errors import DiskFailed
+from kvstore.errors import Corrupt, DiskFailed
 from kvstore.files import Files, explained, join
 from kvstore.store.engine.change_index import ChangeIndexes
 
 MARKER_FILES: Final = {"rocksdb": "CURRENT", "memory": "tablet"}
 """For each value of `storage.engine`, a file that every flushed tablet of that kind contains."""
+
+
+class IncompleteCopy(Corrupt):
+    """A file of a checkpoint is gone. The checkpoint is useless, but its source may well be intact."""
 
 
 class TooManyDeleted(Exception):

@@ -3,9 +3,10 @@
 import errno
 import os
 import resource
+import shutil
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from unittest.mock import patch
 
@@ -13,6 +14,7 @@ import pytest
 
 from kvstore.errors import Corrupt, DiskFailed, DiskFull, Fatal
 from kvstore.files import OsFiles
+from kvstore.node.scrub.reading import checksums, is_damage
 from kvstore.store import RocksEngines
 from kvstore.store.engine import rocks
 from kvstore.store.engine.rocks import _translated
@@ -336,3 +338,60 @@ def test_without_hard_links_a_checkpoint_is_still_made(engines, tmp_path) -> Non
         engine.checkpoint(str(tmp_path / "copy"))
     engine.close()
     assert engines.read(str(tmp_path / "copy"), [b"a"]) == [b"1"]
+
+
+@pytest.fixture
+def flushed(engines: RocksEngines, tmp_path: Path) -> Iterator[rocks.RocksEngine]:
+    with closing(engines.open(str(tmp_path / "t"))) as engine:
+        for key in b"a", b"b":
+            engine.write({key: b"1"})
+            engine.flush()
+        yield engine
+
+
+def test_a_checkpoint_makes_its_folder_or_fails_without_blaming_the_tablet(engines, flushed, tmp_path):
+    flushed.checkpoint(copy := f"{tmp_path}/gone/copy")
+    assert engines.read(copy, [b"a"]) == [b"1"]
+    (tmp_path / "file").touch()
+    with pytest.raises(DiskFailed):
+        flushed.checkpoint(f"{tmp_path}/file/copy")
+
+
+@pytest.mark.parametrize(("lost", "step_count"), [("", 0), ("", 1), ("CURRENT", 0), ("*.sst", 0)])
+def test_a_checkpoint_that_loses_files_shows_no_damage(engines, flushed, tmp_path, lost, step_count):
+    flushed.checkpoint(str(copy := tmp_path / "copy"))
+    steps = checksums(engines, str(copy))
+    for _ in range(step_count):
+        next(steps)
+    next(copy.glob(lost)).unlink() if lost else shutil.rmtree(copy)
+    with pytest.raises(Fatal) as raised:
+        list(steps)
+    assert not is_damage(raised.value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_copied", [False, True])
+def test_a_scrub_without_enough_descriptors_shows_no_damage(engines, flushed, tmp_path, is_copied):
+    limits, outcomes = resource.getrlimit(resource.RLIMIT_NOFILE), set()
+    for free_count in range(10):
+        copy = f"{tmp_path}/copy{free_count}"
+        if is_copied:
+            flushed.checkpoint(copy)
+        with ExitStack() as stack:
+            stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/dev/fd")) + 20, limits[1]))
+            taken = []
+            with suppress(OSError):
+                while True:
+                    taken.append(stack.enter_context(open(os.devnull, "rb")))
+            for file in taken[:free_count]:
+                file.close()
+            try:
+                if not is_copied:
+                    flushed.checkpoint(copy)
+                    engines.read(copy, [b"a"])
+                list(checksums(engines, copy))
+                outcomes.add("intact")
+            except Fatal as error:
+                outcomes.add(str(error) if is_damage(error) else "unchecked")
+    assert outcomes == {"intact", "unchecked"}
