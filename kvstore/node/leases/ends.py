@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 
 from kvstore.base.runtime.promises import Promise, gather, spawn
+from kvstore.errors import Fatal
 from kvstore.node.leases.deletion import delete_keys, shards_with_keys
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
@@ -74,20 +75,24 @@ class LeaseEnds:
             spawn(self._round(replica, home, NODE_KEYS // len(open_homes), now)).on_done(_report)
 
     async def _round(self, replica: Replica, home: _Home, room: int, now: float) -> None:
+        progress = 0
         try:
             progress = await self._delete_slice(replica, home, room, now)
         finally:
-            home.is_busy = False
-        if progress:
-            home.back_off_s = 0.0
-        elif home.after == 0:
-            home.back_off_s = min(max(BACK_OFF_S, 2 * home.back_off_s), BACK_OFF_MAX_S)
-        home.until = self._host.runtime.now() + home.back_off_s
+            if progress:
+                home.back_off_s = 0.0
+            elif home.after == 0:
+                home.back_off_s = min(max(BACK_OFF_S, 2 * home.back_off_s), BACK_OFF_MAX_S)
+            home.is_busy, home.until = False, self._host.runtime.now() + home.back_off_s
 
     async def _delete_slice(self, replica: Replica, home: _Home, room: int, now: float) -> int:
         """Deletes about `room` keys. Returns the number of deleted keys plus finished generations."""
         query = EndedLeases(home.after, GENERATIONS_MAX)
-        rows = query.named(replica.machine.query(query.packed()))
+        try:
+            rows = query.named(replica.machine.query(query.packed()))
+        except Fatal as error:
+            replica.read_failed(error)
+            rows = []
         home.after = rows[-1].generation if len(rows) == GENERATIONS_MAX else 0
         by_shard: dict[ShardId, list[EndedGeneration]] = {}
         for row in rows:

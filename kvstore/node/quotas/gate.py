@@ -167,8 +167,14 @@ class QuotaGate:
 
     def led_use(self, prefix: bytes) -> Use:
         """The use in the shards that this node leads, as far as it is counted."""
-        led = (each for each in self._host.replicas.values() if each.led_term is not None)
-        return sum((each.machine.use_of(prefix) or NOTHING for each in led if _holds_keys(each)), NOTHING)
+        use = NOTHING
+        for replica in self._host.replicas.values():
+            if replica.led_term is not None and _holds_keys(replica):
+                try:
+                    use += replica.machine.use_of(prefix) or NOTHING
+                except Fatal as error:
+                    replica.read_failed(error)
+        return use
 
     # ---- commands --------------------------------------------------------------------------------
 
@@ -190,17 +196,16 @@ class QuotaGate:
             verdict = (
                 _WAIT if _awaits_a_try(replica, ops[0]) else self._decide(account, call, growths, held.since)
             )
-        except Fatal:
-            # The tablet is damaged. Let the command pass: applying it fails the same way, and halts the
-            # replica.
-            return True
+        except Fatal as error:
+            call.fail(replica.read_failed(error))
+            return False
         if verdict.outcome is Outcome.WAIT:
             self._hold(account, call, held._replace(prefixes={each for growth in growths for each in growth}))
             return False
         call.done = partial(self._on_done, account, call, call.done)
         if verdict.outcome is Outcome.REFUSE:
-            if ops[0][0] == PREPARE and (error := verdict.first_error()) is not None:
-                call.fail(error)
+            if ops[0][0] == PREPARE and (refused := verdict.first_error()) is not None:
+                call.fail(refused)
                 return False
             ops_left = [refusal or op for refusal, op in zip(verdict.refusals, ops, strict=True)]
             call.payload = commands.encode(identity, ops_left)

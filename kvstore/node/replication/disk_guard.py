@@ -193,8 +193,9 @@ class DiskGuard:
             return True
         try:
             added, deleted = deletes.staged_bytes(replica.machine, op)
-        except Fatal:
-            return True  # The tablet is damaged, which is dealt with when the op is applied.
+        except Fatal as error:
+            replica.read_failed(error)
+            return True
         room = (each.allowance.delete_bytes_max for each in self._credits_of(replica).values())
         if added and 2 * (staged.added_bytes + added) > min([staged.deleted_bytes + deleted, *room]):
             return False
@@ -266,9 +267,8 @@ class DiskGuard:
                 self._read_bytes += size + KEY_BYTES
                 if self._read_bytes > READ_BYTES:
                     return False
-        except Fatal:
-            # The tablet is damaged. Applying the command hits the same damage, and halts the replica.
-            pass
+        except Fatal as error:
+            delete.replica.read_failed(error)
         return True
 
     def _hold(self, delete: _Delete, nodes: list[NodeId]) -> None:

@@ -7,7 +7,7 @@ the whole node, however many shards it leads.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from heapq import nlargest
 from typing import Final, NamedTuple
 
@@ -31,8 +31,6 @@ Further ones are reported as held."""
 HOLDS_COUNTED_MAX: Final = 3000
 """One scrape looks at this many held items, to tell running from delayed ones. In each queue it begins with
 those whose hold or delay ends first."""
-_UNREADABLE: Final = (KvError, Fatal)
-"""The errors of reading a shard that is being restored or is damaged. They must not fail the scrape."""
 
 
 class _Queue(NamedTuple):
@@ -56,7 +54,7 @@ def fill_queues(metrics: NodeMetrics, replicas: Iterable[Replica], unix_ms: int)
     led = [each for each in replicas if each.led_term is not None and not each.machine.is_standby]
     seen, room, has_more = list[_Queue](), SEEN_MAX, False
     for at, replica in enumerate(led):
-        with suppress(*_UNREADABLE):
+        with _if_readable(replica):
             limit = max(1, room // (len(led) - at))
             page = _ask(replica, Scan(SUMMARIES, prefix_end(SUMMARIES), {"limit": limit}))
             room, has_more = room - len(page.rows), has_more or page.has_more
@@ -66,9 +64,19 @@ def fill_queues(metrics: NodeMetrics, replicas: Iterable[Replica], unix_ms: int)
     returned_max = RETURNED_COUNTED_MAX // max(1, sum(map(_Queue.may_have_due, reported)))
     room = HOLDS_COUNTED_MAX
     for at, queue in enumerate(sorted(reported, key=lambda each: each.summary.hold_count)):
-        with suppress(*_UNREADABLE):
+        with _if_readable(queue.replica):
             held_count = _report(metrics, queue, returned_max, unix_ms)
             room -= _report_held(metrics, queue, held_count, room // (len(reported) - at))
+
+
+@contextmanager
+def _if_readable(replica: Replica) -> Iterator[None]:
+    """A shard that is being restored or is damaged must not fail the scrape."""
+    try:
+        with suppress(KvError):
+            yield
+    except Fatal as error:
+        replica.read_failed(error)
 
 
 def _queues_in(replica: Replica, rows: Iterable[Row]) -> Iterator[_Queue]:
