@@ -8,7 +8,7 @@ acknowledgements.
 from __future__ import annotations
 
 import logging
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire import peer
@@ -23,6 +23,16 @@ from kvstore.types import NodeId, ReplicaId, ShardId, node_of
 log = logging.getLogger(__name__)
 
 ASK_S: Final = 1.0
+FIRST_PAUSE_S: Final = 10.0
+LONGEST_PAUSE_S: Final = 3600.0
+"""The pause between two automatic rebuilds of a shard on this node doubles up to this. Twice this time
+without a rebuild resets it."""
+
+
+class _Rebuild(NamedTuple):
+    lost: ReplicaId
+    asked_at: float
+    pause_s: float
 
 
 class Rebuilds:
@@ -33,6 +43,8 @@ class Rebuilds:
         self._moves = moves
         self._orphans = orphans
         self._pending = PendingRequests[peer.RebuildReply]()
+        self._latest: dict[ShardId, _Rebuild] = {}
+        """The latest rebuild that this node has asked for, of its own replica of each shard."""
         host.register(
             {
                 peer.RebuildRequest: self._on_request,
@@ -41,10 +53,26 @@ class Rebuilds:
             }
         )
 
+    def why_wait(self, shard: ShardId, lost: ReplicaId) -> str:
+        """Say why this node's replica should not be rebuilt unasked yet, or return "". A disk that damages
+        every copy must not keep the other nodes sending snapshots."""
+        last = self._latest.get(shard)
+        if last is None or last.lost == lost or self._host.runtime.now() >= last.asked_at + last.pause_s:
+            return ""
+        return f"it was just rebuilt, so its next rebuild waits up to {last.pause_s:.0f} s"
+
+    def _note_asked(self, shard: ShardId, lost: ReplicaId) -> None:
+        last, now, pause_s = self._latest.get(shard), self._host.runtime.now(), FIRST_PAUSE_S
+        if last is not None and now < last.asked_at + 2 * LONGEST_PAUSE_S:
+            pause_s = last.pause_s if last.lost == lost else min(2 * last.pause_s, LONGEST_PAUSE_S)
+        self._latest[shard] = _Rebuild(lost, now, pause_s)
+
     async def ask(self, leader: NodeId, shard: ShardId, lost: ReplicaId) -> ReplicaId:
         """Ask the leader to replace `lost`. Returns the new replica's id, possibly before it commits.
 
         Raises: as `steps.replacement`; OutcomeUnknown on a timeout. A retry is safe."""
+        if node_of(lost) == self._host.me:
+            self._note_asked(shard, lost)
         if leader == self._host.me:
             return self.begin(shard, lost)
         silence = OutcomeUnknown(f"leader {leader} did not answer; asking again is safe")
