@@ -15,7 +15,7 @@ def measure_outages(host: Host, answered_at: Mapping[NodeId, float]) -> None:
     now, heartbeat_s = host.runtime.now(), host.settings.heartbeat_s
     answered_at = {**answered_at, host.me: now}
     for replica in host.replicas.values():
-        if replica.led_term is None or not replica.core.is_leader:
+        if replica.led_term is None:
             continue
         meter, applied = replica.outages, replica.machine.applied
         if replica.takes_renewals:

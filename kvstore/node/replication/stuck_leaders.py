@@ -22,11 +22,10 @@ repair it with a new connection."""
 
 
 def step_down_if_stuck(host: Host) -> None:
-    for replica in host.replicas.values() if host.lanes.broken else ():
+    for replica in list(host.replicas.values()) if host.lanes.broken else ():
         if replica.led_term is not None and is_stuck(host, replica.core.configuration):
             log.warning("shard=%d leader steps down: its links to a majority are broken", replica.shard)
-            host.mark_dirty(replica)
-            replica.core.give_way()
+            host.give_way(replica)
 
 
 def is_stuck(host: Host, configuration: Configuration) -> bool:

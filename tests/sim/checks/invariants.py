@@ -80,6 +80,10 @@ class ClusterInvariants:
         process.touched.clear()
         for replica in touched:
             core = replica.core
+            if replica.led_term != (core.term if core.is_leader else None):
+                raise InvariantViolated(
+                    f"shard {replica.shard}: the role of {replica.me} lags behind its core"
+                )
             key = (process.life, replica.shard, replica.me)
             mark = _mark(core)
             if self._marks.get(key) == mark:

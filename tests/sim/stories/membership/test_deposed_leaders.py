@@ -1,5 +1,5 @@
-"""A leader's Raft core steps down at a message, and its replica notices only in the host's next pass.
-Work for a leader that arrives in between must not stop the node."""
+"""A leader steps down at a message. Work for a leader that arrives before the host's next pass
+must not stop the node."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def test_a_leader_that_was_just_deposed_drops_its_work(work):
 
     vote = VoteRequest(rival, core.me, core.term + 1, 0, 0, is_pre_vote=False, is_transfer=True)
     receive(rival, peer.RaftMessages(SHARD, (vote,)))
-    assert (core.is_leader, replica.led_term) == (False, core.term - 1)
+    assert (core.is_leader, replica.led_term) == (False, None)
     match work:
         case "transfer":
             receive(rival, peer.TransferRequest(0, SHARD, node_of(rival)))
