@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator, Iterable, Iterator
 from itertools import islice
-from logging import Logger
+from logging import Logger, getLogger
 from typing import Any, Generic, TypeVar
 
 from kvstore.base.runtime.protocols import Runtime
+
+log = getLogger(__name__)
 
 T = TypeVar("T")
 
@@ -97,9 +99,19 @@ class _Run(Generic[T]):
         except StopIteration as stop:
             self.outcome.resolve(stop.value)
         except Exception as error:  # noqa: BLE001 - passed on through the promise
+            log_if_bug(error)
             self.outcome.fail(error)
         else:
             waiting_for.on_done(self.resume)
+
+
+def log_if_bug(error: BaseException) -> None:
+    """Log an exception, unless it is one of the project's own errors or an `OSError`. A promise may never
+    pass it on: no caller awaits it, or `gather` has failed already. It is logged only once."""
+    is_intended = isinstance(error, OSError) or type(error).__module__.startswith("kvstore.")
+    if not is_intended and not vars(error).get("is_logged"):
+        vars(error)["is_logged"] = True
+        log.error("an unexpected error", exc_info=error)
 
 
 def prefetched(promises: Iterator[Promise[T]]) -> Iterator[Promise[T]]:

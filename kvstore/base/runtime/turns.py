@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+import logging
 import math
 from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final, ParamSpec, TypeVar
 
-from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.errors import ReadTimeout
+from kvstore.errors import Fatal, ReadTimeout
+
+log = logging.getLogger(__name__)
 
 SLICE_S: Final = 0.005
+FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
+"""Before a failed job runs again. The pause doubles."""
 
 T = TypeVar("T")
+P = ParamSpec("P")
 
 
 class Turns:
@@ -77,8 +83,30 @@ class Slices:
             raise ReadTimeout("the request needs more work than fits into its deadline; nothing was changed")
 
 
+def run_job(
+    runtime: Runtime, job: Callable[P, Coroutine[Any, Any, None]], *args: P.args, **kwargs: P.kwargs
+) -> None:
+    """Start background work that can safely begin anew. If it raises anything but `Fatal`, that is logged,
+    and it runs again after a pause."""
+
+    async def until_done() -> None:
+        pause_s = FIRST_PAUSE_S
+        while True:
+            try:
+                return await job(*args, **kwargs)
+            except Fatal:
+                raise
+            except Exception:
+                log.exception("a background job has failed, and runs again in %.0f s", pause_s)
+            await sleep(runtime, pause_s)
+            pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
+
+    detach(until_done())
+
+
 def detach(work: Coroutine[Any, Any, None], _settled: object = None) -> None:
-    """Start a coroutine that no caller awaits. Its error is raised when it ends, instead of being lost."""
+    """Start a coroutine that no caller awaits, and that must not run twice. Its error is raised when it ends,
+    which stops the node."""
     try:
         waiting_for = work.send(None)
     except StopIteration:

@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.base.runtime.turns import detach
+from kvstore.base.runtime.turns import detach, run_job
 from kvstore.core.wire import peer
 from kvstore.core.wire.cache_messages import (
     CacheCounts,
@@ -271,7 +271,7 @@ class Pools:
             recent = self._recent_puts[replica.shard] = RecentPuts(replica.led_term, puts_max)
             if not self._is_sweeping:
                 self._is_sweeping = True
-                detach(self._sweep())
+                run_job(self._runtime, self._sweep)
         return recent
 
     async def _sweep(self) -> None:

@@ -17,7 +17,7 @@ from kvstore import levels
 from kvstore.base.config import Config, NodeConfig
 from kvstore.base.config.cores import own_addresses
 from kvstore.base.runtime.promises import Promise, in_thread, sleep
-from kvstore.base.runtime.turns import detach
+from kvstore.base.runtime.turns import run_job
 from kvstore.core.wire import boot_messages
 from kvstore.errors import Corrupt, DiskFull, Fatal, KvError
 from kvstore.files import Files, join
@@ -83,7 +83,7 @@ class ExtraNodes:
         had_extras = any(is_extra(each) and machine_of(each) == self._host.me for each in self._map.nodes)
         if not self._is_checking and (self._config.is_supervised or had_extras):
             self._is_checking = True
-            detach(self._check_periodically())
+            run_job(self._host.runtime, self._check_periodically)
 
     async def _check_periodically(self) -> None:
         while not self._host.is_stopped:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.base.runtime.promises import Promise, sleep
-from kvstore.base.runtime.turns import detach
+from kvstore.base.runtime.turns import run_job
 from kvstore.errors import Fatal, KvError
 from kvstore.node.replication.calls import Answer, pinned_call
 from kvstore.node.replication.host import Host
@@ -33,7 +33,7 @@ class MaintenanceTask:
         """Gives the shards turns, until none has work left. One whose op fails waits for the next start."""
         if not self.is_running and any(map(self._due_op, self._host.replicas.values())):
             self.is_running = True
-            detach(self._run())
+            run_job(self._host.runtime, self._run)
 
     async def _run(self) -> None:
         host, failed = self._host, set[Replica]()

@@ -11,7 +11,7 @@ from functools import partial
 
 from kvstore.base.runtime.promises import sleep
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.base.runtime.turns import detach
+from kvstore.base.runtime.turns import run_job
 from kvstore.errors import KvError
 from kvstore.node.features import LEVEL_KEY
 from kvstore.node.meta.cluster_map import NodeRecord, merge_announcement, node_key
@@ -100,7 +100,7 @@ class MetaRecords:
         missing. Retries until it succeeds."""
         if self._announced != (node, record, founding, level):
             self._announced = node, record, founding, level
-            detach(self._write_announcement())
+            run_job(self._runtime, self._write_announcement)
 
     def announce_again(self) -> None:
         """Write this node's record again. Call this if the meta shard may have lost it."""

@@ -14,7 +14,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from kvstore.base.runtime.promises import sleep
-from kvstore.base.runtime.turns import detach
+from kvstore.base.runtime.turns import run_job
 from kvstore.core.raft import quorum
 from kvstore.core.wire.peer import StatusReply
 from kvstore.errors import KvError
@@ -77,7 +77,7 @@ class Removals:
         self._status = status
 
     def start(self) -> None:
-        detach(self._check_periodically())
+        run_job(self._host.runtime, self._check_periodically)
 
     async def _check_periodically(self) -> None:
         while not self._host.is_stopped:

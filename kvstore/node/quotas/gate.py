@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.runtime.promises import sleep
-from kvstore.base.runtime.turns import detach
+from kvstore.base.runtime.turns import run_job
 from kvstore.core.placement import hash_tag
 from kvstore.errors import Fatal, KvError, Overloaded, Unavailable
 from kvstore.node.meta.cluster_map import ClusterMap
@@ -353,7 +353,7 @@ class QuotaGate:
     def _survey(self, account: _Account, prefix: bytes, ledger: QuotaLedger) -> None:
         if not ledger.is_alone and not ledger.is_surveying:
             ledger.is_surveying = True
-            detach(self._run_survey(account, prefix, ledger))
+            run_job(self._runtime, self._run_survey, account, prefix, ledger)
 
     async def _run_survey(self, account: _Account, prefix: bytes, ledger: QuotaLedger) -> None:
         # Space the surveys out. Even a sleep of 0 lets the decision that asked for this survey finish before

@@ -21,7 +21,7 @@ import msgspec
 
 from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.base.runtime.turns import Slices, Turns, detach
+from kvstore.base.runtime.turns import Slices, Turns, detach, run_job
 from kvstore.errors import InvalidArgument, KvError, NotReady, ShardSealed
 from kvstore.node.replication.routing.parts import ask_shards
 from kvstore.node.replication.routing.router import Router
@@ -228,7 +228,7 @@ class DocumentCopy(Generic[T]):
         self._unloaded[name] = None
         if not self._is_loading:
             self._is_loading = True
-            detach(self._load_all())
+            run_job(self._runtime, self._load_all)
 
     def delete(self, name: bytes, revision: int) -> None:
         """Apply this node's own delete without waiting for the feed."""

@@ -44,6 +44,7 @@ from tests.sim.checks.invariants import ClusterInvariants
 from tests.sim.checks.membership import unmet_placements
 from tests.sim.checks.pace import DRIFT_MAX
 from tests.sim.checks.promises import watch_promises
+from tests.sim.checks.swallowed import noting_swallowed
 from tests.sim.checks.zones import exposed_shards
 from tests.sim.clients.backup_clients import SHORT_PIN_MS
 from tests.sim.clients.caller import Caller
@@ -260,6 +261,7 @@ class Scenario:
         try:
             with (
                 nullcontext() if self.changes is None else small_splits(Random(f"{self.seed}/slices")),
+                noting_swallowed(self.errors),
                 blocks_of_seed(self.seed),
                 slices_of_seed(self.seed) if self.may_apply_slowly else nullcontext(),
                 values_in_heads if self.keeps_values_in_heads else large_values_of_seed(self.seed),

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.promises import Promise, log_if_bug
 from tests.support.sim_files import Crashed
 
 EPOCH_S = 1_800_000_000
@@ -234,6 +234,7 @@ class SimRuntime:
             result, error = job[1](), None
         except Exception as raised:  # noqa: BLE001 - the node decides what an error means
             result, error = None, raised
+            log_if_bug(raised)
         finally:
             self._is_in_thread = False
         self._run(done, (result, error))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Final
 
 from kvstore.base.runtime.promises import Promise, sleep
-from kvstore.base.runtime.turns import detach
+from kvstore.base.runtime.turns import run_job
 from kvstore.errors import KvError, Overloaded, Unavailable
 from kvstore.ports.etcd.service.space import Space
 from kvstore.service.backend import Backend
@@ -32,7 +32,7 @@ class LeaderProbe:
         self._listeners[until] = on_lost
         until.on_done(self._forget)
         if not self._is_probing:
-            detach(self._probe())
+            run_job(self._runtime, self._probe)
 
     def _forget(self, until: Promise[None]) -> None:
         self._listeners.pop(until, None)

@@ -196,7 +196,7 @@ def _end_by_id(patch: pytest.MonkeyPatch) -> None:
                     grants.append(
                         [lease_id, int.from_bytes(record_key[2 + length : 10 + length], "big"), kind]
                     )
-        return lease_ends.apply_ended(batch, lease_commands.Ended(grants, op.limit))
+        return lease_ends.apply_ended(batch, lease_commands.Ended([*grants, *op.generations], op.limit))
 
     patch.setitem(OPS, lease_commands.ENDED, DeclaredOp(lease_commands.Ended, apply_ended))
     patch.setattr(lease_ends, "_write_tombstone", lambda batch, lease_id, generation: None)

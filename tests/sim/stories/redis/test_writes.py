@@ -213,7 +213,7 @@ def test_a_full_disk_takes_only_commands_that_free_space(script) -> None:
     assert script.say(N2, "LRANGE q 0 -1") == b"*1\r\n" + bulk("y")
 
 
-def test_a_command_with_a_bug_fails_alone_and_leaves_nothing(script, caplog) -> None:
+def test_a_command_with_a_bug_fails_alone_and_leaves_nothing(script, caplog, swallowed) -> None:
     def faulty(database, arguments):
         database.store_string(b"half", b"done", None)
         database.put(b"kx", "no bytes")
@@ -222,6 +222,7 @@ def test_a_command_with_a_bug_fails_alone_and_leaves_nothing(script, caplog) -> 
         replies = script.replies(script.begin(N2, "SET a 1", "APPEND a b", "INCR a", "GET half"))
     assert replies == [OK, b"-ERR internal error (AssertionError): nothing was written\r\n", b":2\r\n", NIL]
     assert "failed unexpectedly" in caplog.text
+    assert "AssertionError" in swallowed.pop()
 
 
 def test_replies_and_writes_beyond_their_limits_are_refused() -> None:
