@@ -63,6 +63,16 @@ def test_half_of_the_recorded_seeds_find_their_bugs_without_invariants() -> None
     assert 2 * sum(isinstance(result, Verdict) for result in results) >= len(results)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("scenario", ["", "together"])
+def test_late_passes_and_bursts_reach_a_deposed_leader(scenario: str) -> None:
+    """Without the invariant that names the cause, the node fails as a real one would."""
+    bug = MUTATIONS["role_changes_in_the_next_pass"]
+    bug = bug._replace(aim=bug.aim._replace(scenario=scenario))
+    results = (try_seed(bug, seed, check_invariants=False) for seed in range(1, 11))
+    assert any(each and each.text.startswith("KeyError") for each in results)
+
+
 def test_a_replay_goes_on_past_seeds_that_miss_the_bug_or_have_an_accident() -> None:
     results = [None, Accident("TypeError"), Verdict("stale read"), None]
     with patch("tests.sim.planted.replay.try_seed", side_effect=results):

@@ -49,6 +49,7 @@ from tests.sim.checks.zones import exposed_shards
 from tests.sim.clients.backup_clients import SHORT_PIN_MS
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.crowd import FAVOURITE, Stage, gather
+from tests.sim.faults import timing
 from tests.sim.faults.drawn import Faults
 from tests.sim.faults.limp import LIMP_S, MANNERS, SETTLE_S, Limp
 from tests.sim.runs.aim import ANYTHING, Aim
@@ -137,6 +138,10 @@ class Scenario:
         self.seed = seed
         self.aim = aim
         self._splits = aim.has("split", by_seed=splits_shards(seed))
+        self.is_late, self._has_bursts = (
+            aim.has(each, by_seed=aim == ANYTHING and Random(f"{seed}/has {each}").random() < timing.SHARE)
+            for each in ("late", "bursts")
+        )
         self.fault_s = fault_s
         self.rng = Random(f"{seed}/scenario")
         self.world = World(seed)
@@ -228,6 +233,8 @@ class Scenario:
 
     def _watch(self, process: Process) -> None:
         self._send_in_pieces(process)
+        if self.is_late:
+            timing.make_late(process)
         self.faults.ambush.watch(process)
         self.states.watch_process(process)
         if self.invariants is not None:
@@ -309,6 +316,9 @@ class Scenario:
         self.newcomer.begin(self.fault_s)
         if self.changes is not None:
             self.changes.begin(self.fault_s)
+        rng, at_s = Random(f"{self.seed}/bursts"), 0.0
+        while self._has_bursts and (at_s := at_s + rng.uniform(*timing.GAP_S)) < self.fault_s:
+            self.world.after(at_s, timing.burst, self.cluster, rng)
         self.world.run_until(self.world.now + self.fault_s)
 
     def _has_converged(self) -> bool:

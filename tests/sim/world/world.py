@@ -9,6 +9,7 @@ from __future__ import annotations
 import heapq
 import math
 from binascii import crc32
+from collections import deque
 from collections.abc import Callable
 from random import Random
 from typing import Any
@@ -153,6 +154,9 @@ class SimRuntime:
         """The world time until which a blocking call occupies the loop."""
         self._is_in_thread = False
         self._thread_free_at: dict[str, float] = {}
+        self.result_delay_s: Callable[[], float] | None = None
+        """From the end of a thread's work until the loop has its result. Results keep their order."""
+        self._results: deque[tuple[Callable[..., None], Any, BaseException | None]] = deque()
         self.on_run: Callable[[], None] = lambda: None
         self.in_progress: list[tuple[str, Callable[[], Any]]] = []
 
@@ -237,7 +241,15 @@ class SimRuntime:
             log_if_bug(raised)
         finally:
             self._is_in_thread = False
-        self._run(done, (result, error))
+        if self.result_delay_s is None:
+            self._run(done, (result, error))
+            return
+        self._results.append((done, result, error))
+        self.world.after(self.result_delay_s(), self._run, self._deliver_oldest, ())
+
+    def _deliver_oldest(self) -> None:
+        done, result, error = self._results.popleft()
+        done(result, error)
 
     def stop(self) -> None:
         self.is_alive = False

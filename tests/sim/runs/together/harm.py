@@ -79,6 +79,8 @@ class NoHarm:
         self.remote = Counter[NodeId]()
         """The nodes that a leader may not reach in time."""
         self.condition_count = 0
+        self.is_leadership_asked = False
+        """Whether operators are moving a leadership. Those terms do not count against `LEADERS_MAX`."""
         self.failing: set[str] = set()
         """The probed keys whose last write has failed without an excuse."""
         self.has_spread = False
@@ -254,7 +256,7 @@ class NoHarm:
 
     def _on_leader(self, shard: ShardId, term: int) -> None:
         by_term = self._led_at.setdefault(shard, {})
-        by_term.setdefault(term, self._world.now)
+        by_term.setdefault(term, -math.inf if self.is_leadership_asked else self._world.now)
         if sum(self._world.now - at < OUTAGE_S for at in by_term.values()) > LEADERS_MAX:
             self.fail(f"the leadership of shard {shard} keeps moving")
 

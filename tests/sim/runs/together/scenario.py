@@ -36,7 +36,7 @@ from tests.sim.runs.scenario import (
     Scenario,
     small_splits,
 )
-from tests.sim.runs.together import conditions, people, switchover, work
+from tests.sim.runs.together import conditions, haste, people, switchover, work
 from tests.sim.runs.together.harm import COLD, NoHarm
 from tests.sim.runs.together.holding import Holding
 from tests.sim.runs.together.large_commands import LargeCommands
@@ -80,6 +80,8 @@ PARTS: dict[str, type[Part]] = {
     "tunnel": Tunnel,
     "stop": people.Stop,
     "advice": people.Advice,
+    "late": haste.Late,
+    "bursts": haste.Bursts,
     "staging": LargeCommands,
     "trimming": Trimming,
     "switchovers": switchover.Switchover,
@@ -108,6 +110,7 @@ class Together(Scenario):
             self.drawn.remove("switchovers")
         super().__init__(seed, aim=aim._replace(faults=()), **how)
         self.cluster.maintenance = replace(SHORT_LOGS, free_bytes_min=conditions.FREE_BYTES_MIN)
+        self.is_late = "late" in self.drawn
         self.append_bytes_max = 1 << 20
         self.faults.is_healing = True  # so that no start fails
         self.site = Site(self.cluster, Random(f"{seed}/site"))
