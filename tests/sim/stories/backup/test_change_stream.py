@@ -162,10 +162,16 @@ def test_fifty_cuts_under_transfers_kills_and_a_splitare_whole(seed: int) -> Non
 
 @pytest.mark.slow
 def test_cuts_between_overlapping_transfers_are_whole_and_repeat_nothing() -> None:
+    for seed in range(1, 5):
+        cut_overlapping_transfers(seed)
+
+
+def cut_overlapping_transfers(seed: int) -> None:
+    """Only in some runs is a receipt among the revisions ahead of a cut."""
     script = started(shards=4)
     with patch.object(reading, "CUT_S", 0.0):
-        reader, transfers = followed(script), Transfers(script, 1, clients=16)
-        delay_reads(script, Random(1))
+        reader, transfers = followed(script), Transfers(script, seed, clients=16)
+        delay_reads(script, Random(seed))
         transfers.hurry(0.6)
         script.run(0.6)
         transfers.is_running = False

@@ -83,19 +83,19 @@ def unidentified_writes_are_passed_on() -> None:
     script.network.faults.loss = 0.1
     script.network.faults.repeat = 0.3
     answers: list[Pending] = []
-    for _ in range(30):
-        answers.append(_incr(script, N2, "n", {"KV-Timeout": "2s"}))
+    for number in range(30):
+        answers.append(_incr(script, N2, f"n{number}", {"KV-Timeout": "2s"}))
         script.run(0.05)
     # Change the leader while some writes are unanswered: resending those could apply them twice.
-    script.process(N1).node.transfers.ask(script.replica(N1).shard, N3)
+    script.network.faults.loss = 0.0
+    script.lead(N3)
     script.run(5.0)
     script.mend()
-    script.network.faults.loss = script.network.faults.repeat = 0.0
-    acknowledged = sum(answer.status == 200 for answer in answers)
-    unknown = sum(answer.status == 504 for answer in answers)
-    count = _count(script, "n")
-    assert acknowledged <= count <= acknowledged + unknown, "a write that nobody repeated counted twice"
-    assert unknown, "nothing was lost"
+    script.network.faults.repeat = 0.0
+    for number, answer in enumerate(answers):
+        possible = {200: (1,), 504: (0, 1)}.get(answer.status, (0,))
+        assert _count(script, f"n{number}") in possible, "a write that nobody repeated counted twice"
+    assert any(answer.status == 504 for answer in answers), "nothing was lost"
     script.check()
 
 

@@ -85,9 +85,10 @@ def test_commands_outwait_a_long_flush_unless_their_client_has_left(script, clie
     assert (sorted(replies[:3]), replies[3:]) == ([1, 2, 3], [None] * 4)
 
 
-def test_reads_do_not_go_through_the_log_with_anothers_read_of_an_expiring_key(script, clients):
+def test_reads_do_not_go_through_the_log_with_anothers_read_of_an_expiring_key(script, clients, monkeypatch):
     """Only the leader knows whether the key has expired, and no write reaches it here."""
-    clients[0]("SET k0 v PX 90")
+    monkeypatch.setattr("kvstore.ports.redis.service.execution.overlay.CLOCK_DOUBT_MS", 5000)
+    clients[0]("SET k0 v PX 3000")
     script.hold_all(ForwardRedis)
     script.freeze(N2, 0.05)
     for at, client in enumerate(clients):
