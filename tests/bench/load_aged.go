@@ -124,8 +124,8 @@ func (a aged) compact(revision int64) {
 }
 
 // read returns the key's revision.
-func (a aged) read(key string) int64 {
-	found := a.do(clientv3.OpGet(key)).Get().Kvs
+func (a aged) read(key string, options ...clientv3.OpOption) int64 {
+	found := a.do(clientv3.OpGet(key, options...)).Get().Kvs
 	if len(found) != 1 || len(found[0].Value) != recordBytes {
 		log.Fatalf("%s is missing or cut", key)
 	}
@@ -235,9 +235,9 @@ func (a aged) kubernetes() (call, finish func()) {
 		key := pod(rand.IntN(namespaces * podsPerNamespace))
 		switch percent := rand.IntN(100); {
 		case percent < 40:
-			write(clientv3.OpPut(key, record()), a.read(key))
+			write(clientv3.OpPut(key, record()), a.read(key, clientv3.WithLimit(1)))
 		case percent < 70:
-			a.read(key)
+			a.read(key, clientv3.WithLimit(1))
 		case percent < 84:
 			event := fmt.Sprintf("/registry/events/%d", rand.Int())
 			write(clientv3.OpPut(event, record(), clientv3.WithLease(clientv3.LeaseID(lease.Load()))), 0)

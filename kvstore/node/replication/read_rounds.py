@@ -26,6 +26,7 @@ class ReadRounds:
         "_barriers",
         "_contexts",
         "confirming",
+        "deferred_index",
         "forwarded_count",
         "indexed",
         "is_forwarded",
@@ -46,6 +47,8 @@ class ReadRounds:
         self.indexed: list[tuple[LogIndex, list[Call]]] = []
         self.shown_index = LogIndex(0)
         """The newest entry whose effect a forwarded get has shown. It may not be applied here yet."""
+        self.deferred_index = LogIndex(0)
+        """The last of the entries that were deferred. Stale reads wait while those take several slices."""
         self._barriers: dict[int, Barrier] = {}
         """Rounds that were started for the reads of other nodes, by context."""
         self._contexts = count(1)

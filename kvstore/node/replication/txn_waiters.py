@@ -86,7 +86,9 @@ class TxnWaiters:
     def hold_write(self, call: Call) -> None:
         """Keep a write that is blocked by a lock or a claim."""
         call.stage = Stage.WAITING
-        if call.done is not None and self._has_room(call, len(call.payload)):
+        if not call.waits_for_locks:
+            call.fail(TxnConflict("a transaction holds a key of one of these writes"))
+        elif call.done is not None and self._has_room(call, len(call.payload)):
             self._byte_count += len(call.payload)
             ops = commands.decode(call.payload)[1]
             held = _HeldWrite(call, ops, *keys_of(ops))

@@ -165,3 +165,8 @@ class EtcdRevokeGeneration(EtcdRevoke, frozen=True, tag=ETCD_REVOKE_GENERATION):
 
     SPEC = Spec(level=3, runs=Runs.ON_FULL_DISK, copies=True)
     generation: Positive
+
+
+def is_batch(ops: list[Packed]) -> bool:
+    """Whether a command joins independent writes of etcd's keys."""
+    return len(ops) > 1 and ops[0][0] in (ETCD_TXN, ETCD_LARGE_TXN, ETCD_LARGE_SHRINK)

@@ -30,12 +30,13 @@ class Headers:
             self._ids = self._id_of(b""), self.member_id(self._view.me)
         header.cluster_id, header.member_id = self._ids
         header.revision, header.raft_term = revision, self.raft_term()
+        self._space.shown_revision = max(self._space.shown_revision, revision)
 
     def encoder(self) -> Callable[[int], bytes]:
         """Return a function that encodes a response's header for a revision. Use it in this turn only."""
         term = self.raft_term()
         if self._encoder is None:
-            ids = self.at(0)
+            ids, space = self.at(0), self._space
             ids.raft_term = 0
             start, end = (
                 ids.SerializeToString() + b"\x18",
@@ -43,6 +44,8 @@ class Headers:
             )
 
             def encode(revision: int) -> bytes:
+                if revision > space.shown_revision:
+                    space.shown_revision = revision
                 header = start + varint(revision) + end
                 return b"\x0a%c%b" % (len(header), header)
 

@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from kvstore.ports.etcd.api.encoding import field, field_size
-from kvstore.ports.etcd.api.messages import Message, pb
+from kvstore.ports.etcd.api.encoding import field_size
+from kvstore.ports.etcd.api.messages import Message
 from kvstore.ports.etcd.api.methods import Method
 from kvstore.ports.etcd.call import EtcdCall
 from kvstore.rules.access.caller import Caller
@@ -17,17 +17,26 @@ from kvstore.store.etcd.ops import ETCD_LARGE_SHRINK, ETCD_LARGE_TXN, ETCD_TXN
 from kvstore.store.ops import Packed
 
 SMALL_VALUE_BYTES: Final = 4096
+_OP_BYTES: Final = 48
+_GET_ENDS: Final = (b"", b"\x18\x01")
+"""What may follow the key of a get: nothing, or the `limit` of 1 that Kubernetes sends."""
 
 
 class LeanCall(msgspec.Struct, eq=False):
     """A transport that can answer without an `EtcdCall` leaves `call` empty, and overrides both methods."""
 
     method: Method
-    request: bytes
+    request: bytes | Message
     caller: Caller
     started_s: float
     deadline: float
     call: EtcdCall | None
+
+    def message(self) -> Message:
+        """Parse the request, once. Raises: DecodeError."""
+        if type(self.request) is bytes:
+            self.request = self.method.request.FromString(self.request)
+        return self.request
 
     def try_answer(self, response: bytes) -> bool:
         """Send an encoded response without an `EtcdCall`, or do nothing and return False."""
@@ -46,29 +55,37 @@ class Operation(msgspec.Struct):
     key: bytes
     op: Packed
     """The write, or nothing for a get. A Txn's failure branch is left out, so that its result is small."""
+    byte_count: int = 0
+    """An upper bound of the size of `op` in a command."""
     lease: int = 0
     compared_revision: int | None = None
     reads_on_failure: bool = False
+    has_quota: bool = False
     is_answered: bool = False
 
 
 def _get(lean: LeanCall) -> Operation | None:
-    """The request must consist of the field `key`: its tag, a length of one or two bytes, and the key."""
-    request = lean.request
-    if 2 < (size := len(request)) < 130:
-        return Operation(lean, request[2:], []) if request[0] == 0x0A and request[1] == size - 2 else None
-    return Operation(lean, request[3:], []) if request == field(b"\x0a", request[3:]) else None
+    """The request must begin with the field `key`: its tag, a length of one or two bytes, and the key."""
+    request = lean.request if type(lean.request) is bytes else lean.message().SerializeToString()
+    if len(request) < 3 or request[0] != 0x0A:
+        return None
+    if request[1] < 128:
+        start, end = 2, 2 + request[1]
+    else:
+        start, end = 3, 3 + (request[1] & 127) + (request[2] << 7)  # A third byte means that it is too long.
+    is_get = end <= len(request) and request[end:] in _GET_ENDS
+    return Operation(lean, request[start:end], []) if is_get else None
 
 
 def _put(lean: LeanCall) -> Operation | None:
-    if (put := _small_put(pb.PutRequest.FromString(lean.request))) is None:
+    if (put := _small_put(lean.message())) is None:
         return None
-    _, key, _, lease = put
-    return Operation(lean, key, [ETCD_TXN, put], lease)
+    _, key, value, lease = put
+    return Operation(lean, key, [ETCD_TXN, put], _OP_BYTES + len(key) + len(value), lease)
 
 
 def _guarded_write(lean: LeanCall) -> Operation | None:
-    txn = pb.TxnRequest.FromString(lean.request)
+    txn = lean.message()
     compares, success, failure = txn.compare, txn.success, txn.failure
     if len(compares) != 1 or len(success) != 1 or len(failure) > 1:
         return None
@@ -79,14 +96,16 @@ def _guarded_write(lean: LeanCall) -> Operation | None:
     if failure and not _names_only(failure[0].request_range, key):
         return None
     if (write := _small_put(wanted.request_put)) and write[1] == key:
-        code, lease = ETCD_LARGE_TXN, write[3]
+        code, value, lease = ETCD_LARGE_TXN, write[2], write[3]
     elif revision and _names_only(wanted.request_delete_range, key):
         # With the revision 0 the compare could hold, and yet nothing be written.
-        code, lease, write = ETCD_LARGE_SHRINK, 0, [tree.DELETE, key]
+        code, value, lease, write = ETCD_LARGE_SHRINK, b"", 0, [tree.DELETE, key]
     else:
         return None
     root = [tree.TXN, [[tree.COMPARE, key, b"", tree.MOD, tree.EQUAL, revision]], [write], []]
-    return Operation(lean, key, [code, root], lease, revision, bool(failure))
+    return Operation(
+        lean, key, [code, root], _OP_BYTES + 2 * len(key) + len(value), lease, revision, bool(failure)
+    )
 
 
 def _small_put(put: Message) -> Packed | None:

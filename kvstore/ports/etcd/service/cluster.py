@@ -74,7 +74,8 @@ class Cluster:
         # a replica of the shard, so they ask for the leader.
         has_cores = self._backend.config.is_supervised
         leader = await self._view.ask_for_leader(shard) if has_cores else self._view.leader_of(shard)
-        return ShardState(state.revision, leader, *await self._view.extent_of(shard))
+        revision = max(state.revision, self._space.shown_revision)
+        return ShardState(revision, leader, *await self._view.extent_of(shard))
 
     async def alarms(self, context: Context) -> list[str]:
         """Returns this machine's alarms by etcd's names. An alarm clears itself when its cause is gone."""

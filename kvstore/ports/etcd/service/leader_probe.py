@@ -16,6 +16,10 @@ LEADERLESS_S: Final = 3.0
 PROBE_S: Final = 0.5
 
 
+def no_leader() -> Unavailable:
+    return Unavailable(f"no leader has answered for {LEADERLESS_S:g} s", retry_after=1)
+
+
 class LeaderProbe:
     """Probes with linearizable reads while any stream listens. Unlike a replica's Raft state, a read also
     works on a node without a replica, and detects a leader that has lost its majority."""
@@ -45,7 +49,7 @@ class LeaderProbe:
             if self._view.loses_data or not await self._finds_leader(self._runtime.now() + LEADERLESS_S):
                 listeners, self._listeners = self._listeners, {}
                 for on_lost in listeners.values():
-                    on_lost(Unavailable(f"no leader has answered for {LEADERLESS_S:g} s", retry_after=1))
+                    on_lost(no_leader())
             await sleep(self._runtime, PROBE_S)
         self._is_probing = False
 

@@ -8,6 +8,7 @@ from unittest.mock import patch
 from kvstore.node.replication.routing import read_indexes
 from kvstore.ports.etcd.lean import path
 from kvstore.ports.etcd.service.reading import Line
+from kvstore.ports.etcd.service.serializable import SerializableRead
 from kvstore.service.identities import Identities
 from kvstore.store.kv import changes
 from tests.sim.planted.plant import planted
@@ -74,4 +75,16 @@ def deposed_leader_answers_forwarded_get() -> Iterator[None]:
 )
 def failure_branch_is_not_compared() -> Iterator[None]:
     with patch.object(path, "compare_holds", return_value=False):
+        yield
+
+
+@planted(
+    0,
+    "a serializable read does not wait for what its port has acknowledged",
+    shown_by="tests/sim/stories/etcd/test_serializable.py::"
+    "test_a_serializable_read_shows_what_its_port_has_acknowledged",
+    sign="a read goes back",
+)
+def serializable_read_goes_back() -> Iterator[None]:
+    with patch.object(SerializableRead, "_is_behind", return_value=False):
         yield

@@ -7,6 +7,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
+from kvstore.base.budget import LARGE_BYTES
 from kvstore.base.config import Limits
 from kvstore.errors import DiskFull
 from kvstore.ports.etcd.api.messages import pb
@@ -54,6 +55,7 @@ def draw_request(rng, node):
 
     key = rng.choice(KEYS)
     get = {"key": key} | rarely(key=b"b", keys_only=True, range_end=b"c", revision=2, serializable=True)
+    get["limit"] = rng.choice((0, 0, 0, 1, 1, 2))
     put = {"key": key, "value": rng.randbytes(rng.choice(SIZES)), "lease": rng.choice((0, 0, 0, 7, -7, 8))}
     put |= rarely(key=b"b", prev_kv=True, ignore_lease=True, ignore_value=True)
     if rng.random() < 0.5:
@@ -264,3 +266,25 @@ def test_a_connection_stays_for_its_lean_calls_and_frees_them_if_it_is_lost():
     held.pop()()
     node.runtime.turn()
     assert (stopped.status(number), stopped.is_closed, node.port.held.total) == ((0, ""), True, 0)
+
+
+def test_gets_with_the_limit_of_kubernetes_share_a_query():
+    client = Client(node := EtcdNode())
+    assert client.ask(*(("Range", {"key": b"a" * size, "limit": 1}) for size in (1, 127, 128))) == [0] * 3
+    assert len(node.router.calls) == 1
+
+
+@pytest.mark.parametrize("size", [0, 200, 2000, SMALL_VALUE_BYTES])
+def test_no_command_of_small_writes_is_large(size):
+    client = Client(node := EtcdNode())
+    calls = [("Txn", guarded(b"%300d" % number, 1 << 62, bytes(size))) for number in range(64)]
+    with patch.object(node.router, "_write", side_effect=node.router._write) as write:
+        assert client.ask(*calls) == [0] * 64
+    assert LARGE_BYTES / 2 < max(len(each.args[0].payload) for each in write.call_args_list) <= LARGE_BYTES
+
+
+def test_a_declined_write_is_parsed_once():
+    client = Client(EtcdNode())
+    with patch.object(pb.PutRequest, "FromString", side_effect=pb.PutRequest.FromString) as parse:
+        assert client.ask(("Put", {"key": b"a", "prev_kv": True})) == [0]
+    assert parse.call_count == 1

@@ -1,0 +1,96 @@
+"""What a follower's port shows to serializable reads, with and without a leader."""
+
+from unittest.mock import patch
+
+import pytest
+
+from kvstore.core.raft.messages import AppendRequest
+from kvstore.ports.etcd.api.messages import pb
+from kvstore.ports.etcd.service.leader_probe import LEADERLESS_S
+from kvstore.store.machine import Machine
+from tests.sim.stages.script import N1, N2
+from tests.sim.stories.etcd.test_lean import Stage
+from tests.support.etcd_calls import LocalCall
+from tests.support.etcd_requests import guarded
+
+
+def shown(stage):
+    return [each.value for each in stage.call(N2, "Range", range_end=b"b", serializable=True).kvs]
+
+
+def test_a_serializable_read_shows_what_its_port_has_acknowledged():
+    stage = Stage()
+
+    def call(name, request):
+        started = LocalCall(stage.ports[N2], name, request)
+        stage.run_until(lambda: started.is_ended, 5.0, "the call ends")
+        return started.failure
+
+    revision = stage.call(N2, "Put", value=b"put").header.revision
+    assert shown(stage) == [b"put"], "a read goes back"
+    stage.call(N2, "Txn", **guarded(b"a", revision, b"txn"))
+    assert shown(stage) == [b"txn"]
+    call("LeaseGrant", pb.LeaseGrantRequest(ID=7, TTL=60))
+    stage.call(N2, "Put", value=b"leased", lease=7, prev_kv=True)
+    assert shown(stage) == [b"leased"]
+    call("LeaseRevoke", pb.LeaseRevokeRequest(ID=7))
+    assert shown(stage) == []
+    call("Compact", pb.CompactionRequest(revision=revision + 1))
+    assert "compacted" in call("Range", pb.RangeRequest(key=b"a", revision=revision, serializable=True)).text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_leader", [True, False])
+def test_a_replica_that_is_behind_answers_only_without_a_leader(has_leader):
+    stage = Stage()
+    stage.sift(lambda _, target, message: not (target == N2 and isinstance(message, AppendRequest)))
+    stage.call(N2, "Put", value=b"new")
+    assert stage.get(N2, "other", "stale").status == 404, "other ports do not wait"
+    if has_leader:
+        stage.world.after(2.5, stage.mend)
+    else:
+        stage.part(N2)
+    assert shown(stage) == [b"new" if has_leader else b""]
+
+
+@pytest.mark.slow
+def test_a_unary_call_that_requires_a_leader_is_refused_after_a_while_without_one():
+    stage = Stage()
+
+    def failure(after_s, requires_leader=True):
+        stage.run(after_s)
+        request = pb.RangeRequest(key=b"a", serializable=True)
+        call = LocalCall(stage.ports[N2], "Range", request, requires_leader=requires_leader)
+        assert call.is_ended, "no other node is asked"
+        return call.failure and call.failure.text
+
+    assert failure(30.0) is None
+    stage.part(N2)
+    assert failure(LEADERLESS_S - 1) is None
+    assert failure(1.5) == "etcdserver: no leader"
+    assert failure(0.0, requires_leader=False) is None
+    stage.mend()
+    assert failure(2.0) is None
+
+
+def test_a_stale_read_sees_all_deferred_entries():
+    stage = Stage()
+    follower = stage.replica(N2)
+    follower.limits = follower.limits._replace(apply_bytes_max=1)
+    for key, value in ("k", "1"), ("k", "2"), ("k", "3"), ("other", "tells of the commit"):
+        stage.put(N1, key, value)
+    stage.run(0.01)
+    assert len(follower.committed) > 1
+    assert stage.value(N2, "k", "stale") == "3"
+
+
+@pytest.mark.slow
+def test_a_leader_reads_no_value_that_it_would_decline():
+    stage = Stage()
+    stage.call(N1, "Put", value=bytes(100_000))
+    stage.run(0.01)
+    with patch.object(Machine, "query", autospec=True, side_effect=Machine.query) as query:
+        stage.call(N2, "Range")
+    assert [each.args[0] for each in query.call_args_list if each.args[1][0] == "etcd"] == [
+        stage.replica(N2).machine
+    ]
