@@ -32,6 +32,9 @@ class Stage(Script):
     def begin(self, name, fields, timeout_s=None):
         return LocalCall(self.port, name, METHODS[name].request(**fields), timeout_s=timeout_s)
 
+    def pause_home(self, seconds):
+        self.process(self.home).runtime.paused_until = self.world.now + seconds
+
     def json(self, method, target, content):
         return self.send(self.home, method, target, msgspec.json.encode(content), JSON)
 
@@ -47,7 +50,7 @@ def locked_key(stage):
 
 
 def quota(stage):
-    stage.json("PUT", "/v1/quotas/app", {"etcd_prefix": "app/", "max_keys": 3})
+    stage.json("PUT", "/v1/quotas/app", {"etcd": "app/", "max_keys": 3})
     stage.run(2.0)
     keys = [b"app/b"] * 8 + [b"free", b"app/c", b"app/d"]
     return [stage.begin("Put", {"key": key}) for key in keys], 10
@@ -57,21 +60,18 @@ def bulk_load(stage):
     def load(count):
         return [stage.begin("Put", {"key": b"bulk", "value": bytes(60_000)}) for _ in range(count)]
 
-    stage.part(stage.home)
+    stage.pause_home(0.1)
     load(90)
     stage.run(0.02)
     calls = [stage.begin("Txn", guarded(b"%d" % number, 0, bytes(2000))) for number in range(12)]
     stage.run(0.02)
     assert any(each.failure for each in load(1300)), "the queue of large writes overflows"
-    stage.mend()
     return calls, 12
 
 
 def deadlines(stage):
-    stage.part(stage.home)
+    stage.pause_home(0.5)
     calls = [stage.begin("Put", {"key": b"a"}, timeout_s) for timeout_s in (3.0, 0.1, 3.0, 0.2)]
-    stage.run(0.5)
-    stage.mend()
     return calls, 2
 
 
