@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable
-from functools import lru_cache
 
 import msgspec
 
@@ -49,8 +48,9 @@ class Top(msgspec.Struct, array_like=True, gc=False):
 
 
 _decode_block = msgspec.msgpack.Decoder(Block).decode
-_decode_cached = lru_cache(32)(_decode_block)
-_CACHED_BYTES = 64 << 10
+_CACHED_BYTES = 32 << 10
+_cached: list[tuple[bytes | None, Block]] = [(None, Block())] * 256
+"""Recent records and their blocks, by block id. Comparing a record is much quicker than hashing it."""
 _decode_top = msgspec.msgpack.Decoder(Top).decode
 
 
@@ -100,7 +100,12 @@ def read_block(get: Get, block_id: int) -> Block:
 def _shared_block(get: Get, block_id: int) -> Block:
     """Like `read_block`, but the caller must not change the result. All counts pass the same upper blocks."""
     record = _record_of(get, block_id)
-    return _decode_cached(record) if len(record) <= _CACHED_BYTES else _decode_block(record)
+    known, block = _cached[slot := block_id % len(_cached)]
+    if record != known:
+        block = _decode_block(record)
+        if len(record) <= _CACHED_BYTES:
+            _cached[slot] = record, block
+    return block
 
 
 def _record_of(get: Get, block_id: int) -> bytes:

@@ -59,9 +59,12 @@ def answer_get(call: EtcdCall, root: tree.Range, is_serializable: bool, found: G
         then(_run_range(call, root, is_serializable, found), call.reply)
         return
     response = call.response(found.revision)
-    response.count = found.count
+    response.count, response.more, add = found.count, found.has_more, response.kvs.add
     for row in found.rows:
-        _set_row(response.kvs.add(), row)
+        kv = add()
+        kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, lease = row
+        if lease:
+            kv.lease = lease
     call.reply(response)
 
 
@@ -340,10 +343,6 @@ async def _add_rows(call: EtcdCall, field: Any, rows: list[Packed], reading: Rea
         call.answer_bytes += byte_count + count * _ROW_BYTES
         if call.answer_bytes > BYTES_PER_STEP or rows:
             await reading.pause()
-
-
-def _set_row(kv: Message, row: Packed) -> None:
-    kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease = row
 
 
 def key_value(key: bytes, value: bytes, create: int, mod: int, version: int, lease: int) -> Message:
