@@ -215,11 +215,15 @@ func (a aged) kubernetes() (call, finish func()) {
 			log.Fatal("a watch ended early")
 		})
 	}
-	// As in the API server, every write compares the key's revision.
+	// As in the API server, every write compares the key's revision. Only a create reads nothing if that fails.
 	write := func(op clientv3.Op, revision int64) int64 {
 		key := string(op.KeyBytes())
 		same := []clientv3.Cmp{clientv3.Compare(clientv3.ModRevision(key), "=", revision)}
-		answer := a.do(clientv3.OpTxn(same, []clientv3.Op{op}, []clientv3.Op{clientv3.OpGet(key)})).Txn()
+		var otherwise []clientv3.Op
+		if revision != 0 {
+			otherwise = append(otherwise, clientv3.OpGet(key))
+		}
+		answer := a.do(clientv3.OpTxn(same, []clientv3.Op{op}, otherwise)).Txn()
 		if answer.Succeeded {
 			writes.Add(1)
 		}

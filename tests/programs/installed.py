@@ -35,6 +35,11 @@ def recipes():
     return _built("recipes.go", "go.etcd.io/etcd/client/v3/concurrency", ETCD_VERSION)
 
 
+def member():
+    """The program of `member.go`. Needs Go."""
+    return _built("member.go", "go.etcd.io/etcd/client/v3/concurrency", ETCD_VERSION)
+
+
 def session():
     """The program of `session.go`. Needs Go."""
     return _built("session.go", "go.etcd.io/etcd/client/v3/concurrency", ETCD_VERSION)
@@ -167,3 +172,4 @@ def _run(*command, **options):
 
 if __name__ == "__main__":
     recipes()
+    member()

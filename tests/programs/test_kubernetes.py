@@ -7,11 +7,9 @@ from functools import partial
 from urllib.parse import quote
 
 import pytest
-import trustme
 
-from chaos.targets.local import free_ports
-from tests.programs import installed
 from tests.programs.clients import Etcdctl
+from tests.programs.kubernetes import api_server
 from tests.programs.running import Failed, Program, eventually, output_of
 from tests.programs.stores import post
 
@@ -23,29 +21,8 @@ NAMES = [f"map-{number:02}" for number in range(25)]
 
 @pytest.fixture
 def kubectl(store, tmp_path):
-    """The start of a kubectl command for an API server that is ready."""
-    programs, [port], key = installed.kubernetes(), free_ports(1), tmp_path / "accounts.key"
-    trustme.CA().private_key_pem.write_to_path(key)
-    (tmp_path / "tokens").write_text("secret,admin,1,system:masters\n")
-    server = [
-        programs / "kube-apiserver",
-        f"--etcd-servers={','.join(f'http://{address}' for address in store.addresses)}",
-        "--etcd-compaction-interval=10s", "--endpoint-reconciler-type=none",
-        "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", f"--secure-port={port}",
-        f"--cert-dir={tmp_path}", f"--token-auth-file={tmp_path}/tokens", "--authorization-mode=RBAC",
-        f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}",
-        "--service-account-issuer=test", "--service-cluster-ip-range=10.0.0.0/24",
-    ]  # fmt: skip
-    command = [
-        programs / "kubectl", f"--server=https://127.0.0.1:{port}", "--token=secret",
-        "--kubeconfig=/dev/null",
-        f"--certificate-authority={tmp_path}/apiserver.crt", f"--cache-dir={tmp_path}/cache",
-    ]  # fmt: skip
-    with Program(server, log=tmp_path / "kube-apiserver.log") as running:
-        eventually(lambda: output_of(*command, "get", "--raw", "/readyz") == "ok")
-        eventually(lambda: output_of(*command, "get", "namespace", "default"))
+    with api_server(store.addresses, tmp_path) as command:
         yield command
-        assert running.is_silent(), "the API server has ended"
 
 
 def test_kubectl_creates_watches_pages_and_deletes(store, kubectl):

@@ -246,6 +246,7 @@ CASES: dict[str, Case] = {
     "quotas.remove": Case("admin", lambda s, c: s.quotas.remove(c, "q")),
     "quotas.usage": Case("admin", lambda s, c: s.quotas.usage(c, b"", b"/")),
     "overviews.current": Case("admin", lambda s, c: s.overviews.current(c)),
+    "overviews.metrics": Case("admin", lambda s, c: s.overviews.metrics(c)),
     "monitoring.liveness": Case("admin", lambda s, c: s.monitoring.liveness(c, is_verbose=True)),
     "monitoring.readiness": Case("admin", lambda s, c: s.monitoring.readiness(c, is_verbose=True)),
     "monitoring.diagnostics": Case("admin", lambda s, c: s.monitoring.diagnostics(c)),
