@@ -18,7 +18,7 @@ from kvstore.reserved import is_queue_key, prefix_end
 from kvstore.store.kv.queries import CountKeys, Row, Scan
 from kvstore.store.queries import A, Query
 from kvstore.store.queues.layout import SUMMARIES, Layout, Summary, decoded, name_in
-from kvstore.store.queues.queries import Front, holds, running_until_ms
+from kvstore.store.queues.queries import Due, Front, extended_holds, holds, running_until_ms
 
 SEEN_MAX: Final = 2000
 """One scrape looks at this many queues at most. Each shard gets an equal share of what the earlier shards
@@ -44,6 +44,11 @@ class _Queue(NamedTuple):
     def may_have_due(self) -> bool:
         return self.summary.may_have_due(self.replica.known_clock_ms)
 
+    def extended(self, limit: int) -> list[Due]:
+        """The holds that are past their stored deadline, and last because of an outage."""
+        engine, clock_ms = self.replica.machine.engine, self.replica.known_clock_ms
+        return extended_holds(engine, Layout(self.name), clock_ms, limit) if self.may_have_due() else []
+
 
 def fill_queues(metrics: NodeMetrics, replicas: Iterable[Replica], unix_ms: int) -> None:
     metrics.queue_items.cells.clear()
@@ -65,8 +70,10 @@ def fill_queues(metrics: NodeMetrics, replicas: Iterable[Replica], unix_ms: int)
     room = HOLDS_COUNTED_MAX
     for at, queue in enumerate(sorted(reported, key=lambda each: each.summary.hold_count)):
         with _if_readable(queue.replica):
-            held_count = _report(metrics, queue, returned_max, unix_ms)
-            room -= _report_held(metrics, queue, held_count, room // (len(reported) - at))
+            limit = room // (len(reported) - at)
+            extended = queue.extended(min(limit, returned_max))
+            held_count = _report(metrics, queue, len(extended), returned_max, unix_ms)
+            room -= _report_held(metrics, queue, extended, held_count, limit)
 
 
 @contextmanager
@@ -85,13 +92,13 @@ def _queues_in(replica: Replica, rows: Iterable[Row]) -> Iterator[_Queue]:
             yield _Queue(name_in(row.key), summary, replica)
 
 
-def _report(metrics: NodeMetrics, queue: _Queue, returned_max: int, unix_ms: int) -> int:
+def _report(metrics: NodeMetrics, queue: _Queue, extended_count: int, returned_max: int, unix_ms: int) -> int:
     """Returns the number of held items."""
     name, summary, replica = queue
     clock_ms, returned = replica.known_clock_ms, 0
     if queue.may_have_due():
         start, end = map(Layout(name).due, (summary.floor_ms, clock_ms + 1))
-        returned = _ask(replica, CountKeys(start, end, {"limit": returned_max})).count
+        returned = _ask(replica, CountKeys(start, end, {"limit": returned_max})).count - extended_count
     waited_ms = _ask(replica, Front(name, clock_ms, False)).waited_ms(clock_ms, unix_ms)
     label = name.decode("utf-8", "replace")
     metrics.queue_items.of(label, "waiting").value = summary.fresh_count + returned
@@ -101,10 +108,13 @@ def _report(metrics: NodeMetrics, queue: _Queue, returned_max: int, unix_ms: int
     return summary.hold_count - returned
 
 
-def _report_held(metrics: NodeMetrics, queue: _Queue, held_count: int, limit: int) -> int:
+def _report_held(
+    metrics: NodeMetrics, queue: _Queue, extended: list[Due], held_count: int, limit: int
+) -> int:
     """Returns how many holds it has looked at."""
     engine, clock_ms, layout = queue.replica.machine.engine, queue.replica.known_clock_ms, Layout(queue.name)
-    seen = list(holds(engine, layout, (clock_ms + 1, 0), running_until_ms(clock_ms), min(limit, held_count)))
+    count = max(0, min(limit, held_count) - len(extended))
+    seen = [*extended, *holds(engine, layout, (clock_ms + 1, 0), running_until_ms(clock_ms), count)]
     ages_ms = [hold.age_ms(clock_ms) or 0 for _, hold in seen if hold.secret]
     uncounted = held_count - limit if len(seen) == limit else 0
     label = queue.name.decode("utf-8", "replace")

@@ -185,10 +185,13 @@ class CountExtended(Query[int], frozen=True, tag="queue_extended"):
     clock_ms: Count
 
     def answer(self, engine: Engine, meta: Meta) -> int:
-        layout, outages_ms = Layout(self.name), outages.total_ms(engine)
-        first = (_extended_from_ms(engine, layout, self.clock_ms), 0)
-        found = holds(engine, layout, first, self.clock_ms, HOLDS_SEARCHED_MAX)
-        return sum(each.hold.ends_ms(outages_ms) > self.clock_ms for each in found)
+        return len(extended_holds(engine, Layout(self.name), self.clock_ms, HOLDS_SEARCHED_MAX))
+
+
+def extended_holds(engine: Engine, layout: Layout, clock_ms: int, count: int) -> list[Due]:
+    outages_ms = outages.total_ms(engine)
+    found = holds(engine, layout, (_extended_from_ms(engine, layout, clock_ms), 0), clock_ms, count)
+    return [each for each in found if each.hold.ends_ms(outages_ms) > clock_ms]
 
 
 def _extended_from_ms(engine: Engine, layout: Layout, clock_ms: int) -> int:

@@ -228,3 +228,17 @@ def test_only_the_leader_reports_a_queue_and_only_the_largest(
     assert any(series("kv_queue_metrics_truncated", None))
     script.ask(N1, "DELETE", "/v1/queues/mail")
     assert series("kv_queue_items", "mail") == []
+
+
+@pytest.mark.slow
+def test_a_job_whose_hold_an_outage_has_extended_counts_as_running(script: Script) -> None:
+    for target in "items", "take?ttl=8s":
+        script.ask(N1, "POST", f"/v1/queues/mail/{target}")
+    script.part(N1)
+    script.part(N2)
+    script.run(10.0)
+    script.mend()
+    script.run(3.0)
+    families = (each for node in (N1, N2, N3) for each in script.process(node).api.metrics.collect())
+    values = {each.name: [sample.value for sample in each.samples] for each in families if each.samples}
+    assert (values["kv_queue_items"], values["kv_queue_held_items"]) == ([0, 1, 0], [1, 0, 0])
