@@ -58,7 +58,7 @@ def open_log(
 
 class Opening:
     """`machine` builds the state machine of a tablet. `on_add` is called with each replica once it is
-    hosted, and `on_seal` with each sealed shard."""
+    hosted, and whether its tablet is a copy. `on_seal` is called with each sealed shard."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class Opening:
         sealed_count: SealedCount,
         machine: Callable[[Engine], Machine],
         observe: Observe,
-        on_add: Callable[[Replica], None],
+        on_add: Callable[[Replica, bool], None],
         on_seal: Callable[[ShardId], None],
     ) -> None:
         self._host = host
@@ -167,12 +167,12 @@ class Opening:
         return opened
 
     def _add(self, opened: OpenedReplica) -> None:
-        shard, me, core, machine, directory = opened
+        shard, me, core, machine, directory, is_copy = opened
         limits, reroute = replica_limits(self._config), self._router.dispatch
         on_seal = partial(self._on_seal, shard)
         replica = Replica(shard, me, incarnation_of(me), core, machine, directory, limits, reroute, on_seal)
         self._host.add(replica)
-        self._on_add(replica)
+        self._on_add(replica, is_copy)
         if replica.machine.seal is not None:
             on_seal()
 

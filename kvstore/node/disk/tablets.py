@@ -71,6 +71,8 @@ class OpenedReplica(NamedTuple):
     core: Core
     machine: Machine
     directory: str
+    is_copy: bool
+    """The tablet was not built from the log alone."""
 
 
 class Tablets:
@@ -241,7 +243,7 @@ class Tablets:
         if me in voters:
             # Stagger the first campaigns by shard number, so that the initial leaders are spread evenly.
             core.order_first_campaign((voters.index(me) - shard) % len(voters))
-        return OpenedReplica(shard, me, core, machine, directory)
+        return OpenedReplica(shard, me, core, machine, directory, replica.installed is not None)
 
     def _stored_index(self, path: str) -> int:
         """Return the applied index of a closed tablet, or 0 if it was never flushed."""
