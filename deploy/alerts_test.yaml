@@ -127,6 +127,7 @@ tests:
       - {series: 'kv_raft_replication_lag_entries{job="kvstore", instance="n1", shard="3", peer="n2"}', values: "20000+100x100"}
       - {series: 'kv_raft_replication_lag_entries{job="kvstore", instance="n1", shard="4", peer="n2"}', values: "20000-100x100"}
       - {series: 'kv_state_hash_mismatches{job="kvstore", instance="n1", shard="3"}', values: "1x100"}
+      - {series: 'kv_tablet_disputed{job="kvstore", instance="n1", shard="3"}', values: "1x100"}
       - {series: 'kv_txn_oldest_intent_seconds{job="kvstore", instance="n1", shard="3"}', values: "0+15x100"}
       - {series: 'process_open_fds{job="kvstore", instance="n1"}', values: "950x100"}
       - {series: 'process_max_fds{job="kvstore", instance="n1"}', values: "1000x100"}
@@ -136,6 +137,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="KvstoreReplicaQuarantined"}', value: 1}
           - {labels: '{alertname="KvstoreReplicaFallsBehind", shard="3"}', value: 1}
+          - {labels: '{alertname="KvstoreReplicasDisputed", shard="3"}', value: 1}
           - {labels: '{alertname="KvstoreReplicasDiffer", shard="3"}', value: 1}
           - {labels: '{alertname="KvstoreTransactionStuck", shard="3"}', value: 1}
           - {labels: '{alertname="KvstoreFilesRunOut"}', value: 1}

@@ -4,8 +4,11 @@ Pure functions over two kinds of evidence. Status reports show what the nodes kn
 comparison shows what the replicas hold (`verdicts`). A function named `why_not_x` returns the reason against
 x, in words for an operator, or "" if there is none.
 
-A replica is *wrong* if a majority of all voters agrees on other records. Replicas that differ without such a
-majority are *disputed*: any of them may be the last right copy.
+A replica is *wrong* if a majority of all voters are witnesses and agree on other records. Replicas that
+differ without such a majority are *disputed*: any of them may be the last right copy.
+
+A *witness* has built its tablet from the log, or has a copy that a comparison has *confirmed*. An unconfirmed
+copy only repeats its source, errors included (decision 19).
 """
 
 from __future__ import annotations
@@ -28,6 +31,8 @@ LAG_ENTRIES_MAX: Final = 256
 """A voter that is more than this many entries behind its leader does not count as up to date."""
 UNDER_WAY: Final = "the voters are being scrubbed"
 """The reason against anything whose evidence is still being gathered."""
+UNCONFIRMED: Final = "it is a copy, and too few independent replicas were compared with it"
+"""The detail of an intact replica that is no witness, even after this comparison."""
 
 Statuses = Mapping[NodeId, StatusReply]
 
@@ -200,20 +205,29 @@ def why_not_upgrade(statuses: Statuses) -> str:
 # ---- by a comparison -----------------------------------------------------------------------------
 
 
-def verdicts(replies: Mapping[ReplicaId, ScrubReply], learner: ReplicaId | None = None) -> Verdicts:
+def verdicts(
+    replies: Mapping[ReplicaId, ScrubReply],
+    learner: ReplicaId | None = None,
+    trusted: ReplicaId | None = None,
+) -> Verdicts:
     """Judge the finished scrubs of ALL voters of a shard, and perhaps of a learner. A learner is a copy of
-    some voter, so it counts for no majority."""
+    some voter, so it counts for no majority. `trusted` is an operator's choice, which only ends a dispute."""
     voters = [reply for each, reply in replies.items() if each != learner]
     indexes = (reply.index for reply in replies.values() if not reply.has_failed)
     index = min((each for each in indexes if each is not None), default=None)
     read = [reply for reply in voters if not reply.has_failed and reply.index == index]
-    digests = Counter(reply.digest for reply in read)
-    agreed = [digest for digest, count in digests.items() if count >= majority(len(voters))]
+    digests = {reply.digest for reply in read}
+    # If all voters agree, there is no other copy to protect, wherever theirs came from.
+    is_unanimous = len(read) == len(voters) and len(digests) == 1
+    votes = Counter(reply.digest for reply in read if is_unanimous or not reply.is_unconfirmed)
+    agreed = [digest for digest, count in votes.items() if count >= majority(len(voters))]
     # A dispute does not end just because one side of it cannot be read at present.
     goes_on = {reply in read for reply in voters if reply.is_disputed} == {True, False}
     # Nor does it end when no voter can be read any more: the learner may be a copy of either side.
     goes_on |= not read and any(reply.is_disputed and reply.damage for reply in voters)
     is_disputed = not agreed and (len(digests) > 1 or goes_on)
+    if is_disputed and trusted is not None and replies[trusted] in read:
+        agreed, is_disputed = [replies[trusted].digest], False
 
     def verdict(node: NodeId, reply: ScrubReply) -> VerifiedReplica:
         if reply.damage:
@@ -226,9 +240,24 @@ def verdicts(replies: Mapping[ReplicaId, ScrubReply], learner: ReplicaId | None 
             return VerifiedReplica(node, "differs", index, DISPUTED)
         if digests and reply.digest not in (agreed or digests):
             return VerifiedReplica(node, "differs", index, WRONG)
-        return VerifiedReplica(node, "intact", index)
+        return VerifiedReplica(
+            node, "intact", index, UNCONFIRMED if reply.is_unconfirmed and not agreed else None
+        )
 
     return {each: verdict(node_of(each), reply) for each, reply in replies.items()}
+
+
+def spares(disputed: Mapping[ReplicaId, ScrubReply]) -> list[ReplicaId]:
+    """Return the disputed voters that a snapshot may overwrite: all but one of each side, which is a witness
+    if the side has any."""
+    keepers: dict[bytes | None, ReplicaId] = {}
+    for each in sorted(disputed, key=lambda each: (disputed[each].is_unconfirmed, each)):
+        keepers.setdefault(disputed[each].digest, each)
+    return [each for each in disputed if each not in keepers.values()]
+
+
+def witnesses(found: Verdicts, among: Collection[ReplicaId]) -> list[ReplicaId]:
+    return [each for each in among if found[each].state == "intact" and found[each].detail != UNCONFIRMED]
 
 
 def why_not_trust(found: Verdicts, voters: Collection[ReplicaId], needed: int) -> str:
@@ -249,18 +278,18 @@ def why_not_convert(found: Verdicts, live: Collection[ReplicaId]) -> str:
 
 
 def why_not_promote(found: Verdicts, learner: ReplicaId, live: Container[ReplicaId]) -> str:
-    """A new voter must agree with a majority. If too few voters can be read for that, the shard needs it all
-    the more, and it must agree with all of those."""
+    """A new voter must agree with a majority. If too few witnesses can be read for that, the shard needs it
+    all the more, and it must agree with all voters that can."""
     voters = [each for each in found if each != learner]
     needed = [learner]
-    if why_not_trust(found, voters, majority(len(voters))):
+    if len(witnesses(found, voters)) < majority(len(voters)):
         needed += [each for each in voters if each in live and found[each].state == "unchecked"]
         if not any(found[each].state == "intact" for each in voters):
             needed += [each for each in voters if found[each].state == "differs"]
     return why_not_trust(found, needed, len(needed))
 
 
-def why_not_lower(found: Verdicts, staying: Collection[ReplicaId]) -> str:
+def why_not_lower(found: Verdicts, staying: Collection[ReplicaId], live: Collection[ReplicaId] = ()) -> str:
     """`staying` are the voters that are left once the replication has been lowered."""
     # Fewer than three voters cannot rebuild one of them, so all must be intact.
     if why := why_not_trust(found, staying, len(staying) if len(staying) < 3 else majority(len(staying))):
@@ -268,4 +297,9 @@ def why_not_lower(found: Verdicts, staying: Collection[ReplicaId]) -> str:
     # For the same reason, a damaged one of two voters will never be compared, and only endangers the shard.
     if len(found) == 2 and all(each.state != "unchecked" for each in found.values()):
         return ""
-    return why_not_trust(found, found, majority(len(found)))
+    needed = majority(len(found))
+    # A majority that includes unconfirmed copies proves nothing, so wait for any voter that could object.
+    unheard = [each for each in live if found[each].state == "unchecked"]
+    if unheard and len(witnesses(found, found)) < needed:
+        return why_not_trust(found, unheard, len(unheard))
+    return why_not_trust(found, found, needed)

@@ -205,9 +205,17 @@ GROWN: list[peer.PeerMessage] = [
         penalties=(Penalty("bad_link", (N1, N2), 60.0, 1.5),),
         standby=("paris", 1_800_000_000_000),
     ),
-    replace(_by_kind[ScrubRequest], differs=True, is_wrong=True, is_background=True, is_unanimous=True),
+    replace(
+        _by_kind[ScrubRequest],
+        differs=True,
+        is_wrong=True,
+        is_background=True,
+        is_unanimous=True,
+        is_confirmed=True,
+        is_spare=True,
+    ),
     replace(_by_kind[peer.Refusal], runs_twice=False),
-    replace(_by_kind[ScrubReply], is_disputed=True),
+    replace(_by_kind[ScrubReply], is_disputed=True, is_unconfirmed=True),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1, zones_first=True)),
     peer.RaftMessages(
         SHARD,
@@ -218,7 +226,7 @@ GROWN: list[peer.PeerMessage] = [
     ),
     peer.IndexRequest(11, SHARD, A, TERM, (b"\x93",)),
     peer.IndexReply(11, LogIndex(0), "wrong-route", B, TERM, (b"\x94",)),
-    replace(_by_kind[SnapshotManifest], meta=GROWN_META),
+    replace(_by_kind[SnapshotManifest], meta=GROWN_META, is_disputed=True),
     peer.CopiesReply(
         15,
         (

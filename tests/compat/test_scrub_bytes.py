@@ -9,11 +9,17 @@ from kvstore.phrases import WRONG
 
 
 def test_findings_are_written_as_the_golden_bytes() -> None:
-    content = packed({"3-1-aa": Finding(1.5e9, True, "bad", False, 1.5e9, 1.5e9)})
+    content = packed({"3-1-aa": Finding(1.5e9, True, "bad", False, 1.5e9, 1.5e9, True, True)})
     assert (
-        content.hex() == "4b5653439f008d8181a6332d312d616196cb41d65a0bc0000000c3a3626164c2"
-        "cb41d65a0bc0000000cb41d65a0bc0000000"
+        content.hex() == "4b565343f7128e3a81a6332d312d616198cb41d65a0bc0000000c3a3626164c2"
+        "cb41d65a0bc0000000cb41d65a0bc0000000c3c3"
     )
+
+
+def test_the_file_of_release_0_7_is_read() -> None:
+    content = "4b5653439f008d8181a6332d312d616196cb41d65a0bc0000000c3a3626164c2" + 2 * "cb41d65a0bc0000000"
+    found = msgspec.msgpack.decode(unseal(MAGIC, bytes.fromhex(content)), type=dict[str, Finding])
+    assert found == {"3-1-aa": Finding(1.5e9, True, "bad", False, 1.5e9, 1.5e9)}
 
 
 def test_the_file_and_the_messages_of_release_0_6_are_read() -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from chaos.faults.rot import flip
+from chaos.faults.rot import flip, reverse_value
 from chaos.targets.local import LocalCluster
 
 pytestmark = pytest.mark.slow
@@ -70,3 +70,44 @@ def test_a_damaged_last_copy_is_reported_and_its_readable_keys_are_exported(tmp_
         tablet.rename(tmp_path / "gone")
         gone = kvctl("quarantine", "export", str(cluster.data["n1"]), "0")
         assert (gone.returncode, "is gone" in gone.stderr) == (7, True)
+
+
+def test_a_voter_catches_up_during_a_dispute_and_kvctl_decides_it(tmp_path: Path) -> None:
+    def kvctl(*arguments: str, code: int = 0, node: str = "n2") -> str:
+        command = [sys.executable, "-m", "kvstore.cli", "--endpoints", cluster.client[node], *arguments]
+        done = subprocess.run(command, capture_output=True, text=True, check=False)
+        assert done.returncode == code, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+    def is_repaired() -> bool:
+        return not any(cluster.data["n3"].glob("tablets/0-1-*"))
+
+    with LocalCluster(tmp_path, 3, 1, {"placement": {"moves_max": 0}}) as cluster:
+        cluster.start()
+        cluster.wait_until_served(120)
+        kvctl("put", "balance", "1000777")
+        kvctl("cluster", "verify", "0")
+        kvctl("cluster", "reclaim", "--keep-history")
+        cluster.stop("n1")
+        assert reverse_value(next(cluster.data["n1"].glob("tablets/0-*")), b"1000777")
+        cluster.start("n1")
+        cluster.wait_until_served(120)
+        kvctl("shard", "transfer", "0", "--to", "n1")
+        cluster.stop("n3")
+        kvctl("put", "later", "1")
+        kvctl("cluster", "verify", "0", code=7)
+        kvctl("cluster", "reclaim", "--keep-history", code=7)
+        cluster.start("n3")
+        cluster.wait_until(lambda: "shard=0 installed snapshot" in cluster.log("n3"), 120, "n3 stays behind")
+        [aside] = cluster.data["n3"].glob("aside/*")
+        assert "1000777" in kvctl("aside", "export", str(cluster.data["n3"]), aside.name)
+        assert "--trust NODE" in kvctl("doctor", code=7)
+        assert cluster.metrics("n2")["kv_tablet_disputed"] == 1
+
+        kvctl("cluster", "verify", "--trust", "n2", code=2)
+        assert "kvctl shard rebuild 0 n1" in kvctl("cluster", "verify", "0", "--trust", "n2", code=7)
+        assert "1000777" in kvctl("--timeout", "60s", "get", "balance")  # It waits for n1 to hand over.
+        kvctl("shard", "rebuild", "0", "n1")
+        cluster.wait_until(is_repaired, 120, "n3 is not rebuilt")
+        kvctl("cluster", "verify")
+        assert "1000777" in kvctl("get", "balance", node="n1")

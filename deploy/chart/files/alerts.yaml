@@ -145,6 +145,13 @@ groups:
         annotations:
           summary: "replicas of shard {{ $labels.shard }} hold different states: `kvctl doctor` says what to do"
 
+      - alert: KvstoreReplicasDisputed
+        expr: max by (job, namespace, shard) (kv_tablet_disputed) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "shard {{ $labels.shard }} is not repaired, because no majority of independent replicas agrees: see `kvctl doctor`, and decide with `kvctl cluster verify SHARD --trust NODE`"
+
       - alert: KvstoreTransactionStuck
         expr: max by (job, namespace, shard) (kv_txn_oldest_intent_seconds) > 30
         labels: {severity: warning}

@@ -16,6 +16,7 @@ from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
 from kvstore.client import api_calls
 from kvstore.errors import NotFound, OutcomeUnknown, Unavailable
+from kvstore.phrases import WRONG
 
 if TYPE_CHECKING:
     from kvstore.client.blocking.driver import Driver
@@ -31,7 +32,8 @@ _NEXT_STEPS = {
 
 @click.command(cls=Command)
 @click.argument("shards", metavar="[SHARD]...", nargs=-1)
-def verify(settings: Settings, shards: tuple[str, ...]) -> None:
+@click.option("--trust", metavar="NODE", help="Decide a dispute of one SHARD: this node's replica is right.")
+def verify(settings: Settings, shards: tuple[str, ...], trust: str | None) -> None:
     """Read every voting replica completely, verify its checksums, and compare the replicas of each shard at
     one log index. Without SHARD, a number or `meta`, all shards are verified, one after another. The cluster
     keeps serving, with up to a third less speed.
@@ -39,14 +41,21 @@ def verify(settings: Settings, shards: tuple[str, ...]) -> None:
     A replica that is damaged or differs is then rebuilt automatically, if the others are an intact majority
     that agrees. Exits 7 unless all replicas were read, are intact and agree.
 
+    With --trust, disputed replicas that differ from NODE's stop serving and must be rebuilt. That never
+    overrules a majority of independent replicas.
+
     \b
     Examples:
       kvctl cluster verify
       kvctl cluster verify 3 meta -o json
+      kvctl cluster verify 3 --trust n2
     """
+    if trust is not None and len(shards) != 1:
+        raise Failure("--trust needs exactly one SHARD", exit_codes.USAGE, "kvctl doctor")
+    needed = levels.VERIFY if trust is None else levels.WITNESSES
     level = decode_status(settings.fetch("GET", "/v1/cluster"), ClusterRow).feature_level
-    if level < levels.VERIFY:
-        found = f"this needs feature level {levels.VERIFY}, but the cluster has {level}"
+    if level < needed:
+        found = f"this needs feature level {needed}, but the cluster has {level}"
         raise Failure(found, exit_codes.FAILURE, "once all nodes are upgraded: kvctl cluster upgrade")
     listed = decode_status(
         rows_of(settings.fetch("GET", "/v1/shards"), "shards", "/v1/shards"), list[ShardRow]
@@ -58,21 +67,27 @@ def verify(settings: Settings, shards: tuple[str, ...]) -> None:
         rows = [
             {"shard": known[shard], **row}
             for shard in dict.fromkeys(shards or known)
-            for row in _verified(driver, shard)
+            for row in _verified(driver, shard, trust)
         ]
     settings.show_rows("replicas", rows, ("shard", "node", "state", "index", "detail"))
     states = [row["state"] for row in rows]
     if bad := [state for state in _NEXT_STEPS if state in states]:
         counts = ", ".join(f"{states.count(state)} {state}" for state in bad)
-        raise Failure(f"of {len(rows)} replicas: {counts}", exit_codes.CHECK_FAILED, _NEXT_STEPS[bad[0]])
+        step = _NEXT_STEPS[bad[0]]
+        if trust is not None and (wrong := [row["node"] for row in rows if row["detail"] == WRONG]):
+            step = f"kvctl shard rebuild {shards[0]} {wrong[0]}"
+        raise Failure(f"of {len(rows)} replicas: {counts}", exit_codes.CHECK_FAILED, step)
     settings.hint(f"all {len(rows)} replicas are intact, and those of each shard agree")
 
 
-def _verified(driver: Driver, shard: str) -> list[dict[str, Any]]:
+def _verified(driver: Driver, shard: str, trust: str | None) -> list[dict[str, Any]]:
     route, run = f"/v1/shards/{shard}/verify", None
+    decision = {} if trust is None else {"trust": trust}
     while True:
         try:
-            found = as_object(driver.call(api_calls.fetch("POST", route, {"run": run}), None), route)
+            found = as_object(
+                driver.call(api_calls.fetch("POST", route, {"run": run, **decision}), None), route
+            )
         except (NotFound, Unavailable, OutcomeUnknown) as error:
             return [{"node": None, "state": "unchecked", "index": None, "detail": error.detail}]
         if found["replicas"] is not None:

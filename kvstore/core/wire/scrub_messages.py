@@ -32,6 +32,10 @@ class ScrubRequest(msgspec.Struct, frozen=True, array_like=True, tag=120):
     """The scrub has the pace of a periodic one, and stops on a full disk. From level 6."""
     is_unanimous: bool = False
     """With `differs`: all voters were read, and agree. Releases before 0.7 ignore this."""
+    is_confirmed: bool = False
+    """With `differs` false: the receiver is a witness from now on. From level 7."""
+    is_spare: bool = False
+    """With `differs`: another voter keeps the receiver's side of the dispute. From level 7."""
 
 
 class ScrubReply(msgspec.Struct, frozen=True, array_like=True, tag=121):
@@ -47,6 +51,8 @@ class ScrubReply(msgspec.Struct, frozen=True, array_like=True, tag=121):
     """Why the scrub has ended without a result."""
     is_disputed: bool = False
     """The replica differed in an earlier comparison, in which no majority agreed."""
+    is_unconfirmed: bool = False
+    """The tablet is a copy, and no witness yet (`node/safety.py`). From level 7."""
 
     @property
     def has_failed(self) -> bool:

@@ -27,6 +27,7 @@ from kvstore.node.repair.quarantine import Quarantine
 from kvstore.node.repair.writing import TabletWriter
 from kvstore.node.replication.replica import Replica
 from kvstore.node.settings_of import store_limits
+from kvstore.node.snapshots.disputes import DisputedSnapshots
 from kvstore.node.snapshots.host import SnapshotHost
 from kvstore.node.splits.children import ChildCreator
 from kvstore.node.splits.driver import LocalSplits
@@ -40,7 +41,10 @@ from kvstore.types import ShardId
 class ReplicaHooks(msgspec.Struct, frozen=True, kw_only=True):
     """What `Replicas` tells and asks the parts that are built on it."""
 
-    on_open: Callable[[Replica], None]
+    on_open: Callable[[Replica, bool], None]
+    is_spare: Callable[[Replica], bool]
+    """Whether another voter keeps a disputed replica's side."""
+    join_dispute: Callable[[Replica], None]
     on_suspect: Callable[[Replica], None]
     """Called with a replica whose tablet may be damaged."""
     why_not_change: ChangeCheck
@@ -83,7 +87,10 @@ class Replicas:
             self._on_seal,
         )
         self.readiness = ReplicaReadiness(config, replication, self.opening)
-        self.snapshots = SnapshotHost(host, tablets, files, config.snapshot, self._machine, hooks.on_suspect)
+        disputes = DisputedSnapshots(host, self.aside, hooks.is_spare, hooks.join_dispute)
+        self.snapshots = SnapshotHost(
+            host, tablets, files, config.snapshot, self._machine, hooks.on_suspect, disputes
+        )
         self.hosting = hosting = Hosting(
             host,
             tablets,

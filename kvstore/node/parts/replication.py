@@ -54,7 +54,7 @@ class Replication:
         )
 
         self.clocks = ShardClocks(runtime.now, host.replicas, host.persist, host.features)
-        self.state_hashes = StateHashes(host.replicas)
+        self.state_hashes = StateHashes(host.replicas, host.features)
         self.heartbeats: NodeHeartbeats = NodeHeartbeats(
             host, self.clocks, self.state_hashes, lambda: self.shard_facts.to_send()
         )

@@ -1,4 +1,4 @@
-"""Keeps wrong replicas, and those that a recovery has superseded, in `DIR/aside`, for the operator.
+"""Keeps wrong replicas, and those that a recovery or a dispute has displaced, in `DIR/aside`.
 
 Each is a detached replica: its tablet (database) with the rest of its log applied. The node never reads them.
 It only lists them in its health report; `kvctl aside` exports and drops them.
@@ -54,9 +54,10 @@ class Aside:
         names = self._names
         return f"{len(names)} in {self._path}: {', '.join(names)}" if names else ""
 
-    def put(self, replica: Replica, then: Callable[[str], None]) -> None:
+    def put(self, replica: Replica, then: Callable[[str], None], name: str = "") -> None:
         """Copy a replica whose tablet is open and intact."""
-        entries, path = tail_of(replica).entries, join(self._path, f"{replica.shard}-{replica.incarnation}")
+        entries = tail_of(replica).entries
+        path = join(self._path, name or f"{replica.shard}-{replica.incarnation}")
 
         def work() -> None:
             with self._afresh(path):

@@ -23,6 +23,7 @@ async def compare(
     *,
     unasked: Mapping[ReplicaId, ScrubReply] | None = None,
     learner: ReplicaId | None = None,
+    trusted: ReplicaId | None = None,
     knows_voters: bool = True,
     is_background: bool = False,
 ) -> safety.Verdicts | None:
@@ -38,17 +39,26 @@ async def compare(
         if len(indexes) == len(going):
             await ask(list(going), index=max(indexes))
         return None
-    found = dict(safety.verdicts(replies, learner))
+    found = dict(safety.verdicts(replies, learner, trusted))
     wrong = [each for each in going if found[each].detail == WRONG]
     disputed = [each for each in going if found[each].detail == DISPUTED and each != learner]
     intact = [each for each in going if found[each].state == "intact" and each != learner]
     voter_count = len(found.keys() - {learner})
+    confirmed = [each for each in safety.witnesses(found, going) if going[each].is_unconfirmed]
+    is_unanimous = len(intact) == voter_count
     if len(intact) < majority(voter_count):
         intact = [each for each in intact if going[each].is_disputed]
+    spares = (
+        safety.spares({each: going[each] for each in disputed})
+        if knows_voters and exchange.has_witnesses
+        else []
+    )
     told = await ask(wrong, differs=True, is_wrong=knows_voters)
-    await ask(disputed, differs=True)
+    await ask([each for each in disputed if each not in spares], differs=True)
+    await ask(spares, differs=True, is_spare=True)
     if knows_voters:
-        await ask(intact, differs=False, is_unanimous=len(intact) == voter_count)
+        await ask(confirmed, differs=False, is_confirmed=True)
+        await ask(intact, differs=False, is_unanimous=is_unanimous)
     for each, reply in told.items():
         if reply.damage != WRONG:
             found[each] = replace(found[each], detail=f"{WRONG}, but it may still serve")

@@ -1,7 +1,7 @@
 """Tells a shard's other members that the replica here is damaged, wrong or disputed, although it still votes.
 
 Whichever of them leads then holds back its background work, and keeps the leadership away from a damaged
-replica. A voter drops a snapshot that it has fetched from here.
+replica. A voter drops a snapshot that it has fetched from here, unless it knew of the dispute.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ KEPT_TICKS: Final = 100
 
 
 class TabletNotices:
-    def __init__(self, host: Host, cancel_fetch: Callable[[ShardId, NodeId], None]) -> None:
+    def __init__(self, host: Host, cancel_fetch: Callable[[ShardId, NodeId, bool], None]) -> None:
         self._host = host
         self._cancel_fetch = cancel_fetch
         host.register({TabletNotice: self._on_notice})
@@ -41,7 +41,9 @@ class TabletNotices:
         replica = self._host.replicas.get(notice.shard)
         if replica is not None and replica.core.is_voter:
             # A snapshot that has arrived is still being verified, and its sender can no longer withdraw it.
-            self._cancel_fetch(notice.shard, node)
+            self._cancel_fetch(
+                notice.shard, node, not notice.is_damaged and self._host.features.has(levels.WITNESSES)
+            )
         if (
             replica is not None
             and notice.is_damaged

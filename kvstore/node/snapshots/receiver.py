@@ -135,7 +135,8 @@ class SnapshotReceiver:
     repeats its offer, which starts a new fetch. A fetch also ends once `is_needed(shard, meta)` is false.
 
     `verify(directory, is_wanted)` raises Fatal or DiskFull unless it could read everything.
-    `on_damaged(shard, node)` reports that a node's snapshot has a wrong checksum."""
+    `on_damaged(shard, node)` reports that a node's snapshot has a wrong checksum. A manifest is ignored,
+    and so requested again, unless `accepts(manifest)`."""
 
     def __init__(
         self,
@@ -150,7 +151,9 @@ class SnapshotReceiver:
         *,
         verify: Callable[[str, Callable[[], bool]], Awaitable[object]],
         on_damaged: Callable[[ShardId, NodeId], None],
+        accepts: Callable[[SnapshotManifest], bool] = lambda manifest: True,
     ) -> None:
+        self._accepts = accepts
         self._verify = verify
         self._report_damage = on_damaged
         self._is_needed = is_needed
@@ -204,8 +207,12 @@ class SnapshotReceiver:
         if fetch is not None:
             self._discard(fetch)
 
-    def cancel_from(self, shard: ShardId, source: NodeId) -> None:
-        if (fetch := self._fetches.get(shard)) is not None and fetch.source == source:
+    def cancel_from(self, shard: ShardId, source: NodeId, unless_disputed: bool) -> None:
+        """With `unless_disputed`, only cancel a fetch that has accepted a manifest as undisputed."""
+        fetch = self._fetches.get(shard)
+        if fetch is None or fetch.source != source:
+            return
+        if not unless_disputed or (fetch.manifest is not None and not fetch.manifest.is_disputed):
             self.cancel(shard)
 
     def under_way(self) -> tuple[peer.SnapshotFetch, ...]:
@@ -221,6 +228,8 @@ class SnapshotReceiver:
             return
         if (problem := manifest_problem(manifest)) is not None:
             self._fail(fetch, f"manifest of node {node} is refused: {problem}")
+            return
+        if not self._accepts(manifest):
             return
         kept = _reusable_chunks(fetch, manifest)
         fetch.manifest = manifest

@@ -15,6 +15,8 @@ from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 
+from msgspec.structs import replace
+
 from kvstore.base.checksums import crc32c
 from kvstore.base.runtime.promises import in_thread, sleep, warn_on_error
 from kvstore.base.runtime.protocols import Lane, Runtime, Transport
@@ -73,7 +75,9 @@ class SnapshotSender:
         settings: SnapshotSettings,
         on_missing: Callable[[ShardId, NodeId], None] = lambda shard, node: None,
         throttle: Throttle | None = None,
+        is_disputed: Callable[[ShardId], bool] = lambda shard: False,
     ) -> None:
+        self._is_disputed = is_disputed
         self._runtime = runtime
         self._transport = transport
         self._files = files
@@ -139,7 +143,7 @@ class SnapshotSender:
         if offer.manifest is None:
             offer.waiting_for_manifest.add(node)
         else:
-            self._send(node, offer.manifest)
+            self._send_manifest(node, offer.manifest)
 
     def on_chunk_request(self, node: NodeId, request: SnapshotChunkRequest) -> None:
         if self._find(request) is None:
@@ -241,7 +245,7 @@ class SnapshotSender:
         )
         offer.used_at = self._runtime.now()
         for node in sorted(offer.waiting_for_manifest):
-            self._send(node, offer.manifest)
+            self._send_manifest(node, offer.manifest)
         offer.waiting_for_manifest.clear()
 
     # ---- helpers ---------------------------------------------------------------------------------
@@ -257,6 +261,9 @@ class SnapshotSender:
         for node in offer.waiting_for_manifest:
             self._send(node, SnapshotGone(offer.shard, offer.meta.index, offer.meta.term, b""))
         self.drop(offer.shard)
+
+    def _send_manifest(self, node: NodeId, manifest: SnapshotManifest) -> None:
+        self._send(node, replace(manifest, is_disputed=self._is_disputed(manifest.shard)))
 
     def _send(self, node: NodeId, message: peer.PeerMessage) -> None:
         self._transport.send(node, Lane.SNAPSHOT, peer.encode([message]))

@@ -31,6 +31,8 @@ class MoveReplica(msgspec.Struct, forbid_unknown_fields=True):
 
 class Verify(msgspec.Struct, forbid_unknown_fields=True):
     run: Annotated[int, msgspec.Meta(ge=0, lt=1 << 53)] | None = None
+    trust: NodeId | None = None
+    """If no majority agrees, the replicas that differ from this node's are wrong. Repeat it with `run`."""
 
 
 class Shards(TypedDict):
@@ -115,9 +117,11 @@ async def shard_verify(exchange: Exchange, encoded_shard: str) -> None:
     """Read the shard's replicas completely, verify their checksums, and compare them at one log index."""
     shard_id = exchange.shard = shard_in_path(exchange, encoded_shard)
     body = exchange.body(Verify, 'an empty object, or one with the "run" of an earlier answer')
-    if body.run is not None:
+    if body.trust is not None:
+        exchange.act.note(node=body.trust)
+    elif body.run is not None:
         exchange.act.skip()
-    row = await exchange.service.admin.verify(exchange, shard_id, body.run)
+    row = await exchange.service.admin.verify(exchange, shard_id, body.run, body.trust)
     exchange.reply(row, 202 if row.replicas is None else 200)
 
 

@@ -130,10 +130,12 @@ class Admin:
         self._check_living(shard)
         return await self._control.rebuild(shard, node, context.deadline)
 
-    async def verify(self, context: Context, shard: ShardId, run: int | None = None) -> VerifyRow:
+    async def verify(
+        self, context: Context, shard: ShardId, run: int | None = None, trust: NodeId | None = None
+    ) -> VerifyRow:
         authorize_shard(self._backend, context, shard)
         self._check_living(shard)
-        return await self._control.verify(shard, run, context.deadline)
+        return await self._control.verify(shard, run, context.deadline, trust)
 
     def _check_living(self, shard: ShardId) -> None:
         shard_map = self._backend.router.shard_map

@@ -15,6 +15,7 @@ from kvstore.phrases import DISPUTED, WRONG
 REPLIES = {
     **{digit: ScrubReply(0, 9, digit.encode()) for digit in "123"},
     "!": ScrubReply(0, 9, b"1", is_disputed=True),
+    "c": ScrubReply(0, 9, b"1", is_unconfirmed=True),
     ">": ScrubReply(0, 10, b"1"),
     "d": ScrubReply(0, damage="a bad block"),
     "x": ScrubReply(0, damage="a bad block", is_disputed=True),
@@ -58,6 +59,11 @@ def reports(nodes: str, **changes: Any) -> tuple[LedShard, Any]:
         ("!1-", "", "iiu"),
         ("!d-", "", "?du"),
         ("!dd", "", "idd"),
+        ("1c2", "", "???"),
+        ("cc2", "", "???"),
+        ("!c-", "", "??u"),
+        ("1c222", "", "wwiii"),
+        ("11c22", "", "?????"),
     ],
 )
 def test_verdicts(voters: str, learner: str, expected: str) -> None:
@@ -156,3 +162,20 @@ def test_only_a_wrong_leader_hands_over_to_a_damaged_voter() -> None:
     assert safety.successors(*reports("abc", a=IS_WRONG, b=DAMAGED, c=FULL)) == ["c/1"]
     assert safety.successors(*reports("abc", a=IS_WRONG, b=DAMAGED, c=IS_WRONG)) == ["b/1"]
     assert safety.successors(*reports("abc", a=DAMAGED, b=DAMAGED, c=IS_WRONG)) == []
+
+
+@pytest.mark.parametrize(
+    ("voters", "witnesses"),
+    [("11c", "abc"), ("ccc", "abc"), ("1c-", "a"), ("1cd", "a"), ("111c-", "abcd"), ("11cc-", "ab")],
+)
+def test_a_copy_is_confirmed_by_a_majority_of_witnesses_or_by_all_voters(voters: str, witnesses: str) -> None:
+    found = compared(voters)
+    assert safety.witnesses(found, found) == [*ids(witnesses)]
+
+
+@pytest.mark.parametrize(
+    ("voters", "live", "may"), [("11-", "abc", True), ("1c-", "abc", False), ("1c-", "ab", True)]
+)
+def test_a_copy_and_its_source_do_not_drop_a_live_voter_unheard(voters: str, live: str, may: bool) -> None:
+    assert (not safety.why_not_promote(compared(voters, "c"), "z/1", ids(live))) == may
+    assert (not safety.why_not_lower(compared(voters), ids("a"), ids(live))) == may

@@ -11,6 +11,7 @@ from kvstore.node import safety
 from kvstore.node.replication.replica import Replica
 from kvstore.node.scrub import consistency_checks, scheduler
 from kvstore.node.scrub.consistency_checks import ConsistencyChecks
+from kvstore.node.scrub.findings import Findings
 from kvstore.node.snapshots import host as snapshots
 from kvstore.store.kv import large_values
 from kvstore.store.machine import Machine
@@ -39,7 +40,7 @@ def wrong_replica_answers() -> Iterator[None]:
     "the wrong value was copied",
 )
 def wrong_replica_gives_snapshots() -> Iterator[None]:
-    with patch.object(snapshots, "may_send", lambda replica, _: replica.is_wrong or replica.damage is None):
+    with patch.object(snapshots, "may_send", lambda replica, *_: replica.is_wrong or replica.damage is None):
         yield
 
 
@@ -155,4 +156,26 @@ def no_periodic_comparison() -> Iterator[None]:
 )
 def comparisons_without_pause() -> Iterator[None]:
     with patch.object(scheduler._Schedule, "allows", lambda *_: True):
+        yield
+
+
+@_shown(
+    "a copy is a witness",
+    "a_copy_of_a_wrong_leader_outvotes_nobody_and_the_operator_decides",
+    "is condemned",
+    "witnesses",
+)
+def copy_outvotes_the_right_replica() -> Iterator[None]:
+    with patch.object(Findings, "is_unconfirmed", lambda *_: False):
+        yield
+
+
+@_shown(
+    "a snapshot may overwrite any disputed voter",
+    "the_last_replica_of_a_side_is_overwritten_only_after_the_decision",
+    "is overwritten",
+    "witnesses",
+)
+def snapshots_end_a_dispute() -> Iterator[None]:
+    with patch.object(safety, "spares", list):
         yield

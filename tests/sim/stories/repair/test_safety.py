@@ -194,7 +194,7 @@ def test_the_children_of_a_wrong_replica_are_wrong() -> None:
 
 @slow
 def test_a_voter_drops_a_fetched_snapshot_when_its_sender_turns_out_to_differ() -> None:
-    with rotting() as script:
+    with rotting(level=6) as script:
         script.kill(N3)
         script.fill(N1, 3)
         script.run(1.0)
@@ -300,8 +300,8 @@ def test_an_operator_ends_a_dispute_by_taking_one_tablet_away() -> None:
 
 
 @slow
-def test_a_voter_that_is_too_far_behind_to_settle_a_dispute_waits_for_the_operator() -> None:
-    with rotting() as script:
+def test_below_level_7_a_voter_that_is_too_far_behind_to_settle_a_dispute_waits_for_the_operator() -> None:
+    with rotting(level=6) as script:
         script.kill(N2)
         script.fill(N1, 3)
         script.run(1.0)

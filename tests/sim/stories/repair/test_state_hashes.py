@@ -20,8 +20,10 @@ def without_comparisons(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ComparisonScheduler, "sweep", lambda _: None)
 
 
-def started() -> Script:
+def started(level: int = 6) -> Script:
     script = Script()
+    for machine in script.cluster.machines.values():
+        machine.supported = level
     script.start()
     script.lead(N1)
     script.fill(N1, 3)
@@ -124,3 +126,11 @@ def test_the_advice_mends_the_shard() -> None:
     assert findings(script) == {}
     assert script.value(N3, "k0", "stale") == "next"
     script.check()
+
+
+@pytest.mark.slow
+def test_from_level_7_hashes_blame_no_replica_because_copies_share_them() -> None:
+    script = started(7)
+    diverge(script, N3)
+    script.run(5.0)
+    assert all("a comparison must show" in findings(script)[node] for node in (N1, N2, N3))

@@ -85,8 +85,9 @@ class TestMaking:
         lag(script)
         script.mend()
         wait_for_install(script)
-        script.run(1.0)
         assert len(made) == 1
+        script.run(5.0)
+        assert len(made) == 2, "one comparison confirms the copy"
         assert script.replica(N3).machine.applied == script.replica(N1).machine.applied
         script.check()
 

@@ -1,0 +1,310 @@
+"""A copy counts towards no verdict until it is confirmed, and a dispute loses neither side."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from kvstore.node.features import SUPPORTED
+from kvstore.node.repair.writing import TabletWriter
+from kvstore.node.scrub.scheduler import ComparisonScheduler
+from kvstore.types import META_SHARD, NodeId, node_of
+from tests.sim.stages.rotting import Rotting
+from tests.sim.stages.script import N1, N2, N3
+from tests.sim.world import doctor
+from tests.sim.world.bad_blocks import RIGHT, WRONG, mark_of, set_mark
+
+ALL = N1, N2, N3
+N4, N5 = NodeId("n4"), NodeId("n5")
+slow = pytest.mark.slow
+
+
+class Story(Rotting):
+    """Its tablets are in memory."""
+
+    def __init__(self, nodes: int = 3, level: int = SUPPORTED, moves_max: int = 0) -> None:
+        def edit(config):
+            return replace(config, placement=replace(config.placement, moves_max=moves_max))
+
+        super().__init__(nodes=nodes, replication=nodes, edit=edit)
+        for machine in self.cluster.machines.values():
+            machine.supported = level
+        self.start()
+        self.lead(N1)
+        self.put(N1, "cold", RIGHT.decode())
+        self.run(1.0)
+        self.world.after_event = lambda: None  # The simulator would find the difference first.
+
+    @property
+    def shard(self) -> int:
+        return self.cluster.shard_of("cold")
+
+    def falsify(self, node: NodeId) -> None:
+        set_mark(self.replica(node, self.shard), "cold", WRONG)
+
+    def leave_behind(self, node: NodeId) -> None:
+        """Restarts the node, which then needs a snapshot."""
+        if node in self.cluster.processes:
+            self.kill(node)
+        self.fill(self.leader(), 3)
+        self.run(1.0)
+        self.flush()
+        self.restart(node)
+
+    def copy_to(self, node: NodeId) -> None:
+        self.leave_behind(node)
+        self.run_until(lambda: self.installed(node), 15.0, "the snapshot")
+
+    def installed(self, node: NodeId) -> int:
+        return self.process(node).node.replicas.snapshots.installed
+
+    def marks(self) -> list[bytes]:
+        return [mark_of(self.replica(node_of(each), self.shard), "cold") for each in self.voters(self.shard)]
+
+    def aside(self, node: NodeId) -> list[str]:
+        files = self.cluster.machines[node].files
+        return files.list("/data/aside") if files.exists("/data/aside") else []
+
+    def trust(self, node: NodeId) -> None:
+        answer = {"run": None, "replicas": None}
+        while answer["replicas"] is None:
+            body = msgspec.json.encode({"run": answer["run"], "trust": node})
+            answer = msgspec.json.decode(self.ask(N1, "POST", "/v1/shards/0/verify", body).body)
+
+    def assert_dispute(self, shard: int = 0) -> None:
+        self.verify(shard=shard)
+        replicas = [self.replica(node, shard) for node in self.cluster.processes]
+        assert not any(each.is_wrong for each in replicas), "a replica is condemned"
+        assert all(each.is_disputed for each in replicas)
+
+    def assert_repairs(self, node: NodeId) -> None:
+        before = self.replica(node, self.shard).me
+        self.falsify(node)
+        self.put(
+            node, "cold", RIGHT.decode()
+        )  # It keeps the wrong value as an old version, so hashes differ.
+        self.run(20.0)
+        assert before not in self.voters(self.shard), "the wrong replica stays"
+        self.check()
+
+
+def without_confirmations():
+    return patch.object(ComparisonScheduler, "_awaits_confirmation", lambda *_: False)
+
+
+def with_wrong_copy(**how: int) -> Story:
+    story = Story(**how)
+    story.falsify(N1)
+    story.copy_to(N3)
+    return story
+
+
+def disputed_without_n3(wrong: NodeId = N1) -> Story:
+    story = Story()
+    story.kill(N3)
+    story.falsify(wrong)
+    story.assert_dispute()
+    return story
+
+
+# ---- copies
+
+
+def test_a_copy_of_a_wrong_leader_outvotes_nobody_and_the_operator_decides() -> None:
+    story = with_wrong_copy()
+    story.assert_dispute()
+    story.run(2.0)
+    assert (
+        "verify SHARD --trust NODE" in doctor.findings(doctor.sample(story.cluster, N2))["state hashes"].next
+    )
+    story.trust(N2)
+    assert [story.value(node, "cold", "stale") for node in ALL] == [RIGHT.decode()] * 3
+    assert story.ask(N2, "POST", "/v1/shards/0/rebuild", b'{"node":"n1"}').status == 202
+    story.run(12.0)
+    assert story.marks() == [RIGHT] * 3
+
+
+@slow
+@pytest.mark.parametrize("loses_file", [False, True])
+def test_a_copy_is_still_one_after_a_power_cut(loses_file: bool) -> None:
+    with without_confirmations():
+        story = with_wrong_copy()
+        story.process(N3).node.integrity.scrubber.findings.save()
+        story.run(1.0)
+    story.cut_power(*ALL)
+    if loses_file:
+        story.cluster.machines[N3].files.remove("/data/scrubs")
+    story.start()
+    story.run_until(lambda: story.replica(N2).is_disputed, 10.0, "a comparison that nobody asked for")
+    story.assert_dispute()
+
+
+@slow
+def test_the_children_of_a_copy_are_copies() -> None:
+    with without_confirmations():
+        story = with_wrong_copy()
+        story.split(2)
+        story.assert_dispute(story.shard)
+
+
+@slow
+def test_the_children_of_witnesses_are_witnesses_after_a_restart() -> None:
+    with without_confirmations():
+        story = Story()
+        story.split(2)
+        story.cut_power(*ALL)
+        story.start()
+        story.assert_repairs(N1)
+
+
+@slow
+def test_copies_of_copies_do_not_confirm_each_other() -> None:
+    with without_confirmations():
+        story = with_wrong_copy(nodes=5)
+        story.run(1.0)
+        story.lead(N3)
+        story.copy_to(N4)
+        story.kill(N2, N5)
+    assert story.verify()[N4] == "intact"
+    story.restart(N2, N5)
+    story.run(3.0)
+    story.assert_dispute()
+
+
+@slow
+def test_a_copy_of_the_meta_shard_is_no_witness() -> None:
+    story = Story()
+    story.lead(N2, META_SHARD)
+    story.kill(N3)
+    story.lead(N1, META_SHARD)
+    story.replica(N1, META_SHARD).machine.engine.write({b"\xfestray": b"record"})
+    story.copy_to(N3)
+    story.run(5.0)
+    assert story.replica(N3, META_SHARD).machine.engine.get(b"\xfestray")
+    story.assert_dispute(META_SHARD)
+
+
+@slow
+def test_a_copy_from_before_level_7_is_no_witness() -> None:
+    story = with_wrong_copy(level=6)
+    story.run(1.0)
+    story.kill(*ALL)
+    for machine in story.cluster.machines.values():
+        machine.supported = SUPPORTED
+    story.start()
+    story.run(2.0)
+    assert story.ask(N1, "POST", "/v1/shards/0/verify", b'{"trust":"n2"}').status == 501
+    assert story.ask(N1, "POST", "/v1/cluster/upgrade").status == 200
+    story.run(3.0)
+    story.assert_dispute()
+
+
+@slow
+@pytest.mark.parametrize("wrong", ALL)
+def test_a_right_copy_soon_becomes_a_witness(wrong: NodeId) -> None:
+    story = Story()
+    story.copy_to(N3)
+    story.run(3.0)
+    assert not story.aside(N3)
+    story.assert_repairs(wrong)
+
+
+@slow
+def test_a_cluster_that_has_grown_split_and_replaced_nodes_repairs_itself() -> None:
+    story = Story(nodes=1, moves_max=2)
+    story.flush()
+    assert [story.join(N2), story.join(N3)] == [201, 201]
+    story.run(3.0)
+    story.set_cluster(replication=3)
+    story.run_until(lambda: len(story.voters()) == len(story.voters(META_SHARD)) == 3, 60.0, "the growth")
+    story.split(2)
+    for old, new in (N1, N4), (N2, N5):
+        assert story.join(new, N3) == 201
+        story.run(3.0)
+        story.flush()
+        story.kill(old)
+        story.run(3.0)
+        assert story.ask(N3, "DELETE", f"/v1/nodes/{old}?dead=true").status < 300
+        story.run(40.0)
+    assert [*map(node_of, story.voters(story.shard))] == [N3, N4, N5]
+    for node in N3, N4, N5:
+        story.assert_repairs(node)
+
+
+@slow
+def test_a_recovered_shard_repairs_itself() -> None:
+    story = Story(moves_max=2)
+    story.kill(N2, N3)
+    story.run(5.0)
+    for step in ("take", "settle", "open"):
+        body = msgspec.json.encode({"step": step, "dead": [N2, N3], "revision": 1 << 40})
+        assert story.ask(N1, "POST", "/v1/cluster/recover", body).status == 200
+    assert [story.join(N4), story.join(N5)] == [201, 201]
+    story.run_until(lambda: len(story.voters()) == 3, 60.0, "three voters")
+    story.run(3.0)
+    story.assert_repairs(N1)
+
+
+# ---- catching up during a dispute
+
+
+@pytest.mark.parametrize("wrong", [N1, pytest.param(N2, marks=slow)])
+def test_a_returning_voter_puts_its_tablet_aside_once_and_catches_up(wrong: NodeId) -> None:
+    story = disputed_without_n3(wrong)
+    for _ in range(2):
+        story.copy_to(N3)
+        story.assert_dispute()
+    [name] = story.aside(N3)
+    tablet = story.process(N3).node.resources.tablets.open_read_only(f"/data/aside/{name}")
+    assert tablet.get(b"hcold").endswith(RIGHT)
+    story.kill(N2)
+    assert story.put(N1, "zebra", "1").status == 201
+    story.assert_dispute()
+
+
+@slow
+def test_a_tablet_that_cannot_be_put_aside_stays() -> None:
+    story = disputed_without_n3()
+    with patch.object(TabletWriter, "write_out", side_effect=OSError("no room")):
+        story.leave_behind(N3)
+        story.run(10.0)
+        assert not story.installed(N3)
+    story.run_until(lambda: story.installed(N3), 60.0, "the snapshot")
+    assert story.aside(N3)
+
+
+@slow
+def test_a_dispute_that_begins_during_a_fetch_has_the_tablet_put_aside() -> None:
+    story = Story()
+    story.falsify(N1)
+    story.leave_behind(N3)
+    story.process(N3).node.replicas.snapshots.receiver._verify = lambda *_: story.world.sleep(45.0)
+    story.run(2.0)
+    story.verify()
+    story.run_until(lambda: story.installed(N3), 120.0, "the snapshot")
+    assert story.aside(N3)
+
+
+@slow
+def test_the_last_replica_of_a_side_is_overwritten_only_after_the_decision() -> None:
+    story = with_wrong_copy()
+    story.assert_dispute()
+    story.leave_behind(N2)
+    story.run(40.0)
+    assert story.marks() == [WRONG, RIGHT, WRONG], "the right replica is overwritten"
+    story.trust(N1)
+    story.run_until(lambda: story.installed(N2), 60.0, "the snapshot")
+    assert story.aside(N2)
+    assert {*story.verify().values()} == {"intact"}
+
+
+@slow
+def test_trust_overrules_no_majority_of_witnesses() -> None:
+    story = Story()
+    story.falsify(N3)
+    assert story.ask(N1, "POST", "/v1/shards/0/verify", b'{"trust":"n9"}').status == 400
+    story.trust(N3)
+    assert [story.replica(node).is_wrong for node in ALL] == [False, False, True]
