@@ -143,10 +143,15 @@ class WrongValue(FlipBits):
     def begin(self, now_s: float) -> Fault | None:
         if not self._is_repaired() or (name := self._any()) is None:
             return None
+        # Confirm any fresh copy first: without two other witnesses, only an operator could decide.
+        try:
+            self._kvctl("cluster", "verify")
+        except TargetError:
+            return None
         key, fault = self.rng.choice(sorted(self._cold)), self._fault(now_s, name)
         self.cluster.kill(name)
         tablets = [each.parent for each in self._nodes.data[name].glob("**/tablets/*/CURRENT")]
-        self._flipped = [(name, each) for each in tablets if _reverse(each, self._cold[key].encode())]
+        self._flipped = [(name, each) for each in tablets if reverse_value(each, self._cold[key].encode())]
         self.cluster.start(name)
         fault.effects = len(self._flipped)
         fault.proof = f"changed {key} in " + ", ".join(path.name for _, path in self._flipped)
@@ -156,7 +161,7 @@ class WrongValue(FlipBits):
         fault.ended = now_s
 
 
-def _reverse(directory: Path, value: bytes) -> bool:
+def reverse_value(directory: Path, value: bytes) -> bool:
     """Reverses the value in each record of a closed tablet. Returns whether any has it."""
     with closing(rocksdict.Rdict(str(directory), rocksdict.Options(raw_mode=True))) as tablet:
         found = [(key, record) for key, record in tablet.items() if value in record]

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from kvstore.base.runtime.promises import spawn
+from kvstore.errors import DiskFull
 from kvstore.node.replication.replica import Replica
 from kvstore.types import NodeId, node_of
 from tests.sim.faults.lasting import BrokenPair, SlowDisk
@@ -19,12 +22,14 @@ class Condition(Part):
     share = 0.35
     begins = (0.0, 0.0, 0.25, 0.4)
 
-    def _last_a_while(self, what: str, *remote: NodeId) -> None:
+    def _last_a_while(
+        self, what: str, *remote: NodeId, lasts_s: tuple[float, ...] = (10.0, 20.0, 3600.0, 3600.0)
+    ) -> None:
         self.harm.blow(what)
         self.harm.remote.update(remote)
         self.harm.condition_count += 1
         self.is_busy = True
-        self.site.goes_on(self.rng.choice((10.0, 20.0, 3600.0, 3600.0)))
+        self.site.goes_on(self.rng.choice(lasts_s))
         self.is_busy = False
         self.harm.condition_count -= 1
         self.world.after(FRESH_S, self.harm.remote.subtract, remote)
@@ -51,6 +56,32 @@ class DomainDown(Down):
 
     def _victims(self) -> list[NodeId]:
         return self.cluster.some_domain(self.rng)
+
+
+class Behind(Condition):
+    """Nodes restart in turn, and find the logs cut, so that they need snapshots."""
+
+    share = 0.3
+    begins = (0.05, 0.25, 0.4)
+
+    def run(self) -> None:
+        for _ in range(self.rng.choice((1, 2, 3, 4))):
+            if len(self.cluster.processes) > 1:
+                self._fall_behind(self.site.some_node())
+            if not self.site.goes_on(self.rng.uniform(1, 8)):
+                return
+
+    def _fall_behind(self, name: NodeId) -> None:
+        self.cluster.kill(name, power_loss=self.rng.random() < 0.5)
+        self._last_a_while(f"{name} falls behind", lasts_s=(2.0,))
+        for _ in range(3):
+            if self.cluster.processes and self.site.goes_on(0.1):
+                key = self.cluster.key_in(self.cluster.shard_of(COLD[0]), "probe")
+                self.site.ask("PUT", f"/v1/kv/{key}")
+        for replica in self.site.replicas():
+            with suppress(DiskFull):
+                replica.core.compact(replica.machine.flush()())
+        self.cluster.start(name)
 
 
 class Full(Condition):
@@ -92,7 +123,10 @@ class Flaw(Condition):
 
     def _plant(self, key: str) -> None:
         if self.site.wait_for(lambda: self._victims(key)):
-            victims = self._victims(key)
+            self._plant_now(key)
+
+    def _plant_now(self, key: str) -> None:
+        if victims := self._victims(key):
             leaders = [each for each in victims if each.led_term is not None]
             cramped = [each for each in victims if node_of(each.me) in self.harm.cramped_at]
             self.harm.plant(self.rng.choice(victims + leaders + 3 * cramped), key, self.mark)
@@ -120,10 +154,25 @@ class DamagedBlock(Flaw):
 
 
 class WrongValue(Flaw):
+    """At some moment, or just before a tablet is copied."""
+
     mark = WRONG
 
+    def _ambush(self) -> None:
+        self._plant_now(COLD[0])
+        if self.is_active():
+            self.cluster.count("a wrong value just before a copy")
+            self.harm.before_copy = None
+
     def run(self) -> None:
-        self._plant(COLD[0])
+        self.harm.before_copy = self._ambush
+        until = self.world.now + self.rng.choice(
+            (0, self.rng.uniform(0, 20), 20) if self.harm.expects_copies else (0,)
+        )
+        self.site.wait_for(lambda: self.harm.before_copy is None or self.world.now >= until)
+        if self.harm.before_copy is not None:
+            self.harm.before_copy = None
+            self._plant(COLD[0])
         while self.site.goes_on(0.5):
             began_at, name = self.world.now, self.site.some_node()
             query = self.rng.choice(("", "?consistency=lease", "?consistency=stale"))

@@ -11,15 +11,16 @@ It demands:
 - No conversion halts a replica at damage that was known, or that a scrub would have found.
 - A voter is given up only if its rebuild fits, and a right majority remains. A rebuild, a move or a lower
   replication never prefers a wrong copy.
-- Once `cluster verify` has found a wrong value, it reaches no other voter. Once a majority contradicts it,
-  it reaches no reader or backup either.
+- No right voter is condemned, and a right value that is disputed survives.
+- Once `cluster verify` has found a wrong value, it reaches no new voter. Once a majority contradicts it,
+  it reaches no other replica, reader or backup.
 
 Four things are excused:
 
-- A snapshot for a lagging voter copies a wrong value that no comparison has found yet. It may then win the
-  majority.
+- Snapshots copy a wrong value to all voters before a comparison can find it. Below level 7, a majority of
+  them is enough.
 - Damage leaves no right majority. After the healing, the simulator makes the records readable again.
-- A dispute lasts. The operator then takes the wrong tablet away. If that would need a recovery, the run
+- A dispute lasts. The operator then decides it. If that would need a recovery, the run
   ends with the check of linearizability.
 - A shard stops while one disk needs 0.8 s for a sync and a second condition holds. Elections that need
   such a disk mostly time out.
@@ -29,6 +30,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -41,7 +43,7 @@ from kvstore.node.replication.routing import router
 from kvstore.store import commands
 from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import SeparateValues
-from kvstore.types import NodeId, ReplicaId, ShardId, node_of
+from kvstore.types import META_SHARD, NodeId, ReplicaId, ShardId, node_of
 from tests.sim.runs.together.site import Site
 from tests.sim.world.bad_blocks import DAMAGED, RIGHT, WRONG, mark_of, set_mark
 from tests.sim.world.cluster import Process
@@ -85,6 +87,12 @@ class NoHarm:
         """The probed keys whose last write has failed without an excuse."""
         self.has_spread = False
         """Whether the wrong value was copied, or became one of the last two copies, while it was unknown."""
+        self.is_defended = False
+        """Whether a right voter has been disputed, so that only the operator may give up its value."""
+        self.expects_copies = False
+        self.before_copy: Callable[[], None] | None = None
+        """Called just before a snapshot, a move or a split copies the first of `COLD`."""
+        self._has_spread_at_old_level = False
         self._planted_at: dict[tuple[NodeId, str], float] = {}
         self._blow_at = self._old_level_at = -math.inf
         self._named_at = self._doubted_at = math.inf
@@ -97,6 +105,10 @@ class NoHarm:
         self._endangered: dict[Replica, str] = {}
         self._led_at: dict[ShardId, dict[int, float]] = {}
         self._applied: dict[ShardId, int] = {}
+
+    @property
+    def may_lose_value(self) -> bool:
+        return self._has_spread_at_old_level or (self.has_spread and not self.is_defended)
 
     def fail(self, what: str) -> None:
         if (text := f"harm: {what}") not in self._failures:
@@ -149,6 +161,8 @@ class NoHarm:
                 self._on_spread(replica)
             if replica.damage is not None:
                 self._found_at.setdefault(replica, now)
+            if replica.is_disputed and not flaws and mark_of(replica, COLD[0]) == RIGHT:
+                self.is_defended |= not self._site.healing.is_set()
             if replica.is_wrong:
                 self._on_condemned(replica)
             if replica.led_term is not None:
@@ -164,9 +178,10 @@ class NoHarm:
                 self._on_voters(replica.shard, members.voters)
 
     def _on_condemned(self, replica: Replica) -> None:
-        """Also by a comparison that no operator has asked for. A learner may have been a wrong copy."""
-        suspects = {*self._wrong_nodes, *(node_of(each.me) for each in self._was_learner)}
-        if replica.core.is_voter and node_of(replica.me) not in suspects and not self.has_spread:
+        """Also by a comparison that no operator has asked for. Both children inherit a parent's verdict."""
+        parent = None if replica.shard == META_SHARD else self._cluster.shard_map.parent_of(replica.shard)
+        is_wrong = any(WRONG in self.flaws.get((shard, replica.me), ()) for shard in (replica.shard, parent))
+        if replica.core.is_voter and not is_wrong and not self._has_spread_at_old_level:
             self.fail(f"{replica.me} of shard {replica.shard} is right, but condemned")
 
     def _on_spread(self, replica: Replica) -> None:
@@ -185,13 +200,14 @@ class NoHarm:
         sources = [
             each for (_, each), flaws in self.flaws.items() if WRONG in flaws and node_of(each) != node
         ]
-        if not self.has_spread and now > self._doubted_at + NEWS_S:
+        if self._was_learner[replica] and not self.has_spread and now > self._doubted_at + NEWS_S:
             self.fail(f"{which} is copied from a replica that is known to differ, and votes")
         elif self._was_learner[replica] and has_witness and all(map(self._could_compare, sources)):
             self.fail(f"{which} is built from a wrong replica, and votes")
         self._world.note(f"{which} votes with the wrong value")
         self._wrong_nodes.add(node)
         self.has_spread = True
+        self._has_spread_at_old_level |= now - self._old_level_at < NEWS_S
         self._cluster.count("excused: an unknown wrong value is copied")
 
     def _on_voters(self, shard: ShardId, voters: tuple[ReplicaId, ...]) -> None:
@@ -207,7 +223,7 @@ class NoHarm:
         self._world.note(f"shard {shard} is verified: {states}")
         is_clear = [*states.values()].count("intact") >= majority(len(states))
         named = {node for node, state in states.items() if state == "differs"}
-        if is_clear and named - self._wrong_nodes and not self.has_spread:
+        if is_clear and named - self._wrong_nodes and not self._has_spread_at_old_level:
             self.fail(f"verify blames a right replica of shard {shard}: {states}")
         if named and began_at > self._old_level_at and shard in self._cluster.shard_map.shards:
             self._doubted_at = min(self._doubted_at, self._world.now)
@@ -268,6 +284,17 @@ class NoHarm:
             ("remove", self._on_remove),
         ):
             setattr(host, name, partial(_after, check, getattr(host, name)))
+        snapshots, tablets = process.node.replicas.snapshots, process.node.resources.tablets
+        snapshots._make = partial(_after, lambda replica, _: self._on_copy(replica.shard), snapshots._make)
+        # Only a move or a split names a tablet of a shard that its node lacks.
+        tablets.fresh_name = partial(
+            _after, lambda shard, _: shard in host.replicas or self._on_copy(shard), tablets.fresh_name
+        )
+
+    def _on_copy(self, shard: ShardId) -> None:
+        holder = self._cluster.shard_of(COLD[0])
+        if self.before_copy and shard in (holder, *self._cluster.shard_map.children_of(holder)):
+            self.before_copy()
 
     def _on_propose(self, leader: Replica, call: Call) -> None:
         codes = [op[0] for op in commands.decode(call.payload)[1]]

@@ -28,21 +28,54 @@ class Mending(Advice):
             for shard in sorted({each.shard for each in self._held()} & self.harm.voters.keys()):
                 if not self.harm.is_repairable(shard):
                     self._undo_damage(shard)
-            if "you must decide" in self.follow():
+            if "you must decide" in (advice := self.follow()):
                 undecided_count += 1
             else:
                 undecided_count = 0
                 if not self.cluster.config.storage.scrub_compares:
                     verify(self.site, self.harm)
             if undecided_count == UNDECIDED_ROUNDS:
-                self._decide()
+                self._trust() if "--trust" in advice else self._take_away()
+                undecided_count = 0
+            self._rebuild_without_a_right_majority()
             if self.needs_recovery:
                 return
             sleep(2.0)
         for each in self._unmended():
             self.harm.fail(f"long after the healing, {each}")
 
-    def _decide(self) -> None:
+    def _trust(self) -> None:
+        """Decides for a right voter. If none can be compared, its value would have to be imported again."""
+        for leader in self.site.leaders():
+            voters = [
+                each
+                for each in self.site.replicas(leader.shard)
+                if each.me in leader.core.configuration.voters
+            ]
+            current = [each for each in voters if each.core.last_index >= leader.core.first_index - 1]
+            readable = [each for each in current if not each.damage]
+            if any(each.is_disputed for each in readable):
+                chosen = min(readable, key=lambda each: mark_of(each, COLD[0]) == WRONG)
+                self.world.note(f"the operator trusts {chosen.me} of shard {chosen.shard}")
+                self.cluster.count("excused: a dispute needs a decision")
+                if mark_of(chosen, COLD[0]) == WRONG:
+                    self.cluster.count("excused: no right side of a dispute can be compared")
+                    self.harm.is_defended, self.harm.has_spread = False, True
+                answer, target = {"run": None, "replicas": None}, f"/v1/shards/{leader.shard}/verify"
+                while answer and not answer["replicas"]:
+                    answer = self.site.json(
+                        "POST", target, {"run": answer["run"], "trust": node_of(chosen.me)}
+                    )
+
+    def _rebuild_without_a_right_majority(self) -> None:
+        for shard, voters in list(self.harm.voters.items()):
+            wrong = [each.me for each in self.site.replicas(shard) if each.is_wrong and each.me in voters]
+            if 2 * len(wrong) >= len(voters) > 2:
+                self.site.ask(
+                    "POST", f"/v1/shards/{shard}/rebuild", {"node": node_of(self.rng.choice(wrong))}
+                )
+
+    def _take_away(self) -> None:
         """Takes the wrong tablets away, and the disputed ones that need a snapshot, as the manual says."""
         voters = [each for each in self._held() if each.me in self.harm.voters.get(each.shard, ())]
         if not (wrong := [each for each in voters if mark_of(each, COLD[0]) == WRONG]):

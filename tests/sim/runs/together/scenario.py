@@ -67,6 +67,7 @@ PARTS: dict[str, type[Part]] = {
     "backup": work.Backup,
     "down": conditions.Down,
     "domain_down": conditions.DomainDown,
+    "behind": conditions.Behind,
     "full": conditions.Full,
     "slow": conditions.Slow,
     "broken_link": conditions.BrokenLink,
@@ -118,6 +119,7 @@ class Together(Scenario):
             self.site.standby_shape = Shape.drawn(self.rng)
         self._seen: set[object] = set()
         self.harm = NoHarm(self.site, self.failures)
+        self.harm.expects_copies = not {"behind", "move", "split", "replication"}.isdisjoint(self.drawn)
         self.parts = {
             name: part(self.site, self.harm, Random(f"{seed}/{name}")) for name, part in PARTS.items()
         }
@@ -281,7 +283,7 @@ class Together(Scenario):
 
     def _finish(self) -> None:
         for key in COLD:
-            if self.site.marks(key) != {RIGHT} and not (key == COLD[0] and self.harm.has_spread):
+            if self.site.marks(key) != {RIGHT} and not (key == COLD[0] and self.harm.may_lose_value):
                 self.harm.fail(f"{key} is lost")
         self._spawn("a last check", lambda: [self.parts[name].finish() for name in self.drawn])
         self._join(MEND_S)
