@@ -72,6 +72,7 @@ def node_crashes_at_every_step_of_an_install() -> None:
         assert not script.damaged(), f"n3 does not recover from a crash before: {missed[0]}"
         script.kill(N3)
         written |= _write_and_cut(script, f"after{len(steps)}-")
+    script.cluster.machines[N3].files.on_step = None  # The comparison of the new copy writes too.
     assert any("sync_dir /data/tablets" in step for step in steps), steps
     assert any("datasync /data/wal" in step for step in steps), steps
     assert script.process(N3).node.replicas.snapshots.installed == 1
