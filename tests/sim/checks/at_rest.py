@@ -70,7 +70,9 @@ def _of_plan(cluster: SimCluster, cluster_map: ClusterMap, desired: Placement) -
         movable={each for each in desired if cluster_map.is_placed_automatically(each, cluster.shard_map)},
     )
     for shard, nodes in sorted(plan.items()):
-        if {*nodes} != {*desired[shard]}:
+        if shard not in desired:
+            yield f"shard {shard} has just been split off, and a node does not know it yet"
+        elif {*nodes} != {*desired[shard]}:
             yield f"shard {shard} is desired on {sorted(desired[shard])} and planned on {sorted(nodes)}"
 
 
