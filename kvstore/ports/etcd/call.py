@@ -14,6 +14,7 @@ from kvstore.ports.etcd.api.messages import Message
 from kvstore.ports.etcd.api.methods import Method
 from kvstore.ports.etcd.api.status import CANCELLED, OK, Status, status_of
 from kvstore.ports.etcd.held_bytes import HeldBytes
+from kvstore.ports.etcd.service.leader_probe import no_leader
 from kvstore.ports.etcd.service.service import Etcd
 from kvstore.rules.access.caller import Caller
 from kvstore.types import ShardId
@@ -257,6 +258,12 @@ class EtcdCall:
     def is_backed_up(self) -> bool:
         """Whether a watch must pause: its client is slow, or all watches together buffer too much."""
         return self.is_open and (self._channel.is_backed_up or self.port.is_crowded)
+
+    def check_leader(self) -> None:
+        """Raise if the client requires a leader, and there has been none for a while. A serializable read
+        checks again at its end, because it may have waited for one in vain."""
+        if self.requires_leader and self.port.is_leaderless:
+            raise no_leader()
 
     def end_without_leader(self) -> None:
         """If the client has asked for it, end the stream when the shard has had no leader for a while."""

@@ -55,6 +55,8 @@ def range_(call: EtcdCall, request: Message) -> Awaitable[Message] | None:
 
 
 def answer_get(call: EtcdCall, root: tree.Range, is_serializable: bool, found: Got) -> None:
+    if is_serializable:
+        call.check_leader()
     if not isinstance(found, Found):
         then(_run_range(call, root, is_serializable, found), call.reply)
         return
@@ -158,6 +160,8 @@ async def _run(
         for each in tree.walk(root):
             _audit(call, each, error)
         raise
+    if is_serializable:
+        call.check_leader()
     _audit(call, root, ran.response)
     answer = await _fill(call, call.response(ran.revision), ran.response, reading)
     if call.answer_bytes > LARGE_BYTES and reading.may_wait:

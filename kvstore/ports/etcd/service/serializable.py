@@ -2,6 +2,7 @@
 
 A member of etcd answers a write after it has applied it, so its later reads show that write. Here the leader
 answers, and the local replica may be behind. A read that finds it so is repeated as a linearizable one.
+It waits for an election, and takes what the node has only after `LEADERLESS_S` without a leader.
 """
 
 from __future__ import annotations
@@ -10,13 +11,12 @@ from typing import Final
 
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.node.replication.calls import ReadAnswer, ReadDone
+from kvstore.ports.etcd.service.leader_probe import LEADERLESS_S
 from kvstore.ports.etcd.service.space import Space
 from kvstore.store.etcd.ops import TreeResult
 from kvstore.store.etcd.queries import EtcdRead
 from kvstore.store.results import OK, Result, code_of
 
-LEADER_WAIT_S: Final = 1.0
-"""After this long without a leader, or half of a read's timeout, the read takes what the node has."""
 POLL_S: Final = 0.05
 
 
@@ -30,14 +30,13 @@ class SerializableRead:
         self._deadline = deadline
         self._done = done
         self._shown_revision = space.shown_revision
-        self._wait_s = min(LEADER_WAIT_S, (deadline - runtime.now()) / 2)
         self._is_waiting = False
 
     def start(self) -> None:
         self._space.read_then(self._query, self._deadline, "stale", self._on_stale)
 
     def _on_stale(self, answer: ReadAnswer[Result] | None, error: BaseException | None) -> None:
-        if answer is None or not self._is_behind(answer.value) or self._space.lacks_leader(self._wait_s):
+        if answer is None or not self._is_behind(answer.value) or self._space.lacks_leader(LEADERLESS_S):
             self._done(answer, error)
         else:
             self._is_waiting = True
@@ -53,7 +52,7 @@ class SerializableRead:
             self._done(answer, error)
 
     def _check_leader(self) -> None:
-        if self._is_waiting and self._space.lacks_leader(self._wait_s):
+        if self._is_waiting and self._space.lacks_leader(LEADERLESS_S):
             self._is_waiting = False
             self._space.read_then(self._query, self._deadline, "stale", self._done)
         elif self._is_waiting:

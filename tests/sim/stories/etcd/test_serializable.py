@@ -94,3 +94,19 @@ def test_a_leader_reads_no_value_that_it_would_decline():
     assert [each.args[0] for each in query.call_args_list if each.args[1][0] == "etcd"] == [
         stage.replica(N2).machine
     ]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("outage_s", [1.5, 30.0])
+def test_a_read_that_requires_a_leader_waits_for_an_election_and_never_goes_back(outage_s):
+    stage = Stage()
+    stage.call(N2, "Put", value=b"new")
+    stage.part(N2)
+    stage.world.after(outage_s, stage.mend)
+    request = pb.RangeRequest(key=b"a", serializable=True)
+    call = LocalCall(stage.ports[N2], "Range", request, requires_leader=True)
+    stage.run_until(lambda: call.is_ended, LEADERLESS_S + 0.5, "the call ends")
+    if outage_s < LEADERLESS_S:
+        assert call.result().kvs[0].value == b"new"
+    else:
+        assert call.failure.text == "etcdserver: no leader"
