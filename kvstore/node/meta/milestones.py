@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvstore import levels
-from kvstore.base.runtime.turns import detach
+from kvstore.base.runtime.turns import run_job
 from kvstore.errors import KvError
 from kvstore.node.features import RESTORED_KEY, SERVED_KEY
 from kvstore.node.meta.cluster_map import ClusterMap
@@ -36,7 +36,7 @@ class Milestones:
         if now >= self._due_at and self._host.features.has(levels.MILESTONES):
             self._due_at = now + CHECK_S
             for key in sorted(set(self._reached()) - self._map.milestones):
-                detach(self._record(key, now + WRITE_S))
+                run_job(self._host.runtime, self._record, key, now + WRITE_S)
 
     def _reached(self) -> Iterator[bytes]:
         for shard, replica in self._host.replicas.items():
