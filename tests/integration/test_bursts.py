@@ -1,117 +1,80 @@
-"""Ten thousand callers at once are no outage of the store."""
+"""Bursts of large writes on real nodes."""
 
 import asyncio
-import resource
-import socket
-import time
-from collections import Counter
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
 
-import msgspec
+import grpc
 import pytest
-import uvloop
 
-from kvstore.apps import AsyncLimiter
-from kvstore.client import AsyncClient, Client
-from kvstore.gateway.tokens import parse_record
-from tests.support.gateway_process import Service, gateway, service, to
-from tests.support.local_cluster import LocalCluster
-from tests.support.processes import until
-
-pytestmark = pytest.mark.slow
-
-CALLERS = 10_000
+from chaos.targets.local import LocalCluster
+from chaos.workloads.burst import Burst
+from kvstore.base.config import split_address
+from kvstore.ports.etcd.api.messages import pb
+from tests.support.busy_cluster import busy
+from tests.support.real_redis import RespPeer
+from tests.support.redis_nodes import wait_until_answering
 
 
-@pytest.fixture
-def store(tmp_path):
-    """A store that admits 100 requests from each address."""
-    with LocalCluster(tmp_path / "cluster", 1, shards=2) as cluster:
+@pytest.mark.slow
+def test_a_write_that_is_refused_for_overload_never_appears(tmp_path: Path) -> None:
+    async def run(cluster: LocalCluster) -> list[str]:
+        async with busy(cluster, clients=2, workload="burst") as load, asyncio.timeout(60):
+            while Burst().doubts(load.history.operations):
+                await load.acknowledge(10)
+        return load.contradictions()
+
+    with LocalCluster(tmp_path, shards=1) as cluster:
         cluster.start()
-        cluster.wait_until_served(120)
-        with Client(cluster.client["n1"], timeout=60) as kv:
-            until(lambda: kv.fetch("GET", "/v1/cluster")["feature_level"] >= 4)
-            policy = {"by": "ip", "rate": "100/hour", "algorithm": "sliding-log", "on_outage": "open"}
-            kv.fetch("PUT", "/v1/limits/policies/each", policy)
-            until(lambda: kv.fetch("POST", "/v1/limits/peek", {"ip": "192.0.2.1"})["limits"])
-        yield cluster.client["n1"]
+        cluster.wait_until_served(60)
+        assert asyncio.run(run(cluster)) == []
 
 
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-@pytest.mark.parametrize("subject_count", [1, 50, CALLERS])
-def test_a_limiter_admits_exactly_its_limit_of_each_burst(store, run, subject_count):
-    async def bursts(numbers, **options):
-        async with AsyncClient(store) as kv, AsyncLimiter(kv, **options) as limiter:
-            for number in numbers:
-                ips = [f"10.{number}.{each >> 8}.{each & 255}" for each in range(subject_count)]
-                ips *= CALLERS // subject_count
-                verdicts = await asyncio.gather(*(limiter.check(ip=ip) for ip in ips))
-                assert sum(each.allowed for each in verdicts) == min(CALLERS, 100 * subject_count)
-                assert {each.policy for each in verdicts} == {"each"}
-            assert len(kv._driver.connections._open) < 20
+@pytest.mark.slow
+def test_a_burst_on_all_ports_is_served_or_refused_by_name_and_gives_the_budget_back(tmp_path: Path) -> None:
+    settings, value = (
+        {"limits": {"requests_bytes_max": 32 << 20}, "timeouts": {"request_s": 60}},
+        bytes(1 << 20),
+    )
 
-    run(bursts(range(5)))
-    run(bursts(range(5, 10), without_policies="open"))
+    def ask(method: str, path: str, body: bytes | None = None) -> tuple[int, str]:
+        with closing(HTTPConnection(cluster.client["n1"], timeout=90)) as connection:
+            connection.request(method, path, body)
+            answer = connection.getresponse()
+            return answer.status, answer.read().decode()
 
+    def by_http() -> str:
+        status, text = ask("PUT", "/v1/kv/k", value)
+        return "OK" if status < 300 else text
 
-@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
-def test_a_new_limiter_gets_verdicts_although_each_turn_of_its_loop_outlasts_the_timeout(store, run):
-    async def work():
-        while True:
-            time.sleep(0.6)  # noqa: ASYNC251 - the program's own work
-            await asyncio.sleep(0)
+    def by_redis() -> str:
+        with closing(RespPeer(split_address(cluster.redis["n1"]), wait_s=90)) as peer:
+            [(kind, text)] = peer.exchange([[b"SET", b"k", value]])
+        return "OK" if kind == "+" else str(text)
 
-    async def main():
-        async with AsyncClient(store) as kv, AsyncLimiter(kv, without_policies="open") as limiter:
-            working = asyncio.create_task(work())
-            verdicts = await asyncio.gather(*(limiter.check(ip="10.0.0.1", timeout=1) for _ in range(200)))
-            working.cancel()
-        assert sum(each.allowed for each in verdicts) == 100
+    def by_grpc() -> str:
+        try:
+            put(pb.PutRequest(key=b"k", value=value).SerializeToString(), timeout=90)
+        except grpc.RpcError as error:
+            return error.details()
+        return "OK"
 
-    run(main())
-
-
-async def test_the_first_burst_of_a_client_shares_connections(store):
-    async with AsyncClient(store, timeout=60) as kv:
-        assert not any(await asyncio.gather(*(kv.get(str(number)) for number in range(CALLERS))))
-        assert len(kv._driver.connections._open) < 300
-
-
-@pytest.fixture
-def burst(store, tmp_path, monkeypatch):
-    """Sends requests to a gateway at once, each on its own connection, and counts the statuses."""
-    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if limits[1] < 2 * CALLERS:
-        pytest.skip("too few files may be open")
-    monkeypatch.setattr(Service, "request_queue_size", 1000)
-    with ExitStack() as stack:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (2 * CALLERS, limits[1]))
-        stack.callback(resource.setrlimit, resource.RLIMIT_NOFILE, limits)
-        config = to(stack.enter_context(service("users")).url).replace(
-            "']}", "'], timeout: 60s, concurrent: 100}"
+    with LocalCluster(tmp_path, 1, 2, settings, etcd=True, redis=True) as cluster:
+        cluster.start()
+        cluster.wait_until_served(60)
+        wait_until_answering(cluster.redis["n1"])
+        with grpc.insecure_channel(cluster.etcd["n1"]) as channel, ThreadPoolExecutor(90) as pool:
+            put, ways = channel.unary_unary("/etcdserverpb.KV/Put"), [by_http, by_redis, by_grpc]
+            outcomes = list(pool.map(lambda way: way(), ways * 30))
+            assert all(each == "OK" or "requests_bytes_max" in each for each in outcomes), set(outcomes)
+            assert "OK" in outcomes
+            assert [way() for way in ways] == ["OK"] * 3
+        samples = dict(line.rsplit(" ", 1) for line in ask("GET", "/metrics")[1].splitlines())
+        names = (
+            "kv_request_budget_used_bytes",
+            "kv_request_budget_waiting",
+            "kv_request_budget_refused_total",
         )
-        config = config.replace("routes: [", "routes: [{match: /private, backend: b, auth: token}, ")
-        config += f"store: ['{store}']\ntrusted_proxies: [127.0.0.1]\n"
-        address = "127.0.0.1", stack.enter_context(gateway(tmp_path, config)).port
-
-        def send(path, headers):
-            with ExitStack() as sockets:
-                callers = [sockets.enter_context(socket.create_connection(address, 120)) for _ in headers]
-                for caller, header in zip(callers, headers, strict=True):
-                    caller.sendall(f"GET {path} HTTP/1.1\r\nHost: a\r\n{header}\r\n\r\n".encode())
-                return Counter(int(caller.recv(12)[9:]) for caller in callers)
-
-        yield send
-
-
-def test_a_gateway_admits_exactly_the_limit_of_each_burst(burst):
-    for number in range(10):
-        assert burst("/", [f"X-Forwarded-For: 10.0.0.{number}"] * CALLERS) == {200: 100, 429: CALLERS - 100}
-
-
-async def test_a_new_gateway_looks_up_all_valid_tokens(store, burst):
-    secrets = [f"kvg_{number:016}" for number in range(CALLERS)]
-    records = [parse_record({"api_key": each, "allowed_routes": ["/*"]}) for each in secrets]
-    async with AsyncClient(store, timeout=60) as kv:
-        await asyncio.gather(*(kv.put(each.key, msgspec.json.encode(each)) for each in records))
-    assert burst("/private", [f"X-API-Key: {each}" for each in secrets]) == {200: 100, 429: CALLERS - 100}
+        assert [float(samples[name]) for name in names] == [0, 0, len(outcomes) - outcomes.count("OK")]
