@@ -36,7 +36,8 @@ class ListeningClock:
 
     def __enter__(self) -> ListeningClock:
         if not self._user_count:
-            self._tick()
+            self._counted_s, self._ticked_at = self.time(), self.loop.time()
+            self._ticker: Timer = self.loop.call_later(TICK_S, self._tick)
         self._user_count += 1
         return self
 
@@ -52,8 +53,11 @@ class ListeningClock:
         return _Alarm(self, when, callback)
 
     def _tick(self) -> None:
-        self._counted_s, self._ticked_at = self.time(), self.loop.time()
-        self._ticker: Timer = self.loop.call_later(TICK_S, self._tick)
+        loop = self.loop
+        is_busy = loop.time() - self._ticked_at > STEP_S
+        self._counted_s, self._ticked_at = self.time(), loop.time()
+        # A timer that is set at the end of a long turn would miss the next one.
+        self._ticker = loop.call_soon(self._tick) if is_busy else loop.call_later(TICK_S, self._tick)
 
 
 class _Alarm:
