@@ -20,7 +20,7 @@ apps.caches.local: TTL_MS_MAX
 apps.flags.experiments: WARNED_MAX
 apps.flags.exposures: EXPOSURES_S_MAX
 apps.caches.functions: KEY_CHARS_MAX DEPTH_MAX DEFAULTS_MAX
-apps.limits.check_coalescer: FULL_REQUESTS_MAX TURN_S_MAX
+apps.limits.check_coalescer: TURN_S_MAX WINDOW_MAX WINDOW_MIN
 apps.limits.limiter: HELD_S_MAX
 apps.caches.markers: LEVEL_AGE_S_MAX SHARD_TRANSACTIONS_MIN TRANSACTIONS_MAX
 apps.caches.near: SILENCE_S_MAX

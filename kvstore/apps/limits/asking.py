@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from kvstore.apps.breaker import SILENCE_S, CircuitBreaker
+from kvstore.apps.breaker import ELECTION_S, SILENCE_S, CircuitBreaker
 from kvstore.apps.limits import limit_requests
 from kvstore.apps.limits.limit_requests import Outcome
 from kvstore.client.batch import OnOutcome
-from kvstore.client.transport.exchange import Event, Send
-from kvstore.client.transport.plan import FAIR_ATTEMPT_S, ClientCore, Plan, execute
+from kvstore.client.transport.exchange import Event, Send, Sleep
+from kvstore.client.transport.plan import FAIR_ATTEMPT_S, LAST_ATTEMPT_S_MIN, ClientCore, Plan, execute
 from kvstore.errors import KvError, NotApplied, Unavailable
 
 
@@ -31,36 +31,40 @@ def ask(
         on_outcome(number, outcome)
 
     call = limit_requests.check(checks, note_outcome, attempt_s_max=SILENCE_S)
-    plan = execute(core, call, min(limit_s, breaker.timeout_s(start.now)), start)
-    now = heard_at = start.now
-    was_silent = False
+    # A new limiter's shorter timeout is enforced below, because it ends with the first verdict on any check.
+    timeout_s = ELECTION_S if breaker.is_starting else breaker.timeout_s(start.now)
+    plan = execute(core, call, min(limit_s, timeout_s), start)
+    now = replied_at = heard_at = start.now
+    was_silent = is_overdue = False
     try:
         effect = next(plan)
         while True:
-            if breaker.is_starting and was_silent and heard_at == start.now and not isinstance(effect, Send):
-                raise Unavailable("no node can be reached")
+            if breaker.is_starting:
+                if was_silent and heard_at == start.now and not isinstance(effect, Send):
+                    raise Unavailable("no node can be reached")
+                effect = _within(effect, breaker.timeout_s(now) - (now - start.now))
             others_heard_at = breaker.heard_at
             event = yield effect
             now = event.now
             if breaker.heard_at != others_heard_at:  # a response to another request disproves silence too
                 heard_at = max(heard_at, min(now, breaker.heard_at))
             if event.reply is not None:
-                heard_at = breaker.heard_at = now
-            elif isinstance(effect, Send) and now - heard_at >= SILENCE_S:
+                replied_at = heard_at = breaker.heard_at = now
+                is_overdue = False
+            elif isinstance(effect, Send) and now - replied_at >= SILENCE_S:
                 # One silent node is no outage if others are known to answer, so the next one is tried.
-                others_answer = heard_at > start.now or (
+                others_answer = replied_at > start.now or (
                     breaker.is_healthy and core.routes.has_failed(effect.address)
                 )
-                if was_silent or not others_answer or len(core.routes.addresses) == 1:
+                is_overdue = was_silent or not others_answer or len(core.routes.addresses) == 1
+                if is_overdue and now - heard_at >= SILENCE_S:
                     core.routes.note_failure(effect.address, now)
                     raise Unavailable(f"no node has answered for {SILENCE_S:g} s")
             if isinstance(effect, Send):
                 was_silent = event.reply is None
             effect = plan.send(event)
-            if was_silent and isinstance(effect, Send) and len(core.routes.addresses) == 1:
-                # With no other node to try, a retry gets only what is left of the allowed silence.
-                left_s = max(FAIR_ATTEMPT_S, heard_at + SILENCE_S - now)
-                effect = effect._replace(timeout_s=min(effect.timeout_s, left_s))
+            if was_silent and isinstance(effect, Send) and (is_overdue or len(core.routes.addresses) == 1):
+                effect = _within(effect, max(FAIR_ATTEMPT_S, heard_at + SILENCE_S - now))
     except StopIteration:
         pass
     except KvError as error:
@@ -72,3 +76,12 @@ def ask(
             breaker.answered()
         else:
             breaker.failed(start.now, now)
+
+
+def _within(effect: Send | Sleep, left_s: float) -> Send | Sleep:
+    """Shorten an attempt, or a pause so that an attempt can follow. Raises: Unavailable."""
+    if isinstance(effect, Send) and left_s >= LAST_ATTEMPT_S_MIN:
+        return effect._replace(timeout_s=min(effect.timeout_s, left_s))
+    if isinstance(effect, Sleep) and left_s > FAIR_ATTEMPT_S:
+        return Sleep(min(effect.seconds, left_s - FAIR_ATTEMPT_S))
+    raise Unavailable(f"no verdict within {SILENCE_S:g} s")

@@ -7,12 +7,13 @@ time in which the event loop is busy does not count.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any, Final, cast
 
-from kvstore.apps.breaker import CircuitBreaker
+from kvstore.apps.breaker import SILENCE_S, CircuitBreaker
 from kvstore.client.aio.coalesce import Coalescer
 from kvstore.client.aio.driver import Driver, event
 from kvstore.client.aio.listening import ListeningClock, time_limit
@@ -29,8 +30,10 @@ from kvstore.client.coalesce import (
 from kvstore.client.transport.exchange import Event, Send, Sleep
 from kvstore.errors import Unavailable
 
-FULL_REQUESTS_MAX: Final = 2
-"""How many full requests are in flight at once. A node answers them together, so more make all slower."""
+WINDOW_MIN: Final = 2
+"""How many full requests are in flight at first. A node answers them together, so more make all slower."""
+WINDOW_MAX: Final = 64
+"""The window grows up to this while requests spend their time on the network, and not at the node."""
 TURN_S_MAX: Final = 10.0
 """A request that has waited this long for its turn is sent anyway."""
 
@@ -48,6 +51,10 @@ class CheckCoalescer(Coalescer):
         """The full requests that are in flight or wait for their turn."""
         self._turns: deque[asyncio.Future[bool]] = deque()
         """Each tells a waiting request whether it may be sent."""
+        self._window = WINDOW_MIN
+        self._quickest_s = math.inf
+        self._round_trip_s = math.inf
+        """The quickest answer before the present burst. Within one, a slow node looks like a far one."""
 
     @cached_property
     def clock(self) -> ListeningClock:
@@ -74,18 +81,35 @@ class CheckCoalescer(Coalescer):
             if len(part.calls) < OPS_MAX:
                 await self._ask(queue_key, part, on_answer)
                 return
+            if not self._full_count:
+                self._window, self._round_trip_s = WINDOW_MIN, self._quickest_s
             self._full_count += 1
             try:
-                if self._full_count - len(self._turns) > FULL_REQUESTS_MAX:
+                if self._full_count - len(self._turns) > self._window:
                     await self._wait_for_turn()
                 await self._ask(queue_key, part, on_answer)
             finally:
                 self._full_count -= 1
-                if not self._breaker.is_healthy:
-                    while self._turns:
-                        self._turns.popleft().set_result(False)
-                elif self._turns:
-                    self._turns.popleft().set_result(True)
+                self._pass_turns()
+
+    def _pass_turns(self) -> None:
+        """After a failure, the requests that are still in flight decide whether it is an outage."""
+        turns = self._turns
+        if self._breaker.is_healthy:
+            while turns and self._full_count - len(turns) < self._window:
+                turns.popleft().set_result(True)
+        elif self._full_count == len(turns):
+            while turns:
+                turns.popleft().set_result(False)
+
+    def _adjust_window(self, took_s: float) -> None:
+        """The window can double in one round trip, so it grows only while answers are far from late."""
+        self._quickest_s = min(self._quickest_s, took_s)
+        trip_s = self._round_trip_s
+        if trip_s >= SILENCE_S or took_s - trip_s >= min(trip_s, (SILENCE_S - trip_s) / 4):
+            self._window = max(WINDOW_MIN, self._window - 1)
+        elif self._turns:
+            self._window = min(WINDOW_MAX, self._window + 1)
 
     async def _wait_for_turn(self) -> None:
         turn = self.clock.loop.create_future()
@@ -107,16 +131,25 @@ class CheckCoalescer(Coalescer):
         # The plan's time begins at the loop's, because the routes and the circuit breaker go by that.
         offset_s = start.now - clock.time()
         waiters = cast("dict[asyncio.Future[Any], bytes]", part.calls)
+        has_results = False
+
+        def waits_for_shard() -> bool:
+            is_late = has_results and clock.time() + offset_s - start.now >= SILENCE_S
+            return is_late or any(each.done() and not each.cancelled() for each in waiters)
 
         async def perform(effect: Send | Sleep) -> Event:
+            nonlocal has_results
             if isinstance(effect, Send):
                 happened = event(await driver.connections.exchange(effect, clock))
+                has_results = happened.reply is not None and happened.reply.status == 200
             else:
-                if self._turns and any(each.done() and not each.cancelled() for each in waiters):
-                    # Only some shards have answered. Their checks must not queue behind those of the others.
+                if self._turns and waits_for_shard():
+                    # The checks of other shards must not queue behind it.
                     while self._turns:
                         self._turns.popleft().set_result(True)
                 happened = await driver.perform(effect)
             return happened._replace(now=clock.time() + offset_s)
 
         await driver.share(send_group(driver.core, queue_key, [part], start.now, on_answer, start), perform)
+        if self._breaker.is_healthy:
+            self._adjust_window(clock.loop.time() - start.now)

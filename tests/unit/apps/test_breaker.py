@@ -160,13 +160,14 @@ def test_a_refusal_of_the_request_is_an_answer():
 
 
 @pytest.mark.parametrize("recovers", [True, False])
-def test_silence_counts_from_the_last_answer_to_any_request(recovers):
+@pytest.mark.parametrize("node_count", [1, 3])
+def test_silence_counts_from_the_last_answer_to_any_request(recovers, node_count):
     def answer(cluster):
         cluster.breaker.heard_at = 100.25
         return 0.1 if recovers and len(cluster.sent) > 1 else 9.0, ALLOWED
 
     cluster = Cluster(answer)
-    cluster.core.routes = Routes(("127.0.0.1:1",))
+    cluster.core.routes = Routes(tuple(f"127.0.0.1:{number + 1}" for number in range(node_count)))
     if recovers:
         assert cluster.ask({"user": "ann"}) == {0: {"allowed": True}}
     else:

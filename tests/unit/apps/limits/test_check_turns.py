@@ -7,30 +7,35 @@ import pytest
 
 from kvstore.apps.breaker import ELECTION_S, SILENCE_S, CircuitBreaker
 from kvstore.apps.limits.asking import ask
-from kvstore.apps.limits.check_coalescer import FULL_REQUESTS_MAX, CheckCoalescer
+from kvstore.apps.limits.check_coalescer import WINDOW_MIN, CheckCoalescer
 from kvstore.client import AsyncClient
+from kvstore.client.aio.listening import STEP_S
 from kvstore.client.coalesce import OPS_MAX
 from kvstore.client.transport.exchange import Failure, Fault
 from tests.support.virtual_client import VirtualLoop
 from tests.unit.apps.test_breaker import NO_LEADER, reply
 
 ALLOWED = {"allowed": True}
-REQUESTS = 4 * FULL_REQUESTS_MAX
+ALL_ALLOWED = reply(200, {"results": [ALLOWED] * OPS_MAX})
+REQUESTS = 4 * WINDOW_MIN
 
 
-def burst(answer, *, turn_s=0.0):
-    """Return when each check was allowed, and when all had ended. The node takes 0.4 s for its `answer`, or
-    is silent without one. `turn_s` is the program's own work in each turn of the loop."""
+def burst(answer, *, turn_s=0.0, answer_s=lambda send: 0.4, earlier_s=None, is_starting=False):
+    """Return when each check was allowed, and when all had ended. The node is silent without an `answer`.
+    `turn_s` is the program's own work in each turn of the loop. A check before the burst took `earlier_s`."""
+    earlier = [(earlier_s, reply(200, {"results": [ALLOWED]}))] if earlier_s else []
 
     async def exchange(send, clock):
         ended = asyncio.Event()
-        is_answered = answer is not None and send.timeout_s > 0.4
-        clock.call_at(clock.time() + (0.4 if is_answered else send.timeout_s), ended.set)
+        took_s, response = earlier.pop() if earlier else (answer_s(send), answer)
+        response = response(send) if callable(response) else response
+        is_answered = response is not None and send.timeout_s > took_s
+        clock.call_at(clock.time() + (took_s if is_answered else send.timeout_s), ended.set)
         await ended.wait()
-        return answer if is_answered else Failure(Fault.TIMED_OUT, "")
+        return response if is_answered else Failure(Fault.TIMED_OUT, "")
 
     async def main():
-        loop, breaker, allowed_at = asyncio.get_running_loop(), CircuitBreaker(), []
+        loop, breaker, allowed_at = asyncio.get_running_loop(), CircuitBreaker(is_starting=is_starting), []
 
         def work():
             loop.jump(turn_s)
@@ -41,6 +46,8 @@ def burst(answer, *, turn_s=0.0):
         async with AsyncClient("127.0.0.1:1") as kv:
             kv._driver.connections.exchange = exchange
             coalescer, send = CheckCoalescer(kv._driver, breaker), partial(ask, kv._driver.core, breaker)
+            if earlier:
+                await coalescer.combine(send, b"\x80", ELECTION_S)
             checks = [coalescer.combine(send, b"\x80", ELECTION_S) for _ in range(REQUESTS * OPS_MAX)]
             for each in checks:
                 each.add_done_callback(lambda done: done.exception() or allowed_at.append(loop.time()))
@@ -53,7 +60,7 @@ def burst(answer, *, turn_s=0.0):
 
 
 def test_timeouts_begin_when_a_request_is_sent():
-    allowed_at, ended_at = burst(reply(200, {"results": [ALLOWED] * OPS_MAX}))
+    allowed_at, ended_at = burst(ALL_ALLOWED)
     assert (len(allowed_at), ended_at) == (REQUESTS * OPS_MAX, pytest.approx(1.6, abs=0.05))
 
 
@@ -69,3 +76,50 @@ def test_a_shard_without_a_leader_delays_the_checks_of_others_by_one_turn():
     failed = {"status": 503, "code": "no-leader", "detail": ""}
     allowed_at, _ = burst(reply(200, {"results": [failed] + [ALLOWED] * (OPS_MAX - 1)}))
     assert (len(allowed_at), max(allowed_at)) == (REQUESTS * (OPS_MAX - 1), pytest.approx(0.8, abs=0.05))
+
+
+@pytest.mark.parametrize(
+    ("earlier_s", "rounds"), [(0.1, 3), (0.002, 4), (None, 4)], ids=["far", "slow", "new"]
+)
+def test_more_requests_are_in_flight_only_if_the_node_is_known_to_be_far(earlier_s, rounds):
+    allowed_at, ended_at = burst(ALL_ALLOWED, answer_s=lambda send: 0.1, earlier_s=earlier_s)
+    assert len(allowed_at) == REQUESTS * OPS_MAX
+    assert ended_at - (earlier_s or 0) == pytest.approx(0.1 * rounds, abs=0.02)
+
+
+def test_a_request_that_fails_while_others_are_answered_fails_alone():
+    sequences = []
+
+    def answer_s(send):
+        sequences.append(send.request.headers["KV-Sequence"])
+        return 9 if sequences[-1] == sequences[0] else 0.45
+
+    assert len(burst(ALL_ALLOWED, answer_s=answer_s)[0]) == (REQUESTS - 1) * OPS_MAX
+
+
+def test_a_new_limiter_repeats_a_lost_request_once_another_is_answered():
+    lost = iter([9])
+    allowed_at, _ = burst(ALL_ALLOWED, answer_s=lambda send: next(lost, 0.2), is_starting=True)
+    assert len(allowed_at) == REQUESTS * OPS_MAX
+
+
+@pytest.mark.parametrize("answer", [None, NO_LEADER])
+def test_a_new_limiter_waits_for_no_election(answer):
+    assert burst(answer, is_starting=True) == ([], pytest.approx(SILENCE_S, abs=0.11))
+
+
+def test_each_long_turn_of_the_loop_counts_towards_an_outage():
+    turn_count = burst(None, turn_s=0.1)[1] / 0.1
+    assert SILENCE_S / STEP_S < turn_count < 2 * SILENCE_S / STEP_S
+
+
+def test_full_requests_for_a_shard_without_a_leader_do_not_fail_the_checks_behind_them():
+    failed, sequences = [{"status": 503, "code": "no-leader", "detail": ""}] * OPS_MAX, []
+
+    def answer(send):
+        sequences.append(send.request.headers["KV-Sequence"])
+        return reply(200, {"results": failed}) if sequences[-1] in sequences[:WINDOW_MIN] else ALL_ALLOWED
+
+    allowed_at, _ = burst(answer)
+    assert len(allowed_at) == (REQUESTS - WINDOW_MIN) * OPS_MAX
+    assert max(allowed_at) < ELECTION_S
