@@ -89,6 +89,8 @@ class GatewayCall:
     """Called if the caller disconnects. A step that waits sets this callback, to stop waiting."""
     on_maybe_gone: Callable[[], None] | None = None
     """Called when the call becomes late or half-closed."""
+    caller_left: Promise[None] | None = None
+    """Set if the call outlives its caller. A disconnect or half-close then only resolves this promise."""
     _undo: list[Callable[[], object]] | None = None
 
     def __post_init__(self) -> None:
