@@ -46,16 +46,17 @@ def _unfit_slots(parsed: Settings) -> Iterator[tuple[str, str]]:
         where, share = f"backends.{name}", backend.concurrent_per_caller
         if share and share >= backend.concurrent:
             yield f"{where}.concurrent_per_caller", f"has no effect: concurrent is only {backend.concurrent}"
-        routes = [route for route in parsed.routes if route.backend == name]
-        is_used = any(not route.streams for route in routes)
+        can_wait = [not route.streams for route in parsed.routes if route.backend == name]
         for path, page in parsed.pages.items():
-            count = sum(each.required and each.backend == name for each in page.sections.values())
-            is_used = is_used or count > 0
+            required = [each.required for each in page.sections.values() if each.backend == name]
+            can_wait += required
+            count = sum(required)
             if share and share < count and backend.queue is None:
                 problem = f"is below the {count} required sections of {path}, which fails without a queue"
                 yield f"{where}.concurrent_per_caller", problem
-        if routes and not is_used and (share or backend.queue is not None):
-            yield where, "queue and concurrent_per_caller have no effect on routes with streams"
+        if can_wait and not any(can_wait) and (share or backend.queue is not None):
+            problem = "queue and concurrent_per_caller do not affect routes with streams or optional sections"
+            yield where, problem
 
 
 def _unfilled_words(where: str, parameters: PageParameters, page: PageSettings) -> Iterator[tuple[str, str]]:

@@ -56,8 +56,12 @@ class Idempotency:
         )
         proceed: Promise[None] = Promise()
         # Finish the request even if the caller disconnects, so that a retry finds the response.
-        call.request.on_gone = call.request.on_end_of_input = None
-        call.is_half_closed = False
+        left: Promise[None] = Promise()
+        call.caller_left = left
+        call.request.on_gone = call.request.on_end_of_input = lambda: left.resolve(None)
+        if call.is_half_closed:
+            call.is_half_closed = False
+            left.resolve(None)
         self._store.run(self._answers.claim(keys, own)).on_done(
             lambda claimed: self._claimed(call, keys, own, claimed, proceed)
         )

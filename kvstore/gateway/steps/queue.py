@@ -67,7 +67,7 @@ class SlotQueue:
 
     def _wait(self, waiter: _Waiter, settings: QueueSettings) -> Promise[None]:
         caller, call, admitted = waiter
-        if call.is_half_closed:
+        if call.is_half_closed or (call.caller_left is not None and call.caller_left.is_done):
             raise _gone()
         displaced = None
         if self.waiting_count >= settings.length and (displaced := self._turns.surplus(caller)) is None:
@@ -81,7 +81,9 @@ class SlotQueue:
 
         admitted.on_done(end_wait)
         # An ordinary close looks like a half-close, so both count as leaving.
-        call.on_gone = call.on_maybe_gone = lambda: admitted.fail(_gone())
+        call.on_gone = call.on_maybe_gone = partial(self._give_up, waiter)
+        if call.caller_left is not None:
+            call.caller_left.on_done(lambda _: admitted.fail(_gone()))
         if displaced is not None:
             displaced.admitted.fail(self._full())
         return admitted
@@ -120,6 +122,13 @@ class SlotQueue:
         # After a whole response the slot can be passed on at once. In a burst, the loop's turns are long.
         if call.status and not call.code:
             self._admit_first()
+
+    def _give_up(self, waiter: _Waiter) -> None:
+        if waiter.call.is_late:
+            reason = "a section got no slot within its page's budget"
+            waiter.admitted.fail(self._shed(reason, "concurrent and concurrent_per_caller"))
+        else:
+            waiter.admitted.fail(_gone())
 
     def _time_out(self, admitted: Promise[None], wait_s: float) -> None:
         settings = "queue.wait, concurrent and concurrent_per_caller"

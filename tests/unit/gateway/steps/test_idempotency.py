@@ -14,7 +14,7 @@ from kvstore.gateway.steps.body import HELD_BYTES_MAX
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import parse_record
 from tests.support.gateway import OK, backend, gateway
-from tests.support.http_socket import problem_of, status_of
+from tests.support.http_socket import problem_of, reset, status_of, until
 from tests.support.live_cluster import LiveCluster, problem
 from tests.support.shares import few
 from tests.support.store_states import closed, full
@@ -34,14 +34,14 @@ def cluster():
 
 
 @asynccontextmanager
-async def keeping(cluster, *answers, wall=None, route="", wait="300ms"):
+async def keeping(cluster, *answers, wall=None, route="", wait="300ms", slots=""):
     """A gateway that stores answers, in front of a backend that gives `answers` in order."""
     store = Store(cluster.endpoints)
     try:
         async with backend(*answers) as behind:
             config = (
                 f"store: {cluster.endpoints}\n"
-                f"backends: {{b: {{urls: ['{behind.url}'], timeout: {wait}}}}}\n"
+                f"backends: {{b: {{urls: ['{behind.url}'], timeout: {wait}, {slots}}}}}\n"
                 f"routes: [{{match: /*, backend: b, idempotency: optional, {route}}}]\n"
             )
             wall = wall or [1e9]
@@ -101,7 +101,27 @@ async def test_of_requests_at_the_same_time_one_is_done(cluster):
         assert len(running.behind.requests) == 1
 
 
-async def test_a_caller_that_left_finds_the_answer(cluster):
+@pytest.mark.parametrize(
+    ("leave", "waiting"), [(reset, 1), (asyncio.StreamWriter.close, 1), (asyncio.StreamWriter.close, 0)]
+)
+async def test_a_caller_that_left_the_queue_frees_its_key(cluster, leave, waiting):
+    async with keeping(cluster, CREATED, wait="1h", slots="queue: {wait: 30s}") as running:
+        registry = running.parts.registry
+        registry.upstreams["b"].shedder.limit = 0
+        _, writer = await running.connect()
+        writer.write(request())
+        if waiting:
+            await until(lambda: registry.queues["b"].waiting_count)
+        leave(writer)
+        await until(lambda: running.calls)
+        await settled(running)
+        assert (running.calls[0].code, running.behind.requests) == ("caller-gone", [])
+        registry.upstreams["b"].shedder.limit = 1
+        assert status_of(await running.exchange(request())) == 201
+
+
+@pytest.mark.parametrize("is_queued", [False, True])
+async def test_a_caller_that_left_finds_the_answer(cluster, is_queued):
     is_asked, may_answer = asyncio.Event(), asyncio.Event()
 
     async def slowly(reader, writer):
@@ -110,9 +130,14 @@ async def test_a_caller_that_left_finds_the_answer(cluster):
         await may_answer.wait()
         writer.write(CREATED)
 
-    async with keeping(cluster, slowly) as running:
+    async with keeping(cluster, slowly, slots="concurrent: 1, queue: {}" if is_queued else "") as running:
+        registry = running.parts.registry
+        registry.upstreams["b"].shedder.running = 1
         _, writer = await running.connect()
         writer.write(request())
+        if is_queued:
+            await until(lambda: registry.queues["b"].waiting_count)
+        registry.upstreams["b"].shedder.release()
         await is_asked.wait()
         writer.transport.abort()
         await asyncio.sleep(0)

@@ -169,6 +169,15 @@ async def test_only_required_sections_wait_and_only_within_the_budget():
         assert (await it.finish(), it.paths) == ([200, 200, 200, 503], ["/0", "/stream", "/a"])
 
 
+async def test_section_whose_budget_ends_in_the_queue_counts_as_shed(caplog):
+    async with scene(ONE_SLOT) as it:
+        await it.ask("/0", "/hasty")
+        await until(lambda: it.running.calls)
+        assert it.running.parts.registry.upstreams["b"].shedder.shed_count == 1
+        assert await it.finish() == [200, 503]
+    assert "no slot within its page's budget; see its concurrent" in caplog.text
+
+
 @pytest.mark.parametrize(
     ("settings", "waiting"), [("concurrent: 2, queue: {}", 1), ("concurrent: 1", 2), ("concurrent: 3", 0)]
 )
@@ -241,3 +250,5 @@ def test_settings_that_cannot_work_are_named():
     pages = f"pages: {{/p: {{auth: none, sections: {{a: {section}, b: {section}}}}}}}"
     assert "2 required sections of /p" in warnings("concurrent_per_caller: 1", pages=pages)
     assert "backends.b" not in warnings("concurrent_per_caller: 1, queue: {}", pages=pages)
+    optional = pages.replace("true", "false") + "\nbackends: {b: {urls: ['http://b'], queue: {}}}"
+    assert "optional sections" in " ".join(parse(optional, "g.yaml", {}).warnings())
