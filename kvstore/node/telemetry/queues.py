@@ -18,7 +18,8 @@ from kvstore.reserved import is_queue_key, prefix_end
 from kvstore.store.kv.queries import CountKeys, Row, Scan
 from kvstore.store.queries import A, Query
 from kvstore.store.queues.layout import SUMMARIES, Layout, Summary, decoded, name_in
-from kvstore.store.queues.queries import Due, Front, extended_holds, holds, running_until_ms
+from kvstore.store.queues.order import Due
+from kvstore.store.queues.queries import Front, extended_holds, holds, running_until_ms
 
 SEEN_MAX: Final = 2000
 """One scrape looks at this many queues at most. Each shard gets an equal share of what the earlier shards
