@@ -71,7 +71,7 @@ def fetch(
     call.query = question + query
     call.fields = fields
     if page is not None:
-        call.principal, call.address = page.principal, page.address
+        call.principal, call.address, call.is_half_closed = page.principal, page.address, page.is_half_closed
     answer: Promise[bytes] = Promise()
 
     def on_end(call: GatewayCall, error: BaseException | None) -> None:

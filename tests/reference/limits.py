@@ -738,6 +738,7 @@ GROUPS = {
             "gateway.config.loading:FILE_BYTES_MAX",
             "the file is invalid",
         ),
+        ("streamed uploads in a backend's queue", "gateway.steps.queue:UPLOADS_MAX", "503 `shed`"),
         ("workers", "gateway.__main__:WORKERS_MAX", "the option is refused"),
         (
             "all buffered request bodies of a worker",

@@ -54,6 +54,7 @@ class BodyHolder:
             if is_last or held_bytes > self._each_max or self.held_bytes > self._all_max:
                 upload.pause()
                 call.body = b"".join(pieces)
+                pieces.clear()
                 taken.resolve(None)
 
         def release() -> None:

@@ -6,7 +6,7 @@ import logging
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.gateway.call import GatewayCall
@@ -18,6 +18,9 @@ from kvstore.gateway.steps.turns import Turns
 from kvstore.rules.limits.subject import subject_of_address
 
 log = logging.getLogger(__name__)
+
+UPLOADS_MAX: Final = 500
+"""Of the waiting requests whose body is streamed. Each holds a few hundred KiB."""
 
 
 class _Waiter(NamedTuple):
@@ -35,6 +38,7 @@ class SlotQueue:
         self._call_later = call_later
         self._settings: QueueSettings | None = None
         self._turns: Turns[_Waiter] = Turns()
+        self._upload_count = 0
         self._is_scheduled = False
         self._sheds = FailureLog(log)
         shedder.on_room = self._schedule
@@ -69,15 +73,20 @@ class SlotQueue:
         caller, call, admitted = waiter
         if call.is_half_closed or (call.caller_left is not None and call.caller_left.is_done):
             raise _gone()
+        is_streamed = call.request.upload is not None and not call.request.upload.is_complete
+        if is_streamed and self._upload_count >= UPLOADS_MAX:
+            raise self._shed(f"{UPLOADS_MAX} streamed uploads wait already", "concurrent")
         displaced = None
         if self.waiting_count >= settings.length and (displaced := self._turns.surplus(caller)) is None:
             raise self._full()
         self._turns.add(caller, waiter)
+        self._upload_count += is_streamed
         timer = self._call_later(settings.wait, self._time_out, admitted, settings.wait)
 
         def end_wait(_: object) -> None:
             timer.cancel()
             self._turns.remove(caller, waiter)
+            self._upload_count -= is_streamed
 
         admitted.on_done(end_wait)
         # An ordinary close looks like a half-close, so both count as leaving.

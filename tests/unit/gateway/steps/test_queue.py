@@ -145,6 +145,18 @@ async def test_stalled_uploads_hold_only_their_callers_share(queue, status):
         assert await it.finish() == [200, status, 200]
 
 
+async def test_only_so_many_streamed_uploads_wait(monkeypatch):
+    monkeypatch.setattr("kvstore.gateway.steps.queue.UPLOADS_MAX", 1)
+    async with scene(ONE_SLOT) as it:
+        for _ in range(2):
+            await it.ask("/runs", "/waits", "/shed", request=lambda path, more: post_of(10**9, more, path))
+            await it.ask("/small")
+            assert await it.finish() == [200, 200, 503, 200]
+            it.is_open.clear()
+            while it.callers:
+                it.callers.pop()[1].close()
+
+
 async def test_users_at_one_address_have_a_share_each():
     class Names:
         def verify(self, token, now_s):
