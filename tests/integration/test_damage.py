@@ -106,7 +106,6 @@ def test_a_voter_catches_up_during_a_dispute_and_kvctl_decides_it(tmp_path: Path
 
         kvctl("cluster", "verify", "--trust", "n2", code=2)
         assert "kvctl shard rebuild 0 n1" in kvctl("cluster", "verify", "0", "--trust", "n2", code=7)
-        assert "1000777" in kvctl("--timeout", "60s", "get", "balance")  # It waits for n1 to hand over.
         kvctl("shard", "rebuild", "0", "n1")
         cluster.wait_until(is_repaired, 120, "n3 is not rebuilt")
         kvctl("cluster", "verify")

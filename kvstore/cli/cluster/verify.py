@@ -60,7 +60,9 @@ def verify(settings: Settings, shards: tuple[str, ...], trust: str | None) -> No
     listed = decode_status(
         rows_of(settings.fetch("GET", "/v1/shards"), "shards", "/v1/shards"), list[ShardRow]
     )
-    known = {str(each): each for each in (*(row.id for row in listed), "meta")}
+    living = [row.id for row in listed]
+    sealed = range(0 if trust is None else min(living, default=0))
+    known = {str(each): each for each in (*sealed, *living, "meta")}
     if unknown := [each for each in shards if each not in known]:
         raise Failure(f"there is no shard {unknown[0]!r}", exit_codes.USAGE, "kvctl shard ls")
     with closing(settings.driver(REQUEST_S, is_long=True)) as driver:
@@ -70,11 +72,16 @@ def verify(settings: Settings, shards: tuple[str, ...], trust: str | None) -> No
             for row in _verified(driver, shard, trust)
         ]
     settings.show_rows("replicas", rows, ("shard", "node", "state", "index", "detail"))
+    for row in rows:
+        if trust is not None and row["node"] == trust and row["state"] != "intact":
+            found = f"the replica on {trust} cannot be trusted: {row['detail']}"
+            raise Failure(found, exit_codes.CHECK_FAILED, "docs/operations/repair.md#if-no-majority-agrees")
     states = [row["state"] for row in rows]
     if bad := [state for state in _NEXT_STEPS if state in states]:
         counts = ", ".join(f"{states.count(state)} {state}" for state in bad)
         step = _NEXT_STEPS[bad[0]]
-        if trust is not None and (wrong := [row["node"] for row in rows if row["detail"] == WRONG]):
+        wrong = [row["node"] for row in rows if row["detail"] == WRONG and row["shard"] not in sealed]
+        if trust is not None and wrong:
             step = f"kvctl shard rebuild {shards[0]} {wrong[0]}"
         raise Failure(f"of {len(rows)} replicas: {counts}", exit_codes.CHECK_FAILED, step)
     settings.hint(f"all {len(rows)} replicas are intact, and those of each shard agree")

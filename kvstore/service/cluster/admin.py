@@ -9,7 +9,7 @@ from __future__ import annotations
 from kvstore.base.encoding.admin_bodies import NewNode, Recover, Resize, check_fields
 from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, PlanRow, ShardRow
 from kvstore.core.placement import ShardMap
-from kvstore.errors import NotFound
+from kvstore.errors import NoLeader, NotFound
 from kvstore.rules.access.caller import joiner_name
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
@@ -134,8 +134,13 @@ class Admin:
         self, context: Context, shard: ShardId, run: int | None = None, trust: NodeId | None = None
     ) -> VerifyRow:
         authorize_shard(self._backend, context, shard)
-        self._check_living(shard)
-        return await self._control.verify(shard, run, context.deadline, trust)
+        if trust is None:  # A sealed shard may be disputed too, and then holds up its split.
+            self._check_living(shard)
+        try:
+            return await self._control.verify(shard, run, context.deadline, trust)
+        except NoLeader:
+            self._check_living(shard)
+            raise
 
     def _check_living(self, shard: ShardId) -> None:
         shard_map = self._backend.router.shard_map

@@ -68,11 +68,11 @@ class Story(Rotting):
         files = self.cluster.machines[node].files
         return files.list("/data/aside") if files.exists("/data/aside") else []
 
-    def trust(self, node: NodeId) -> None:
+    def trust(self, node: NodeId, shard: int = 0) -> None:
         answer = {"run": None, "replicas": None}
         while answer["replicas"] is None:
             body = msgspec.json.encode({"run": answer["run"], "trust": node})
-            answer = msgspec.json.decode(self.ask(N1, "POST", "/v1/shards/0/verify", body).body)
+            answer = msgspec.json.decode(self.ask(N1, "POST", f"/v1/shards/{shard}/verify", body).body)
 
     def assert_dispute(self, shard: int = 0) -> None:
         self.verify(shard=shard)
@@ -308,3 +308,57 @@ def test_trust_overrules_no_majority_of_witnesses() -> None:
     assert story.ask(N1, "POST", "/v1/shards/0/verify", b'{"trust":"n9"}').status == 400
     story.trust(N3)
     assert [story.replica(node).is_wrong for node in ALL] == [False, False, True]
+
+
+# ---- after the decision
+
+
+@slow
+def test_the_rebuild_of_a_leader_waits_until_it_has_handed_over() -> None:
+    story = with_wrong_copy()
+    story.assert_dispute()
+    story.trust(N2)
+    assert story.leader() == N1
+    assert story.ask(N2, "POST", "/v1/shards/0/rebuild", b'{"node":"n1"}').status == 202
+    story.run(20.0)
+    assert story.marks() == [RIGHT] * 3
+
+
+def disputed_split() -> Story:
+    """n3 has missed the seal, and has no children until it gets the parent's snapshot."""
+    story = Story()
+    story.falsify(N1)
+    story.set_cluster(shards=2)
+    story.run_until(lambda: story.replica(N1).may_be_sealed, 60.0, "the seal")
+    story.kill(N3)
+    story.wait_for_seal()
+    story.run(3.0)
+    story.assert_dispute(story.shard)
+    story.flush()
+    story.restart(N3)
+    story.run(5.0)
+    return story
+
+
+@slow
+def test_a_rebuild_does_not_count_on_a_voter_that_has_no_replica_yet() -> None:
+    story = disputed_split()
+    story.trust(N2, story.shard)
+    story.run(5.0)
+    answer = story.ask(N2, "POST", f"/v1/shards/{story.shard}/rebuild", b'{"node":"n1"}')
+    story.run(5.0)
+    assert story.put(N2, "cold", "new").status == 200
+    assert (answer.status, b"n3 has no healthy replica" in answer.body) == (503, True)
+
+
+@slow
+@pytest.mark.parametrize("is_child_first", [False, True])
+def test_the_operator_decides_the_dispute_of_a_sealed_parent(is_child_first: bool) -> None:
+    story = disputed_split()
+    if is_child_first:
+        story.trust(N2, story.shard)
+    story.trust(N2)
+    story.run(60.0)
+    assert story.marks() == [RIGHT] * 3
+    assert [story.trouble(node, "state_hash") for node in ALL] == [""] * 3
+    assert story.ask(N1, "POST", "/v1/shards/0/verify", b'{"trust":"n2"}').status == 404
