@@ -4,6 +4,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from kvstore.service.backup.restore import _AllShards
 from tests.sim.stages import recovering
 from tests.sim.stages.script import N1, N2, N3, Script
 
@@ -80,3 +81,19 @@ def test_an_abort_can_keep_every_shard_closed_at_every_moment(tries_again):
     site.step("end", id=restore) if tries_again else site.step("abort")
     assert site.statuses() == {2}
     assert sum(site.replica(N1, shard).machine.key_count for shard in (0, 1)) == tries_again
+
+
+def test_a_resumed_restore_opens_no_shard_if_an_abort_that_keeps_them_closed_overtakes_it(monkeypatch):
+    site = Site(awaits_restore=False, shards=2)
+    restore, read_states = site.begin(keys=()), _AllShards._states
+
+    async def overtaken(shards):
+        states = await read_states(shards)
+        await shards._keep_closed(0, restore)
+        return states
+
+    monkeypatch.setattr(_AllShards, "_states", overtaken)
+    with pytest.raises(AssertionError, match="invalid-argument"):
+        site.begin()
+    site.run(1.0)
+    assert site.replica(N1, 1).machine.is_closed
