@@ -86,8 +86,8 @@ class TxnWaiters:
     def hold_write(self, call: Call) -> None:
         """Keep a write that is blocked by a lock or a claim."""
         call.stage = Stage.WAITING
-        if not call.waits_for_locks:
-            call.fail(TxnConflict("a transaction holds a key of one of these writes"))
+        if not (call.waits_for_locks or call.is_doubtful):
+            call.fail(TxnConflict("a transaction holds a key of one of these writes", batch=True))
         elif call.done is not None and self._has_room(call, len(call.payload)):
             self._byte_count += len(call.payload)
             ops = commands.decode(call.payload)[1]

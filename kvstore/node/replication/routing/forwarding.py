@@ -24,6 +24,7 @@ from kvstore.errors import (
     OutcomeUnknown,
     Overloaded,
     ShardSealed,
+    TxnConflict,
     Unavailable,
     WrongRoute,
 )
@@ -153,6 +154,10 @@ class Forwarder:
             self._hear_sealed(reply.fields.get("sealed"))
         elif reply.error == ShardSealed.code and not call.is_direct:
             self._on_sealed(call)
+        elif reply.error == TxnConflict.code and call.is_doubtful and reply.fields.get("batch"):
+            # Its writes must not run alone, because an earlier copy may still be applied.
+            call.stage = Stage.WAITING
+            self._park(call)
         else:
             fields = dict(reply.fields)
             detail = str(fields.pop("detail", ""))

@@ -10,7 +10,7 @@ from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.ports.etcd.lean.path import LeanPath
 from kvstore.store.etcd.space import PREFIX
 from tests.sim.stages.bank import JSON
-from tests.sim.stages.script import N1, Script, with_timeouts
+from tests.sim.stages.script import N1, N2, N3, Script, with_timeouts
 from tests.support.etcd_calls import LocalCall, result_of
 from tests.support.etcd_requests import guarded
 
@@ -39,12 +39,14 @@ class Stage(Script):
         return self.send(self.home, method, target, msgspec.json.encode(content), JSON)
 
 
+def locking_flag(far_key):
+    compare = {"key": (PREFIX + b"flag").decode(), "revision": {"eq": 0}}
+    return {"if": [compare], "then": [{"op": "put", "key": far_key, "value": "1"}]}
+
+
 def locked_key(stage):
     stage.part(stage.away)
-    compare = {"key": (PREFIX + b"flag").decode(), "revision": {"eq": 0}}
-    stage.json(
-        "POST", "/v1/txn", {"if": [compare], "then": [{"op": "put", "key": stage.far_key, "value": "1"}]}
-    )
+    stage.json("POST", "/v1/txn", locking_flag(stage.far_key))
     stage.run(0.2)
     return [stage.begin("Txn", guarded(key, 0, b"1"), 1.0) for key in (b"a", b"flag", b"b")], 2
 
@@ -89,3 +91,39 @@ def test_both_paths_give_the_same_outcomes(trouble):
     in_batches = outcomes(trouble)
     with patch.object(LeanPath, "is_open", False):
         assert outcomes(trouble) == in_batches
+
+
+@pytest.mark.parametrize("front", [N2, N3], ids=["new-leader", "follower"])
+def test_a_batch_that_was_resent_waits_for_a_lock(front):
+    """Its writes cannot run alone, because the first copy might still be applied."""
+    script = Script(shards=2)
+    script.start()
+    shard_of = script.process(N1).node.router.shard_of
+    home = shard_of(PREFIX)
+    script.lead(N1, home)
+    script.lead(N2, 1 - home)
+    port = EtcdPort(script.process(front).etcd.service)
+
+    def put(key):
+        return LocalCall(port, "Put", METHODS["Put"].request(key=key))
+
+    result_of(script, put(b"first"))
+    far_key = next(str(each) for each in range(50) if shard_of(b"%d" % each) != home)
+    script.send(N1, "POST", "/v1/txn", msgspec.json.encode(locking_flag(far_key)), JSON)
+    script.part(N1, N3)
+    script.run_until(lambda: script.replica(N1, home).machine.intents.locks, 1.0, "the key is locked")
+    script.part(N1)
+    calls = [put(key) for key in (b"a", b"flag", b"b")]
+    script.run_until(lambda: all(each.is_ended for each in calls), 10.0, "all calls end")
+    assert [each.failure for each in calls] == [None] * 3
+
+
+def test_an_import_waits_for_a_lock():
+    stage = Stage()
+    stage.process(stage.away).runtime.paused_until = stage.world.now + 0.5
+    stage.json("POST", "/v1/txn", locking_flag(stage.far_key))
+    stage.run(0.2)
+    items = [[b"a", b"1"], [b"flag", b"1"]]
+    sent = stage.json("POST", "/v1/etcd/import", {"items": items})
+    stage.run_until(lambda: sent.is_done, 5.0, "the import ends")
+    assert sent.status == 200, sent.response.body
