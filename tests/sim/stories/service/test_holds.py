@@ -43,6 +43,19 @@ def test_a_waiter_keeps_its_place_between_polls():
     assert (poll(script, number).status, later.is_done) == (200, False)
 
 
+def test_a_waiter_with_a_long_ttl_soon_has_the_token_that_leaves_the_queue():
+    script, body = started(), b'{"ttl": 60, "wait": 100}'
+    hold(script)
+    began = script.world.now
+    first = json.loads(poll(script, 0, body).body)
+    assert script.world.now - began < 1.5
+    second = script.send(N2, "POST", LOCK, body, {"Idempotency-Key": "waiter", "KV-Poll": str(first["poll"])})
+    script.run(3.0)
+    assert not second.is_done
+    script.ask(N1, "DELETE", f"{LOCK}/{first['token']}")
+    assert waiting(script) == 0
+
+
 @pytest.mark.parametrize("was_answer_read", [True, False])
 def test_the_last_poll_leaves_the_queue(was_answer_read):
     script = started()
