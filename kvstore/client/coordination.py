@@ -48,6 +48,9 @@ if TYPE_CHECKING:
 RENEWALS_PER_TTL = 3
 """A claim is renewed after a third of its TTL, which leaves time to try again if a renewal fails."""
 RENEWAL_S_MIN = 0.02
+PATIENT_SHARE = 0.6
+"""The part of its timeout that a renewal gives one node, which comes to a fifth of the TTL. After a failed
+renewal, time is short, and nodes are tried in quick turns."""
 ENDLESS_S = 1e9
 """Stands for an endless wait, because a call computes with its times."""
 WAIT_SLACK_S = 0.5
@@ -526,11 +529,12 @@ class HeldClaim:
         self._sent_at, self.failure = sent_at, None
         self._until = max(self._until, sent_at + ttl_s)
 
-    def renew(self, core: ClientCore, timeout_s: float, start: Event) -> Plan[float]:
+    def renew(self, core: ClientCore, timeout_s: float, start: Event, attempt_s: float = 0.0) -> Plan[float]:
         """Renew once and return the new `remaining_s`. Raises if the claim is lost or the renewal fails."""
         sent_at = self._clock()
+        call = self._renewal._replace(is_renewal=True, attempt_s_min=attempt_s)
         try:
-            ttl_s = yield from execute(core, self._renewal._replace(is_renewal=True), timeout_s, start)
+            ttl_s = yield from execute(core, call, timeout_s, start)
         except NotFound as error:
             self.gone(self.why_lost if self._is_over else error)  # the holder's own release is not a loss
             raise
@@ -564,7 +568,8 @@ class HeldClaim:
                     # Use a short timeout rather than all the remaining time. The new TTL counts from when
                     # this call began, so a long call would gain little.
                     limit_s = min(left_s, max(RENEWAL_S_MIN, self.ttl_s / RENEWALS_PER_TTL))
-                    yield from self.renew(core, limit_s, event)
+                    attempt_s = PATIENT_SHARE * limit_s if self.failure is None else 0.0
+                    yield from self.renew(core, limit_s, event, attempt_s)
                     break
                 except NotFound:
                     while self.is_ending or (self.ending is not None and self.ending.is_open):

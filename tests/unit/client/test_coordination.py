@@ -471,3 +471,16 @@ def test_a_turn_that_comes_as_an_outage_begins_is_kept_for_the_timeout(outage_s:
         go_through_outage()
         stage.reply(200, {"ttl_ms": 3000})
         assert (stage.result[0].fence, stage.result[1].is_lost) == (7, False)
+
+
+@pytest.mark.parametrize("ttl_s", [10.0, 30.0])
+def test_a_claim_is_kept_if_each_answer_takes_nearly_a_fifth_of_its_ttl(ttl_s: float) -> None:
+    stage, claim = keeping(ttl_s)
+    while stage.now < 3 * ttl_s:
+        if isinstance(stage.effect, Sleep):
+            stage.wake()
+        elif stage.effect.timeout_s < 0.19 * ttl_s:
+            stage.time_out()
+        else:
+            stage.reply(200, {"ttl_ms": int(ttl_s * 1000)}, after_s=0.19 * ttl_s)
+        assert not claim.is_lost
