@@ -236,6 +236,10 @@ class QueueCalls:
             Kind.WRITE, "POST", self._of(token, "release?unstarted=1"), lambda _: None, key=self._key
         )
 
+    def release_lapsed(self, token: str) -> ApiCall[None]:
+        """Nodes below feature level 7 refuse this. They extend no hold, so it runs out by itself."""
+        return ApiCall(Kind.WRITE, "POST", self._of(token, "release?lapsed=1"), lambda _: None, key=self._key)
+
     def release_excused(self, token: str, delay_s: float) -> ApiCall[None]:
         target = codec.query(self._of(token, "release"), delay=_duration(delay_s), excused=1)
         return ApiCall(Kind.WRITE, "POST", target, lambda _: None, key=self._key)

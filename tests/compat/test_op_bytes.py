@@ -109,6 +109,7 @@ OUTAGE_OPS: dict[str, commands.Op] = {
     "poll-holds": Poll(b"_locks/l", b"a" * 16, 1, 9_000, 3_000, 20_000, b"v", 1, 0),
     "poll-waits": Poll(b"_locks/l", b"b" * 16, 2, 9_000, 3_000, 20_000, b"v", 1, 0),
     "poll-again": Poll(b"_locks/l", b"b" * 16, 3, 9_000, 3_000, 21_000, b"v", 1, 2),
+    "lapse": queues.Lapse(b"q", 1, SECRET),
 }
 STRICT_OPS: dict[str, commands.Op] = {
     "strict-charge": StrictCharge(1, 300, (op_samples.ANN,), strict=(b"p",)),

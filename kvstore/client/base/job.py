@@ -21,7 +21,6 @@ from kvstore.client.queues import (
 from kvstore.client.steps import BLOCKING, Steps
 from kvstore.client.transport.plan import ApiCall
 from kvstore.errors import InvalidArgument, ItemLost, KvError, Unsupported, is_unwritable
-from kvstore.phrases import HOLD_RAN_OUT
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -237,7 +236,7 @@ def _release_lapsed(queue: BaseQueue[Any], token: str, claim: HeldClaim) -> ApiC
         return queue._calls.release(token, 0.0)
     if is_unwritable(claim.failure):
         return queue._calls.release_excused(token, 0.0)
-    return queue._calls.release(token, 0.0, HOLD_RAN_OUT)
+    return queue._calls.release_lapsed(token)
 
 
 class JobCommands(BaseJob[Flag]):

@@ -186,6 +186,7 @@ async def queue_ack(exchange: Exchange, name: str, token: str) -> None:
         Parameter(
             "excused", "boolean", "The job is not at fault, so `max_deliveries` ignores this delivery."
         ),
+        Parameter("lapsed", "boolean", "The delivery counts as if the hold had run out."),
     ),
     answers={200: ("Given back.", JobEnded)},
     **_HOLD,
@@ -197,7 +198,12 @@ async def queue_release(exchange: Exchange, name: str, token: str) -> None:
     error = (exchange.query.get("error") or b"").decode(errors="replace")
     delay_ms = _duration_ms(exchange, "delay", "0", 0, DELAY_MS_MAX)
     is_unstarted = api.flag_of(exchange.query, "unstarted")
-    if api.flag_of(exchange.query, "excused"):
+    is_excused = api.flag_of(exchange.query, "excused")
+    if api.flag_of(exchange.query, "lapsed"):
+        if delay_ms or error or is_unstarted or is_excused:
+            raise InvalidArgument("a lapsed job goes back without other parameters")
+        await queue.lapse(held)
+    elif is_excused:
         if error or is_unstarted:
             raise InvalidArgument("an excused job goes back without `error` or `unstarted`")
         await queue.excuse(held, delay_ms)

@@ -202,6 +202,11 @@ class Queue:
         check_duration(delay_ms, "the delay", 0, ops.DELAY_MS_MAX)
         result_of(await self.write_once(ops.Excuse(self.name, *token, delay_ms)), ops.Excuse)
 
+    async def lapse(self, token: Token) -> None:
+        """Return an item as if its hold had run out. Raises: ItemLost."""
+        self.backend.guard.check_level(levels.OUTAGES, "a release of a lapsed job")
+        result_of(await self.write_once(ops.Lapse(self.name, *token)), ops.Lapse)
+
     async def cancel(self, item_id: int) -> bool:
         """Delete an item that is running or delayed, or has come back. Return False if there is none."""
         self.backend.guard.check_level(levels.QUEUE_TURNS, "cancelling an item")

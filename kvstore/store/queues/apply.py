@@ -30,6 +30,7 @@ from kvstore.store.queues.ops import (
     Extend,
     Fail,
     GiveBack,
+    Lapse,
     Purge,
     Take,
     TakeInTurn,
@@ -197,6 +198,20 @@ def _excuse(batch: WriteBatch, op: Excuse) -> Result:
         if (hold := queue.hold_of(op)) is None:
             return [ITEM_LOST]
         queue.write_hold(op.item_id, hold.excused().given_back(batch.clock_ms + op.delay_ms), hold.due_ms)
+    return [OK]
+
+
+@applies(Lapse)
+def _lapse(batch: WriteBatch, op: Lapse) -> Result:
+    with StoredQueue(batch, op.name) as queue:
+        if (hold := queue.hold_of(op)) is None:
+            return [ITEM_LOST]
+        hold = hold.run_out(batch.get(keys.CLOSED_UNTIL))
+        hold.error = HOLD_RAN_OUT
+        if hold.is_last:
+            queue.bury(op.item_id, hold, hold.error)
+        else:
+            queue.write_hold(op.item_id, hold.given_back(batch.clock_ms), hold.due_ms)
     return [OK]
 
 

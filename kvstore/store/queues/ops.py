@@ -31,6 +31,7 @@ UNDELIVER: Final = 66
 CANCEL: Final = 67
 EXCUSE: Final = 68
 EXCUSE_HOLDS: Final = 126
+LAPSE: Final = 125
 
 NAME_BYTES_MAX: Final = 200
 SECRET_BYTES: Final = 12
@@ -221,6 +222,12 @@ class Excuse(HolderOp[Ok], frozen=True, tag=EXCUSE):
 
     SPEC = Spec(level=5, runs=Runs.ON_FULL_DISK)
     delay_ms: Annotated[int, Meta(ge=0, le=DELAY_MS_MAX)]
+
+
+class Lapse(HolderOp[Ok], frozen=True, tag=LAPSE):
+    """Gives back an item whose worker could not renew it. The delivery counts as if the hold had run out."""
+
+    SPEC = Spec(level=7, runs=Runs.ON_FULL_DISK)
 
 
 class ExcuseHolds(BaseOp[Ok], frozen=True, tag=EXCUSE_HOLDS):

@@ -38,6 +38,7 @@ NOT_BY_CLIENTS = {
     "etcd.EtcdShrink": "from feature level 3 on, EtcdLargeShrink takes its place",
     "outages.": "leaders propose it after the faults",
     "locks.Poll": "it differs from Enter only for waiters, which no copy has",
+    "queues.Lapse": "it writes what Fail or Excuse would",
     "queues.ExcuseHolds": "promotions and cancelled switchovers propose it",
     "queues.Enqueue": "from feature level 4 on, Append takes its place",
     "queues.Take": "from feature level 4 on, TakeInTurn takes its place",
