@@ -285,6 +285,7 @@ def leases_with_large_keys(http):
 
 REPORTS = (
     "cluster nodes shards routes overview activity info debug livez readyz metrics index console openapi"
+    " overview_metrics"
 )
 
 

@@ -108,6 +108,7 @@ def test_pitfall_10_acknowledging_without_sync_is_caught_without_its_guard(
 def sync_fails_once(seed: int) -> None:
     script = _led_by_n1(seed, nodes=1)
     written = script.fill(N1, 3)
+    script.run(2.0)  # The node records that it has served. The failed write must be the log's last.
     script.cluster.machines[N1].files.fail("datasync", path_part="wal")
     write = script.send(N1, "PUT", "/v1/kv/late", b"v")
     script.run(2.0)

@@ -17,7 +17,7 @@ GATEWAY = """
 store: ["a:1"]
 jwt: {keys: keys.json, issuer: a, audience: b}
 cors: {origins: ["https://a.example"]}
-backends: {NAME: {urls: ["http://a:1"], health: {path: /up}}}
+backends: {NAME: {urls: ["http://a:1"], health: {path: /up}, queue: {}}}
 routes: [{match: /a/*, backend: NAME}]
 pages: {/NAME: {sections: {NAME: {backend: NAME, path: /a}}}}
 """
