@@ -138,7 +138,8 @@ def successors(led: LedShard, statuses: Statuses) -> list[ReplicaId]:
     best = reliable(led, statuses) or reliable(led, statuses, Flaw.FULL, Flaw.DISPUTED)
     if not best and Flaw.WRONG in flaws(led.leader, led, statuses):
         return reliable(led, statuses, Flaw.FULL, Flaw.DISPUTED, Flaw.DAMAGED)
-    return best
+    # A voter may have the whole log, and still need long to apply it. As the leader it would answer nothing.
+    return [each for each in best if "caught_up" not in dict(statuses[node_of(each)].troubles)] or best
 
 
 def why_not_give_up(voter: ReplicaId, led: LedShard, statuses: Statuses) -> str:

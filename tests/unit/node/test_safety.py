@@ -179,3 +179,9 @@ def test_a_copy_is_confirmed_by_a_majority_of_witnesses_or_by_all_voters(voters:
 def test_a_copy_and_its_source_do_not_drop_a_live_voter_unheard(voters: str, live: str, may: bool) -> None:
     assert (not safety.why_not_promote(compared(voters, "c"), "z/1", ids(live))) == may
     assert (not safety.why_not_lower(compared(voters), ids("a"), ids(live))) == may
+
+
+def test_a_voter_that_lags_takes_over_only_if_no_other_can() -> None:
+    lags = {"troubles": (("caught_up", "shards [0] are catching up"),)}
+    assert safety.successors(*reports("abc", a=IS_WRONG, b=lags)) == ["c/1"]
+    assert safety.successors(*reports("abc", a=IS_WRONG, b=lags, c=DAMAGED)) == ["b/1"]
