@@ -71,7 +71,10 @@ def fetch(
     call.query = question + query
     call.fields = fields
     if page is not None:
-        call.principal, call.address, call.is_half_closed = page.principal, page.address, page.is_half_closed
+        call.principal, call.address = page.principal, page.address
+        if page.is_half_closed:  # The caller may still read, so this only keeps the call out of a queue.
+            call.caller_left = Promise()
+            call.caller_left.resolve(None)
     answer: Promise[bytes] = Promise()
 
     def on_end(call: GatewayCall, error: BaseException | None) -> None:

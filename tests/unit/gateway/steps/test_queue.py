@@ -13,6 +13,7 @@ from kvstore.base.config import ConfigError
 from kvstore.gateway.call import Principal
 from kvstore.gateway.config.reading import parse
 from kvstore.gateway.monitoring.metrics import GatewayMetrics
+from kvstore.gateway.own_requests import fetch
 from kvstore.gateway.steps.turns import Turns
 from tests.support.gateway import backend, gateway, to
 from tests.support.http_socket import get, post_of, read_answer, reset, until
@@ -172,6 +173,22 @@ async def test_users_at_one_address_have_a_share_each():
             assert await it.finish() == [200, 200, 503, 503]
             for _, writer in it.callers:
                 writer.close()
+
+
+@pytest.mark.parametrize(("settings", "status"), [("concurrent: 3", 200), (ONE_SLOT, 503)])
+async def test_half_close_before_a_page_starts_only_keeps_it_out_of_the_queue(monkeypatch, settings, status):
+    def fetch_after_half_close(*arguments):
+        arguments[-1].is_half_closed = True
+        call, answer = fetch(*arguments)
+        sections.append(call)
+        return call, answer
+
+    sections = []
+    monkeypatch.setattr("kvstore.gateway.steps.pages.fetch", fetch_after_half_close)
+    async with scene(settings) as it:
+        await it.ask("/runs", "/page")
+        assert [each.is_half_closed for each in sections] == [False, False]  # It would cut their timeouts.
+        assert await it.finish() == [200, status]
 
 
 async def test_only_required_sections_wait_and_only_within_the_budget():
