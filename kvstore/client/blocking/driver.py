@@ -19,10 +19,12 @@ from kvstore.client.blocking.http import Pool, Stream
 from kvstore.client.transport.exchange import (
     CLIENT_CLOSED,
     CLOSED,
+    QUIET,
     Event,
     Failure,
     Fault,
     Open,
+    Pending,
     Receive,
     Reply,
     Send,
@@ -48,6 +50,8 @@ SURVEY_JOINS_S = 0.25
 """How long the first calls of the main thread together wait for surveys to end."""
 SURVEY_END_S = 0.1
 """How long `close` waits for surveys. Closing the pool ends them at once, unless they are connecting."""
+INTERRUPT_S = 0.5
+"""How soon a request to a silent node notices that its plan was interrupted."""
 GRACE_S = 0.002
 """A thread that reads a response shared by several calls may get its own result first. It then waits this
 long for the remaining results, before it leaves the reading to a background thread."""
@@ -384,7 +388,7 @@ class Driver(BaseDriver):
         """Run a plan and return its result.
 
         Args:
-            interrupt: once this latch is set, the plan ends with Unavailable at its next effect.
+            interrupt: once this latch is set, the plan ends with Unavailable.
             effect: the pending effect of a plan that has already started.
         """
         self._notice_fork()
@@ -424,7 +428,7 @@ class Driver(BaseDriver):
                 raise Unavailable("interrupted")
         elif pause_s:
             self._sleep(pause_s, pool)
-        outcome = None if isinstance(effect, Sleep) else pool.exchange(effect)
+        outcome = None if isinstance(effect, Sleep) else _exchange(pool, effect, interrupt)
         if self._probes:
             self._advance_probes()
             if isinstance(effect, Send):
@@ -439,6 +443,18 @@ class Driver(BaseDriver):
             began_at = now_s()
             survey.join(min(limit_s, self._joins_left_s))
             self._joins_left_s -= now_s() - began_at
+
+
+def _exchange(pool: Pool, send: Send, interrupt: Latch | None) -> Reply | Failure:
+    if interrupt is None:
+        return pool.exchange(send)
+    until = now_s() + send.timeout_s
+    with closing(Pending(INTERRUPT_S)) as pending:
+        while (outcome := pool.exchange(send._replace(pending=pending))) is QUIET:
+            if interrupt.is_set():
+                raise Unavailable("interrupted")
+            send = send._replace(timeout_s=max(0.0, until - now_s()))
+    return outcome
 
 
 def _polled(probes: Probes, pool: Pool, lock: threading.RLock) -> Generator[bool, None, None]:
