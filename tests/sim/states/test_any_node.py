@@ -20,6 +20,7 @@ MAY_DIFFER = {
     r"^(metrics|info server|activity|readyz).*: body|^hello: body.0.7": "they describe that node",
     r"^routes.*clock_ms$": "a node gives only the clocks of its own replicas",
     r"token$|^lease_grant.*(KV-Shard|lease)$|^LeaseGrant.*ID$|^(.?rand|spop).*: body": "they are random",
+    r": body.poll$": "the number of an attempt is random",
     r"^lease_grant.*KV-Generation$": "it counts the grants in the shard of a random id",
     r"^Status: body.(dbSize|raft.*Index)": "without a leader, only a replica knows its size and index",
     r"\.match$|^(pubsub.\w+|info keyspace): body": "they show other questions that are under way",

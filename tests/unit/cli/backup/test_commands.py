@@ -143,7 +143,7 @@ def test_a_backup_is_restored_step_by_step(
     assert json.loads(done.stdout)["keys"] == 41
     kept = {key: (each.value, each.content_type) for key, each in filled.keys.items()}
     assert {key: (each.value, each.content_type) for key, each in new.keys.items()} == kept
-    steps, shards = restore_steps(new), backup_files.read_manifest(tmp_path).shards
+    (_status, *steps), shards = restore_steps(new), backup_files.read_manifest(tmp_path).shards
     names = [step["step"] for step in steps]
     assert names[:2] == ["begin", "leases"]
     assert names[-2:] == ["leases", "end"], "leases begin when the store opens"
