@@ -14,11 +14,12 @@ from kvstore.core.placement.hashing import ShardMap
 from kvstore.core.raft.quorum import majority
 from kvstore.types import NodeId, ShardId, node_of
 from tests.sim.checks.pace import DRIFT_MAX
-from tests.sim.world.cluster import SimCluster
+from tests.sim.world.cluster import Process, SimCluster
 from tests.sim.world.threads import sleep
 
 UP, DOUBTFUL, DOWN, OFF = range(4)
-"""A shard is `OFF` if none of its replicas runs."""
+"""A shard is `OFF` if none of its replicas runs. It also is for one look if a leader reaches only nodes that
+have restarted since it last served, because these know only the time that they had saved."""
 LOOK_S = 0.05
 SLOW_SYNC_S = 0.1
 UNNOTICED_S = 0.5 + 2 * LOOK_S
@@ -42,6 +43,7 @@ class Uptime:
         self._cluster, self._world = cluster, cluster.world
         self._looks: list[Look] = []
         self._terms: dict[ShardId, int] = {}
+        self._served_by: dict[ShardId, list[Process]] = {}
         self._states: dict[bytes, list[int]] = {}
         """For each key that was asked for, the state of its shard at each look."""
         self._look()
@@ -85,7 +87,10 @@ class Uptime:
         if (leader := self._cluster.leader_of(shard)) is None:
             own = {shard, self._cluster.shard_map.parent_of(shard)}
             hosts = (each.node.host for each in self._cluster.processes.values())
-            return DOWN if any(own & each.replicas.keys() for each in hosts) else OFF
+            if any(own & each.replicas.keys() for each in hosts):
+                return DOWN
+            self._served_by.pop(shard, None)
+            return OFF
         replica = leader.node.host.replicas[shard]
         core, cut = replica.core, self._cluster.network.cut
         voters = [*map(node_of, core.configuration.voters)]
@@ -94,6 +99,10 @@ class Uptime:
         if not self._runs(leader.name) or len(reached) < majority(len(voters)):
             # A leader that was elected and lost between two looks has ended one outage, and begun another.
             return DOUBTFUL if is_new else DOWN
+        serving = [self._cluster.processes[each] for each in reached]
+        before, self._served_by[shard] = self._served_by.get(shard, serving), serving
+        if not any(each in before for each in serving):
+            return OFF
         if not self._writes(leader.name) or sum(map(self._writes, reached)) < majority(len(voters)):
             return DOUBTFUL
         is_changing = not core.has_committed_in_term or core.transfer_target or replica.machine.seal
