@@ -553,7 +553,9 @@ class StubCluster:
         self.rebuilds.append((shard, node))
         return _known(RebuildRow(shard, node, ReplicaId(f"{node}/2"), self.rebuild_role))
 
-    def verify(self, shard: ShardId, run: int | None, deadline: float) -> Promise[VerifyRow]:
+    def verify(
+        self, shard: ShardId, run: int | None, deadline: float, trust: NodeId | None
+    ) -> Promise[VerifyRow]:
         return _known(VerifyRow(shard, run or 1, None))
 
     def recover(self, step: Recover, deadline: float) -> Promise[RecoveryRow]:

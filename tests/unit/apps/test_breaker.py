@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
 from kvstore.apps.breaker import ELECTION_S, OUTAGE_FAILURES, SILENCE_S, CircuitBreaker
@@ -14,6 +12,7 @@ from kvstore.client.transport.plan import ClientCore
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Sessions
 from kvstore.errors import InvalidArgument, NoLeader, Unavailable
+from tests.support.limit_replies import ALLOWED, NO_LEADER, reply
 
 
 def test_after_five_failures_one_request_a_second_is_tried():
@@ -81,14 +80,6 @@ class Cluster:
                     event = Event(self.now, 0.5, **{"reply" if is_reply else "failure": outcome})
         except StopIteration:
             return outcomes
-
-
-def reply(status, content):
-    return Reply(status, {"content-type": "application/json"}, json.dumps(content).encode())
-
-
-ALLOWED = reply(200, {"results": [{"allowed": True}]})
-NO_LEADER = reply(503, {"code": "no-leader", "status": 503, "detail": "an election"})
 
 
 def test_frozen_nodes_cost_half_a_second():

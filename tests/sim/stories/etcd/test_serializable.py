@@ -8,8 +8,8 @@ from kvstore.core.raft.messages import AppendRequest
 from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.service.leader_probe import LEADERLESS_S
 from kvstore.store.machine import Machine
+from tests.sim.stages.etcd_ports import Stage
 from tests.sim.stages.script import N1, N2
-from tests.sim.stories.etcd.test_lean import Stage
 from tests.support.etcd_calls import LocalCall
 from tests.support.etcd_requests import guarded
 

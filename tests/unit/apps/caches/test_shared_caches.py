@@ -384,6 +384,7 @@ def test_concurrent_puts_are_kept_if_a_split_has_parted_their_batch(knows_epochs
             await asyncio.gather(*(pages.put(key, "v") for key in keys))
             return await pages.get_many(keys)
 
-    with LiveCluster(3, replication=3, placement=PlacementSettings()) as cluster:
+    # The balancer must not spread the leaders meanwhile, because a new leader has no entries.
+    with LiveCluster(3, replication=3, placement=PlacementSettings(moves_max=0)) as cluster:
         cluster.ask("PUT", "/v1/caches/pages", {"capacity": "1MiB"})
         assert asyncio.run(put_across_a_split(cluster)) == dict.fromkeys(keys, b"v")

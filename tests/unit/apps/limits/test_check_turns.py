@@ -12,8 +12,8 @@ from kvstore.client import AsyncClient
 from kvstore.client.aio.listening import STEP_S
 from kvstore.client.coalesce import OPS_MAX
 from kvstore.client.transport.exchange import Failure, Fault
+from tests.support.limit_replies import NO_LEADER, reply
 from tests.support.virtual_client import VirtualLoop
-from tests.unit.apps.test_breaker import NO_LEADER, reply
 
 ALLOWED = {"allowed": True}
 ALL_ALLOWED = reply(200, {"results": [ALLOWED] * OPS_MAX})
