@@ -45,6 +45,8 @@ def test_followers_of_the_next_term_confirm_no_read_of_a_deposed_leader() -> Non
     write_at_the_next_leader(script, (N2, N3))
     script.world.run_until(script.process(N1).runtime.paused_until)
     script.mend()
+    # Only the follower answers. The new leader's answer would end the request if it came first.
+    script.part(N1, next(name for name in (N2, N3) if script.replica(name).led_term))
     script.sift(lambda source, target, message: target != N1)
     assert script.replica(N1).led_term is not None, "n1 does not know yet"
     assert_no_stale_read(script, N1)
