@@ -49,7 +49,8 @@ def take(client: Client, settings: Settings, before: ClusterSample | None = None
     with ThreadPoolExecutor(min(THREADS_MAX, len(nodes))) as threads:
         found = threads.map(of_machine, nodes)
         # Before the scrapes have failed, because rates need all metrics from the time `at_s`.
-        through_endpoint = _relayed(client)
+        may_fail = before is None or any(each.error for each in before.scrapes.values())
+        through_endpoint = _relayed(client) if may_fail else {}
         scrapes = dict(part for pair in zip(nodes, found, strict=True) for part in by_node(*pair))
     for node, each in scrapes.items():
         if each.metrics is None and node in through_endpoint:
