@@ -116,6 +116,16 @@ def why_not_rely_on(
     return ""
 
 
+def why_not_leave_alone(staying: Sequence[ReplicaId], led: LedShard, statuses: Statuses) -> str:
+    """A voter that stops may come back as a copy. If it is the last one that can contradict the source of the
+    other copies, it must be compared with them first."""
+    running = [node for node in map(node_of, staying) if node in statuses]
+    copies = [node for node in running if led.shard in statuses[node].confirming]
+    if not copies or len(running) - len(copies) > 1:
+        return ""
+    return f"the new copy on {', '.join(copies)} is being compared"
+
+
 def _are_linked(a: NodeId, b: NodeId, statuses: Statuses) -> bool:
     return a == b or (_has_link(statuses[a], b) and _has_link(statuses[b], a))
 

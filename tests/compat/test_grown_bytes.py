@@ -114,10 +114,12 @@ def test_messages_of_the_sixth_release_are_not_dated() -> None:
     assert [decode(bytes.fromhex(each))[0].sent_at for each in (heartbeat, envelope)] == [None, None]
 
 
-def test_a_status_of_the_sixth_release_has_no_codes() -> None:
+def test_a_status_of_the_sixth_or_seventh_release_lacks_the_later_fields() -> None:
     lines = map(str.split, GOLDEN.read_text().splitlines())
-    [old], [new] = (decode(bytes.fromhex(frame)) for name, frame in lines if name == "StatusReply")
-    assert old == replace(new, trouble_codes=None)
+    [sixth], [seventh], [new] = (
+        decode(bytes.fromhex(frame)) for name, frame in lines if name == "StatusReply"
+    )
+    assert (sixth, seventh) == (replace(seventh, trouble_codes=None), replace(new, confirming=()))
 
 
 def test_a_status_of_the_fourth_release_names_no_damaged_tablets() -> None:

@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
+from unittest.mock import AsyncMock, patch
 
 import msgspec
 import pytest
 from msgspec.structs import replace
 
+from kvstore.errors import Unavailable
 from kvstore.node.features import SUPPORTED
 from kvstore.node.repair.writing import TabletWriter
 from kvstore.node.scrub.scheduler import ComparisonScheduler
+from kvstore.node.scrub.scrubber import Scrubber
 from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.stages.rotting import Rotting
 from tests.sim.stages.script import N1, N2, N3
@@ -73,6 +75,10 @@ class Story(Rotting):
         while answer["replicas"] is None:
             body = msgspec.json.encode({"run": answer["run"], "trust": node})
             answer = msgspec.json.decode(self.ask(N1, "POST", f"/v1/shards/{shard}/verify", body).body)
+
+    def obstacles_to_stop(self, node: NodeId) -> set[str]:
+        answer = msgspec.json.decode(self.ask(N1, "GET", f"/v1/nodes/{node}/can-stop").body)
+        return {each["detail"] for each in answer["shards"]}
 
     def assert_dispute(self, shard: int = 0) -> None:
         self.verify(shard=shard)
@@ -246,6 +252,31 @@ def test_a_recovered_shard_repairs_itself() -> None:
     story.run_until(lambda: len(story.voters()) == 3, 60.0, "three voters")
     story.run(3.0)
     story.assert_repairs(N1)
+
+
+@pytest.mark.parametrize("is_wrong", [True, pytest.param(False, marks=slow)])
+def test_a_rolling_restart_waits_until_the_last_copy_is_compared(is_wrong: bool) -> None:
+    story = Story()
+    if is_wrong:
+        story.falsify(N1)
+    with patch("kvstore.node.scrub.scheduler.compare", AsyncMock(return_value=None)):
+        story.copy_to(N3)
+        story.run(5.0)
+        assert story.obstacles_to_stop(N2) == {"the new copy on n3 is being compared"}
+        assert not story.obstacles_to_stop(N3)
+    story.run(5.0)
+    assert bool(story.obstacles_to_stop(N2)) == story.replica(N2).is_disputed == is_wrong
+
+
+@slow
+def test_a_comparison_that_keeps_failing_holds_up_no_restart() -> None:
+    story = Story()
+    with patch.object(Scrubber, "scrub", AsyncMock(side_effect=Unavailable("no checkpoint"))):
+        story.copy_to(N3)
+        story.run(3.0)
+        assert story.obstacles_to_stop(N2)
+        story.run(30.0)
+        assert not story.obstacles_to_stop(N2)
 
 
 # ---- catching up during a dispute
