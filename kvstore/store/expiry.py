@@ -91,7 +91,7 @@ def _expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool | Ste
     lease = find_lease(batch, lease_id)
     if lease is not None and (ends_ms := lease.ends_ms(outages.total_ms(batch))) > batch.clock_ms:
         batch.remove_deadline(due_ms, deadlines.LEASE, lease_id)
-        set_lease_deadline(batch, lease_id, lease, ends_ms)
+        set_lease_deadline(batch, lease_id, lease._replace(is_extended=True), ends_ms)
         return True
     if lease_id.startswith(ETCD_TAG):
         return etcd_leases.expire(batch, lease_id)

@@ -43,7 +43,7 @@ from kvstore.store import commands
 from kvstore.store.locks import ops
 from kvstore.store.locks.ops import EnterRefused, LockResult
 from kvstore.store.locks.queries import ClaimAnswer, FindClaim, FindHolder
-from kvstore.store.locks.queue import AHEAD_MS_MAX, PICKUP_MS, poll_ms
+from kvstore.store.locks.queue import AHEAD_MS_MAX, poll_ms
 from kvstore.store.results import REFUSED
 from kvstore.types import ShardId
 
@@ -56,9 +56,6 @@ ENTER_DELAY_MS: Final = 10_000
 slow to apply it."""
 POLL_STEPS: Final = 10
 """Polls end only at this many moments in each period, so that the next ones share log entries."""
-FIRST_POLL_S: Final = 1.0
-"""A caller that fails in an outage needs its token to leave the queue. So its first poll is short, if its
-entry could block the lock for longer than that of a caller that does not poll."""
 _ENTER_TRIES_MAX: Final = 5
 _RETRIED: Final = (OutcomeUnknown, Overloaded, ReadTimeout, Unavailable)
 _ENTRY_EXPIRED: Final = "the request's entry in the queue has expired"
@@ -221,8 +218,6 @@ class Taking:
             self._wait_ms = min(self._wait_ms, poll_ms(terms.ttl_ms))
             step_s = poll_ms(terms.ttl_ms) / 1000 / POLL_STEPS
             poll_until = (started_s // step_s + POLL_STEPS) * step_s
-            if not terms.poll and terms.ttl_ms > PICKUP_MS:
-                poll_until = started_s + FIRST_POLL_S
             self._keeps_place = poll_until + step_s < self._wait_until
             if self._keeps_place:
                 self._wait_until = poll_until

@@ -8,11 +8,11 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from kvstore.reserved import ETCD_KEYS
+from kvstore.reserved import ETCD_KEYS, ETCD_TAG
 from kvstore.store.format import records
 from kvstore.store.results import Fields
 
-TAG: Final = b"{etcd}"
+TAG: Final = ETCD_TAG
 PREFIX: Final = ETCD_KEYS
 """Precedes each of etcd's keys in the store. Pass it to the router as the key of a call."""
 PREFIX_END: Final = PREFIX[:-1] + b"0"

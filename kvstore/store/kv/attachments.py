@@ -24,7 +24,7 @@ ATTACHED: Final = "tied"
 lease id. The option is stored with the prepared transaction, but never appears in the Raft log."""
 
 _LEASE: Final = struct.Struct(">QQQBI")
-_LEASE_WITH_OUTAGES: Final = struct.Struct(">QQQBIQ")
+_LEASE_WITH_OUTAGES: Final = struct.Struct(">QQQBIQ?")
 
 
 class LeaseRecord(NamedTuple):
@@ -37,13 +37,15 @@ class LeaseRecord(NamedTuple):
     """The number of other shards that are registered."""
     outages_ms: int = 0
     """The total of the shard's outages when the deadline was set. It is stored only if it is not 0."""
+    is_extended: bool = False
+    """Outages have moved the deadline, and no renewal has done so since."""
 
     def ends_ms(self, outages_ms: int) -> int:
         """The deadline, extended by the outages since it was set. `outages_ms` is their present total."""
         return self.deadline_ms + outages_ms - self.outages_ms
 
     def pack(self) -> bytes:
-        return _LEASE_WITH_OUTAGES.pack(*self) if self.outages_ms else _LEASE.pack(*self[:-1])
+        return _LEASE_WITH_OUTAGES.pack(*self) if self.outages_ms else _LEASE.pack(*self[:-2])
 
     @classmethod
     def unpack(cls, record: bytes) -> LeaseRecord:

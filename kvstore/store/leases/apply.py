@@ -29,6 +29,7 @@ from typing import Final
 import msgspec
 
 from kvstore.core.backup.rows import LeaseRow
+from kvstore.reserved import ETCD_TAG
 from kvstore.store import deadlines, outages
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
@@ -48,7 +49,7 @@ from kvstore.store.leases.ops import (
     ShardDone,
 )
 from kvstore.store.ops import applies
-from kvstore.store.results import LEASE_NOT_FOUND, OK, PRECONDITION_FAILED, Result
+from kvstore.store.results import LEASE_NOT_FOUND, OK, PRECONDITION_FAILED, REFUSED, Result
 from kvstore.store.write_batch import WriteBatch
 
 REVOKED: Final = 1
@@ -74,7 +75,11 @@ class EndedCount:
 
 @applies(Grant)
 def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
-    if find_lease(batch, op.lease_id) is not None:
+    if (lease := find_lease(batch, op.lease_id)) is not None:
+        # etcd keeps such leases too, and its programs expect its answer.
+        if _is_in_doubt(batch, lease) and not op.lease_id.startswith(ETCD_TAG):
+            batch.has_refused = True
+            return [REFUSED]
         return [PRECONDITION_FAILED, 0]
     last = batch.get(keys.LEASE_GENERATION)
     generation = 1 + (0 if last is None else int.from_bytes(last, "big"))
@@ -83,6 +88,12 @@ def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
     set_lease_deadline(batch, op.lease_id, LeaseRecord(generation, op.ttl_ms, 0, False, 0), due_ms)
     batch.events.append(LeaseChanged(batch.index, op.lease_id, None))
     return GenerationResult(OK, generation).as_list()
+
+
+def _is_in_doubt(batch: WriteBatch, lease: LeaseRecord) -> bool:
+    """Whether only an outage keeps the lease alive. Its holder may have given up, and want the id again."""
+    is_due = lease.deadline_ms <= batch.clock_ms
+    return lease.is_extended or (is_due and lease.outages_ms < outages.total_ms(batch))
 
 
 @applies(GrantTo)
@@ -126,7 +137,7 @@ def _renew(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord | None) -> lis
     if is_worth_renewing(lease.ttl_ms, due_ms, clock_ms):
         batch.remove_deadline(lease.deadline_ms, deadlines.LEASE, lease_id)
         due_ms = clock_ms + lease.ttl_ms
-        set_lease_deadline(batch, lease_id, lease, due_ms)
+        set_lease_deadline(batch, lease_id, lease._replace(is_extended=False), due_ms)
     return [lease.ttl_ms, max(0, due_ms - clock_ms)]
 
 

@@ -73,8 +73,6 @@ POLLS_PER_SPAN: Final = 3
 SILENT_PERCENT: Final = 60
 """The part of a span for which a waiter may have been silent when a holder expires. A holder renews after a
 third of its TTL, so by then it has been dead for at least two thirds."""
-POLLING_PICKUP_MS: Final = 20_000
-"""More than `SILENT_PERCENT` of the longest span, so that a dead waiter is not followed by another."""
 ATTEMPTS_MAX: Final = 16
 """An entry remembers only this many of its latest attempts."""
 RELEASED: Final = 1
@@ -272,22 +270,33 @@ class Queue:
         order = self.holder
         while not self.has_free_permit:
             order, entry = self._next(order)
-            if self._is_waiting(entry, SILENT_PERCENT if kind == CHANGE_EXPIRE else 100):
+            if self._eligible_ms(entry, SILENT_PERCENT if kind == CHANGE_EXPIRE else 100) > 0:
                 self._make_holder(order, entry)
-                pickup_ms = POLLING_PICKUP_MS if entry.polls else PICKUP_MS
-                self.set_due(order, entry, self.batch.clock_ms + min(entry.ttl_ms, pickup_ms))
+                self.set_due(order, entry, self.batch.clock_ms + min(entry.ttl_ms, PICKUP_MS))
                 return
             self._remove(order, entry, EXPIRED)
         if not self.count:
             self.holder = 0
             mvcc.remove(self.batch, self.name, kind)
 
-    def _is_waiting(self, entry: QueueEntry, silent_percent: int) -> bool:
-        left_ms = entry.ends_ms(self._outages_ms) - self.batch.clock_ms
-        if not entry.polls:
-            return left_ms > 0
-        silent_ms = entry.stay_ms(0) - left_ms
-        return 100 * silent_ms < silent_percent * span_ms(entry.ttl_ms)
+    def doubt_ms(self) -> int:
+        """How long to wait before replacing a holder that has not picked its lock up. If its successor has
+        been silent for as long, they have probably died together: wait until that one can be passed over."""
+        order = self.holder
+        for _ in range(self.count - self.permits):
+            order, entry = self._next(order)
+            if (eligible_ms := self._eligible_ms(entry, SILENT_PERCENT)) > 0:
+                return eligible_ms if entry.polls and self._silent_ms(entry) >= PICKUP_MS else 0
+        return 0
+
+    def _eligible_ms(self, entry: QueueEntry, silent_percent: int) -> int:
+        """For how much longer a waiting entry may get the lock, unless it polls again."""
+        if entry.polls:
+            return silent_percent * span_ms(entry.ttl_ms) // 100 - self._silent_ms(entry)
+        return entry.ends_ms(self._outages_ms) - self.batch.clock_ms
+
+    def _silent_ms(self, entry: QueueEntry) -> int:
+        return self.batch.clock_ms + entry.stay_ms(0) - entry.ends_ms(self._outages_ms)
 
     def _next(self, after: int) -> tuple[int, QueueEntry]:
         # Start after the last holder: the engine would have to step over every deleted entry before it.
@@ -407,7 +416,11 @@ def expire_entry(batch: WriteBatch, due_ms: int, subject: bytes) -> bool:
     # A hand-over earlier in the same EXPIRE may have removed the entry or moved its deadline.
     if entry is not None and entry.due_ms == due_ms:
         queue.extend(order, entry)
-        if entry.due_ms <= batch.clock_ms:
+        if entry.due_ms > batch.clock_ms:
+            return True
+        if entry.fence and not entry.is_taken and (doubt_ms := queue.doubt_ms()):
+            queue.set_due(order, entry, batch.clock_ms + doubt_ms)
+        else:
             queue.end(order, entry, CHANGE_EXPIRE)
     return True
 

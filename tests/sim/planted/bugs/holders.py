@@ -66,7 +66,7 @@ def _elections_count_as(outage_s: float) -> Iterator[None]:
 
 @planted(0, "a lock goes to a silent waiter", aim=_aim("hung", "transfers"), sign="not served|announced")
 def silent_waiter_gets_its_turn() -> Iterator[None]:
-    with patch.object(Queue, "_is_waiting", lambda *_: True):
+    with patch.object(Queue, "_eligible_ms", lambda *_: 1):
         yield
 
 

@@ -43,19 +43,6 @@ def test_a_waiter_keeps_its_place_between_polls():
     assert (poll(script, number).status, later.is_done) == (200, False)
 
 
-def test_a_waiter_with_a_long_ttl_soon_has_the_token_that_leaves_the_queue():
-    script, body = started(), b'{"ttl": 60, "wait": 100}'
-    hold(script)
-    began = script.world.now
-    first = json.loads(poll(script, 0, body).body)
-    assert script.world.now - began < 1.5
-    second = script.send(N2, "POST", LOCK, body, {"Idempotency-Key": "waiter", "KV-Poll": str(first["poll"])})
-    script.run(3.0)
-    assert not second.is_done
-    script.ask(N1, "DELETE", f"{LOCK}/{first['token']}")
-    assert waiting(script) == 0
-
-
 @pytest.mark.parametrize("was_answer_read", [True, False])
 def test_the_last_poll_leaves_the_queue(was_answer_read):
     script = started()
@@ -89,6 +76,28 @@ def test_a_revoke_of_one_generation_spares_the_next():
     assert script.ask(N2, "DELETE", first := grant()).status == 200
     second = grant()
     assert [script.ask(N2, "DELETE", each).status for each in (first, second)] == [404, 200]
+
+
+@pytest.mark.parametrize(("is_renewed", "status"), [(False, 201), (True, 412)])
+def test_a_grant_waits_for_a_lease_that_only_an_outage_keeps_alive(is_renewed, status):
+    script = started()
+
+    def grant(key):
+        return script.ask(
+            N1, "POST", "/v1/leases", b'{"ttl": 12, "id": "w"}', {"Idempotency-Key": key}
+        ).status
+
+    assert grant("first") == 201
+    script.run(3)
+    script.kill(N2, N3)
+    script.run(20)
+    script.start(N2, N3)
+    script.run(2)
+    assert grant("second") == 503
+    if is_renewed:
+        assert script.ask(N1, "PUT", "/v1/leases/w/keepalive").status == 200
+    script.run(9)
+    assert grant("second") == status
 
 
 def test_an_outage_that_ends_in_a_restart_counts_for_keys_but_not_for_jobs():

@@ -457,8 +457,22 @@ def test_a_dead_waiter_with_a_long_ttl_is_not_followed_by_another(tablet):
     for claim in (B, C):
         poll(tablet, claim, ttl_ms=3_600_000)
     release(tablet, A)
-    pass_ms(tablet, lock_queue.POLLING_PICKUP_MS)
+    pass_ms(tablet, lock_queue.PICKUP_MS)
+    assert holder(tablet)[0] == B
+    pass_ms(tablet, 8_000)
     assert holder(tablet) is None
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+def test_a_dead_waiter_that_polled_blocks_no_longer_than_any_other(tablet, has_successor):
+    take(tablet, A)
+    poll(tablet, B, ttl_ms=3_600_000)
+    release(tablet, A)
+    pass_ms(tablet, 1)
+    if has_successor:
+        poll(tablet, C, ttl_ms=3_600_000)
+    pass_ms(tablet, lock_queue.PICKUP_MS - 1)
+    assert (holder(tablet) or [None])[0] == (C if has_successor else None)
 
 
 def test_a_poll_replaces_the_attempts_up_to_the_answered_one(tablet):
