@@ -11,6 +11,8 @@ from tests.programs.running import WAIT_S, Program, eventually
 
 pytestmark = pytest.mark.programs
 
+AVERAGE_TTL = 'redis_db_avg_ttl_seconds{db="db0"}'
+
 
 def test_redis_exporter_reports_the_keys_and_no_error(server, tmp_path):
     with redis.from_url(server.url) as client:
@@ -35,13 +37,14 @@ def test_redis_exporter_reports_the_keys_and_no_error(server, tmp_path):
             lines = [line.rpartition(" ") for line in answer.read().decode().splitlines() if line[0] != "#"]
         found = {name: float(value) for name, _, value in lines}
         assert found["redis_up"] == 1
-        return expected.items() <= found.items() and found
+        # Redis learns the average TTL from samples, ten times a second.
+        return expected.items() <= found.items() and found[AVERAGE_TTL] and found
 
     with Program(["prometheus-redis-exporter", *options, f"-connection-timeout={WAIT_S}s"], log):
         eventually(scrape)
         server.disturb()
         found = eventually(scrape)
-    assert 0 < found['redis_db_avg_ttl_seconds{db="db0"}'] <= 1000
+    assert 0 < found[AVERAGE_TTL] <= 1000
     for name in ("memory_used_bytes", "cpu_user_seconds_total", 'commands_total{cmd="mset"}'):
         assert found[f"redis_{name}"] > 0
     assert "redis_slowlog_length" in found
