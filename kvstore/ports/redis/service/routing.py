@@ -173,7 +173,7 @@ def read(backend: Backend, replica: Replica, call: Call, large: LargeCommands) -
 
     def on_ran(packed: bytes | None, error: BaseException | None) -> None:
         if packed is not None:
-            call.finish(UnloggedAnswer(replica.shard, packed, replica.known_clock_ms))
+            call.finish(UnloggedAnswer(replica.shard, packed, replica.stamp_ms(backend.runtime.now())))
         else:
             call.fail(error if isinstance(error, KvError) else KvError(f"internal error ({error!r})"))
 
