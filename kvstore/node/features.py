@@ -4,7 +4,7 @@ The level is one number for the cluster and never decreases (`meta/upgrade.py` r
 supports a level can read everything that the level allows, so nodes can be upgraded or downgraded one by one.
 `Host.post`, `Host.propose` and `LogWriter.add` refuse anything above the current level.
 
-Ops and queries declare their own level. Add each new peer message, log record, meta shard key or setting to
+Ops, queries and settings declare their own level. Add each new peer message, log record or meta shard key to
 `LEVELS`.
 """
 
@@ -66,8 +66,6 @@ class Level(NamedTuple):
     """Prefixes of meta shard keys."""
     reserved: tuple[bytes, ...] = ()
     """Key prefixes that become reserved, so no user key may have them."""
-    settings: tuple[str, ...] = ()
-    """Settings, or whole sections, that an earlier release would refuse in its cluster.yaml."""
 
 
 LEVELS: Final = (
@@ -151,23 +149,6 @@ LEVELS: Final = (
         queries=queries.names_of_level(2),
         meta_keys=(SPLITS_KEY,),
         reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 2),
-        settings=(
-            "etcd",
-            "redis",
-            "limits.answer_bytes_max",
-            "limits.answers_bytes_max",
-            "limits.body_objects_max",
-            "limits.caches_max",
-            "limits.check_bytes_max",
-            "limits.check_counters_max",
-            "limits.check_patterns_max",
-            "limits.checks_max",
-            "limits.document_depth_max",
-            "limits.documents_bytes_max",
-            "limits.evaluation_bytes_max",
-            "limits.experiments_max",
-            "limits.policies_max",
-        ),
     ),
     Level(
         release="0.4.0",
@@ -189,7 +170,6 @@ LEVELS: Final = (
         queries=queries.names_of_level(3),
         meta_keys=(CHANGE_READERS_KEY, QUOTAS_KEY),
         reserved=tuple(prefix for prefix, reservation in RESERVED.items() if reservation.level == 3),
-        settings=("browser_hosts",),
     ),
     Level(
         release="0.5.0",
@@ -209,13 +189,6 @@ LEVELS: Final = (
         ),
         ops=commands.parts_of_level(4),
         queries=queries.names_of_level(4),
-        settings=(
-            "history.bytes",
-            "storage.scrub_s",
-            "placement.leader_zones",
-            "redis.master_names",
-            "redis.outside_addresses",
-        ),
     ),
     Level(
         release="0.6.0",
@@ -223,14 +196,12 @@ LEVELS: Final = (
         ops=commands.parts_of_level(5),
         queries=queries.names_of_level(5),
         meta_keys=(SUCCESSOR_KEY,),
-        settings=("redis.command_bytes_max", "redis.sentinel", "limits.requests_bytes_max"),
     ),
     Level(
         release="0.7.0",
         messages=(peer.ShardReports,),
         ops=commands.parts_of_level(6),
         queries=queries.names_of_level(6),
-        settings=("storage.scrub_compares",),
     ),
     Level(
         release="0.8.0",

@@ -220,7 +220,8 @@ def test_a_joining_node_gets_exactly_the_settings_that_its_release_knows(
     # No value is its default, so that all are sent.
     sections = {name: kind(**dict.fromkeys(kind.__struct_fields__, -1)) for name, kind in SECTIONS.items()}
     sent = settings_for(Config("c", (), has_auto_shards=True, **sections), level)
-    assert {f"{section}.{name}" for section in SECTIONS for name in sent.get(section, ())} == {*known.split()}
+    paths = {f"{section}.{name}" for section in SECTIONS for name in sent.get(section, ())}
+    assert paths == {*known.split()}, "a new setting needs `Since(level)`"
     assert sent["shards"] == (16 if level == 1 else "auto")
 
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from difflib import get_close_matches
 from functools import cache
 from types import UnionType
-from typing import Any, ClassVar, Final, Literal, get_args, get_origin
+from typing import Annotated, Any, ClassVar, Final, Literal, get_args, get_origin
 
 import msgspec
 
@@ -27,6 +27,8 @@ def convert(value: Any, wanted: Any, file: str, path: str = "") -> Any:
 
     The containers are walked here, because msgspec's errors do not give the path within a dict."""
     origin, arguments = get_origin(wanted), get_args(wanted)
+    if origin is Annotated and not any(isinstance(each, msgspec.Meta | str) for each in arguments):
+        return convert(value, arguments[0], file, path)
     if origin is UnionType and _is_group(arguments[0]):
         return None if value is None else convert(value, arguments[0], file, path)
     if _is_group(wanted):

@@ -1,7 +1,7 @@
 """Every setting of a node, with its type, bounds and default. `kvctl init` prints the descriptions."""
 
 from collections.abc import Iterator
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 from msgspec import Meta
@@ -29,6 +29,12 @@ AUTO_CORES_MAX = 16
 """`auto` uses at most this many cores. Every node has links to all others, so a cluster should stay at about
 a hundred nodes."""
 Cores = Annotated[int, Meta(ge=1, le=CORES_MAX)] | Literal["auto"]
+
+
+class Since(NamedTuple):
+    """Marks a setting or section that a release without this feature level would refuse."""
+
+    level: int
 
 
 class NodeConfig(SettingsGroup, frozen=True):
@@ -81,14 +87,15 @@ class Limits(SettingsGroup, frozen=True):
         int, Meta(ge=1, le=15 * MIB), "bytes of a batch request's body; must fit a 16 MiB peer frame"
     ] = 8 * MIB
     answer_bytes_max: Annotated[
-        Bytes, "bytes of values in one batch response; further operations get 413"
+        Bytes, Since(2), "bytes of values in one batch response; further operations get 413"
     ] = 64 * MIB
     answers_bytes_max: Annotated[
-        Bytes, "bytes of a node's unsent responses; above it, large responses get 429"
+        Bytes, Since(2), "bytes of a node's unsent responses; above it, large responses get 429"
     ] = 256 * MIB
     requests_bytes_max: Annotated[
         int,
         Meta(ge=0, le=1 << 50),
+        Since(5),
         "bytes of a node's large requests; auto or 0: 384 MiB, more with larger queues and answers",
     ] = 0
     header_bytes_max: Annotated[
@@ -116,22 +123,28 @@ class Limits(SettingsGroup, frozen=True):
     policy_bytes_max: Annotated[
         Bytes, "bytes of one rate limit's counters over all shards; the least charged are evicted"
     ] = 256 * MIB
-    policies_max: Annotated[Count, "rate limit policies; each check tries all of them"] = 1000
-    experiments_max: Annotated[Count, "experiments; one request may evaluate all of them"] = 1000
-    caches_max: Annotated[Count, "shared caches; each has its own metrics"] = 1000
+    policies_max: Annotated[Count, Since(2), "rate limit policies; each check tries all of them"] = 1000
+    experiments_max: Annotated[Count, Since(2), "experiments; one request may evaluate all of them"] = 1000
+    caches_max: Annotated[Count, Since(2), "shared caches; each has its own metrics"] = 1000
     documents_bytes_max: Annotated[
-        Bytes, "bytes of all policies, and of all experiments; every node keeps a copy"
+        Bytes, Since(2), "bytes of all policies, and of all experiments; every node keeps a copy"
     ] = 64 * MIB
-    document_depth_max: Annotated[int, Meta(ge=4, le=200), "nesting depth of an experiment's document"] = 128
-    body_objects_max: Annotated[Count, "lists and objects in a document or a limit check request"] = 50_000
-    check_bytes_max: Annotated[Bytes, "bytes of the body of a limit check request"] = 2 * MIB
-    checks_max: Annotated[Count, "limit checks in one request; the clients send up to 1000"] = 1000
-    check_counters_max: Annotated[Count, "counters that one limit check request may charge"] = 20_000
+    document_depth_max: Annotated[
+        int, Meta(ge=4, le=200), Since(2), "nesting depth of an experiment's document"
+    ] = 128
+    body_objects_max: Annotated[
+        Count, Since(2), "lists and objects in a document or a limit check request"
+    ] = 50_000
+    check_bytes_max: Annotated[Bytes, Since(2), "bytes of the body of a limit check request"] = 2 * MIB
+    checks_max: Annotated[Count, Since(2), "limit checks in one request; the clients send up to 1000"] = 1000
+    check_counters_max: Annotated[Count, Since(2), "counters that one limit check request may charge"] = (
+        20_000
+    )
     check_patterns_max: Annotated[
-        Count, "pattern comparisons per limit check request; a long endpoint counts as several"
+        Count, Since(2), "pattern comparisons per limit check request; a long endpoint counts as several"
     ] = 5_000_000
     evaluation_bytes_max: Annotated[
-        Bytes, "bytes hashed in one evaluation: the user's name, once per experiment"
+        Bytes, Since(2), "bytes hashed in one evaluation: the user's name, once per experiment"
     ] = MIB
     cache_bytes_max: Annotated[Bytes, "bytes of memory for all shared caches, per node"] = 256 * MIB
     peer_outbox_bytes_max: Annotated[
@@ -180,7 +193,7 @@ class History(SettingsGroup, frozen=True):
         float, Meta(ge=0, le=525_600), "minutes of the shard clock that old versions stay readable"
     ] = 10.0
     bytes: Annotated[
-        int, Meta(ge=0, le=1 << 50), "bytes of old versions per shard, etcd's too; 0 means no bound"
+        int, Meta(ge=0, le=1 << 50), Since(4), "bytes of old versions per shard, etcd's too; 0 means no bound"
     ] = 0
 
 
@@ -219,10 +232,11 @@ class Storage(SettingsGroup, frozen=True):
     scrub_s: Annotated[
         float,
         Meta(ge=0, le=86_400 * 365),
+        Since(4),
         "seconds after which a tablet is read again in the background, to find damage; 0: never",
     ] = 86_400.0
     scrub_compares: Annotated[
-        bool, "whether the replicas of the shards that the node leads are compared once in scrub_s"
+        bool, Since(6), "whether the replicas of the shards that the node leads are compared once in scrub_s"
     ] = True
 
 
@@ -252,7 +266,9 @@ class PlacementSettings(SettingsGroup, frozen=True):
         Seconds, "seconds after which silent nodes are replaced, and damaged replicas rebuilt"
     ] = 600.0
     transfer_s: Annotated[Seconds, "seconds between leadership transfers that balance one shard"] = 60.0
-    leader_zones: Annotated[tuple[Label, ...], "zones in which leaders should be; empty means all"] = ()
+    leader_zones: Annotated[
+        tuple[Label, ...], Since(4), "zones in which leaders should be; empty means all"
+    ] = ()
 
 
 class EtcdSettings(SettingsGroup, frozen=True):
@@ -295,14 +311,19 @@ class RedisSettings(SettingsGroup, frozen=True):
     command_bytes_max: Annotated[
         int,
         Meta(ge=16 * MIB, le=64 * MIB),
+        Since(5),
         "bytes of the keys, writes and reply of a command, MULTI or script",
     ] = 64 * MIB
     sentinel: Annotated[
-        bool, "whether the node answers as a Sentinel, and closes connections to move clients"
+        bool, Since(5), "whether the node answers as a Sentinel, and closes connections to move clients"
     ] = True
-    master_names: Annotated[tuple[Name, ...], "names of Sentinel's master besides the cluster's name"] = ()
+    master_names: Annotated[
+        tuple[Name, ...], Since(4), "names of Sentinel's master besides the cluster's name"
+    ] = ()
     outside_addresses: Annotated[
-        tuple[Address, ...], "`NODE=HOST:PORT` for clients behind a NAT, whose master is `CLUSTER-outside`"
+        tuple[Address, ...],
+        Since(4),
+        "`NODE=HOST:PORT` for clients behind a NAT, whose master is `CLUSTER-outside`",
     ] = ()
 
 
@@ -370,10 +391,10 @@ class Config(SettingsGroup, frozen=True):
     storage: Storage = Storage()
     snapshot: Snapshot = Snapshot()
     placement: PlacementSettings = PlacementSettings()
-    etcd: EtcdSettings = EtcdSettings()
-    redis: RedisSettings = RedisSettings()
+    etcd: Annotated[EtcdSettings, Since(2)] = EtcdSettings()
+    redis: Annotated[RedisSettings, Since(2)] = RedisSettings()
     tls: Tls = Tls()
-    browser_hosts: tuple[str, ...] = ()
+    browser_hosts: Annotated[tuple[str, ...], Since(3)] = ()
     """Your own host names, like `kv.example.com` or `*.example.com`, through which web pages may write
     without TLS and authentication. `*` allows every name, and so DNS rebinding."""
     has_auto_shards: bool = False
@@ -479,3 +500,12 @@ def describe_settings() -> Iterator[tuple[str, Any, str]]:
     for section, struct in SECTIONS.items():
         for field in msgspec.structs.fields(struct):
             yield f"{section}.{field.name}", field.default, field.type.__metadata__[-1]
+
+
+def settings_above(level: int) -> Iterator[str]:
+    """Yield the paths of the settings and sections that a release with this highest level does not know."""
+    for section in ("", *SECTIONS):
+        for field in msgspec.structs.fields(SECTIONS.get(section, Config)):
+            marks = getattr(field.type, "__metadata__", ())
+            if any(isinstance(each, Since) and each.level > level for each in marks):
+                yield f"{section}.{field.name}".lstrip(".")

@@ -17,6 +17,7 @@ import msgspec
 
 from kvstore import levels
 from kvstore.base.config import Config, ConfigError, NodeConfig, as_tree, as_yaml, parse_config
+from kvstore.base.config.settings import settings_above
 from kvstore.core.wal import Wal
 from kvstore.core.wire.boot_messages import MEMBER, Proposal
 from kvstore.core.wire.peer import NodeAddress
@@ -30,7 +31,6 @@ from kvstore.node.boot.identity import (
     decode_identity,
     refuse_removed,
 )
-from kvstore.node.features import LEVELS
 from kvstore.node.meta import map_updater
 from kvstore.node.meta.cluster_map import DEAD, ClusterMap
 from kvstore.node.peers.handshake import Addresses
@@ -81,7 +81,7 @@ def settings_for(config: Config, supported: int) -> dict[str, Any]:
     settings = as_tree(config)
     if supported < levels.SPLITS:
         settings["shards"] = config.shards
-    for path in (path for level in LEVELS[supported + 1 :] for path in level.settings):
+    for path in settings_above(supported):
         section, _, name = path.partition(".")
         if (settings.get(section, {}).pop(name, None) if name else settings.pop(section, None)) is not None:
             log.warning("a joining node does not know the setting %s: set it there after its upgrade", path)

@@ -61,6 +61,7 @@ def test_a_section_with_all_its_lines_commented_out_is_empty() -> None:
         (f"{TEXT}file: x", "cluster.yaml: file: no such setting"),
         (f"{TEXT}variables: {{}}", "cluster.yaml: variables: no such setting"),
         (f"{TEXT}shard: 4", "cluster.yaml: no such setting 'shard': did you mean 'shards'?"),
+        (f"{TEXT}etcd: {{txn_ops: 1}}", "cluster.yaml: etcd: no such setting 'txn_ops': did you mean"),
         (f"{TEXT}limits: 3", "cluster.yaml: limits: expected a mapping, found 3"),
         (
             f"{TEXT}limits: {{key_bytes_max: x}}",
