@@ -429,8 +429,8 @@ def _probe_failure(error: Exception) -> Failure:
 
 
 def _raise_if_interruption(error: Exception) -> None:
-    """A program's time limit often raises TimeoutError, as a socket does. A socket's has an error number, or
-    says "timed out"."""
+    """A program's time limit often raises TimeoutError, as a socket does. The error of a socket has an
+    error number, or says "timed out"."""
     is_foreign = isinstance(error, TimeoutError) and error.errno is None and "timed out" not in str(error)
     if is_foreign or is_from_signal(error):
         raise error

@@ -12,7 +12,7 @@ from kvstore.cli.keys.redis_copy.source import Readable
 _GET_EVENTS = [b"CONFIG", b"GET", b"notify-keyspace-events"]
 _USED = re.compile(rb"^cmdstat_([^:\s]+):calls=[1-9]", re.MULTILINE)
 _NOT_FROM_PROGRAMS = {b"psync", b"replconf", b"sync", b"function|list", b"hpttl"}
-"""Redis' replicas send these, or an earlier import has."""
+"""Commands that Redis' replicas or an earlier import send."""
 
 
 def warnings(source: Readable, target: Readable) -> Iterator[str]:
