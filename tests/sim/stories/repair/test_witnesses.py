@@ -268,6 +268,16 @@ def test_a_rolling_restart_waits_until_the_last_copy_is_compared(is_wrong: bool)
     assert bool(story.obstacles_to_stop(N2)) == story.replica(N2).is_disputed == is_wrong
 
 
+def test_a_restart_waits_a_while_for_a_copy_that_has_not_reached_all_voters() -> None:
+    story = Story()
+    story.network.cut |= {(N2, N3), (N3, N2)}
+    story.copy_to(N3)
+    story.run(2.0)
+    assert story.obstacles_to_stop(N2) == {"the new copy on n3 is being compared"}
+    story.run(20.0)
+    assert not story.obstacles_to_stop(N2)
+
+
 @slow
 def test_a_comparison_that_keeps_failing_holds_up_no_restart() -> None:
     story = Story()
