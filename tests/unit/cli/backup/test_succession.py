@@ -5,10 +5,13 @@ import shutil
 import subprocess
 import sys
 from contextlib import contextmanager
+from unittest.mock import patch
 
 import msgpack
 import pytest
 
+from kvstore.backup.errors import CheckFailed
+from kvstore.backup.full.restoring import Restorer
 from kvstore.cli.exit_codes import CHECK_FAILED
 from kvstore.core.backup.manifest import MANIFEST
 from kvstore.store.redis.space import EVENT_SETTINGS, PREFIXES, SCRIPTS, pack_events
@@ -57,8 +60,10 @@ def test_a_restore_names_the_scripts_and_key_events_that_it_drops(tmp_path):
         lost.fill({b"a": b"1"})
         kvctl(lost, "backup", "create", tmp_path)
         used.fill({PREFIXES[0] + SCRIPTS + b"0" * 40: b"return 7", EVENT_SETTINGS[0]: pack_events(1, b"xE")})
+        with patch.object(Restorer, "_begin", side_effect=CheckFailed("interrupted")):
+            said = kvctl(used, "backup", "restore", tmp_path, code=CHECK_FAILED)
+        assert "drops this cluster's Redis scripts" in said
         said = kvctl(used, "backup", "restore", tmp_path)
-        assert "scripts are dropped" in said
         assert "CONFIG SET notify-keyspace-events xE" in said
         assert "Redis" not in kvctl(unused, "backup", "restore", tmp_path)
 
