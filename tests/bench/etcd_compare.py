@@ -148,7 +148,7 @@ def _etcd_leader(client: dict[str, str], tls: Certificates | None) -> str:
     while time.monotonic() < deadline:
         for address in client.values():
             try:
-                status = _etcd_status(address, tls)
+                status = etcd_status(address, tls)
             except OSError:
                 continue
             if status.get("leader") and status["leader"] == status["header"]["member_id"]:
@@ -157,7 +157,7 @@ def _etcd_leader(client: dict[str, str], tls: Certificates | None) -> str:
     raise SystemExit("etcd elected no leader within 30 s")
 
 
-def _etcd_status(address: str, tls: Certificates | None) -> Any:
+def etcd_status(address: str, tls: Certificates | None) -> Any:
     scheme, context = ("https", ssl.create_default_context(cafile=tls.ca)) if tls else ("http", None)
     url = f"{scheme}://{address}/v3/maintenance/status"
     request = urllib.request.Request(url, b"{}", {"Content-Type": "application/json"})

@@ -37,9 +37,13 @@ class Load:
             directory.mkdir(parents=True, exist_ok=True)
             (directory / "go.mod").write_text("module load\n")
             self._go("get", f"go.etcd.io/etcd/client/v3@{ETCD_VERSION}")
-        for source in SOURCES:
-            shutil.copy(Path(__file__).with_name(source), directory)
-        self._go("build", "-o", "load", *SOURCES)
+        self.build("load", *SOURCES)
+
+    def build(self, name: str, *sources: str) -> Path:
+        for source in sources:
+            shutil.copy(Path(__file__).with_name(source), self._directory)
+        self._go("build", "-o", name, *sources)
+        return self._directory / name
 
     @property
     def etcd(self) -> Path:
