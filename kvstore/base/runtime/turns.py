@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import deque
-from collections.abc import Callable, Coroutine
+from collections import OrderedDict, deque
+from collections.abc import Callable, Coroutine, Hashable, Iterable
 from functools import partial
 from typing import Any, Final, ParamSpec, TypeVar
 
@@ -21,6 +21,8 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 60.0
 
 T = TypeVar("T")
 P = ParamSpec("P")
+Step = Callable[[], bool | None]
+"""Does a little work, and returns True if it must be called again."""
 
 
 class Turns:
@@ -81,6 +83,86 @@ class Slices:
     def _check_deadline(self) -> None:
         if self._now() >= self._deadline:
             raise ReadTimeout("the request needs more work than fits into its deadline; nothing was changed")
+
+
+class Backlog:
+    """Time-slices work that consists of a short step for each of many callers.
+
+    Steps run at once until they have used up a slice, so a few callers never wait. Further steps are queued,
+    and get one slice in each turn of the event loop. New steps may thus overtake queued ones."""
+
+    slice_s = SLICE_S
+
+    def __init__(self, runtime: Runtime) -> None:
+        self.has_time = True
+        """Whether a step may run at once."""
+        self._runtime = runtime
+        self._spent_s = 0.0
+        self._queues: OrderedDict[Hashable, deque[Step]] = OrderedDict()
+        self._is_scheduled = False
+
+    def run(self, step: Step, queue: Hashable = None) -> None:
+        while self.has_time:
+            began_s = self._runtime.now()
+            has_more = step()
+            self.charge(began_s)
+            if not has_more:
+                return
+        self.add(step, queue)
+
+    def for_each(
+        self, items: Iterable[T], visit: Callable[[T], None], then: Callable[[], None] = lambda: None
+    ) -> None:
+        """Visit the present items in order. `visit` must check that its item is still valid."""
+        left = deque(items)
+
+        def step() -> bool:
+            visit(left.popleft())
+            if not left:
+                then()
+            return bool(left)
+
+        if left:
+            self.run(step, step)
+        else:
+            then()
+
+    def add(self, step: Step, queue: Hashable = None) -> None:
+        """Run the step in a later turn, after the earlier ones of the named queue. The queues take turns."""
+        if queue not in self._queues:
+            self._queues[queue] = deque()
+        self._queues[queue].append(step)
+        self._schedule()
+
+    def charge(self, began_s: float) -> None:
+        """Count a step that has run at once."""
+        self._spent_s += self._runtime.now() - began_s
+        if self._spent_s >= self.slice_s:
+            self.has_time = False
+            self._schedule()
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._runtime.call_soon(self._run_slice)
+
+    def _run_slice(self) -> None:
+        queues, now = self._queues, self._runtime.now
+        until = now() + self.slice_s
+        try:
+            while queues:
+                name, steps = queues.popitem(last=False)
+                step = steps.popleft()
+                if steps:
+                    queues[name] = steps
+                if step():
+                    queues.setdefault(name, steps).appendleft(step)
+                if now() >= until:
+                    break
+        finally:
+            self.has_time, self._spent_s, self._is_scheduled = True, 0.0, False
+            if queues:
+                self._schedule()
 
 
 def run_job(

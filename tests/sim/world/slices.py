@@ -1,4 +1,4 @@
-"""Makes replicas apply entries in tiny slices, and lets time pass between them."""
+"""Makes nodes apply entries and serve their callers in tiny slices, and lets time pass between them."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from random import Random
 from unittest.mock import patch
 
+from kvstore.base.runtime import turns
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.store import write_batch
@@ -48,11 +49,29 @@ def slices(work: int, wait_s: Callable[[Replica], float]) -> Iterator[None]:
 
 
 @contextmanager
+def single_steps(wait_s: Callable[[], float]) -> Iterator[None]:
+    """Each slice of a `Backlog` has one step, and `wait_s` says how long each pause lasts."""
+
+    def schedule(backlog: turns.Backlog) -> None:
+        if not backlog._is_scheduled:
+            backlog._is_scheduled = True
+            backlog._runtime.call_later(wait_s(), backlog._run_slice)
+
+    with patch.object(turns.Backlog, "slice_s", 0), patch.object(turns.Backlog, "_schedule", schedule):
+        yield
+
+
+@contextmanager
 def slices_of_seed(seed: int) -> Iterator[None]:
     """One seed in three has tiny slices."""
     if seed % 3:
         yield
         return
     rng = Random(f"{seed}/tiny slices")
-    with slices(rng.choice((1, 6, 30)), lambda _: rng.uniform(0, WAIT_S_MAX) if rng.random() < WAITS else 0):
+    steps_rng = Random(f"{seed}/single steps")
+    with slices(rng.choice((1, 6, 30)), lambda _: _wait_s(rng)), single_steps(lambda: _wait_s(steps_rng)):
         yield
+
+
+def _wait_s(rng: Random) -> float:
+    return rng.uniform(0, WAIT_S_MAX) if rng.random() < WAITS else 0
