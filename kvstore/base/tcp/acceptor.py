@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-ACCEPTS_PER_TURN: Final = 128
+ACCEPTS_PER_TURN: Final = 256
 BUSY_ACCEPTS_PER_TURN: Final = 32
 """During a burst of large requests, each new connection is likely to bring a long first read."""
 OVERDRAFT: Final = 16

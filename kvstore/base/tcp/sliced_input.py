@@ -1,0 +1,140 @@
+"""Handles the input of a port's connections in slices, also if thousands have some at the same moment.
+
+Once a slice is used up, a connection reads only a few bytes and stops reading until they have had their turn.
+The rest of its input, and the end of it, wait in the kernel.
+
+The connections of a crowd are at the same point of their conversations: all in the TLS handshake, or all at
+their first request. So they queue by their number of reads, and the queues take turns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import suppress
+from typing import Any, Final, cast
+
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.base.runtime.turns import Backlog
+
+READ_BYTES: Final = 256_000
+HELD_BYTES: Final = 4096
+SETTLED_READS: Final = 16
+"""Connections with at least this many reads share a queue."""
+
+
+class SlicedInput:
+    """What the connections of one port share."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self.now = runtime.now
+        self.backlog = Backlog(runtime)
+        self.buffer = memoryview(bytearray(READ_BYTES))
+        self.waited_s = 0.0
+        """How long the input that is being handled has waited for its turn."""
+
+
+class SlicedTransport(asyncio.Transport, asyncio.BufferedProtocol):
+    """Stands between a socket's transport and `protocol`."""
+
+    def __init__(self, protocol: asyncio.Protocol, shared: SlicedInput) -> None:
+        self._protocol = protocol
+        self._shared = shared
+        self._backlog = shared.backlog
+        self._socket = cast("asyncio.Transport", None)  # set by connection_made
+        self._held = b""
+        self._held_since_s = 0.0
+        self._read_count = 0
+        self._is_paused = False
+
+    # --- from the socket --------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        socket = self._socket = cast("asyncio.Transport", transport)
+        # Each answer needs these two, so they skip this object.
+        self.write, self.is_closing = socket.write, socket.is_closing  # type: ignore[method-assign]
+        self._protocol.connection_made(self)
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return self._shared.buffer if self._backlog.has_time else self._shared.buffer[:HELD_BYTES]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        shared, backlog = self._shared, self._backlog
+        received, now_s = shared.buffer[:nbytes].tobytes(), shared.now()
+        self._read_count += 1
+        if backlog.has_time:
+            self._protocol.data_received(received)
+            backlog.charge(now_s)
+        else:
+            self._held, self._held_since_s = received, now_s
+            self._socket.pause_reading()
+            self._queue()
+
+    def _queue(self) -> None:
+        self._backlog.add(self._deliver, min(self._read_count, SETTLED_READS))
+
+    def _deliver(self) -> None:
+        if self._held and not (self._is_paused or self.is_closing()):
+            held, self._held, shared = self._held, b"", self._shared
+            if len(held) == HELD_BYTES:
+                # Complete the read, or a long request would advance by only this much in each round.
+                with suppress(OSError):
+                    held += os.read(self.get_extra_info("socket").fileno(), READ_BYTES - HELD_BYTES)
+            self._socket.resume_reading()
+            shared.waited_s = shared.now() - self._held_since_s
+            self._protocol.data_received(held)
+            shared.waited_s = 0.0
+
+    def eof_received(self) -> bool | None:
+        return self._protocol.eof_received()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        # Dropping the protocol breaks a reference cycle, so that both are freed at once.
+        protocol, self._protocol = self._protocol, asyncio.Protocol()
+        protocol.connection_lost(error)
+
+    def pause_writing(self) -> None:
+        self._protocol.pause_writing()
+
+    def resume_writing(self) -> None:
+        self._protocol.resume_writing()
+
+    # --- from the protocol ------------------------------------------------------------------------
+
+    def pause_reading(self) -> None:
+        self._is_paused = True
+        self._socket.pause_reading()
+
+    def resume_reading(self) -> None:
+        was_paused, self._is_paused = self._is_paused, False
+        if not self._held:
+            self._socket.resume_reading()
+        elif was_paused:
+            self._queue()
+
+    def is_reading(self) -> bool:
+        return not (self._is_paused or self.is_closing())
+
+    def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
+        self._protocol = cast("asyncio.Protocol", protocol)
+
+    def can_write_eof(self) -> bool:
+        return self._socket.can_write_eof()
+
+    def write_eof(self) -> None:
+        self._socket.write_eof()
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def abort(self) -> None:
+        self._socket.abort()
+
+    def get_write_buffer_size(self) -> int:
+        return self._socket.get_write_buffer_size()
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._socket.set_write_buffer_limits(high, low)
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        return self._socket.get_extra_info(name, default)
