@@ -44,7 +44,8 @@ class _RedisConnection(Connection):
 
     def __init__(self, listener: RedisListener) -> None:
         super().__init__(listener)
-        self._port = listener.port
+        assert listener.input is not None
+        self._port, self._input = listener.port, listener.input
         self._redis: redis.Connection | None = None
         """Created when the first bytes arrive, because the client's TLS certificate is known by then."""
         self._has_input_ended = self._is_input_awaited = False
@@ -59,13 +60,16 @@ class _RedisConnection(Connection):
             assert self.transport is not None
             peer = self.transport.get_extra_info("peername") or ("", 0)
             self._redis = self._port.connect(self, peer[:2], self.client_name)
-        self._redis.receive(data)
+        self._redis.receive(data, self._input.waited_s)
 
     def eof_received(self) -> bool:
         self._has_input_ended = True
         if self._redis is None or self.is_refusing:
             return False
-        self._redis.end()
+        if self._redis.is_serving:
+            self._redis.end()  # at once, or a blocked pop could take an element for a client that has left
+        else:
+            self._input.backlog.run(self._redis.end)
         return True
 
     def connection_lost(self, error: BaseException | None) -> None:

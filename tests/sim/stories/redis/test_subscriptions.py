@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.base.runtime import turns
 from kvstore.core.wire import peer
+from kvstore.ports.redis.resp.connection import Connection
 from kvstore.store.redis.space import prefix_of
 from tests.sim.stages.redis_channels import Client, subscriber
 from tests.sim.stages.redis_stages import RedisScript, multi
@@ -83,3 +84,16 @@ def test_a_queue_of_subscriptions_shares_its_questions_to_the_leader():
         client.link.send(("SUBSCRIBE", number))
     script.run_until(lambda: len(client.received) == 50, 10.0, "all are confirmed")
     assert len(asked) == 2
+
+
+def test_a_subscription_gets_what_was_published_while_its_input_waited_for_a_slice():
+    script = RedisScript()
+    client = Client(script, N2)
+    script.say(N1, "PUBLISH a old")
+    script.run(1.0)
+    script.say(N1, "PUBLISH a new")
+    receive = Connection.receive
+    with patch.object(Connection, "receive", lambda connection, piece: receive(connection, piece, 0.5)):
+        client.link.send(("SUBSCRIBE", "a"))
+        script.run(0.5)
+    assert payloads(client) == ["new"]
