@@ -11,6 +11,7 @@ to the newest revision before it runs again. A write thus costs the same however
 from __future__ import annotations
 
 import heapq
+from collections import deque
 from collections.abc import Iterator, Mapping
 from itertools import takewhile
 from typing import Any, NamedTuple
@@ -31,7 +32,7 @@ class _Skipper(NamedTuple):
 class ReadWaiters:
     """Indexes calls by topic and by the end of their wait. It may return calls that have since failed."""
 
-    __slots__ = ("_by_prefix", "_by_topic", "_count", "_ends", "_skippers", "_topics")
+    __slots__ = ("_by_prefix", "_by_topic", "_count", "_ends", "_skippers", "_topics", "woken")
 
     def __init__(self) -> None:
         self._topics: dict[Call, tuple[bytes, ...]] = {}
@@ -42,12 +43,14 @@ class ReadWaiters:
         """In the order of parking, so the first has the lowest revision."""
         self._ends: list[tuple[float, int, Call]] = []
         self._count = 0
+        self.woken: deque[Call] = deque()
+        """The calls that the replica has taken out, and has yet to run again."""
 
     def __len__(self) -> int:
         return len(self._topics)
 
     def __iter__(self) -> Iterator[Call]:
-        return iter(list(self._topics))
+        return iter([*self._topics, *self.woken])
 
     def park(self, call: Call, answer: Any, revision: int) -> bool:
         """Keep the call and return True, unless `answer`, read at `revision`, is what it waits for."""
@@ -102,7 +105,8 @@ class ReadWaiters:
         return calls
 
     def take_all(self) -> list[Call]:
-        calls = list(self._topics)
+        calls = list(self)
+        self.woken.clear()
         self._topics, self._by_topic, self._by_prefix, self._skippers, self._ends = {}, {}, {}, {}, []
         return calls
 

@@ -22,6 +22,7 @@ from kvstore.store.queries import waiting
 from kvstore.store.restore.ops import BeginRestore
 from kvstore.store.txn.ops import Txn
 from kvstore.types import NodeId, ShardId
+from tests.sim.world.slices import single_steps
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome, value_of
 from tests.support.shares import few_rows
 
@@ -284,3 +285,15 @@ class TestBounds:
         group.run(0.5)
         group[N2].router.end_waits()
         assert isinstance(wait.error, Unavailable)
+
+
+@pytest.mark.parametrize("is_deposed", [False, True])
+def test_a_crowd_of_waits_is_answered_in_slices(group: HostGroup, is_deposed: bool) -> None:
+    waits = [wait_for(group, N1, ["wait", b"a", 0], wait_s=60) for _ in range(10)]
+    group.run(0.1)
+    with single_steps(lambda: 30.0 if is_deposed else 1.0):
+        group.write(N1, commands.put(b"a", b"1")).wait()
+        assert sum(each.is_done for each in waits) == 1
+    if is_deposed:
+        group[N1].host.give_way(group[N1].replica())
+    assert {each.wait().value.value for each in waits} == {b"1"}
