@@ -68,7 +68,7 @@ func main() {
 	}
 	time.AfterFunc(timeout, func() { log.Fatal("the crowd was not served within ", timeout) })
 	if flag.Arg(0) == "bystander" {
-		bystander()
+		bystander(flag.Arg(1), flag.Arg(2))
 		return
 	}
 	act := crowds[flag.Arg(0)]()
@@ -81,8 +81,23 @@ func main() {
 }
 
 // bystander holds leases and writes. It answers each line with its longest wait since the last, and its lost leases.
-func bystander() {
-	client := connectEtcd(0)
+func bystander(api, etcdAddress string) {
+	client := connectEtcdAt(etcdAddress)
+	write := func() bool {
+		_, err := client.Put(ctx, "user/bystander", value)
+		return err == nil
+	}
+	switch api {
+	case "http":
+		l := dial()
+		write = func() bool {
+			response := must(http.ReadResponse(l.request("PUT", "/v1/kv/bystander", "", value).reader, nil))
+			return response.Body.Close() == nil && response.StatusCode < 300
+		}
+	case "redis":
+		l := connectRedis(0)
+		write = func() bool { return must(l.send("SET", "bystander", value).reader.ReadString('\n'))[0] == '+' }
+	}
 	var lost atomic.Int64
 	for range 10 {
 		renewals := must(client.KeepAlive(ctx, must(client.Grant(ctx, 3)).ID))
@@ -101,10 +116,7 @@ func bystander() {
 	}()
 	for longest := 0.0; ; {
 		start := time.Now()
-		for {
-			if _, err := client.Put(ctx, "user/bystander", value); err == nil {
-				break
-			}
+		for !write() {
 		}
 		longest = max(longest, time.Since(start).Seconds())
 		select {
@@ -118,9 +130,11 @@ func bystander() {
 
 // ---- etcd ----
 
-func connectEtcd(int) *clientv3.Client {
+func connectEtcd(int) *clientv3.Client { return connectEtcdAt(*address) }
+
+func connectEtcdAt(address string) *clientv3.Client {
 	return must(clientv3.New(clientv3.Config{
-		Endpoints: []string{*address}, DialTimeout: timeout, Logger: zap.NewNop(),
+		Endpoints: []string{address}, DialTimeout: timeout, Logger: zap.NewNop(),
 		TLS: tlsConfig, Username: user, Password: password,
 	}))
 }
@@ -184,7 +198,9 @@ func etcdLeases() func() {
 		client := clients[i%sharedCount]
 		renewals := must(client.KeepAlive(ctx, must(client.Grant(ctx, 9)).ID))
 		for range renewalCount {
-			expect(<-renewals != nil, true)
+			if <-renewals == nil {
+				log.Fatal("the crowd has lost a lease")
+			}
 		}
 	})
 }

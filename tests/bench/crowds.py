@@ -4,7 +4,7 @@
     python -m tests.bench.crowds --rows lists mutex --stores etcd etcd-port
 
 Needs Go, and etcdctl for `logins` at etcd. Each crowd (`crowds.go`) gets three new nodes, and calls their
-leader. The bystander is a process with etcd's client. It holds ten leases of 3 s, and writes every 10 ms. Its
+leader. The bystander holds ten of etcd's leases of 3 s, and writes at the crowd's port every 10 ms. Its
 longest wait is given for three phases: while the crowd gathers, acts and leaves. `CPU` is that of the busiest
 node while the crowd acts, and `memory` the highest peak of a node.
 
@@ -106,10 +106,10 @@ def main() -> None:
 
 
 def measure(command: list[str], store: Store, api: str, row: str) -> str:
-    terms = store.terms()
-    with running(*command, f"-address={store.addresses['etcd']}", "bystander") as bystander:
+    terms, command = store.terms(), [*command, f"-address={store.addresses[api]}"]
+    with running(*command, "bystander", api, store.addresses["etcd"]) as bystander:
         ask(bystander)
-        with running(*command, f"-address={store.addresses[api]}", f"{api}/{row}") as crowd:
+        with running(*command, f"{api}/{row}") as crowd:
             answer_of(crowd)
             time.sleep(SETTLE_S)
             gathering_s, _ = ask(bystander)
@@ -153,7 +153,7 @@ def ours(source: Path, directory: Path, tls: Certificates | None) -> Iterator[St
         if tls:
             kvctl = sys.executable, "-m", "kvstore.cli", "--endpoints", cluster.url(leader), "--ca", tls.ca
             cluster.token = output_of(*kvctl, "auth", "enable")
-            user = f"root:{cluster.token}"
+            user = f"admin:{cluster.token}"
         addresses = {
             "etcd": cluster.etcd[leader],
             "http": cluster.client[leader],
