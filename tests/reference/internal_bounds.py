@@ -134,7 +134,9 @@ node.telemetry.audit: BURSTS_MAX
 node.telemetry.activity: KEYS_MAX SLOW_REQUESTS_MAX
 node.txn.coordinator: BACK_OFF_MAX_S FINISH_MAX
 node.txn.resolver: AGAIN_S_MAX AT_ONCE_MAX
+node.watch.feed: READS_MAX
 node.watch.interests: FILTERED_MAX
+node.watch.outlets: KEPT_BYTES_MAX
 node.watch.positions: _ORDINAL_MAX
 core.placement.auto: NODE_REPLICAS_MAX SHARD_BYTES_MAX MEMBER_S_MIN
 core.placement.balancer: LEADERS_FACTOR_MAX

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any, Protocol
+from collections.abc import Callable, Hashable, Iterable
+from typing import Any, Protocol, TypeVar
 
 import msgspec
 
@@ -11,6 +11,8 @@ from kvstore.errors import KvError
 from kvstore.node.watch.positions import At
 from kvstore.store.kv.ops import Item
 from kvstore.types import ShardId
+
+T = TypeVar("T")
 
 
 class Event(msgspec.Struct, eq=False):
@@ -25,10 +27,28 @@ class Event(msgspec.Struct, eq=False):
     """The version that was written, or None for a deletion."""
     prev: Item | None
     """The version that was replaced. It is read only if some watch wants it."""
+    at: At
     after: At
     """The position at which a watch resumes once it has received this event."""
     encoded: dict[object, bytes] = {}
     """A cache, so that the event is encoded once for many watches."""
+
+
+class Events(list[Event]):
+    """The events that many watches get together, in order. They must not be changed."""
+
+    __slots__ = ("_results",)
+
+    def __init__(self, events: Iterable[Event] = ()) -> None:
+        self.extend(events)
+        self._results: dict[Hashable, Any] = {}
+
+    def shared(self, name: Hashable, make: Callable[..., T], *arguments: Any) -> T:
+        """Call `make` only for the first watch. `name` must hold all else that its result depends on."""
+        result: T | None = self._results.get(name)
+        if result is None:
+            result = self._results[name] = make(*arguments)
+        return result
 
 
 class Encoding(Protocol):

@@ -8,21 +8,24 @@ never receives a change twice.
 
 A node with a replica of the shard reads it after each apply. Other nodes long-poll a node that has one.
 
-An index by key and prefix length finds the subscriptions of a change.
+A cursor moves a page at a time. The subscriptions that match a page are then *due*: they stay at its start
+until they have taken their events, which they do in slices. The cursor reads on when none is due.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from functools import partial
+from typing import TYPE_CHECKING, Final
 
 from kvstore.errors import Compacted
-from kvstore.node.watch.events import Event
-from kvstore.node.watch.interests import Interests
+from kvstore.node.watch.events import Event, Events
+from kvstore.node.watch.interests import Interests, Topic
 from kvstore.node.watch.positions import At, before, ordinal_of, revision_of
 from kvstore.node.watch.source import Arrived, ChangeSource
 from kvstore.node.watch.watcher import Subscription
-from kvstore.store.kv.changes import ChangeOptions
+from kvstore.store.kv.changes import LIMIT_MAX, ChangeOptions
 from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import ChangePage, ChangeRow
 from kvstore.types import ShardId
@@ -33,6 +36,10 @@ if TYPE_CHECKING:
 SLICE_CHANGES: Final = 250
 SLICE_BYTES: Final = 256 << 10
 """Size limits of one read. They also bound how far a watch can overfill its stream's buffer."""
+SLOW_S: Final = 0.02
+READS_MAX: Final = 16
+"""If a delivery takes over `SLOW_S`, the next page is made of up to this many longer reads, within `SLOW_S`.
+Otherwise a feed with many watches could not keep up with the log."""
 RETRY_S: Final = 0.2
 SETTLED_S: Final = 1.0
 """A long poll skips the changes of other keys only if `Feed.hurry` has not been called for this long. That
@@ -48,9 +55,19 @@ class LogCursor:
     interests: Interests = field(default_factory=Interests)
     asked: ChangeOptions | None = None
     """The options of the read in progress, or None if there is none."""
+    is_delivering: bool = False
+    page: dict[Topic, Events] = field(default_factory=dict)
+    page_start: At = 0
+    due: dict[Subscription, None] = field(default_factory=dict)
+    was_slow: bool = False
+
+    @property
+    def is_idle(self) -> bool:
+        return self.asked is None and not self.is_delivering
 
     def options(self) -> ChangeOptions:
-        return {"limit": SLICE_CHANGES, "bytes": SLICE_BYTES, **self.interests.options()}
+        limit = LIMIT_MAX if self.was_slow else SLICE_CHANGES
+        return {"limit": limit, "bytes": SLICE_BYTES, **self.interests.options()}
 
 
 class Feed:
@@ -68,6 +85,8 @@ class Feed:
         applied more. They receive nothing until the cursor reaches them."""
         self._behind: dict[Subscription, None] = {}
         """Subscriptions that wait for the next replay."""
+        self.holding: dict[Subscription, None] = {}
+        """Subscriptions whose reader has only a part of a revision. Any page may complete it."""
         self._is_waking = False
         self._hurried_at = 0.0
         self.user_count = 0
@@ -145,7 +164,7 @@ class Feed:
             return
         if self.replay is not None or self._behind:
             self._watches.want_replay(self)
-        if self.live.asked is None and self.live.interests:
+        if self.live.is_idle and self.live.interests:
             self._read(self.live, self._live_arrived, wait=True)
 
     def _read(self, cursor: LogCursor, arrived: Arrived, *, wait: bool) -> None:
@@ -161,42 +180,42 @@ class Feed:
             return
         if error is not None:
             self._failed(live, error)
+        elif page is not None and asked == live.options():
+            self._deliver(live, page)
         elif page is not None:
-            if asked == live.options():
-                self._advance_live(page)
-            # If the options changed during the read, the page may lack wanted changes and is read again.
+            # The options changed during the read, so the page may lack wanted changes and is read again.
             self.wake()
-
-    def _advance_live(self, page: ChangePage) -> None:
-        live = self.live
-        self._deliver(live, page.rows)
-        live.at = before(page.next_revision, page.next_ordinal)
-        for subscription in [subscription for subscription in self._ahead if subscription.at <= live.at]:
-            del self._ahead[subscription]
-            subscription.become_live()
-        self._watches.end_page()
 
     def _failed(self, cursor: LogCursor, error: BaseException) -> None:
         if isinstance(error, Compacted):
             self._skip_to(cursor, error.fields["compacted"])
-            self.wake()
         else:
             self._watches.runtime.call_later(RETRY_S, self.wake)
 
     def _skip_to(self, cursor: LogCursor, oldest: int) -> None:
-        """Move the cursor past compacted revisions, and notify the subscriptions that still needed them."""
-        at = before(oldest)
-        cursor.at, old_at = at, cursor.at
-        for subscription in list(cursor.interests.subscriptions):
-            if max(subscription.at, old_at) < at:
+        """Notify the subscriptions that still need compacted revisions, then move the cursor past them."""
+
+        def notify(subscription: Subscription) -> None:
+            if subscription.cursor is cursor:
+                self.leave(subscription)
                 subscription.watcher.compacted(subscription, oldest)
+
+        at = before(oldest)
+        late = [each for each in cursor.interests.subscriptions if each.position < at]
+        cursor.is_delivering = bool(late)
+        if late:
+            # More may join between the slices.
+            self._watches.backlog.for_each(late, notify, partial(self._skip_to, cursor, oldest))
+        else:
+            cursor.at = at
+            self.wake()
 
     # ---- the replay ------------------------------------------------------------------------------
 
     def step_replay(self) -> None:
         """Read the next page of changes for the subscriptions that are behind."""
         replay = self.replay
-        if self.is_closed or (replay is not None and replay.asked is not None):
+        if self.is_closed or (replay is not None and not replay.is_idle):
             return
         if replay is not None and not replay.interests:
             replay = self.replay = None
@@ -223,35 +242,72 @@ class Feed:
             # The local replica has not reached the replay's position. The next apply wakes the feed.
             return
         if asked == replay.options():
-            self._deliver(replay, page.rows)
-            replay.at = before(page.next_revision, page.next_ordinal)
-            self._watches.end_page()
+            self._deliver(replay, page)
+        else:
+            self._replay_on(replay)
+
+    def _replay_on(self, replay: LogCursor) -> None:
+        def hand_over(subscription: Subscription) -> None:
+            if subscription.cursor is replay:
+                subscription.unfollow()
+                self.join(subscription)
+
         if replay.at >= self.live.at or not replay.interests:
-            self._end_replay(replay)
+            self.replay = None
+            self._watches.backlog.for_each(replay.interests.subscriptions, hand_over, self._watches.end_page)
         if self.replay is not None or self._behind:
             self._watches.want_replay(self)
 
-    def _end_replay(self, replay: LogCursor) -> None:
-        self.replay = None
-        for subscription in list(replay.interests.subscriptions):
-            subscription.unfollow()
-            self.join(subscription)
-
     # ---- delivery --------------------------------------------------------------------------------
 
-    def _deliver(self, cursor: LogCursor, rows: list[Any]) -> None:
-        of = cursor.interests.of
-        for packed in rows:
+    def _deliver(self, cursor: LogCursor, page: ChangePage) -> None:
+        if cursor.was_slow:
+            page = self._source.extend(page, cursor.options(), READS_MAX - 1, SLOW_S)
+        cursor.page = self._by_topic(cursor.interests, page)
+        cursor.page_start, cursor.at = cursor.at, before(page.next_revision, page.next_ordinal)
+        for topic in cursor.page:
+            cursor.due |= cursor.interests.of(topic)
+        if self.holding:
+            cursor.due |= {each: None for each in self.holding if each.cursor is cursor}
+        cursor.is_delivering = True
+        then = partial(self._delivered, cursor, self._watches.runtime.now())
+        self._watches.backlog.for_each(cursor.due, Subscription.notify, then)
+
+    def _by_topic(self, interests: Interests, page: ChangePage) -> dict[Topic, Events]:
+        found: dict[Topic, Events] = defaultdict(Events)
+        for packed in page.rows:
             row = ChangeRow(*packed)
-            subscriptions = of(row.key)
-            if not subscriptions:
-                continue
-            at = before(row.revision, row.before)
-            after = at + 1 if row.after else before(row.revision + 1)
-            item, prev = row.item and Item(*row.item), row.prev and Item(*row.prev)
-            event = Event(self.shard, row.revision, row.kind, row.key, item or None, prev or None, after)
-            for subscription in subscriptions:
-                if at >= subscription.at:
-                    subscription.at = after
-                    subscription.watcher.take(event)
-                    self._watches.event_count += 1
+            if topics := interests.topics_of(row.key):
+                at = before(row.revision, row.before)
+                after = at + 1 if row.after else before(row.revision + 1)
+                item, prev = row.item and Item(*row.item), row.prev and Item(*row.prev)
+                event = Event(
+                    self.shard, row.revision, row.kind, row.key, item or None, prev or None, at, after
+                )
+                for topic in topics:
+                    found[topic].append(event)
+        return found
+
+    def take(self, subscription: Subscription) -> Events:
+        """Return the events of a subscription that is due, and move it to the end of the page."""
+        cursor, start = subscription.cursor, subscription.position
+        assert cursor is not None
+        del cursor.due[subscription]
+        events = cursor.interests.select(subscription, cursor.page)
+        if events and events[0].at < start:
+            events = events.shared(start, Events, (each for each in events if each.at >= start))
+        self._watches.event_count += len(events)
+        return events
+
+    def _delivered(self, cursor: LogCursor, began_s: float) -> None:
+        assert not cursor.due, "a listener takes its events when it is notified"
+        cursor.is_delivering, cursor.page = False, {}
+        cursor.was_slow = self._watches.runtime.now() - began_s > SLOW_S
+        if cursor is self.live:
+            for subscription in [each for each in self._ahead if each.at <= cursor.at]:
+                del self._ahead[subscription]
+                subscription.become_live()
+            self.wake()
+        else:
+            self._replay_on(cursor)
+        self._watches.end_page()

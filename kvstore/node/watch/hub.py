@@ -8,18 +8,19 @@ have the parent's history too, so it does not matter how much of it was delivere
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, MutableMapping
-from itertools import islice
 from typing import Any, Final
 
 from kvstore.base.runtime.protocols import Runtime
+from kvstore.base.runtime.turns import Backlog
 from kvstore.core.placement import ShardMap
 from kvstore.errors import Overloaded, Unavailable
 from kvstore.node.replication.routing.router import Router
-from kvstore.node.watch.events import Encoding, Event, Stream
+from kvstore.node.watch.events import Encoding, Stream
 from kvstore.node.watch.feed import Feed
 from kvstore.node.watch.interests import Interest
-from kvstore.node.watch.lineage import inherit, spread
-from kvstore.node.watch.positions import At, behind, seal_all, seal_some
+from kvstore.node.watch.lineage import inherit
+from kvstore.node.watch.outlets import Outlets
+from kvstore.node.watch.positions import At, behind
 from kvstore.node.watch.source import ChangeSource
 from kvstore.node.watch.tail import Tail
 from kvstore.node.watch.watcher import Listener, Subscription, Watcher
@@ -28,8 +29,6 @@ from kvstore.types import ShardId
 PROGRESS_S: Final = 10.0
 BUCKETS: Final = 100
 """Watches are divided into this many buckets, to spread their progress notices evenly over PROGRESS_S."""
-FLUSHED_AT_ONCE: Final = 256
-"""Maximum number of watches written to in one turn of the event loop. Each write costs a system call."""
 MOVED_AT_ONCE: Final = 256
 """Maximum number of watches moved to the children of a split shard in one turn of the event loop."""
 REPLAY_STEPS: Final = 4
@@ -54,11 +53,8 @@ class Watches:
         self.watchers: dict[Watcher, None] = {}
         self.tails: dict[Tail, None] = {}
         self.feeds: dict[ShardId, Feed] = {}
-        self.holding: dict[Watcher | Tail, None] = {}
-        """The tails (`tail.py`) that have given their reader only a part of a revision, and wait for the next
-        page of changes."""
-        self.touched: dict[Watcher | Tail, None] = {}
-        """Watches with events that have not been written to their stream yet."""
+        self.backlog = Backlog(runtime)
+        self.outlets = Outlets(self.backlog, self.end_page)
         self.event_count = 0
         self.paused_count = 0
         self.compacted_count = 0
@@ -73,7 +69,6 @@ class Watches:
         self._replays: dict[Feed, None] = {}
         self._after_read: dict[Callable[[], None], None] = {}
         self._is_replaying = False
-        self._is_flushing = False
         self._buckets: list[dict[Watcher, None]] = [{} for _ in range(BUCKETS)]
         self._bucket = 0
         self._is_ticking = False
@@ -148,7 +143,6 @@ class Watches:
     def forget(self, watcher: Watcher) -> None:
         """Unregister a watch that has been closed."""
         self.watchers.pop(watcher, None)
-        self.touched.pop(watcher, None)
         self._buckets[watcher.bucket].pop(watcher, None)
 
     def stop(self) -> None:
@@ -201,7 +195,7 @@ class Watches:
                 watcher.move()
             else:
                 self._move(watcher, shard_map)
-        self._tell_of_read()
+        self.end_page()
         self._is_moving = bool(self._unmoved)
         if self._is_moving:
             self.runtime.call_soon(self._move_on)
@@ -231,50 +225,11 @@ class Watches:
     # ---- delivery --------------------------------------------------------------------------------
 
     def end_page(self) -> None:
-        """Called when a feed has delivered a page of changes."""
-        if self.holding:
-            self.touched.update(self.holding)
-            self.holding = {}
-        self.flush()
-
-    def flush(self) -> None:
-        """Write the buffered events of up to FLUSHED_AT_ONCE watches now, and the others in later turns."""
-        if self._after_read:
-            self._tell_of_read()
-        if self._is_flushing:
-            return
-        some = list(islice(self.touched, FLUSHED_AT_ONCE))
-        for watcher in some:
-            del self.touched[watcher]
-        for watcher in some:
-            watcher.flush()
-        if self.touched:
-            self._is_flushing = True
-            self.runtime.call_soon(self._flush_on)
-
-    def _flush_on(self) -> None:
-        self._is_flushing = False
-        self.flush()
-
-    def _tell_of_read(self) -> None:
+        """Called when some subscriptions have come further. The callbacks run at once, because the watches
+        of a busy feed are at the same position only between two pages."""
         callbacks, self._after_read = self._after_read, {}
         for callback in callbacks:
-            self.runtime.call_soon(callback)
-
-    def shared_line(self, encoding: Encoding, event: Event, shard_map: ShardMap | None) -> bytes:
-        """Return the encoded event, cached so that many watches share it. The line includes the position to
-        resume at, so there are two versions: one for single-shard watches, which pass no map, and one for
-        watches that are up to date in every shard of `shard_map`."""
-        line = event.encoded.get((encoding, shard_map))
-        if line is None:
-            if shard_map is None:
-                position = seal_some({event.shard: event.after})
-            else:
-                feeds, shards = self.feeds, shard_map.shards
-                ats = [event.after if each == event.shard else feeds[each].live.at for each in shards]
-                position = seal_all(spread(ats, shard_map, shards))
-            line = event.encoded[encoding, shard_map] = encoding.change(event, position)
-        return line
+            callback()
 
     # ---- replays ---------------------------------------------------------------------------------
 
@@ -334,7 +289,9 @@ class Watches:
         for watcher in watchers:
             if stale and not stale.isdisjoint(watcher.subscriptions):
                 continue
-            watcher.send_progress(self._progress_line(watcher, lines))
+            watcher.flush()
+            if not watcher.is_closed:
+                watcher.send_progress(self._progress_line(watcher, lines))
 
     def _progress_line(self, watcher: Watcher, lines: dict[Any, bytes]) -> bytes:
         encoding = watcher.encoding

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from kvstore.core.placement import ShardMap, hash_tag
+from kvstore.node.watch.events import Events
 from kvstore.store.kv.changes import ChangeOptions
 from kvstore.types import ShardId
 
@@ -17,6 +19,9 @@ if TYPE_CHECKING:
 FILTERED_MAX: Final = 64
 """The maximum number of keys and prefixes that are sent as a filter with a read of the change log. With more,
 the read is unfiltered."""
+
+Topic = tuple[bytes, bool]
+"""A watched key or prefix, and whether it is a prefix."""
 
 
 class Interest(msgspec.Struct, frozen=True):
@@ -87,14 +92,29 @@ class Interests:
         self._wants_prev -= subscription.watcher.wants_prev
         self._filter = None
 
-    def of(self, key: bytes) -> list[Subscription]:
-        found = list(self._exact.get(key, ()))
+    def topics_of(self, key: bytes) -> list[Topic]:
+        found = [(key, False)] if key in self._exact else []
         for length, table in self._prefixes.items():
             # A key shorter than `length` matches nothing, because all prefixes in the table have that length.
-            below = table.get(key[:length])
-            if below is not None:
-                found.extend(below)
+            if key[:length] in table:
+                found.append((key[:length], True))
         return found
+
+    def of(self, topic: Topic) -> dict[Subscription, None]:
+        name, is_prefix = topic
+        return self._prefixes[len(name)][name] if is_prefix else self._exact[name]
+
+    def select(self, subscription: Subscription, page: dict[Topic, Events]) -> Events:
+        """Return the subscription's events. Those with the same events of a topic get the same object."""
+        interest = subscription.watcher.interest
+        if interest.keys is None:
+            return (
+                page.get((interest.prefix, True) if interest.key is None else (interest.key, False))
+                or Events()
+            )
+        topics = tuple(each for each in page if not each[1] and subscription in self._exact.get(each[0], ()))
+        events = (event for each in topics for event in page[each])
+        return page[topics[0]].shared(topics, lambda: Events(sorted(events, key=attrgetter("at"))))
 
     def options(self) -> ChangeOptions:
         """Return the options for reading the change log. They stay equal while the same keys are watched."""

@@ -97,6 +97,19 @@ class ChangeSource:
         else:
             self._router.read_then(self.shard, query, "linearizable", now + ANSWER_S, done)
 
+    def extend(self, page: ChangePage, options: ChangeOptions, reads_max: int, time_s: float) -> ChangePage:
+        """Add the next pages of the local replica, if there is one. An error is left for the next `read`."""
+        until = self._now() + time_s
+        arrived: list[ChangePage | None] = []
+        for _ in range(reads_max):
+            if page.next_ordinal or self.newest() is None or self._now() >= until:
+                break
+            self.read(page.next_revision, options, lambda more, _: arrived.append(more), wait=False)
+            if (more := arrived.pop()) is None:
+                break
+            page = ChangePage(page.rows + more.rows, more.next_revision, more.next_ordinal)
+        return page
+
     def _heard(self, answer: ChangePage | None, error: BaseException | None, arrived: Arrived) -> None:
         if error is None:
             self._heard_at = self._now()

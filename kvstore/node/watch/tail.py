@@ -1,24 +1,26 @@
 """A *tail* follows keys that share a hash tag, and tells its reader where each run of whole revisions ends.
 
-Such keys stay in one shard however often it splits, so a tail has a single position. A tail buffers nothing
-for a slow reader: it leaves the feed, and later reads the same changes again from the change log.
+Such keys stay in one shard however often it splits, so a tail has a single position. If its client is slow,
+a tail leaves the feed, and later reads the changes that it has missed from the change log.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
+from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec.structs import replace
 
-from kvstore.node.watch.events import Event
+from kvstore.node.watch.events import Event, Events
 from kvstore.node.watch.interests import Interest
+from kvstore.node.watch.outlets import Outlet
 from kvstore.node.watch.positions import At, before, revision_of
 from kvstore.node.watch.watcher import Subscription
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Hashable
 
     from kvstore.node.watch.feed import Feed
     from kvstore.node.watch.hub import Watches
@@ -29,20 +31,13 @@ further changes come without them."""
 _REVISION: Final = attrgetter("revision")
 
 
-class Outlet(Protocol):
-    """The way to a client."""
-
-    @property
-    def is_backed_up(self) -> bool: ...
-
-    def on_drain(self, callback: Callable[[], None]) -> None:
-        """Call back once, when the outlet is no longer backed up."""
-
-
 class Reader(Protocol):
+    selection: Hashable
+    """Equal for readers that want the same events."""
+
     def wants(self, event: Event) -> bool: ...
 
-    def on_events(self, events: list[Event], is_complete: bool) -> None:
+    def on_events(self, events: Events, is_complete: bool) -> None:
         """Receives the next wanted changes. Unless `is_complete`, they are a part of one large revision, and
         a later call completes it, perhaps with no further change."""
 
@@ -64,9 +59,8 @@ class Tail:
         self._reader = reader
         self._outlet = outlet
         self._is_paused = False
-        self._batch: list[Event] = []
-        self._inside: At | None = None
-        """While the reader has only a part of a revision, the position after that part."""
+        self._inside: int | None = None
+        """The revision of which the reader has only a part."""
         self._prev_revision = self._prev_bytes = 0
         """The size of the replaced values in the latest revision that had any."""
         self._subscription: Subscription
@@ -81,10 +75,9 @@ class Tail:
         return self._subscription.feed
 
     def progress(self) -> int | None:
-        """Hands over what is due, and returns the revision up to which the reader has everything, and beyond
-        which it has nothing. Returns None while the tail is behind its feed or ahead of it."""
-        self.flush()
-        return self.feed.revision if self._subscription.is_live else None
+        """Returns the revision up to which the reader has everything, and beyond which it has nothing.
+        Returns None while the tail is behind its feed or ahead of it."""
+        return revision_of(self._subscription.position) - 1 if self._subscription.is_live else None
 
     def move(self) -> None:
         """Continues in the child, if the shard has split."""
@@ -97,40 +90,46 @@ class Tail:
     def close(self) -> None:
         if not self.is_closed:
             self.is_closed = True
-            self._batch, self._inside = [], None
             self._subscription.close()
             del self._watches.tails[self]
 
     # ---- for the feed ----------------------------------------------------------------------------
 
-    def take(self, event: Event) -> None:
-        if self._reader.wants(event):
-            self._batch.append(event)
-            self._watches.touched[self] = None
+    def on_due(self, subscription: Subscription) -> None:
+        start = subscription.position
+        events = subscription.feed.take(subscription)
+        wanted = events.shared(("wanted", self._reader.selection), Events, filter(self._reader.wants, events))
+        if wanted or self._inside is not None:
+            if self._outlet.is_backed_up:
+                self._pause(before(wanted[0].revision) if self._inside is None else start, wanted)
+            else:
+                self._hand_over(wanted)
 
-    def flush(self) -> None:
-        if self._batch or self._inside is not None:
-            self._hand_over(self._subscription.position)
-
-    def _hand_over(self, position: At) -> None:
-        """Gives the collected changes to the reader. The tail must have collected every wanted change before
-        `position`."""
-        batch, self._batch = self._batch, []
-        unfinished = revision_of(position)
-        count = bisect_left(batch, unfinished, key=_REVISION)
-        completes = count > 0 or (self._inside is not None and revision_of(self._inside) < unfinished)
-        if (batch or completes) and self._outlet.is_backed_up:
-            self._pause(self._inside or before(batch[0].revision))
+    def _hand_over(self, events: Events) -> None:
+        """`events` must be all wanted changes before the subscription's position that the reader lacks."""
+        subscription = self._subscription
+        unfinished = revision_of(subscription.position)
+        if self._inside is None:
+            self._prev_revision = self._prev_bytes = 0
+        name = "split", unfinished, self._prev_revision, self._prev_bytes
+        whole, part, self._prev_revision, self._prev_bytes = events.shared(
+            name, self._split, events, unfinished
+        )
+        completes = bool(whole) or (self._inside is not None and self._inside < unfinished)
+        if part or not completes:
+            self._inside, subscription.feed.holding[subscription] = unfinished, None
         else:
-            batch = [each if each.prev is None else self._bounded(each) for each in batch]
-            is_inside = count < len(batch) or not completes
-            self._inside = position if is_inside else None
-            if completes:
-                self._reader.on_events(batch[:count], True)
-            if count < len(batch) and not self.is_closed:
-                self._reader.on_events(batch[count:], False)
-        if self._inside is not None:
-            self._watches.holding[self] = None
+            self._inside = None
+            subscription.feed.holding.pop(subscription, None)
+        if completes:
+            self._reader.on_events(whole, True)
+        if part and not self.is_closed:
+            self._reader.on_events(part, False)
+
+    def _split(self, events: Events, unfinished: int) -> tuple[Events, Events, int, int]:
+        bounded = [each if each.prev is None else self._bounded(each) for each in events]
+        count = bisect_left(bounded, unfinished, key=_REVISION)
+        return Events(bounded[:count]), Events(bounded[count:]), self._prev_revision, self._prev_bytes
 
     def _bounded(self, event: Event) -> Event:
         if event.revision != self._prev_revision:
@@ -140,26 +139,32 @@ class Tail:
         return event if self._prev_bytes <= PREV_BYTES_MAX else replace(event, prev=None)
 
     def compacted(self, subscription: Subscription, oldest: int) -> None:
-        if self._batch:
-            # The cursor has jumped over compacted changes, so its position does not prove that the collected
-            # revisions are complete. Use the subscription's own position instead.
-            self._hand_over(self._subscription.at)
-        if not self.is_closed:
-            self._watches.compacted_count += 1
-            self.close()
-            self._reader.on_compacted(oldest)
+        self._watches.compacted_count += 1
+        self.close()
+        self._reader.on_compacted(oldest)
 
     def _follow(self, feed: Feed, at: At) -> None:
         self._subscription = Subscription(self, feed, at)
+        if self._inside is not None:
+            feed.holding[self._subscription] = None
         if not self._is_paused:
             feed.join(self._subscription)
 
-    def _pause(self, resume_at: At) -> None:
+    def _pause(self, resume_at: At, unsent: Events) -> None:
         self._is_paused = True
         self._watches.paused_count += 1
         self.feed.leave(self._subscription)
-        self._subscription.at = resume_at
-        self._outlet.on_drain(self._resume)
+        end, self._subscription.at = self._subscription.at, resume_at
+        outlets = self._watches.outlets
+        outlets.wait(self._outlet, partial(self._send_kept, outlets.keep(unsent), end))
+
+    def _send_kept(self, ticket: object, end: At) -> None:
+        outlets = self._watches.outlets
+        if not self.is_closed and ticket in outlets.kept:
+            self._subscription.at = end
+            self._hand_over(outlets.kept[ticket])
+        # Queue again, so that the outlet's tails return together and share their next read.
+        outlets.wait(self._outlet, self._resume)
 
     def _resume(self) -> None:
         self._is_paused = False

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError
-from kvstore.node.watch.events import Encoding, Event, Stream
+from kvstore.node.watch.events import Encoding, Events, Stream
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.lineage import spread
 from kvstore.node.watch.positions import At, before, seal_all, seal_some
@@ -32,7 +32,8 @@ class Listener(Protocol):
     @property
     def wants_prev(self) -> bool: ...
 
-    def take(self, event: Event) -> None: ...
+    def on_due(self, subscription: Subscription) -> None:
+        """Must call `Feed.take`."""
 
     def compacted(self, subscription: Subscription, oldest: int) -> None:
         """Called when changes that `subscription` still needed, before revision `oldest`, are compacted."""
@@ -57,9 +58,16 @@ class Subscription:
 
     @property
     def position(self) -> At:
-        """The position to resume at. All matching changes that the cursor has passed have been delivered."""
+        """The position to resume at. All matching changes before it have been taken."""
         cursor = self.cursor
-        return self.at if cursor is None or cursor.at < self.at else cursor.at
+        if cursor is None:
+            return self.at
+        passed = cursor.page_start if self in cursor.due else cursor.at
+        return self.at if passed < self.at else passed
+
+    def notify(self) -> None:
+        if self.cursor is not None and self in self.cursor.due:
+            self.watcher.on_due(self)
 
     def follow(self, cursor: LogCursor) -> None:
         assert self.cursor is None, "a part follows one run"
@@ -67,7 +75,7 @@ class Subscription:
         cursor.interests.add(self)
 
     def become_live(self) -> None:
-        """Note that the subscription has caught up: from now on its position is that of the live cursor."""
+        """Note that the subscription has caught up: from now on it moves with the live cursor."""
         self.is_live = True
         self.watcher.not_live_count -= 1
 
@@ -76,6 +84,7 @@ class Subscription:
         if cursor is not None:
             self.at = self.position
             self.cursor = None
+            cursor.due.pop(self, None)
             cursor.interests.remove(self)
             if self.is_live:
                 self.is_live = False
@@ -84,6 +93,7 @@ class Subscription:
     def close(self) -> None:
         """Leave the feed for good. `at` stays the position to resume at."""
         self.feed.leave(self)
+        self.feed.holding.pop(self, None)
         self.feed.user_count -= 1
         self.watcher.not_live_count -= 1
 
@@ -106,7 +116,6 @@ class Watcher:
     bucket: int = 0
     is_paused: bool = False
     is_closed: bool = False
-    _batch: list[bytes] = field(default_factory=list)
 
     @property
     def wants_prev(self) -> bool:
@@ -125,33 +134,40 @@ class Watcher:
 
     # ---- delivery --------------------------------------------------------------------------------
 
-    def take(self, event: Event) -> None:
-        """Encode an event and queue it for the next `flush`."""
-        if self.hidden and event.key.startswith(self.hidden):
-            return
-        count, shard_count = len(self.subscriptions), self.shard_map.count
-        if count == shard_count and not self.not_live_count:
-            line = self._watches.shared_line(self.encoding, event, self.shard_map)
-        elif count == 1 < shard_count:
-            line = self._watches.shared_line(self.encoding, event, None)
-        else:
-            line = self.encoding.change(event, self.position())
-        self._batch.append(line)
-        self._watches.touched[self] = None
+    def on_due(self, subscription: Subscription) -> None:
+        self.flush()
 
     def flush(self) -> None:
-        batch, self._batch = self._batch, []
-        if not self.is_closed and batch:
-            self._write(batch[0] if len(batch) == 1 else b"".join(batch))
+        """Send the events that are due in any shard, in one write."""
+        ats, pieces = self._ats(), []
+        for shard, each in self.subscriptions.items():
+            if each.cursor is not None and each in each.cursor.due:
+                events = each.feed.take(each)
+                # Each line has the position in all shards, so only watches at the same positions share it.
+                name = self.encoding, self.hidden, self.shard_map, *ats, *ats.values()
+                pieces.append(events.shared(name, self._lines, events, ats))
+                ats[shard] = each.position
+        if lines := b"".join(pieces):
+            self._write(lines)
+
+    def _lines(self, events: Events, ats: dict[ShardId, At]) -> bytes:
+        lines = [
+            self.encoding.change(each, self._sealed(ats | {each.shard: each.after}))
+            for each in events
+            if not each.key.startswith(self.hidden)
+        ]
+        return b"".join(lines)
 
     def position(self) -> str:
-        subscriptions, shard_map = self.subscriptions, self.shard_map
-        if self.is_narrow:
-            return seal_some({shard: each.position for shard, each in subscriptions.items()})
-        return seal_all(spread([each.position for each in subscriptions.values()], shard_map, subscriptions))
+        return self._sealed(self._ats())
+
+    def _ats(self) -> dict[ShardId, At]:
+        return {shard: each.position for shard, each in self.subscriptions.items()}
+
+    def _sealed(self, ats: dict[ShardId, At]) -> str:
+        return seal_some(ats) if self.is_narrow else seal_all(spread(list(ats.values()), self.shard_map, ats))
 
     def send_progress(self, line: bytes) -> None:
-        self.flush()
         if not (self.is_paused or self.is_closed):
             self._write(line)
 
@@ -189,10 +205,8 @@ class Watcher:
 
     def compacted(self, subscription: Subscription, oldest: int) -> None:
         """End the watch with a `compacted` notice that gives the oldest position at which it can resume."""
-        subscription.unfollow()
         subscription.at = before(oldest)
         self._watches.compacted_count += 1
-        self.flush()
         position = self.position()
         self.end(
             self.encoding.notice("compacted", position, shard=subscription.feed.shard, compacted=oldest),
@@ -207,7 +221,6 @@ class Watcher:
         self.close()
 
     def fail(self, error: KvError) -> None:
-        self.flush()
         if not self.is_closed:
             self.end(self.encoding.error(error, self.position()))
 

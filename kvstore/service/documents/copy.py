@@ -200,6 +200,10 @@ class DocumentCopy(Generic[T]):
         _, revision = await scan_all(self._router, shard, prefix, prefix_end(prefix), deadline, on_page)
         return found, revision
 
+    def on_due(self, subscription: Subscription) -> None:
+        for event in subscription.feed.take(subscription):
+            self.take(event)
+
     def take(self, event: Event) -> None:
         name = event.key.removeprefix(self.kind.prefix)
         if event.item is not None:

@@ -7,6 +7,7 @@ to which everything has been sent, and beyond which nothing has.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Hashable
 from typing import Final, NamedTuple, Protocol
 
 from kvstore.base.runtime.promises import Promise, sleep
@@ -20,8 +21,9 @@ from kvstore.errors import (
     Unavailable,
 )
 from kvstore.node.watch import Interest
-from kvstore.node.watch.events import Event
-from kvstore.node.watch.tail import Outlet, Tail
+from kvstore.node.watch.events import Event, Events
+from kvstore.node.watch.outlets import Outlet
+from kvstore.node.watch.tail import Tail
 from kvstore.ports.etcd.service.checks import require_read
 from kvstore.ports.etcd.service.space import Space
 from kvstore.reserved import prefix_end
@@ -57,10 +59,10 @@ class Sink(Outlet, Protocol):
 
     def created(self, watch_id: int, revision: int) -> None: ...
 
-    def part(self, watch: Watch, events: list[Event]) -> None:
+    def part(self, watch: Watch, events: Events) -> None:
         """Receives some events of a large revision, which must not be sent before `events` is called."""
 
-    def events(self, watch: Watch, events: list[Event], revision: int) -> None:
+    def events(self, watch: Watch, events: Events, revision: int) -> None:
         """Receives the events that complete one or more revisions. After a `part` there may be none."""
 
     def progress(self, watch_id: int, revision: int) -> None: ...
@@ -227,8 +229,9 @@ class WatchStream:
 
     def _common_progress(self) -> int | None:
         """Returns None unless all watches are at the same revision."""
-        reached = {watch.tail.progress() for watch in list(self._watches.values())} or {self.revision}
-        return reached.pop() if len(reached) == 1 else None
+        reached = (watch.tail.progress() for watch in self._watches.values())
+        first = next(reached, self.revision)
+        return first if first is not None and all(each == first for each in reached) else None
 
     def _tick_later(self) -> None:
         self._is_ticking = True
@@ -237,8 +240,7 @@ class WatchStream:
     def _tick(self) -> None:
         self._is_ticking = False
         watches = [watch for watch in self._watches.values() if watch.wanted.has_progress]
-        for watch in watches:
-            watch.send_progress()
+        self._backend.watches.backlog.for_each(watches, Watch.send_progress)
         if watches:
             self._tick_later()
 
@@ -250,8 +252,9 @@ class Watch:
         self.id = wanted.watch_id
         self.wanted = wanted
         self._stream = stream
-        self._floor = floor
+        self.floor = floor
         self._start, self._end = stored_range(wanted.key, wanted.range_end)
+        self.selection: Hashable = self._start, self._end, wanted.has_puts, wanted.has_deletes
         self._is_idle = True
         """No event has been sent since the last progress notice was due."""
         self.unsent: list[bytes] = []
@@ -267,7 +270,7 @@ class Watch:
     def shows_prev(self, event: Event) -> bool:
         """Whether to send the previous value. If the history is compacted up to the event's revision, the
         previous value counts as compacted too, and is left out."""
-        return self.wanted.has_prev and event.prev is not None and event.revision > self._floor
+        return self.wanted.has_prev and event.prev is not None and event.revision > self.floor
 
     def send_progress(self) -> None:
         """Sends a notice to an idle watch that is up to date, unless this node has lost the shard."""
@@ -282,7 +285,7 @@ class Watch:
         is_kind_wanted = self.wanted.has_deletes if event.item is None else self.wanted.has_puts
         return is_kind_wanted and self._start <= event.key < self._end
 
-    def on_events(self, events: list[Event], is_complete: bool) -> None:
+    def on_events(self, events: Events, is_complete: bool) -> None:
         stream, self._is_idle = self._stream, False
         if events:
             stream.revision = max(stream.revision, events[-1].revision)

@@ -23,6 +23,8 @@ from kvstore.ports.redis.service.subscriptions import Revisions
 if TYPE_CHECKING:
     from kvstore.ports.redis.resp.connection import Connection
 
+_GATHERED_BYTES: Final = 64 << 10
+"""A subscriber's messages wait for a common write until they have this size."""
 UNSENT_BYTES_MAX: Final = 8 << 20
 """A subscriber with more unsent bytes than this is disconnected."""
 LOCAL_NAMES_MAX: Final = 64
@@ -234,13 +236,15 @@ class Subscriber:
         connection = self._connection
         if not connection.is_open:
             return
-        if connection.unsent_bytes + connection.held.byte_count > UNSENT_BYTES_MAX:
+        if (unsent_bytes := connection.unsent_bytes) + connection.held.byte_count > UNSENT_BYTES_MAX:
             connection.drop()
             return
         connection.write(encoded)
-        if not self._is_flush_due:
+        if unsent_bytes > _GATHERED_BYTES:
+            connection.flush()
+        elif not self._is_flush_due:
             self._is_flush_due = True
-            connection.port.backend.runtime.call_soon(self._flush)
+            connection.port.subscriptions.flushes.add(self._flush)
 
     def on_messages_lost(self) -> None:
         self._connection.close(Error(b"ERR messages were lost, because this node fell too far behind"))

@@ -13,14 +13,14 @@ then, the tail rereads them, and the other subscriptions skip the messages that 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Protocol
 
 from kvstore.base.runtime.promises import Promise
-from kvstore.base.runtime.turns import Slices, detach
+from kvstore.base.runtime.turns import Backlog, Slices, detach
 from kvstore.errors import KvError
 from kvstore.node.watch import Interest
 from kvstore.node.watch.events import Event
@@ -83,6 +83,9 @@ class Subscriptions:
     def __init__(self, backend: Backend, census: Census) -> None:
         self._backend = backend
         self._census = census
+        self.selection: Hashable = "messages"
+        self.flushes = Backlog(backend.runtime)
+        """Writes delivered messages to the subscribers' sockets."""
         self._subscribers: dict[Kind, dict[bytes, dict[Subscriber, _Position]]] = {kind: {} for kind in Kind}
         """The subscribers of each channel or pattern."""
         self._matchers: dict[bytes, Callable[[bytes], object]] = {}
@@ -282,7 +285,7 @@ class Subscriptions:
             self._taken_to[database] = event.revision
             for message in messages.unpack(event.item.value or b""):
                 if message.route == Route.SHARD:
-                    self._send(event, Kind.SHARD, message.name, [b"smessage", message.name, message.payload])
+                    await self._send(event, Kind.SHARD, [b"smessage", message.name, message.payload], slices)
                 elif message.route:
                     for channel, payload in messages.channels_of(message, database):
                         await self._publish(event, channel, payload, slices, names_key=True)
@@ -299,17 +302,20 @@ class Subscriptions:
         self, event: Event, channel: bytes, payload: bytes, slices: Slices, names_key: bool = False
     ) -> None:
         if not is_forged_switch(self._backend.config, channel, payload):
-            self._send(event, Kind.CHANNEL, channel, [b"message", channel, payload], names_key)
+            await self._send(event, Kind.CHANNEL, [b"message", channel, payload], slices, names_key)
         for pattern in await self._patterns_of(channel, slices):
-            self._send(event, Kind.PATTERN, pattern, [b"pmessage", pattern, channel, payload], names_key)
-            await slices.pause()
+            await self._send(event, Kind.PATTERN, [b"pmessage", pattern, channel, payload], slices, names_key)
 
-    def _send(
-        self, event: Event, kind: Kind, name: bytes, words: list[bytes], names_key: bool = False
+    async def _send(
+        self, event: Event, kind: Kind, words: list[bytes], slices: Slices, names_key: bool = False
     ) -> None:
         database, batch = messages.DATABASE_OF[event.key], self._batch_number
         encoded: dict[int, bytes] = {}
-        for subscriber, position in list(self._subscribers[kind].get(name, {}).items()):
+        positions = self._subscribers[kind].get(words[1], {})
+        for subscriber in list(positions):
+            await slices.pause()
+            if (position := positions.get(subscriber)) is None:
+                continue
             if event.revision > position.after[database] and position.added_in_batch != batch:
                 position.after[database], position.last_batch = event.revision, batch
             if position.last_batch == batch and (not names_key or subscriber.may_use(database)):

@@ -6,14 +6,17 @@ from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
+from kvstore.node.watch.events import Events
 from kvstore.node.watch.feed import Feed
 from kvstore.node.watch.hub import Watches
 from kvstore.node.watch.positions import before
 from kvstore.node.watch.tail import Tail
+from kvstore.node.watch.watcher import Watcher
 from kvstore.store import expiry
 from tests.sim.planted.plant import planted
 
 TESTS = "tests/sim/stories/etcd/test_watches.py"
+CROWDS = "tests/sim/stories/etcd/test_crowds.py"
 AT_ONCE = f"{TESTS}::test_events_and_the_answers_to_progress_requests_come_at_once_on_every_node"
 SPLIT = f"{TESTS}::test_watches_and_leases_go_on_across_a_split"
 
@@ -61,7 +64,7 @@ def etcd_watch_stays_with_the_parent() -> Iterator[None]:
 )
 def etcd_watch_drops_what_is_backed_up() -> Iterator[None]:
     pause = Tail._pause
-    with patch.object(Tail, "_pause", lambda tail, at: pause(tail, at + before(1))):
+    with patch.object(Tail, "_pause", lambda tail, at, _: pause(tail, at + before(1), Events())):
         yield
 
 
@@ -84,4 +87,29 @@ def etcd_lease_expires_key_by_key() -> Iterator[None]:
 )
 def etcd_import_ages_history() -> Iterator[None]:
     with patch("kvstore.store.kv.compaction._aged_from", lambda revision, _: revision):
+        yield
+
+
+@planted(
+    0,
+    "a progress notice overtakes the events that wait for their slice",
+    shown_by=f"{CROWDS}::test_progress_requests_between_slices",
+    sign="events differ",
+)
+def etcd_progress_overtakes_a_slice() -> Iterator[None]:
+    with patch.object(Tail, "progress", lambda tail: None if tail.not_live_count else tail.feed.revision):
+        yield
+
+
+@planted(
+    0,
+    "a watch's position passes the events of another shard that wait for their slice",
+    shown_by=f"{CROWDS}::test_an_http_watch_of_several_shards_resumes_exactly_at_each_of_its_positions",
+    sign="events differ",
+)
+def position_overtakes_a_slice() -> Iterator[None]:
+    def of_cursors(watcher: Watcher) -> dict[Any, int]:
+        return {shard: (each.cursor or each).at for shard, each in watcher.subscriptions.items()}
+
+    with patch.object(Watcher, "_ats", of_cursors):
         yield

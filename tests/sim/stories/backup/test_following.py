@@ -28,6 +28,10 @@ class Subscriber:
         revision = script.replica(script.leader()).machine.revision
         script.process(name).node.keys.watches.follow(self, SHARD, revision)
 
+    def on_due(self, subscription) -> None:
+        for event in subscription.feed.take(subscription):
+            self.take(event)
+
     def take(self, event) -> None:
         self.keys.append(event.key)
 

@@ -5,9 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvstore.errors import Overloaded, Unavailable
-from kvstore.node.watch import Interest
-from kvstore.node.watch.hub import BUCKETS, FLUSHED_AT_ONCE, PROGRESS_S
-from kvstore.store import commands
+from kvstore.node.watch.hub import BUCKETS, PROGRESS_S
+from tests.sim.world.slices import single_steps
 from tests.support.host_group import N1, HostGroup
 from tests.unit.node.watch.watching import Watching, put_all
 
@@ -34,16 +33,6 @@ def test_progress_lines_of_many_watches_are_spread_over_the_period(group: HostGr
     assert max(written) <= 2
 
 
-def test_more_watches_than_one_turn_takes_are_served_in_the_next(group: HostGroup) -> None:
-    watching = Watching(group, N1)
-    readers = [watching.open(Interest(b"a"))[1] for _ in range(FLUSHED_AT_ONCE + 40)]
-    group.write(N1, commands.put(b"a", b"1")).wait()
-    group.run_until(lambda: any(len(reader.pieces) > 1 for reader in readers))
-    assert sum(len(reader.pieces) > 1 for reader in readers) == FLUSHED_AT_ONCE
-    put_all(group, "aab")
-    assert all([revision for revision, _, _ in reader.events] == [1, 2, 3] for reader in readers)
-
-
 def test_a_stop_ends_all_streams_and_takes_no_more(group: HostGroup) -> None:
     watching = Watching(group, N1)
     _, reader = watching.open()
@@ -66,3 +55,24 @@ def test_the_bound_counts_open_watches(group: HostGroup) -> None:
         watching.watches.check_room()
     watcher.close()
     watching.watches.check_room()
+
+
+def test_a_crowd_is_served_in_slices_with_the_same_bytes(group: HostGroup) -> None:
+    watching = Watching(group, N1)
+    readers = [watching.open()[1] for _ in range(20)]
+    with single_steps(lambda: 1.0):
+        put_all(group, "a")
+        assert sum(len(reader.events) for reader in readers) == 1
+    group.run(1.0)
+    assert len({id(reader.pieces[1]) for reader in readers}) == 1
+
+
+def test_a_slow_delivery_is_followed_by_a_page_of_several_reads(group: HostGroup, monkeypatch) -> None:
+    monkeypatch.setattr("kvstore.node.watch.feed.SLICE_BYTES", 1)
+    watching = Watching(group, N1)
+    readers = [watching.open()[1] for _ in range(3)]
+    with single_steps(lambda: 1.0):
+        put_all(group, "abcde")
+    group.run(1.0)
+    for reader in readers:
+        assert ("".join(key for _, key, _ in reader.events), len(reader.pieces)) == ("abcde", 3)

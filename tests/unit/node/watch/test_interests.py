@@ -24,6 +24,10 @@ def part(key: bytes | None = None, prefix: bytes = b"", wants_prev: bool = False
     return cast(Subscription, FakePart(Interest(key, prefix), wants_prev))
 
 
+def found(interests: Interests, key: bytes) -> list[Subscription]:
+    return [each for topic in interests.topics_of(key) for each in interests.of(topic)]
+
+
 def test_every_watcher_of_a_key_is_found_once() -> None:
     interests = Interests()
     parts = {
@@ -43,9 +47,9 @@ def test_every_watcher_of_a_key_is_found_once() -> None:
     for each in parts.values():
         interests.add(each)
     names = {id(each): name for name, each in parts.items()}
-    assert sorted(names[id(each)] for each in interests.of(b"ab")) == ["all", "key", "prefix", "same key"]
-    assert sorted(names[id(each)] for each in interests.of(b"abcd")) == ["all", "longer", "prefix"]
-    assert sorted(names[id(each)] for each in interests.of(b"")) == ["all"]
+    assert sorted(names[id(each)] for each in found(interests, b"ab")) == ["all", "key", "prefix", "same key"]
+    assert sorted(names[id(each)] for each in found(interests, b"abcd")) == ["all", "longer", "prefix"]
+    assert sorted(names[id(each)] for each in found(interests, b"")) == ["all"]
 
 
 def test_any_set_of_interests_finds_what_comparing_finds() -> None:
@@ -67,10 +71,10 @@ def test_any_set_of_interests_finds_what_comparing_finds() -> None:
             if (each.watcher.interest.key == key if each.watcher.interest.key else False)
             or (each.watcher.interest.key is None and key.startswith(each.watcher.interest.prefix))
         ]
-        assert sorted(map(id, interests.of(key))) == sorted(map(id, wanted))
+        assert sorted(map(id, found(interests, key))) == sorted(map(id, wanted))
     for each in held:
         interests.remove(each)
-    assert interests.of(b"a") == []
+    assert found(interests, b"a") == []
     assert not interests._exact
     assert not interests._prefixes
 

@@ -99,10 +99,10 @@ def test_a_slow_reader_is_sent_nothing_and_then_gets_everything_once_across_a_sp
     node.router.split(2)
     put(node, b"a")
     assert told(stream) == []
-    assert not any(tail._batch for tail in node.watches.tails)
     stream.drain()
     put(node, b"a")
-    assert told(stream) == [(0, [2, 4]), (1, [2, 3, 4]), (0, [5]), (1, [5])]
+    assert told(stream) == [(0, [2]), (1, [2]), (1, [3, 4]), (0, [4]), (0, [5]), (1, [5])]
+    assert not node.watches.outlets.kept
 
 
 def test_a_slow_reader_whose_history_goes_is_told_so():
@@ -111,7 +111,7 @@ def test_a_slow_reader_whose_history_goes_is_told_so():
     stream.is_backed_up = True
     node.call("Compact", revision=put(node, b"a", b"a", b"a"))
     stream.drain()
-    assert [(each.canceled, each.compact_revision) for each in stream.read()] == [(True, 4)]
+    assert [(each.canceled, each.compact_revision) for each in stream.read()] == [(False, 0), (True, 4)]
     assert not node.watches.open_count
 
 
@@ -244,7 +244,7 @@ def test_a_watch_that_pauses_inside_a_revision_gets_it_whole_and_once(monkeypatc
 
     def stall():
         pages.append(1)
-        stream.is_backed_up |= len(pages) == part_count + 1
+        stream.is_backed_up |= len(pages) == part_count
         end_page()
 
     monkeypatch.setattr(node.watches, "end_page", stall)
@@ -271,3 +271,21 @@ def test_a_revision_that_is_compacted_while_it_is_read_is_not_sent_in_part(monke
     monkeypatch.setattr(node.watches, "end_page", compact)
     stream.write(create_request={**ALL, "start_revision": 3})
     assert [(len(each.events), each.compact_revision) for each in stream.read()] == [(0, 0), (0, 4)]
+
+
+def test_the_watches_of_a_slow_stream_share_one_read_and_pause_once(monkeypatch):
+    node, filtered, wants = EtcdNode(), [], Watch.wants
+    stream = watching(node, *[ALL] * 50)
+    send = stream.send_events
+
+    def send_and_back_up(*arguments):
+        send(*arguments)
+        stream.is_backed_up = True
+
+    monkeypatch.setattr(stream, "send_events", send_and_back_up)
+    monkeypatch.setattr(Watch, "wants", lambda watch, event: filtered.append(event) or wants(watch, event))
+    put(node, b"a")
+    for number in range(50):
+        assert told(stream) == [(number, [2])]
+        stream.drain()
+    assert (len(filtered), node.watches.paused_count) == (1, 49)

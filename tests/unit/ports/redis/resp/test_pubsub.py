@@ -1,7 +1,11 @@
 """Subscriptions, on the feeds of real state machines."""
 
+from unittest.mock import patch
+
 import pytest
 
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.turns import SLICE_S
 from kvstore.errors import Compacted, Unavailable
 from kvstore.ports.redis.resp import pubsub
 from kvstore.ports.redis.service import subscriptions
@@ -134,3 +138,23 @@ def test_config_set_names_what_it_does_not_support(client):
             "CONFIG", "SET", "notify-keyspace-events", "E" + flag
         )
     assert client("CONFIG", "GET", "notify-keyspace-events")[1] == b""
+
+
+def test_a_crowd_gets_a_message_in_slices_except_those_that_leave_meanwhile(node, monkeypatch):
+    crowd, publisher, turn = [node.client() for _ in range(6)], node.client(), Promise()
+    for each in crowd:
+        each.send("SUBSCRIBE c d")
+    on_message = pubsub.Subscriber.on_message
+
+    def slowly(subscriber, encoded):
+        node.runtime.time_s += 0.6 * SLICE_S
+        on_message(subscriber, encoded)
+
+    monkeypatch.setattr(pubsub.Subscriber, "on_message", slowly)
+    with patch.object(node.port.backend.turns, "next", return_value=turn):
+        publisher.send("PUBLISH c m")
+    assert [len(payloads(each)) for each in crowd] == [1, 1, 0, 0, 0, 0]
+    crowd[3].connection.on_lost()
+    turn.resolve(None)
+    assert [len(payloads(each)) for each in crowd] == [0, 0, 1, 0, 1, 1]
+    assert node.metric("kv_redis_messages_total") == 5
