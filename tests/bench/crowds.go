@@ -34,7 +34,7 @@ const (
 	messageCount = 30
 	listedCount  = 1000
 	sharedCount  = 100 // connections, where callers share them
-	renewalCount = 3
+	renewalCount = 2
 )
 
 var (
@@ -196,7 +196,7 @@ func etcdLeases() func() {
 	clients := fillEtcd(0, sharedCount)
 	return all(func(i int) {
 		client := clients[i%sharedCount]
-		renewals := must(client.KeepAlive(ctx, must(client.Grant(ctx, 9)).ID))
+		renewals := must(client.KeepAlive(ctx, must(client.Grant(ctx, 30)).ID))
 		for range renewalCount {
 			if <-renewals == nil {
 				log.Fatal("the crowd has lost a lease")
@@ -304,7 +304,7 @@ func httpGets() func() {
 func httpLeases() func() {
 	links := fillHTTP(1, *count)
 	return all(func(i int) {
-		lease := links[i].post("/v1/leases", `{"ttl":"9s"}`).Lease
+		lease := links[i].post("/v1/leases", `{"ttl":"30s"}`).Lease
 		keepRenewing(func() { links[i].call("PUT", "/v1/leases/"+lease+"/keepalive", "") })
 	})
 }
@@ -406,8 +406,8 @@ func redisGets() func() {
 func redisExpiries() func() {
 	links := gather(*count, connectRedis)
 	return all(func(i int) {
-		links[i].send("SET", key(i), value, "EX", "9").reply()
-		keepRenewing(func() { expect(links[i].send("EXPIRE", key(i), "9").reply(), 1) })
+		links[i].send("SET", key(i), value, "EX", "30").reply()
+		keepRenewing(func() { expect(links[i].send("EXPIRE", key(i), "30").reply(), 1) })
 	})
 }
 
@@ -433,7 +433,7 @@ func key(i int) string { return fmt.Sprintf("%s%05d", prefix, i) }
 func keepRenewing(renew func()) {
 	renew()
 	for range renewalCount - 1 {
-		time.Sleep(3 * time.Second)
+		time.Sleep(10 * time.Second)
 		renew()
 	}
 }

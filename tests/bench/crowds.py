@@ -14,7 +14,7 @@ node while the crowd acts, and `memory` the highest peak of a node.
     connects  clients connect, and get a key
     logins    the same with TLS and a login
     gets      clients that are connected already get a key
-    leases    leases are granted, and kept alive for 6 s. Redis: keys that expire
+    leases    leases of 30 s are granted, and renewed at once and after 10 s. Redis: keys that expire
     polls     one write ends all long polls. Redis: blocked pops. etcd has neither
 """
 
@@ -34,7 +34,7 @@ from typing import Any, NamedTuple
 
 from chaos.targets.local import PROJECT, LocalCluster
 from tests.bench.aged import output_of, require_login_at_etcd
-from tests.bench.etcd_compare import etcd_cluster, etcd_status, machine
+from tests.bench.etcd_compare import etcd_cluster, machine
 from tests.bench.load import Load
 from tests.bench.processes import cpu_s
 from tests.bench.revisions import checked_out
@@ -130,8 +130,11 @@ def measure(command: list[str], store: Store, api: str, row: str) -> str:
 def etcd(binary: str, directory: Path, tls: Certificates | None) -> Iterator[Store]:
     with etcd_cluster(binary, directory, tls) as cluster:
         user = require_login_at_etcd(cluster, tls.ca) if tls else ""
-        status = partial(etcd_status, cluster.address, tls)
-        yield Store({"etcd": cluster.address}, cluster.pids, user, lambda: int(status()["raftTerm"]))
+
+        def term() -> int:
+            return max(map(int, re.findall(r"at term (\d+)", (directory / "e1.log").read_text())))
+
+        yield Store({"etcd": cluster.address}, cluster.pids, user, term)
 
 
 @contextmanager

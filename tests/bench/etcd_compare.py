@@ -32,7 +32,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from chaos.targets.local import PROJECT, LocalCluster
+from chaos.targets.local import PROJECT, LocalCluster, free_ports
 from kvstore.base import interpreter
 from tests.bench.load import Load, Measured
 from tests.bench.processes import cpu_s
@@ -49,7 +49,6 @@ CASES = {
 """Maps each case to (kind of request, number of callers)."""
 
 COMPARED = {"rate": "per_s", "p99": "p99_ms", "CPU": "cpu_us", "busiest": "busiest_us"}
-ETCD_PORTS = range(23_790, 23_800)
 WARM_UP_S = 0.5
 
 
@@ -114,8 +113,9 @@ class System:
 def etcd_cluster(binary: str, directory: Path, tls: Certificates | None = None) -> Iterator[Running]:
     """Three members with default settings. Requests go to the leader."""
     names, scheme = ["e1", "e2", "e3"], "https" if tls else "http"
-    client = {name: f"127.0.0.1:{ETCD_PORTS[2 * i]}" for i, name in enumerate(names)}
-    peer = {name: f"{scheme}://127.0.0.1:{ETCD_PORTS[2 * i + 1]}" for i, name in enumerate(names)}
+    ports = free_ports(2 * len(names))
+    client = {name: f"127.0.0.1:{ports[2 * i]}" for i, name in enumerate(names)}
+    peer = {name: f"{scheme}://127.0.0.1:{ports[2 * i + 1]}" for i, name in enumerate(names)}
     seeds = ",".join(f"{name}={address}" for name, address in peer.items())
     processes = []
     try:
@@ -148,7 +148,7 @@ def _etcd_leader(client: dict[str, str], tls: Certificates | None) -> str:
     while time.monotonic() < deadline:
         for address in client.values():
             try:
-                status = etcd_status(address, tls)
+                status = _etcd_status(address, tls)
             except OSError:
                 continue
             if status.get("leader") and status["leader"] == status["header"]["member_id"]:
@@ -157,7 +157,7 @@ def _etcd_leader(client: dict[str, str], tls: Certificates | None) -> str:
     raise SystemExit("etcd elected no leader within 30 s")
 
 
-def etcd_status(address: str, tls: Certificates | None) -> Any:
+def _etcd_status(address: str, tls: Certificates | None) -> Any:
     scheme, context = ("https", ssl.create_default_context(cafile=tls.ca)) if tls else ("http", None)
     url = f"{scheme}://{address}/v3/maintenance/status"
     request = urllib.request.Request(url, b"{}", {"Content-Type": "application/json"})
