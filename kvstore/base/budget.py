@@ -112,7 +112,7 @@ class Reservation:
 
     def release_after(self, delay_s: float) -> None:
         """For a request that may be dropped without an answer once its caller is gone."""
-        self.budget.runtime.call_later(delay_s, self.release)
+        self.budget._runtime.call_later(delay_s, self.release)
 
     def release(self) -> None:
         self.on_turn, self.is_paused = None, False
@@ -137,7 +137,7 @@ class Budget:
         self.buffers: list[Callable[[], int]] = []
         """Each returns the input that a listener holds without a reservation."""
         self.waiting_count = self.refused_count = self.stalled_count = 0
-        self.runtime = runtime
+        self._runtime = runtime
         self._groups: dict[Hashable, _Group] = {}
         self._counted_bytes = self._granted_bytes = self._turn_bytes = self._slow_bytes = 0
         self._slow: dict[Reservation, None] = {}
@@ -176,7 +176,7 @@ class Budget:
         If the result `is_paused`, stop reading until `on_turn` is called, in a later turn of the event loop.
         Whenever it `is_refused`, drop the request's bytes, and answer with `refusal`. `on_turn` is also
         called if a slow sender is refused later."""
-        now = self.runtime.now()
+        now = self._runtime.now()
         new = Reservation(self, group, size, now, received_bytes=received_bytes, on_turn=on_turn)
         new.deadline, new.share_bytes = now + wait_s, share_bytes
         is_first = not (self.waiting_count and (self.wanted_bytes(group) or self._next(now)))
@@ -210,7 +210,7 @@ class Budget:
 
     def charge(self, group: Hashable, byte_count: int) -> Reservation:
         """Count memory that can neither wait nor be refused. The caller must have a bound of its own."""
-        new = Reservation(self, group, byte_count, self.runtime.now(), is_running=True)
+        new = Reservation(self, group, byte_count, self._runtime.now(), is_running=True)
         self._change(new, State.GRANTED)
         return new
 
@@ -261,7 +261,7 @@ class Budget:
     def _receive(self, request: Reservation, byte_count: int) -> None:
         if request.state in (State.REFUSED, State.RELEASED):
             return
-        request.heard_at, added_bytes = self.runtime.now(), byte_count - request.counted_bytes
+        request.heard_at, added_bytes = self._runtime.now(), byte_count - request.counted_bytes
         if added_bytes <= 0 and request.state is State.GRANTED:
             request.received_bytes = byte_count
         elif added_bytes > 0 and not self._fits(request.group, added_bytes):
@@ -340,10 +340,10 @@ class Budget:
     def _advance_soon(self) -> None:
         if not self._is_advancing:
             self._is_advancing = True
-            self.runtime.call_soon(self._advance)
+            self._runtime.call_soon(self._advance)
 
     def _advance(self) -> None:
-        now, self._turn_bytes = self.runtime.now(), 0
+        now, self._turn_bytes = self._runtime.now(), 0
         while (request := self._next(now)) and self._has_room(request):
             self._grant(request, now)
             self._due.append(request)
@@ -360,11 +360,11 @@ class Budget:
     def _sweep_later(self) -> None:
         if self.waiting_count and not self._is_sweeping:
             self._is_sweeping = True
-            self.runtime.call_later(SWEEP_S, self._sweep, self.runtime.now())
+            self._runtime.call_later(SWEEP_S, self._sweep, self._runtime.now())
 
     def _sweep(self, previous_at: float) -> None:
         """Senders are judged as of the previous sweep. The time since may be a stall of this node."""
-        self._is_sweeping, now = False, self.runtime.now()
+        self._is_sweeping, now = False, self._runtime.now()
         for group in list(self._groups.values()) if self.waiting_count else ():
             for request in [each for each in group.waiting if each.deadline <= now]:
                 group.late_until = now + _LATE_S

@@ -24,7 +24,6 @@ import msgspec
 from kvstore.base.budget import Budget
 from kvstore.base.tcp.acceptor import Acceptor
 from kvstore.base.tcp.connection import Connection
-from kvstore.base.tcp.sliced_input import SlicedInput, SlicedTransport
 from kvstore.base.tcp.stages import StagedTransport, Stages
 from kvstore.base.tls.certificates import common_name_of
 from kvstore.base.tls.transport import ServerTransport
@@ -72,10 +71,11 @@ class Listener:
         self, limits: ListenerLimits, stages: Stages | None = None, budget: Budget | None = None
     ) -> None:
         self.limits = limits
+        self.wrap: Callable[[asyncio.Protocol], asyncio.BaseProtocol] = lambda protocol: protocol
+        """May put something between each socket and its protocol, on a port without stages."""
         self.budget = budget
         if budget is not None:
             budget.buffers.append(lambda: self.buffered_bytes)
-        self.input = None if budget is None else SlicedInput(budget.runtime)
         self._stages = stages
         self.files_left: Callable[[], int] = lambda: sys.maxsize
         """How many more connections have a file. Set it before `start`, if other sockets compete for them."""
@@ -119,9 +119,7 @@ class Listener:
 
         def new_protocol() -> asyncio.BaseProtocol:
             protocol = self._new_connection() if tls is None else self._tls_connection(tls)
-            if self.input is not None:
-                return SlicedTransport(protocol, self.input)
-            return protocol if self._stages is None else StagedTransport(protocol, self._stages)
+            return self.wrap(protocol) if self._stages is None else StagedTransport(protocol, self._stages)
 
         server = await self.loop.create_server(
             new_protocol,

@@ -6,6 +6,7 @@ import math
 
 from msgspec.structs import replace
 
+from kvstore.base.runtime.sliced_input import SlicedInput
 from kvstore.base.tcp.connection import Connection
 from kvstore.base.tcp.listener import Listener
 from kvstore.ports.protocol import export_connections
@@ -19,6 +20,8 @@ from kvstore.service.backend import Backend
 class RedisListener(Listener):
     def __init__(self, backend: Backend, service: Redis, beside: Listener) -> None:
         super().__init__(replace(beside.limits, idle_s=math.inf), budget=backend.router.budget)
+        self.input = SlicedInput(backend.runtime)
+        self.wrap = self.input.wrap
         self.share_caps_with(beside)
         self.port = RedisPort(backend, service)
         export_connections(self, backend.metrics, "Redis")
@@ -44,7 +47,6 @@ class _RedisConnection(Connection):
 
     def __init__(self, listener: RedisListener) -> None:
         super().__init__(listener)
-        assert listener.input is not None
         self._port, self._input = listener.port, listener.input
         self._redis: redis.Connection | None = None
         """Created when the first bytes arrive, because the client's TLS certificate is known by then."""

@@ -33,6 +33,9 @@ class SlicedInput:
         self.waited_s = 0.0
         """How long the input that is being handled has waited for its turn."""
 
+    def wrap(self, protocol: asyncio.Protocol) -> SlicedTransport:
+        return SlicedTransport(protocol, self)
+
 
 class SlicedTransport(asyncio.Transport, asyncio.BufferedProtocol):
     """Stands between a socket's transport and `protocol`."""

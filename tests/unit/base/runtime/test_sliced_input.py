@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.base.runtime import turns
 from kvstore.base.runtime.aio import run_on_best_loop
-from kvstore.base.tcp.sliced_input import HELD_BYTES, SlicedInput, SlicedTransport
+from kvstore.base.runtime.sliced_input import HELD_BYTES, SlicedInput, SlicedTransport
 from tests.support.fake_runtime import FakeRuntime
 
 pytestmark = pytest.mark.parametrize("run", [asyncio.run, run_on_best_loop])
