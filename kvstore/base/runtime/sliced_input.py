@@ -3,14 +3,16 @@
 Once a slice is used up, a connection reads only a few bytes and stops reading until they have had their turn.
 The rest of its input, and the end of it, wait in the kernel.
 
-The connections of a crowd are at the same point of their conversations: all in the TLS handshake, or all at
-their first request. So they queue by their number of reads, and the queues take turns.
+A crowd's connections are mostly new. So three queues take turns: first reads, which have the costly part of a
+TLS handshake, those of young connections, and those of settled ones.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
+import sys
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final, cast
 
@@ -20,13 +22,19 @@ from kvstore.base.runtime.turns import Backlog
 READ_BYTES: Final = 256_000
 HELD_BYTES: Final = 4096
 SETTLED_READS: Final = 16
-"""Connections with at least this many reads share a queue."""
+"""A connection is settled after this many reads."""
+FEW_CONNECTIONS: Final = 128
+"""A connection that settles while its port has only this many leaves the slices for good, because they cost
+some microseconds for each read. So at most this many are outside."""
 
 
 class SlicedInput:
     """What the connections of one port share."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, connection_count: Callable[[], int] = lambda: sys.maxsize) -> None:
+        """Omit `connection_count` if a connection may carry many callers, or change its protocol."""
+        self.connection_count = connection_count
+        self.call_soon = runtime.call_soon
         self.now = runtime.now
         self.backlog = Backlog(runtime)
         self.buffer = memoryview(bytearray(READ_BYTES))
@@ -68,13 +76,22 @@ class SlicedTransport(asyncio.Transport, asyncio.BufferedProtocol):
         if backlog.has_time:
             self._protocol.data_received(received)
             backlog.charge(now_s)
+            if not self._read_count % SETTLED_READS and shared.connection_count() <= FEW_CONNECTIONS:
+                shared.call_soon(self._leave)
         else:
             self._held, self._held_since_s = received, now_s
             self._socket.pause_reading()
             self._queue()
 
+    def _leave(self) -> None:
+        if self.is_reading() and not self._held:
+            # uvloop chooses how to read when it starts to.
+            self._socket.pause_reading()
+            self._socket.set_protocol(self._protocol)
+            self._socket.resume_reading()
+
     def _queue(self) -> None:
-        self._backlog.add(self._deliver, min(self._read_count, SETTLED_READS))
+        self._backlog.add(self._deliver, (self._read_count > 1) + (self._read_count >= SETTLED_READS))
 
     def _deliver(self) -> None:
         if self._held and not (self._is_paused or self.is_closing()):

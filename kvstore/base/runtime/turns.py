@@ -89,7 +89,8 @@ class Backlog:
     """Time-slices work that consists of a short step for each of many callers.
 
     Steps run at once until they have used up a slice, so a few callers never wait. Further steps are queued,
-    and get one slice in each turn of the event loop. New steps may thus overtake queued ones."""
+    and get one slice in each turn of the event loop. Meanwhile new steps overtake them for only a quarter of
+    a slice in each turn."""
 
     slice_s = SLICE_S
 
@@ -137,8 +138,9 @@ class Backlog:
     def charge(self, began_s: float) -> None:
         """Count a step that has run at once."""
         self._spent_s += self._runtime.now() - began_s
-        if self._spent_s >= self.slice_s:
-            self.has_time = False
+        # The next turn resets the count. Asking for that after every step would slow a lone caller.
+        if self._spent_s >= self.slice_s / 4:
+            self.has_time = self._spent_s < self.slice_s
             self._schedule()
 
     def _schedule(self) -> None:
@@ -162,6 +164,7 @@ class Backlog:
         finally:
             self.has_time, self._spent_s, self._is_scheduled = True, 0.0, False
             if queues:
+                self._spent_s = self.slice_s * 3 / 4
                 self._schedule()
 
 

@@ -20,7 +20,7 @@ from kvstore.service.backend import Backend
 class RedisListener(Listener):
     def __init__(self, backend: Backend, service: Redis, beside: Listener) -> None:
         super().__init__(replace(beside.limits, idle_s=math.inf), budget=backend.router.budget)
-        self.input = SlicedInput(backend.runtime)
+        self.input = SlicedInput(backend.runtime, lambda: self.connection_count)
         self.wrap = self.input.wrap
         self.share_caps_with(beside)
         self.port = RedisPort(backend, service)

@@ -28,10 +28,11 @@ class Scene:
         return "".join(self.done)
 
 
-def test_a_few_steps_run_at_once_and_schedule_nothing():
+def test_a_few_steps_run_at_once_in_every_turn():
     scene = Scene()
-    scene.backlog.for_each("ab", scene.step)
-    assert scene.turns() == "ab"
+    for count in range(1, 4):
+        scene.backlog.for_each("ab", scene.step)
+        assert scene.turns() == "ab|" * count
 
 
 def test_a_crowd_gets_one_slice_in_each_turn_and_a_newcomer_does_not_wait_for_it():

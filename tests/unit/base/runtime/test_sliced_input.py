@@ -8,7 +8,13 @@ import pytest
 
 from kvstore.base.runtime import turns
 from kvstore.base.runtime.aio import run_on_best_loop
-from kvstore.base.runtime.sliced_input import HELD_BYTES, SlicedInput, SlicedTransport
+from kvstore.base.runtime.sliced_input import (
+    FEW_CONNECTIONS,
+    HELD_BYTES,
+    SETTLED_READS,
+    SlicedInput,
+    SlicedTransport,
+)
 from tests.support.fake_runtime import FakeRuntime
 
 pytestmark = pytest.mark.parametrize("run", [asyncio.run, run_on_best_loop])
@@ -68,6 +74,23 @@ def test_an_older_connection_does_not_wait_behind_the_first_requests_of_a_crowd(
             runtime.time += 2
             runtime.run()
             assert (log, old.waited_s) == ([b"hello", b"renew", b"hello", b"hello", b"hello"], 2)
+
+    run(scene())
+
+
+@pytest.mark.parametrize(("count", "has_left"), [(FEW_CONNECTIONS, True), (FEW_CONNECTIONS + 1, False)])
+def test_only_a_few_settled_connections_leave_the_slices(run, count, has_left):
+    async def scene():
+        async with crowd(1) as (runtime, [caller], log):
+            caller.shared.connection_count = lambda: count
+            for _ in range(SETTLED_READS - 1):
+                runtime.run()
+                await caller.send(b"a")
+            runtime.run()
+            caller.far.sendall(b"last")
+            while b"last" not in log:
+                await asyncio.sleep(0)
+            assert (caller.transport._read_count == SETTLED_READS) == has_left
 
     run(scene())
 
