@@ -92,7 +92,8 @@ class Backlog:
     and get one slice in each turn of the event loop. Meanwhile new steps overtake them for only a quarter of
     a slice in each turn."""
 
-    slice_s = SLICE_S
+    slice_s = 2 * SLICE_S
+    """With less, the writes of a crowd are spread over too many log entries."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.has_time = True

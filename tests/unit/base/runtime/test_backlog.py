@@ -4,7 +4,7 @@ from functools import partial
 
 import pytest
 
-from kvstore.base.runtime.turns import SLICE_S, Backlog
+from kvstore.base.runtime.turns import Backlog
 from tests.support.fake_runtime import FakeRuntime
 
 
@@ -17,7 +17,7 @@ class Scene:
         self.backlog = Backlog(self.runtime)
 
     def step(self, name):
-        self.runtime.time += 0.4 * SLICE_S
+        self.runtime.time += 0.4 * Backlog.slice_s
         self.done.append(name)
 
     def turns(self):
