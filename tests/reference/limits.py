@@ -532,7 +532,7 @@ GROUPS = {
         ),
         (
             "the time without a leader, for a stream that requires one",
-            "ports.etcd.service.leader_probe:LEADERLESS_S",
+            "ports.etcd.service.space:LEADERLESS_S",
             ENDED,
         ),
         ("streams, Locks and Campaigns of a node", "ports.etcd.dispatch:OPEN_ENDED_MAX", "an error"),

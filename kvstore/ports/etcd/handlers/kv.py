@@ -80,8 +80,7 @@ async def _run_range(
         channel = call.pieces
         if channel is None or not selection.is_in_key_order(root):
             raise
-    cursor = await call.service.keys.cursor(call, root, is_serializable=is_serializable)
-    await _send_in_pieces(call, channel, cursor)
+    await _send_in_pieces(call, channel, await _cursor(call, root, is_serializable))
     return None
 
 
@@ -94,7 +93,7 @@ async def range_stream(call: EtcdCall, request: Message) -> None:
         raise Status(UNIMPLEMENTED, "RangeStream does not support custom sort orders")
     if selection.has_filters(root):
         raise Status(UNIMPLEMENTED, "RangeStream does not support revision filters")
-    cursor = await call.service.keys.cursor(call, root, is_serializable=request.serializable)
+    cursor = await _cursor(call, root, request.serializable)
 
     def send(chunk: Message, is_last: bool) -> None:
         if is_last:
@@ -187,6 +186,13 @@ def _audit(call: EtcdCall, request: tree.Tree, response: object) -> None:
 
 
 # ---- ranges of any size --------------------------------------------------------------------------
+
+
+async def _cursor(call: EtcdCall, root: tree.Range, is_serializable: bool) -> RangeCursor:
+    cursor = await call.service.keys.cursor(call, root, is_serializable=is_serializable)
+    if is_serializable:
+        call.check_leader()
+    return cursor
 
 
 async def _send_in_pieces(call: EtcdCall, channel: PieceChannel, cursor: RangeCursor) -> None:

@@ -8,11 +8,10 @@ from typing import Final
 from kvstore.base.runtime.promises import Promise, sleep
 from kvstore.base.runtime.turns import run_job
 from kvstore.errors import KvError, Overloaded, Unavailable
-from kvstore.ports.etcd.service.space import Space
+from kvstore.ports.etcd.service.space import LEADERLESS_S, Space
 from kvstore.service.backend import Backend
 from kvstore.store.kv.queries import Clock
 
-LEADERLESS_S: Final = 3.0
 PROBE_S: Final = 0.5
 
 

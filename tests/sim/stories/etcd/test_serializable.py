@@ -1,12 +1,15 @@
 """What a follower's port shows to serializable reads, with and without a leader."""
 
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
 from kvstore.core.raft.messages import AppendRequest
+from kvstore.errors import TooLarge
 from kvstore.ports.etcd.api.messages import pb
-from kvstore.ports.etcd.service.leader_probe import LEADERLESS_S
+from kvstore.ports.etcd.call import EtcdCall
+from kvstore.ports.etcd.service.keys import Keys
+from kvstore.ports.etcd.service.space import LEADERLESS_S
 from kvstore.store.machine import Machine
 from tests.sim.stages.etcd_ports import Stage
 from tests.sim.stages.script import N1, N2
@@ -110,3 +113,44 @@ def test_a_read_that_requires_a_leader_waits_for_an_election_and_never_goes_back
         assert call.result().kvs[0].value == b"new"
     else:
         assert call.failure.text == "etcdserver: no leader"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["Range", "RangeStream"])
+def test_a_range_in_pieces_that_requires_a_leader_never_goes_back(name):
+    stage = Stage()
+    stage.call(N2, "Put", value=b"new")
+    stage.part(N2)
+    request = pb.RangeRequest(key=b"a", serializable=True)
+    with (
+        patch.object(Keys, "try_get_then", return_value=False),
+        patch.object(Keys, "run", side_effect=TooLarge("for one piece")),
+        patch.object(EtcdCall, "pieces", Mock()) as pieces,
+    ):
+        call = LocalCall(stage.ports[N2], name, request, requires_leader=True)
+        stage.run_until(lambda: call.is_ended, LEADERLESS_S + 0.5, "the call ends")
+    assert (call.messages, pieces.method_calls) == ([], [])
+    assert call.failure.text == "etcdserver: no leader"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("after_s", "timeout_s"), [(0.0, 2.0), (1.5, 0.5), (1.5, 0.03)])
+def test_a_read_with_a_short_timeout_is_answered_during_an_election(after_s, timeout_s):
+    stage = Stage()
+    stage.call(N2, "Put", value=b"new")
+    stage.part(N2)
+    stage.run(after_s)
+    request = pb.RangeRequest(key=b"a", serializable=True)
+    call = LocalCall(stage.ports[N2], "Range", request, timeout_s=timeout_s)
+    stage.run(0.9 * timeout_s)
+    assert call.result().kvs[0].value == b""
+
+
+@pytest.mark.slow
+def test_a_read_times_out_and_does_not_go_back_while_its_node_knows_a_leader():
+    stage = Stage()
+    stage.call(N2, "Put", value=b"new")
+    stage.part(N2)
+    call = LocalCall(stage.ports[N2], "Range", pb.RangeRequest(key=b"a", serializable=True), timeout_s=0.3)
+    stage.run(0.5)
+    assert "timed out" in call.failure.text
