@@ -12,6 +12,8 @@ from kvstore.store.ops import Packed
 
 _SHORT: Final = 1 << 14
 _VARINTS: Final = [bytes((n,) if n < 128 else (n & 127 | 128, n >> 7)) for n in range(_SHORT)]
+_LOW_BITS: Final = [bytes((n & 127 | 128, n >> 7 | 128)) for n in range(_SHORT)]
+"""The first two bytes of a longer varint."""
 
 
 def varint(number: int) -> bytes:
@@ -19,7 +21,7 @@ def varint(number: int) -> bytes:
     if number < _SHORT:
         return _VARINTS[number]
     high = _VARINTS[number >> 14] if number < 1 << 28 else varint(number >> 14)
-    return b"%c%c%b" % (number & 127 | 128, number >> 7 & 127 | 128, high)
+    return _LOW_BITS[number % _SHORT] + high
 
 
 def field(tag: bytes, content: bytes) -> bytes:
@@ -33,6 +35,33 @@ def field_size(content: bytes) -> int:
 def range_response(rows: list[Packed]) -> bytes:
     """The response of a get, which has one row or none."""
     return _key_value(b"\x12", rows[0]) + b"\x20\x01" if rows else b""  # kvs, count
+
+
+def scan_response(rows: list[Packed], count: int) -> list[bytes]:
+    """The pieces of the response with the first `rows` of a range that has `count` keys."""
+    pieces: list[bytes] = []
+    short, low, join = _VARINTS, _LOW_BITS, b"".join
+    for row in rows:
+        key, value, create, mod, version, lease = row
+        if lease or not value:
+            pieces.append(_key_value(b"\x12", row))
+            continue
+        # This is `_key_value` with tables in place of calls, which takes half the time.
+        try:
+            created = short[create] if create < _SHORT else low[create % _SHORT] + short[create >> 14]
+            start = join((
+                b"\x0a", short[len(key)], key,
+                b"\x10", created,
+                b"\x18", created if mod == create else varint(mod),
+                b"\x20", short[version],
+                b"\x2a", short[len(value)],
+            ))  # fmt: skip
+            pieces += b"\x12", short[len(start) + len(value)], start, value
+        except IndexError:
+            pieces.append(_key_value(b"\x12", row))
+    if count:
+        pieces += b"\x18\x01\x20" if count > len(rows) else b"\x20", varint(count)  # more, count
+    return pieces
 
 
 def succeeded_txn(revision: int, *, is_delete: bool) -> bytes:

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from kvstore.ports.etcd.api.encoding import field_size
+from kvstore.ports.etcd.api.encoding import field_size, varint
 from kvstore.ports.etcd.api.messages import Message
 from kvstore.ports.etcd.api.methods import Method
 from kvstore.ports.etcd.call import EtcdCall
@@ -54,7 +54,7 @@ class Operation(msgspec.Struct):
     lean: LeanCall
     key: bytes
     op: Packed
-    """The write, or nothing for a get. A Txn's failure branch is left out, so that its result is small."""
+    """The write, or nothing for a read. A Txn's failure branch is left out, so that its result is small."""
     byte_count: int = 0
     """An upper bound of the size of `op` in a command."""
     lease: int = 0
@@ -62,6 +62,7 @@ class Operation(msgspec.Struct):
     reads_on_failure: bool = False
     has_quota: bool = False
     is_answered: bool = False
+    scan: tree.Range | None = None
 
 
 def _get(lean: LeanCall) -> Operation | None:
@@ -74,7 +75,17 @@ def _get(lean: LeanCall) -> Operation | None:
     else:
         start, end = 3, 3 + (request[1] & 127) + (request[2] << 7)  # A third byte means that it is too long.
     is_get = end <= len(request) and request[end:] in _GET_ENDS
-    return Operation(lean, request[start:end], []) if is_get else None
+    return Operation(lean, request[start:end], []) if is_get else _scan(lean)
+
+
+def _scan(lean: LeanCall) -> Operation | None:
+    """The request must have a `key`, a `range_end`, perhaps a `limit`, and no other field."""
+    request = lean.message()
+    key, range_end, limit = request.key, request.range_end, request.limit
+    size = field_size(key) + field_size(range_end) + (1 + len(varint(limit)) if limit > 0 else 0)
+    if not range_end or request.ByteSize() != size:
+        return None
+    return Operation(lean, key, [], scan=tree.Range(key, range_end, limit))
 
 
 def _put(lean: LeanCall) -> Operation | None:

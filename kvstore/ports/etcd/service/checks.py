@@ -140,3 +140,10 @@ def may_use_key(caller: Caller, stored_key: bytes, *, reads: bool, writes: bool)
         and (not reads or rights.may_read(stored_key))
         and (not writes or rights.may_write(stored_key))
     )
+
+
+def may_read_range(caller: Caller, key: bytes, range_end: bytes) -> bool:
+    """Like `require_read`, but this neither refuses nor logs anything."""
+    return caller is UNRESTRICTED or (
+        bool(caller.name) and caller.rights.may_read_range(*stored_range(key, range_end))
+    )

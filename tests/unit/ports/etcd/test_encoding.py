@@ -45,6 +45,18 @@ def test_responses_and_events():
         assert encoding.field_size(row[0]) == pb.RangeRequest(key=row[0]).ByteSize()
 
 
+def test_scans():
+    rng = Random(1)
+    for _ in range(500):
+        rows = [draw_row(rng) for _ in range(rng.randrange(5))]
+        for row in rows[1:]:
+            created = draw_number(rng, 30)
+            row[2:5] = created, rng.choice((created, row[3])), draw_number(rng, 15)
+        count = len(rows) + rng.choice((0, draw_number(rng, 30)))
+        message = pb.RangeResponse(kvs=[key_value(*row) for row in rows], count=count, more=count > len(rows))
+        assert b"".join(encoding.scan_response(rows, count)) == message.SerializeToString()
+
+
 def test_headers_follow_the_term():
     rng, node = Random(1), EtcdNode()
     headers = node.port.headers

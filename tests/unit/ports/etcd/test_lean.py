@@ -58,6 +58,9 @@ def draw_request(rng, node):
     get["limit"] = rng.choice((0, 0, 0, 1, 1, 2))
     put = {"key": key, "value": rng.randbytes(rng.choice(SIZES)), "lease": rng.choice((0, 0, 0, 7, -7, 8))}
     put |= rarely(key=b"b", prev_kv=True, ignore_lease=True, ignore_value=True)
+    if rng.random() < 0.2:
+        scan = {"range_end": rng.choice((b"\0", b"a", b"b", b"c")), "limit": rng.choice((-1, 0, 1, 2, 200))}
+        return "Range", pb.RangeRequest(**get | scan | rarely(count_only=True, sort_order=2))
     if rng.random() < 0.5:
         return rng.choice((("Put", pb.PutRequest(**put)), ("Range", pb.RangeRequest(**get))))
     found = node.call("Range", key=key or b"a", keys_only=True, token=token_of("root")).kvs
@@ -110,7 +113,7 @@ def history_of(seed):
     )
     watch.write(request)
     peer.send(headers(1, "Watch", token=root) + data(1, prefixed(request)) + credit(1, 1 << 30))
-    for number in range(3, 300, 2):
+    for number in range(3, 380, 2):
         name, request = draw_request(rng, node)
         if rng.random() < 0.1:
             with fill_disk(node):
@@ -281,6 +284,17 @@ def test_no_command_of_small_writes_is_large(size):
     with patch.object(node.router, "_write", side_effect=node.router._write) as write:
         assert client.ask(*calls) == [0] * 64
     assert LARGE_BYTES / 2 < max(len(each.args[0].payload) for each in write.call_args_list) <= LARGE_BYTES
+
+
+def test_a_scan_of_several_frames_needs_no_stream():
+    client = Client(node := EtcdNode())
+    scan = {"key": b"a", "range_end": b"b", "limit": 2}
+    for size in range(2 * FRAME_BYTES_MAX - 80, 2 * FRAME_BYTES_MAX - 50):
+        node.call("Put", key=b"a1", value=Random(size).randbytes(size))
+        with patch("kvstore.ports.etcd.transport.http2.Stream", None):
+            number = client.start("Range", scan)
+            node.runtime.turn()
+        assert client.messages(number, pb.RangeResponse) == [node.call("Range", **scan)]
 
 
 def test_a_declined_write_is_parsed_once():
