@@ -23,7 +23,7 @@ _GET_ENDS: Final = (b"", b"\x18\x01")
 
 
 class LeanCall(msgspec.Struct, eq=False):
-    """A transport that can answer without an `EtcdCall` leaves `call` empty, and overrides both methods."""
+    """A transport that can answer without an `EtcdCall` leaves `call` empty, and overrides what uses it."""
 
     method: Method
     request: bytes | Message
@@ -37,6 +37,11 @@ class LeanCall(msgspec.Struct, eq=False):
         if type(self.request) is bytes:
             self.request = self.method.request.FromString(self.request)
         return self.request
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the backlog of unsent bytes is small enough to add a large answer."""
+        return self.promote().has_room
 
     def try_answer(self, response: bytes) -> bool:
         """Send an encoded response without an `EtcdCall`, or do nothing and return False."""

@@ -297,6 +297,31 @@ def test_a_scan_of_several_frames_needs_no_stream():
         assert client.messages(number, pb.RangeResponse) == [node.call("Range", **scan)]
 
 
+@pytest.mark.parametrize("size", [1, 100_000, 700_000])
+def test_equal_scans_share_a_query_but_no_grant(size):
+    node, app = secured_etcd(**USERS), token_of("app")
+    client, scan = Client(node, token=app), {"key": b"a", "range_end": b"b"}
+    for key in b"a1", b"a2":
+        node.call("Put", key=key, value=bytes(size), token=app)
+    node.router.calls.clear()
+    cancelled, *numbers = (client.start("Range", scan) for _ in range(3))
+    refused = client.start("Range", scan, {"token": token_of("writer")})
+    client.send(reset(cancelled))
+    node.runtime.run(0.3)
+    assert [query[0] for _, _, query in node.router.calls].count("etcd") == 1
+    assert client.status(refused)[0] == 7
+    for number in numbers:
+        assert client.messages(number, pb.RangeResponse) == [node.call("Range", **scan, token=app)]
+
+
+def test_a_scan_joins_no_query_that_began_before_it():
+    client = Client(node := EtcdNode())
+    node.router.held = []
+    assert client.ask(("Range", EVERYTHING)) == [None]
+    node.router.held = None
+    assert client.ask(("Range", EVERYTHING)) == [0]
+
+
 def test_a_declined_write_is_parsed_once():
     client = Client(EtcdNode())
     with patch.object(pb.PutRequest, "FromString", side_effect=pb.PutRequest.FromString) as parse:
