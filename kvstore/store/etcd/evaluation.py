@@ -290,16 +290,19 @@ class Evaluation:
         after the needed rows; otherwise it goes on counting to the end."""
         needed, needs_values = selection.rows_needed(request), selection.needs_values(request)
         rows, count = [], 0
+        values, spend = self._tablet if needs_values else records.NO_VALUES, self._tablet.spend
         for key, head in self._heads(request.key, request.range_end, is_copied=False):
             if count < needed:
-                name, value, *numbers = row_of(key, head, self._tablet if needs_values else records.NO_VALUES)
-                rows.append([name, value if needs_values else b"", *numbers])
-                self._count(0, len(value) if needs_values else 0)
+                rows.append(row := row_of(key, head, values))
+                if not needs_values:
+                    row[1] = b""
+                elif row[1]:
+                    self._count(0, len(row[1]))
             elif count == needed and (total := self._indexed_count(request)) is not None:
                 count = total
                 break
             count += 1
-            if self._tablet.spend():
+            if spend():
                 yield
         return [self._revision, selection.candidates(request, rows), count, None]
 
@@ -336,13 +339,14 @@ class Evaluation:
 
     def _scan(self, start: bytes, end: bytes, is_copied: bool) -> Iterator[tuple[bytes, bytes]]:
         writes = self.writes
-        stored = ((key[1:], head) for key, head in self._tablet.long_scan(keys.HEAD + start, keys.HEAD + end))
+        stored = self._tablet.long_scan(keys.HEAD + start, keys.HEAD + end)
         put_keys = self._put_keys[bisect_left(self._put_keys, start) : bisect_left(self._put_keys, end)]
-        written = [(key, head) for key in put_keys if (head := writes[key])]
+        written = [(keys.HEAD + key, head) for key in put_keys if (head := writes[key])]
         last = None
         # If a key is both written and stored, `merge` yields the written version first.
-        for key, head in heapq.merge(written, stored, key=operator.itemgetter(0)):
-            is_current = key != last and writes.get(key, head) is not None
+        for record_key, head in heapq.merge(written, stored, key=operator.itemgetter(0)):
+            key = record_key[1:]
+            is_current = key not in writes or (key != last and writes[key] is not None)
             # A key that is skipped here is not yielded, so the caller gets no chance to pause after it. To
             # bound that work, count it as copied, which charges it to the stricter limit `READ_BYTES_MAX`.
             self._count_head(key, head, is_copied or not is_current)

@@ -18,9 +18,9 @@ from kvstore.store.ops import Packed
 
 PAGE_COST_MAX: Final = 3000
 """A page ends at this `history.Reader.cost`. One unit is about the time to read one small key."""
-FIRST_PAGE_COST_MAX: Final = 750
-"""The lower cost limit for the first page of a single Range request. A replica reads the first pages of all
-waiting requests in one turn of the event loop, so each must be quick."""
+FIRST_PAGE_COST_MAX: Final = 1200
+"""The lower cost limit for the first page of a single Range request, which is read in vain if the request
+must then wait in line. It has room for a thousand small keys."""
 BYTES_PER_COST: Final = 1024
 COUNT_COST: Final = 50
 """The cost of a count from the key index."""
@@ -56,17 +56,18 @@ class Pages:
     def _first_keys(self, request: Range, start: bytes, end: bytes, revision: int, needed: int) -> Packed:
         reader, newest = self._reader, self._meta.revision
         found: Iterable[tuple[bytes, bytes | None]]
-        name_at = len(PREFIX)
+        key_at = 0
         if start == end:
             found = ()
         elif revision < newest:
             found = reader.versions(start, end, revision)
         elif request.range_end:
-            found, name_at = self._engine.scan(keys.HEAD + start, keys.HEAD + end), len(keys.HEAD + PREFIX)
+            found, key_at = self._engine.scan(keys.HEAD + start, keys.HEAD + end), len(keys.HEAD)
         else:
             found = ((start, self._engine.get(keys.HEAD + start)),)
         rows: list[Packed] = []
-        count, rest = 0, None
+        count, rest, cost_max = 0, None, self._cost_max
+        name, value = slice(key_at + len(PREFIX), None), slice(HEAD_BYTES, None)
         values = self._engine if selection.needs_values(request) else NO_VALUES
         for key, record in found:
             if record is None:
@@ -75,19 +76,19 @@ class Pages:
                 count += 1
                 reader.cost += 1 + (len(key) + len(record)) // BYTES_PER_COST
                 if count <= needed:
-                    flags, modified, created, version = unpack_head(record)
-                    if not flags:
-                        # This is `row_of` for a plain record, inlined because it runs for every key.
-                        rows.append([key[name_at:], record[HEAD_BYTES:], created, modified, version, 0])
+                    if not record[0]:
+                        # This is `row_of` for a record without flags, inlined because it runs for every key.
+                        _, modified, created, version = unpack_head(record)
+                        rows.append([key[name], record[value], created, modified, version, 0])
                     else:
-                        rows.append(row := row_of(PREFIX + key[name_at:], record, values))
-                        if flags & HAS_REFERENCE:
+                        rows.append(row := row_of(key[key_at:], record, values))
+                        if record[0] & HAS_REFERENCE:
                             reader.cost += len(KeyValue(*row).value) // BYTES_PER_COST
                 if count == needed and (total := self._count(start, end, revision)) is not None:
                     count = total
                     break
-            if reader.cost >= self._cost_max and request.range_end:
-                rest = key[name_at:] + b"\x00"
+            if reader.cost >= cost_max and request.range_end:
+                rest = key[name] + b"\x00"
                 break
         return [newest, selection.candidates(request, rows), count, rest]
 

@@ -6,10 +6,14 @@ All of them have one hash tag, so they are in one shard and share its revisions,
 from __future__ import annotations
 
 import re
+from functools import lru_cache
 from typing import Any, Final
+
+from msgspec import msgpack
 
 from kvstore.reserved import ETCD_KEYS, ETCD_TAG
 from kvstore.store.format import records
+from kvstore.store.format.records import HAS_ATTRIBUTES, HEAD_BYTES, unpack_head
 from kvstore.store.results import Fields
 
 TAG: Final = ETCD_TAG
@@ -19,6 +23,8 @@ PREFIX_END: Final = PREFIX[:-1] + b"0"
 TO_THE_END: Final = b"\x00"
 """A `range_end` with this value means that the range has no upper bound."""
 _LEASE_ID: Final = re.compile(re.escape(TAG) + b"[0-9a-f]{16}")
+_NAME_AT: Final = len(PREFIX)
+_ATTRIBUTES_AT: Final = HEAD_BYTES + 2
 
 
 class KeyValue(Fields):
@@ -36,12 +42,21 @@ class KeyValue(Fields):
 
 def row_of(stored_key: bytes, record: bytes, values: records.Values) -> list[Any]:
     """Converts the record of a key's version to a packed `KeyValue`."""
-    flags, revision, create_revision, version = records.unpack_head(record)
-    value, lease = record[records.HEAD_BYTES :], 0
-    if flags:
-        value, attributes = records.value_and_attributes(record, values)
-        lease = lease_number(attributes.lease and attributes.lease[8:])
-    return [stored_key[len(PREFIX) :], value, create_revision, revision, version, lease]
+    flags, revision, create_revision, version = unpack_head(record)
+    value_at, lease = HEAD_BYTES, 0
+    if flags & HAS_ATTRIBUTES:
+        value_at = _ATTRIBUTES_AT + record[HEAD_BYTES] * 256 + record[HEAD_BYTES + 1]
+        lease = _lease_in(record[_ATTRIBUTES_AT:value_at])
+    value = records.value_and_attributes(record, values)[0] if flags > HAS_ATTRIBUTES else record[value_at:]
+    return [stored_key[_NAME_AT:], value, create_revision, revision, version, lease]
+
+
+@lru_cache(maxsize=4096)
+def _lease_in(attributes: bytes) -> int:
+    """Cached, because decoding takes several times as long as reading the key, and each waiter for a mutex
+    reads the leased keys of all the others."""
+    lease = records.Attributes(*msgpack.decode(attributes)).lease
+    return lease_number(lease and lease[8:])
 
 
 def stored_range(key: bytes, range_end: bytes) -> tuple[bytes, bytes]:
