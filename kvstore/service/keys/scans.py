@@ -7,13 +7,13 @@ and at the same revision, because they have its history.
 
 from __future__ import annotations
 
-import heapq
 import math
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
-from operator import attrgetter
+from itertools import chain, starmap
+from operator import attrgetter, gt, lt
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -101,7 +101,7 @@ class _ShardProgress:
     after: bytes | None
     has_more: bool = True
     rows: list[Row] = field(default_factory=list)
-    """Rows that `Scan` has fetched but not merged yet, reversed so that `pop` gives the next one."""
+    """Rows that `Scan` has fetched but not merged yet."""
 
     def continued_in(self, child: ShardId) -> _ShardProgress:
         assert not self.rows, "a shard is read again only when its rows are used up"
@@ -219,22 +219,17 @@ class Scan(_RangeReader):
         refill = partial(self._refill, items_max=share, bytes_max=share_bytes)
         await self._in_each([part for part in self._parts if part.has_more and not part.rows], refill)
         found: list[Row] = []
-        is_descending = self.keys.is_descending
-        heap = [_Head(part, is_descending) for part in self._parts if part.rows]
-        heapq.heapify(heap)
         size = 0
-        while heap and len(found) < items_max and (size < bytes_max or not found):
-            part = heap[0].part
-            row = part.rows.pop()
-            found.append(row)
-            size += len(row.key) + len(row.value or b"")
-            if part.rows:
-                heapq.heapreplace(heap, _Head(part, is_descending))
-                continue
-            heapq.heappop(heap)
-            for refilled in await self._in_each([part], refill) if part.has_more else ():
-                if refilled.rows:
-                    heapq.heappush(heap, _Head(refilled, is_descending))
+        while len(found) < items_max and size < bytes_max and (rows := self._mergeable_rows()):
+            for row in rows[: items_max - len(found)]:
+                found.append(row)
+                size += len(row.key) + len(row.value or b"")
+                if size >= bytes_max:
+                    break
+            for part in self._parts:
+                del part.rows[: self._count_through(part.rows, found[-1].key)]
+            if used_up := [part for part in self._parts if part.has_more and not part.rows]:
+                await self._in_each(used_up, refill)
         if found:
             self._after = found[-1].key
         self.has_more = any(part.rows or part.has_more for part in self._parts)
@@ -264,6 +259,18 @@ class Scan(_RangeReader):
         lists = (page, *(part.rows for part in self._parts))
         return sum(len(row.value or b"") for rows in lists for row in rows)
 
+    def _mergeable_rows(self) -> list[Row]:
+        """Return, in order, the fetched rows that no unfetched one can precede."""
+        is_descending, lists = self.keys.is_descending, [part.rows for part in self._parts]
+        if ends := [part.rows[-1].key for part in self._parts if part.has_more]:
+            last = max(ends) if is_descending else min(ends)
+            lists = [rows[: self._count_through(rows, last)] for rows in lists]
+        return sorted(chain.from_iterable(lists), key=attrgetter("key"), reverse=is_descending)
+
+    def _count_through(self, rows: list[Row], last: bytes) -> int:
+        is_beyond = gt if self.keys.is_descending else lt
+        return bisect_left(rows, True, key=lambda row: is_beyond(last, row.key))
+
     async def _refill(self, part: _ShardProgress, items_max: int, bytes_max: int) -> None:
         # A page can be empty although more follow: all its rows may be hidden, or the query may have run out
         # of budget.
@@ -278,7 +285,7 @@ class Scan(_RangeReader):
         page = answer.value
         self._clocks[part.shard] = answer.clock_ms
         part.has_more, part.revision, part.after = page.has_more, page.revision, page.last_key or part.after
-        part.rows = [Row(*packed) for packed in reversed(page.rows)]
+        part.rows = list(starmap(Row, page.rows))
         if self._hidden:
             part.rows = [row for row in part.rows if not row.key.startswith(self._hidden)]
             self._skip_hidden(part)
@@ -295,20 +302,6 @@ class Scan(_RangeReader):
             else:
                 part.after = self._last_key_with(prefix)
                 part.has_more = part.has_more and (keys.end is None or part.after < keys.end)
-
-
-class _Head:
-    """A shard's next key in the merge heap. A key exists in only one shard, so there are no ties."""
-
-    __slots__ = ("is_descending", "key", "part")
-
-    def __init__(self, part: _ShardProgress, is_descending: bool) -> None:
-        self.key = part.rows[-1].key
-        self.is_descending = is_descending
-        self.part = part
-
-    def __lt__(self, other: _Head) -> bool:
-        return self.key > other.key if self.is_descending else self.key < other.key
 
 
 class Count(_RangeReader):

@@ -215,6 +215,12 @@ class Scan(RangeQuery[ScanPage], frozen=True, tag="scan"):
             if len(rows) >= limit or ((bytes_left <= 0 or reader.cost >= cost_max) and rows):
                 return ScanPage(rows, True, revision, last, reader.cost)
             last = key
+            if not (record[0] or keys_only):
+                # This is `records.item` for a record without flags, inlined because it runs for every key.
+                _, modified, created, version = records.unpack_head(record)
+                rows.append([key, value := record[HEAD_BYTES:], modified, created, version, None, None, None])
+                bytes_left -= len(key) + len(value)
+                continue
             item = records.item(record, values)
             rows.append([key, None, *item[1:]] if keys_only else [key, *item])
             bytes_left -= len(key) if keys_only else len(key) + records.whole_bytes(record) - HEAD_BYTES
