@@ -28,6 +28,7 @@ class ReadRounds:
         "confirming",
         "deferred_index",
         "forwarded_count",
+        "has_backlog",
         "indexed",
         "is_forwarded",
         "new",
@@ -45,6 +46,8 @@ class ReadRounds:
         self.forwarded_count = 0
         """The gets that were forwarded since the replica last applied entries."""
         self.indexed: list[tuple[LogIndex, list[Call]]] = []
+        self.has_backlog = False
+        """Whether time ran out before all reads with an applied index were served."""
         self.shown_index = LogIndex(0)
         """The newest entry whose effect a forwarded get has shown. It may not be applied here yet."""
         self.deferred_index = LogIndex(0)
