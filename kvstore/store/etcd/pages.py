@@ -9,9 +9,17 @@ from typing import Final
 from kvstore.store.engine.interface import Engine
 from kvstore.store.etcd import selection
 from kvstore.store.etcd.space import PREFIX, KeyValue, row_of, stored_range
-from kvstore.store.etcd.tree import Range
+from kvstore.store.etcd.tree import BY_VALUE, Range
 from kvstore.store.format import keys
-from kvstore.store.format.records import HAS_REFERENCE, HEAD_BYTES, NO_VALUES, Meta, unpack_head, whole_bytes
+from kvstore.store.format.records import (
+    HAS_ATTRIBUTES,
+    HAS_REFERENCE,
+    HEAD_BYTES,
+    NO_VALUES,
+    Meta,
+    unpack_head,
+    whole_bytes,
+)
 from kvstore.store.kv import history
 from kvstore.store.kv.counts import count_at
 from kvstore.store.ops import Packed
@@ -69,6 +77,7 @@ class Pages:
         count, rest, cost_max = 0, None, self._cost_max
         name, value = slice(key_at + len(PREFIX), None), slice(HEAD_BYTES, None)
         values = self._engine if selection.needs_values(request) else NO_VALUES
+        picks = 0 < request.limit < needed - 1 and request.sort_target != BY_VALUE
         for key, record in found:
             if record is None:
                 reader.cost += 1
@@ -80,6 +89,10 @@ class Pages:
                         # This is `row_of` for a record without flags, inlined because it runs for every key.
                         _, modified, created, version = unpack_head(record)
                         rows.append([key[name], record[value], created, modified, version, 0])
+                    elif picks and record[0] == HAS_ATTRIBUTES:
+                        # Most rows will be dropped, so the record stands in for its value and lease.
+                        _, modified, created, version = unpack_head(record)
+                        rows.append([key[name], b"", created, modified, version, record])
                     else:
                         rows.append(row := row_of(key[key_at:], record, values))
                         if record[0] & HAS_REFERENCE:
@@ -90,6 +103,11 @@ class Pages:
             if reader.cost >= cost_max and request.range_end:
                 rest = key[name] + b"\x00"
                 break
+        if picks:
+            rows = [
+                row_of(PREFIX + row[0], row[-1], values) if type(row[-1]) is bytes else row
+                for row in selection.candidates(request, rows)
+            ]
         return [newest, selection.candidates(request, rows), count, rest]
 
     def _last_keys(self, request: Range, start: bytes, end: bytes) -> Packed | None:
