@@ -535,6 +535,11 @@ GROUPS = {
             "ports.etcd.service.space:LEADERLESS_S",
             ENDED,
         ),
+        (
+            "running writes that sort one range",
+            "ports.etcd.service.sorting_writes:RUNNING_MAX",
+            "more wait; other writes pass",
+        ),
         ("streams, Locks and Campaigns of a node", "ports.etcd.dispatch:OPEN_ENDED_MAX", "an error"),
         ("a frame of HTTP/2", "ports.etcd.transport.frames:FRAME_BYTES_MAX", "the connection is closed"),
     ),
