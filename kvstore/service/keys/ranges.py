@@ -10,6 +10,7 @@ from kvstore.errors import ConfirmRequired, KvError, OutcomeUnknown, ShardSealed
 from kvstore.node.replication.routing.router import Router
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
+from kvstore.service.keys.scan_line import ScanLine
 from kvstore.service.keys.scans import Count, Cursor, Freshness, KeyRange, Scan
 from kvstore.store import commands
 from kvstore.store.kv.ops import DeleteRange, DeleteRangeResult
@@ -35,10 +36,14 @@ class RangeDeleted(NamedTuple):
 class Ranges:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._line = ScanLine(backend.runtime)
+        self._stale_line = ScanLine(backend.runtime)
+        """Stale scans must not wait behind those that wait for a leader."""
 
     def scan(self, context: Context, start: KeyRange | Cursor, freshness: Freshness, keys_only: bool) -> Scan:
         hidden = self._authorize(context, start)
-        return Scan(self._backend, context, start, freshness, hidden, keys_only=keys_only)
+        line = self._stale_line if freshness.consistency == "stale" else self._line
+        return Scan(self._backend, context, start, freshness, hidden, keys_only=keys_only, line=line)
 
     async def count(
         self, context: Context, start: KeyRange | Cursor, freshness: Freshness, *, is_sliced: bool = False

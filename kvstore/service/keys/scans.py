@@ -30,6 +30,7 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.keys.key_ops import ttl_ms
 from kvstore.service.keys.revisions import locate_in_shards
+from kvstore.service.keys.scan_line import ScanLine
 from kvstore.store.kv import queries
 from kvstore.store.kv.queries import Row, ScanOptions
 from kvstore.store.queries import A
@@ -194,8 +195,9 @@ class Scan(_RangeReader):
     """Merges the ordered pages of all shards. Shards hold about equal shares of the keys, so each is asked
     for its share of a page plus some slack, and asked again only if it runs out before the others."""
 
-    def __init__(self, *arguments: Any, keys_only: bool) -> None:
+    def __init__(self, *arguments: Any, keys_only: bool, line: ScanLine | None = None) -> None:
         super().__init__(*arguments)
+        self._line = line or ScanLine(self._backend.runtime)
         self._flags: ScanOptions = {"reverse": True} if self.keys.is_descending else {}
         if keys_only:
             self._flags["keys_only"] = True
@@ -205,6 +207,13 @@ class Scan(_RangeReader):
 
     async def page(self, limit: int | None = None) -> list[Row]:
         """Return the next rows in key order, within the configured size of a page."""
+        await self._line.enter(self._deadline)
+        try:
+            return await self._page(limit)
+        finally:
+            self._line.leave()
+
+    async def _page(self, limit: int | None) -> list[Row]:
         if not self._parts:
             await self._choose_shards()
         limits, count = self._backend.limits, len(self._parts)
