@@ -7,6 +7,7 @@ import socket
 
 import aiohttp
 import pytest
+import uvloop
 
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import AddressBook, Hello, Refusal, decode, encode
@@ -419,6 +420,20 @@ async def test_strangers_at_the_peer_port_are_bounded_and_keep_no_peer_out() -> 
         await until(lambda: two.links.is_connected(N1) and one.links.is_connected(N2))
     for _, writer in silent:
         writer.close()
+
+
+def test_strangers_that_arrive_together_are_bounded_too() -> None:
+    async def scenario() -> None:
+        one = Node(N1)
+        await one.listen()
+        crowd = [socket.create_connection(("127.0.0.1", one.port)) for _ in range(80)]
+        silent = [await asyncio.open_connection(sock=each) for each in crowd]
+        await until(lambda: sum(not reader.at_eof() for reader, _ in silent) <= STRANGERS_MAX + 1)
+        for _, writer in silent:
+            writer.close()
+        await one.links.close()
+
+    uvloop.run(scenario())
 
 
 async def test_a_lane_is_dialled_again_alone() -> None:
