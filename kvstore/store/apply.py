@@ -10,7 +10,7 @@ from kvstore.store.kv import mvcc
 from kvstore.store.kv.ops import PUT
 from kvstore.store.ops import OPS, Packed, declared
 from kvstore.store.request_identity import RequestIdentity
-from kvstore.store.results import REFUSED, SESSION_CAP, SESSION_UNKNOWN, CommandResult, Result
+from kvstore.store.results import REFUSED, SESSION_UNKNOWN, CommandResult, Result
 from kvstore.store.sessions import EarlierResults, Session, runs_of
 from kvstore.store.slices import RECORD_WORK, Steps
 from kvstore.store.write_batch import WriteBatch
@@ -39,7 +39,7 @@ def apply_once(batch: WriteBatch, command: list[Any]) -> Steps[CommandResult]:
         return batch.intents.locked(ops)
     if not session.exists:
         if not sessions.has_room(batch, session):
-            return CommandResult(False, [[SESSION_CAP]] * len(ops))
+            return CommandResult(False, [sessions.refusal(session)] * len(ops))
         sessions.open(batch, session)
     batch.has_refused = False
     results: list[Result] = []

@@ -21,6 +21,8 @@ REDIS_PRINCIPAL: Final = b"the Redis port"
 BORROWER: Final = b"+"
 """Begins a principal that may exceed its share (feature level 6). The rule travels in the command, so that
 all replicas apply an entry alike, whenever they learn of the level."""
+NAMED: Final = b"="
+"""Begins a borrower that may also use the reserve, and whose name follows as text (feature level 7)."""
 
 
 class RequestIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -79,6 +81,21 @@ class TxnIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
 def borrower(user: str, address: str) -> bytes:
     """The principal of a verified user, or of "", at an address. It is a hash, so that long names fit."""
     return BORROWER + blake2b(f"{user}@{address}".encode(errors="replace"), digest_size=8).digest()
+
+
+@lru_cache(1024)
+def named(caller: str) -> bytes:
+    """The principal of a caller. The end of a long name is replaced by a hash."""
+    whole = NAMED + caller.encode(errors="replace")
+    if len(whole) <= PRINCIPAL_BYTES_MAX:
+        return whole
+    end = b"~" + blake2b(whole, digest_size=6).hexdigest().encode()
+    return whole[: PRINCIPAL_BYTES_MAX - len(end)] + end
+
+
+def name_of(principal: bytes) -> str:
+    name = b"" if principal.startswith(BORROWER) else principal.removeprefix(NAMED)
+    return name.decode(errors="replace") or "an unnamed caller"
 
 
 def check_identity(parts: Any, op_count: int) -> None:

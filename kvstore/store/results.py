@@ -175,7 +175,11 @@ _ERRORS: Final[dict[int, Callable[..., KvError]]] = {
         "the record of this session and sequence is gone", reason="session-unknown"
     ),
     IDENTITY_MISMATCH: lambda: IdempotencyMismatch("this identity was used with another request"),
-    SESSION_CAP: lambda: Overloaded("no room for a new session on this shard", retry_after=1),
+    SESSION_CAP: lambda holder="", held_bytes=0: Overloaded(
+        "no room for a new session on this shard"
+        + (f"; {holder} holds {held_bytes} bytes of sessions.bytes_max" if holder else ""),
+        retry_after=1,
+    ),
     LOCKED: lambda: TxnConflict("a transaction holds a key of this request"),
     LEASE_NOT_FOUND: lambda: LeaseNotFound("there is no such lease; it may have expired"),
     LOCK_LOST: lambda: LockLost("this token no longer holds the lock or waits for it"),

@@ -22,11 +22,19 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvstore.base.reserve import fits_reserve
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import SessionHeader
-from kvstore.store.request_identity import BORROWER, REDIS_PRINCIPAL, RequestIdentity, TxnIdentity
-from kvstore.store.results import IDENTITY_MISMATCH, SESSION_UNKNOWN, Result
+from kvstore.store.request_identity import (
+    BORROWER,
+    NAMED,
+    REDIS_PRINCIPAL,
+    RequestIdentity,
+    TxnIdentity,
+    name_of,
+)
+from kvstore.store.results import IDENTITY_MISMATCH, SESSION_CAP, SESSION_UNKNOWN, Result
 from kvstore.store.write_batch import WriteBatch
 
 SESSION_BYTES: Final = 128
@@ -65,6 +73,14 @@ class EarlierResults(NamedTuple):
     """The first try is so old that a missing result no longer proves that the op was not applied."""
 
 
+class RoomUse(NamedTuple):
+    """The bytes that count against the tablet's cap, and the caller that holds most of them."""
+
+    total_bytes: int
+    holder: str
+    held_bytes: int
+
+
 class Sessions:
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
@@ -74,6 +90,7 @@ class Sessions:
         self._cache: dict[bytes, Session] = {}
         self._cached_results = 0
         self._bytes_of: dict[bytes, int] | None = None
+        self._use: RoomUse | None = None
         self._next_due_ms = 0
         record = self._engine.get(keys.PIECE_LISTS)
         self._pieces: dict[bytes, list[bytes]] = {} if record is None else msgspec.msgpack.decode(record)
@@ -174,15 +191,34 @@ class Sessions:
 
     def has_room(self, batch: WriteBatch, session: Session) -> bool:
         """Whether a new session fits under the caps of the tablet and of its principal. A borrower may
-        exceed its share for as long as a whole share stays free for the others."""
+        exceed its share for as long as a whole share stays free for the others. A named one that holds
+        little may also use the reserve above the tablet's cap."""
         limits, usage = batch.limits, self._usage()
         used_bytes = batch.session_bytes - usage.get(REDIS_PRINCIPAL, 0)
         free_bytes = limits.sessions_bytes_max - used_bytes - SESSION_BYTES
+        held_bytes = usage.get(session.principal, 0)
         if free_bytes < 0:
-            return False
-        if free_bytes >= limits.session_share_bytes_max and session.principal.startswith(BORROWER):
+            is_named = session.principal.startswith(NAMED)
+            return is_named and fits_reserve(
+                limits.sessions_bytes_max, used_bytes + SESSION_BYTES, held_bytes
+            )
+        if free_bytes >= limits.session_share_bytes_max and session.principal.startswith((BORROWER, NAMED)):
             return True
-        return usage.get(session.principal, 0) + SESSION_BYTES <= limits.session_share_bytes_max
+        return held_bytes + SESSION_BYTES <= limits.session_share_bytes_max
+
+    def refusal(self, session: Session) -> Result:
+        """The result for a session that has no room."""
+        use = self.use() if session.principal.startswith(NAMED) else None
+        return [SESSION_CAP] if use is None else [SESSION_CAP, use.holder, use.held_bytes]
+
+    def use(self) -> RoomUse | None:
+        """Returns None if the room is empty, or no write has needed the totals yet."""
+        if self._use is None and self._bytes_of:
+            usage = self._bytes_of | {REDIS_PRINCIPAL: 0}
+            held_bytes, principal = max(zip(usage.values(), usage, strict=True))
+            if held_bytes:
+                self._use = RoomUse(sum(usage.values()), name_of(principal), held_bytes)
+        return self._use
 
     def open(self, batch: WriteBatch, session: Session) -> None:
         session.exists = True
@@ -280,6 +316,9 @@ class Sessions:
         if grown:
             usage = self._usage()
             usage[session.principal] = usage.get(session.principal, 0) + grown
+            if not usage[session.principal]:
+                del usage[session.principal]
+            self._use = None
             batch.session_bytes += grown
             session.counted_bytes = session.kept_bytes
 

@@ -13,6 +13,7 @@ from multidict import istr
 from kvstore import levels
 from kvstore.base.encoding import api, bodies
 from kvstore.base.http.messages import JSON, MSGPACK, BodyStream, Request, Response
+from kvstore.base.reserve import caller_label
 from kvstore.base.runtime.promises import then
 from kvstore.errors import KvError, OutcomeUnknown, Unauthenticated, drop_frames
 from kvstore.node.meta.access import Credentials
@@ -26,7 +27,7 @@ from kvstore.service.backend import Redirect
 from kvstore.service.service import Service
 from kvstore.service.view.cluster_state import short_id
 from kvstore.store.queues.layout import Layout
-from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, RequestIdentity, borrower
+from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, RequestIdentity, borrower, named
 from kvstore.types import ShardId
 
 log = logging.getLogger(__name__)
@@ -133,7 +134,10 @@ class Exchange:
         # authentication is turned on.
         if user := self.caller.name or claimed_user(request.headers.get(AUTHORIZATION), request.client_name):
             session = b"u" + api.digest(16, user.encode("utf-8", "surrogateescape"), session)
-        if self.service.backend.view.feature_level() >= levels.BORROWED_ROOM:
+        level = self.service.backend.view.feature_level()
+        if level >= levels.RESERVED_ROOM:
+            principal = named(caller_label(self.caller.name, request.address))
+        elif level >= levels.BORROWED_ROOM:
             principal = borrower(self.caller.name, request.address)
         else:
             principal = request.address.encode()[:PRINCIPAL_BYTES_MAX]

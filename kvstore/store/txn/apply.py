@@ -35,7 +35,6 @@ from kvstore.store.results import (
     OK,
     READS_TOO_LARGE,
     REFUSED,
-    SESSION_CAP,
     SESSION_UNKNOWN,
     TXN_FAILED,
     Result,
@@ -252,7 +251,7 @@ def _earlier(batch: WriteBatch, identity: TxnIdentity) -> Result | None:
             return result if is_txn_result(result) else [IDENTITY_MISMATCH]
         earlier = [SESSION_UNKNOWN] if earlier.is_stale else None
     if earlier is None and not session.exists and not batch.sessions.has_room(batch, session):
-        return [SESSION_CAP]
+        return batch.sessions.refusal(session)
     return earlier
 
 

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvstore.errors import InvalidArgument
 from kvstore.store import CommandResult, StoreLimits, commands, sessions
 from kvstore.store.commands import RequestIdentity
-from kvstore.store.request_identity import borrower
+from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, borrower, name_of, named
 from kvstore.store.results import IDENTITY_MISMATCH, SESSION_CAP, SESSION_UNKNOWN
 from tests.support.tablets import MakeTablet, Tablet, make_engines
 
@@ -259,6 +259,21 @@ def test_free_room_is_lent_and_a_share_stays_for_the_others(make_tablet: MakeTab
     tablet.reopen()
     assert first / accepted(["eve"]) == pytest.approx(3, abs=0.2)
     assert accepted(["joe"]) == 0
+
+
+def test_only_a_named_caller_gets_the_reserve_and_the_holders_name(make_tablet: MakeTablet) -> None:
+    tablet = make_tablet(limits=StoreLimits(sessions_bytes_max=4_000))
+    for number in range(40):
+        incr_as(tablet, 1, b"%d" % number, principal=named("ann@::1"))
+    tablet.reopen()
+    assert incr_as(tablet, 1, b"a", principal=borrower("bob", "::1")).results == [[SESSION_CAP]]
+    assert codes(incr_as(tablet, 1, b"b", principal=named("bob@::1"))) == [0]
+    assert incr_as(tablet, 1, b"c", principal=named("bob@::1")).results[0][:2] == [SESSION_CAP, "ann@::1"]
+
+
+def test_long_names_of_callers_fit_and_stay_apart() -> None:
+    principals = {named("é" * 60 + end) for end in "ab"}
+    assert [(len(each), name_of(each)[:3]) for each in principals] == [(PRINCIPAL_BYTES_MAX, "ééé")] * 2
 
 
 def test_a_result_too_large_to_keep_loses_its_previous_value_only(make_tablet: MakeTablet) -> None:

@@ -590,7 +590,9 @@ def test_session_names_cannot_be_made_to_collide(node: ApiNode) -> None:
     assert len(sessions) == len(names)
 
 
-@pytest.mark.parametrize(("level", "principal"), [(5, b"10.9.9.9"), (6, borrower("", "10.9.9.9"))])
+@pytest.mark.parametrize(
+    ("level", "principal"), [(5, b"10.9.9.9"), (6, borrower("", "10.9.9.9")), (7, b"=10.9.9.9")]
+)
 def test_session_is_charged_to_its_callers_address(node: ApiNode, level: int, principal: bytes) -> None:
     node.view.level = level
     node.put("a", "1", kv_session="s1", kv_sequence="1", authorization="Basic YW5uOndyb25n")
