@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol, TypeVar
 
+from kvstore.base.reserve import caller_label
 from kvstore.node.meta.access import Credentials
 from kvstore.rules.access.caller import Caller
 from kvstore.store.commands import RequestIdentity
@@ -49,3 +50,9 @@ class Context(Protocol):
     @property
     def wants_redirect(self) -> bool:
         """The caller wants the address of the leader instead of having its request forwarded."""
+
+
+def holder_of(context: Context) -> str:
+    """The caller against which the request's watches count."""
+    _, _, address = context.credentials
+    return caller_label(context.caller.name, address)

@@ -11,12 +11,14 @@ from collections.abc import Callable, Mapping, MutableMapping
 from itertools import islice
 from typing import Any, Final
 
+from kvstore.base.reserve import fits_reserve
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.core.placement import ShardMap
 from kvstore.errors import Overloaded, Unavailable
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.watch.events import Encoding, Event, Stream
 from kvstore.node.watch.feed import Feed
+from kvstore.node.watch.holders import Holders
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.lineage import inherit, spread
 from kvstore.node.watch.positions import At, behind, seal_all, seal_some
@@ -53,6 +55,7 @@ class Watches:
         self.watchers_max = watchers_max
         self.watchers: dict[Watcher, None] = {}
         self.tails: dict[Tail, None] = {}
+        self.holders = Holders()
         self.feeds: dict[ShardId, Feed] = {}
         self.holding: dict[Watcher | Tail, None] = {}
         """The tails (`tail.py`) that have given their reader only a part of a revision, and wait for the next
@@ -85,14 +88,16 @@ class Watches:
     def open_count(self) -> int:
         return len(self.watchers) + len(self.tails)
 
-    def check_room(self) -> None:
-        """Check that another watch may be opened. Raises: Overloaded, Unavailable."""
+    def check_room(self, caller: str) -> None:
+        """Check that the caller may open another watch. Raises: Overloaded, Unavailable."""
         if self._is_stopped:
             raise Unavailable("this node stops: ask another", retry_after=0)
-        if self.open_count >= self.watchers_max:
-            raise Overloaded(
-                f"{self.open_count} watches are open on this node", limit="watchers_max", retry_after=1
-            )
+        count, limit = self.open_count, self.watchers_max
+        if count >= limit and not fits_reserve(limit, count + 1, self.holders.counts[caller]):
+            detail = f"{count} watches are open on this node"
+            if holder := self.holders.largest():
+                detail += "; {} holds {}".format(*holder)
+            raise Overloaded(detail, limit="watchers_max", retry_after=1)
 
     def open(
         self,
@@ -102,6 +107,7 @@ class Watches:
         newest: Mapping[ShardId, int],
         stream: Stream,
         hidden: tuple[bytes, ...] = (),
+        caller: str = "",
     ) -> Watcher:
         """Open a watch. `starts` has the start position in each of `interest.shards`, by the router's
         present map. `newest` has a revision that each of these shards has reached. Keys under `hidden` are
@@ -110,6 +116,7 @@ class Watches:
         watcher = Watcher(self, interest.regrouped(shard_map), encoding, stream, shard_map)
         watcher.hidden = hidden
         self.watchers[watcher] = None
+        self.holders.add(watcher, caller)
         # Use the bucket that is served last, so the first progress notice is due after a full period.
         watcher.bucket = (self._bucket - 1) % BUCKETS
         self._buckets[watcher.bucket][watcher] = None
@@ -148,6 +155,7 @@ class Watches:
     def forget(self, watcher: Watcher) -> None:
         """Unregister a watch that has been closed."""
         self.watchers.pop(watcher, None)
+        self.holders.discard(watcher)
         self.touched.pop(watcher, None)
         self._buckets[watcher.bucket].pop(watcher, None)
 

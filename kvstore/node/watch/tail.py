@@ -100,6 +100,7 @@ class Tail:
             self._batch, self._inside = [], None
             self._subscription.close()
             del self._watches.tails[self]
+            self._watches.holders.discard(self)
 
     # ---- for the feed ----------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from kvstore.node.watch.watcher import Watcher
 from kvstore.reserved import prefix_end
 from kvstore.rules.access.caller import Caller
 from kvstore.service.backend import Backend
-from kvstore.service.context import Context
+from kvstore.service.context import Context, holder_of
 from kvstore.service.keys.revisions import locate_in_shards, read_revisions
 from kvstore.types import ShardId
 
@@ -52,7 +52,7 @@ class Watching:
             is_wide = len(interest.keys) > 1 or self._router.shard_map.count == 1
             interest = Interest(None, keys=interest.keys, is_wide=is_wide)
         starts = None if resume is None else await self._locate(context, interest, resume)
-        self._watches.check_room()
+        self._watches.check_room(holder_of(context))
         return WatchPlan(interest, starts)
 
     async def open(
@@ -71,10 +71,10 @@ class Watching:
                 raise RevisionInFuture(detail, shard=shard, revision=newest[shard])
         self._backend.guard.authenticate_again(context)
         hidden = self._authorize(context.caller, plan.interest)
-        self._watches.check_room()
+        self._watches.check_room(holder := holder_of(context))
         if self._backend.old_site.successor:
             raise self._backend.old_site.refusal()
-        watcher = self._watches.open(plan.interest, encoding, starts, newest, open_stream(), hidden)
+        watcher = self._watches.open(plan.interest, encoding, starts, newest, open_stream(), hidden, holder)
         watcher.credentials = context.credentials
         return watcher
 

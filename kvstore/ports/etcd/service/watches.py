@@ -26,7 +26,7 @@ from kvstore.ports.etcd.service.checks import require_read
 from kvstore.ports.etcd.service.space import Space
 from kvstore.reserved import prefix_end
 from kvstore.service.backend import Backend
-from kvstore.service.context import Context
+from kvstore.service.context import Context, holder_of
 from kvstore.store.etcd.queries import State
 from kvstore.store.etcd.space import PREFIX, TO_THE_END, KeyValue, lease_number, stored_range
 from kvstore.store.kv.ops import Item
@@ -99,6 +99,7 @@ class WatchStream:
 
     def __init__(self, backend: Backend, space: Space, context: Context, sink: Sink) -> None:
         self.sink = sink
+        self.holder = holder_of(context)
         self._backend = backend
         self._space = space
         self._context = context
@@ -200,7 +201,7 @@ class WatchStream:
             raise InvalidArgument("mvcc: watcher range is empty")
         if wanted.watch_id and wanted.watch_id in self._watches:
             raise Conflict("mvcc: duplicate watch ID provided on the WatchStream")
-        self._backend.watches.check_room()
+        self._backend.watches.check_room(self.holder)
 
     def _authorize(self, wanted: Wanted) -> None:
         caller = self._backend.access.authenticate_locally(self._context.credentials)
@@ -262,6 +263,7 @@ class Watch:
         start, wanted = self._start, self.wanted
         interest = Interest(None, _common_prefix(start, self._end)) if wanted.range_end else Interest(start)
         self.tail = Tail(backend.watches, interest, self, self._stream.sink, wants_prev=wanted.has_prev)
+        backend.watches.holders.add(self.tail, self._stream.holder)
         self.tail.begin(revision, newest)
 
     def shows_prev(self, event: Event) -> bool:

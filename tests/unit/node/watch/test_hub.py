@@ -54,7 +54,7 @@ def test_a_stop_ends_all_streams_and_takes_no_more(group: HostGroup) -> None:
     assert [line["type"] for line in slow.lines] == ["start", "error"]
     assert not watching.watches.watchers
     with pytest.raises(Unavailable):
-        watching.watches.check_room()
+        watching.watches.check_room("")
     group.run(1.0)
 
 
@@ -63,6 +63,6 @@ def test_the_bound_counts_open_watches(group: HostGroup) -> None:
     watching.watches.watchers_max = 1
     watcher, _ = watching.open()
     with pytest.raises(Overloaded):
-        watching.watches.check_room()
+        watching.watches.check_room("")
     watcher.close()
-    watching.watches.check_room()
+    watching.watches.check_room("")

@@ -156,7 +156,8 @@ def test_a_watch_of_the_future_holds_a_progress_request_back():
 @pytest.mark.parametrize(
     ("create", "reason"),
     [
-        ({"key": b"b"}, "too many requests: 1 watches are open on this node (watchers_max)"),
+        ({"key": b"b"}, "too many requests: 1 watches are open on this node; "),
+        ({"key": b"b"}, " holds 1 (watchers_max)"),
         ({"key": b"b" * 9_999}, "key_bytes_max"),
         ({"key": b"b", "range_end": b"c" * 9_999}, "key_bytes_max"),
         ({"key": b"b", "filters": [2]}, "the filter 2 is unknown"),
@@ -171,6 +172,17 @@ def test_a_refused_watch_is_one_message_and_the_stream_goes_on(create, reason):
     assert reason in refusal.cancel_reason
     put(node, b"a")
     assert told(stream) == [(0, [2])]
+
+
+def test_another_user_gets_a_watch_from_the_reserve_and_gives_it_back():
+    node = secured_etcd(ann=["etcd-read a"], bob=["etcd-read a"])
+    node.watches.watchers_max = 16
+    watching(node, *[{"key": b"a"}] * 16, token=token_of("ann"))
+    for _ in range(2):
+        stream = watching(node, {"key": b"a"}, token=token_of("bob"))
+        stream.write(create_request={"key": b"a"})
+        assert "17 watches are open on this node; ann@" in stream.read()[0].cancel_reason
+        stream.cancel()
 
 
 def test_a_watch_needs_a_grant_for_as_long_as_it_runs():
