@@ -38,6 +38,11 @@ class Acceptor:
         self._socket.setblocking(False)
         self._loop.add_reader(self._socket.fileno(), self._accept)
 
+    @property
+    def opening_count(self) -> int:
+        """Accepted sockets that have no protocol object yet. `files_left` must allow for them."""
+        return len(self._opening)
+
     async def close(self) -> None:
         """Stop accepting, and wait until each socket that was already accepted has been handed to its
         protocol object."""
@@ -47,7 +52,7 @@ class Acceptor:
             await asyncio.wait(self._opening)
 
     def _accept(self) -> None:
-        room = self._files_left() + OVERDRAFT - len(self._opening)
+        room = self._files_left() + OVERDRAFT
         for _ in range(min(room, BUSY_ACCEPTS_PER_TURN if self._is_busy() else ACCEPTS_PER_TURN)):
             try:
                 accepted, _address = self._socket.accept()
