@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import logging
 import os
 import signal
 import sys
@@ -13,12 +12,11 @@ from datetime import UTC, datetime
 from kvstore import __version__
 from kvstore.base import windows
 from kvstore.base.config.errors import ConfigError, printable
-from kvstore.base.runtime.log_lines import LogLines
+from kvstore.base.runtime.log_lines import log_to_stderr
 from kvstore.gateway.certificates import GatewayCertificates
 from kvstore.gateway.config.loading import Source, as_config_error, load
 
 OK, USAGE = 0, 2
-STDERR = 2
 WORKERS_MAX = 256
 
 
@@ -35,7 +33,7 @@ def run(arguments: Sequence[str]) -> int:
     """Parse the command line, run the gateway, return the exit code."""
     parser = command_line()
     options = parser.parse_args(arguments)
-    logging.basicConfig(level=options.log_level.upper(), handlers=[LogLines(STDERR)])
+    log_to_stderr(options.log_level.upper())
     if options.config is None and not os.environ.get("KVGATEWAY_ROUTES"):
         parser.error("expected --config FILE, or KVGATEWAY_ROUTES='/api/*=http://127.0.0.1:9000'")
     source = Source(options.config, dict(os.environ))

@@ -19,6 +19,7 @@ from kvstore.base.config import ConfigError, split_address
 from kvstore.base.http.server import HttpLimits, HttpServer
 from kvstore.base.runtime.aio import run_on_best_loop, wait_at_most
 from kvstore.base.runtime.allocator import keep_large_blocks
+from kvstore.base.runtime.log_lines import lost_line_count
 from kvstore.base.runtime.open_files import raise_limit
 from kvstore.base.tcp.listener import TlsPort
 from kvstore.errors import Fatal
@@ -309,6 +310,8 @@ class Server:
         metrics.refused.of().value = self._http.refused
         metrics.is_config_good.of().value = not self._config_problem
         metrics.log_lost.of().value = self._access_log.lost_count
+        metrics.stderr_lost.of().value = lost_line_count()
+        metrics.refused_handshakes.of().value = self._http.refused_handshakes
         return metrics
 
 

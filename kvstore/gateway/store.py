@@ -11,12 +11,12 @@ from typing import Any, Final, TypeVar
 from kvstore.apps.caches.near import AsyncNearCache
 from kvstore.apps.limits.async_limiter import AsyncLimiter
 from kvstore.apps.limits.shared_limits import WithoutPolicies
+from kvstore.base.failure_log import FailureLog
 from kvstore.base.runtime.promises import Promise
 from kvstore.base.tls.client import ClientTls
 from kvstore.client.aio.client import AsyncClient
 from kvstore.errors import Denied, KvError, RateLimited
 from kvstore.gateway import tokens
-from kvstore.gateway.failure_log import FailureLog
 
 TOKENS_MAX: Final = 50_000
 """Size of the token cache, including entries for tokens that do not exist."""

@@ -16,7 +16,7 @@ from kvstore.base.config import AUTO, Config, ConfigError, parse_config
 from kvstore.base.config.conversion import convert_scalar
 from kvstore.base.config.extras import has_etcd_extra, has_redis_extra
 from kvstore.base.config.settings import CORES_MAX, Label
-from kvstore.base.runtime.log_lines import LogLines
+from kvstore.base.runtime.log_lines import log_to_stderr
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles, join
 from kvstore.types import NodeId
@@ -24,7 +24,6 @@ from kvstore.types import NodeId
 log = logging.getLogger("kvstore")
 
 FAILURE, USAGE = 1, 2
-STDERR = 2
 
 
 def main(arguments: Sequence[str] | None = None) -> None:
@@ -46,7 +45,7 @@ def run(arguments: Sequence[str]) -> int:
     for name in ("data", "cores", "host", "zone"):
         if options.node is None and getattr(options, name) is not None:
             parser.error(f"--{name} goes with --node")
-    logging.basicConfig(level=options.log_level.upper(), handlers=[LogLines(STDERR)])
+    log_to_stderr(options.log_level.upper())
     if not __debug__:
         print("kvstored: refuses to run without assertions (python -O)", file=sys.stderr)  # noqa: T201
         return USAGE

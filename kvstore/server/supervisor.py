@@ -1,8 +1,8 @@
 """`kvstored --cores N`: runs a process for each node of this machine, and restarts those that end or hang.
 
 The main node decides which nodes there are (`node/cores`). No request passes through this process. It has no
-threads and no event loop, so it can fork: a child starts quickly, and with the configuration of its siblings
-even if the file has changed since.
+event loop, and no thread but its log's, so it can fork: a child starts quickly, and with the configuration of
+its siblings even if the file has changed since.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from kvstore.base.config import Config
 from kvstore.base.config.cores import config_of_core
 from kvstore.base.runtime import systemd
 from kvstore.base.runtime.linux import is_working, set_process_name, signal_at_parents_end
-from kvstore.base.runtime.log_lines import label_lines
+from kvstore.base.runtime.log_lines import exit_now, label_lines
 from kvstore.core.wire.boot_messages import REMOVED
 from kvstore.errors import Fatal
 from kvstore.files import Locked, OsFiles, join
@@ -174,7 +174,7 @@ class Supervisor:
         except Exception:
             log.exception("node %s has failed", child.node)
         finally:
-            os._exit(code)
+            exit_now(code)
 
     # ---- ending ----------------------------------------------------------------------------------
 

@@ -13,7 +13,8 @@ The other limits are fixed. On the Redis port, an error usually names the limit.
 Numbers like 413 are [statuses of HTTP](errors.md). A request that is refused for a limit changes nothing."""
 
 TOO_LARGE, INVALID, OVERLOADED = "413 `too-large`", "400 `invalid-argument`", "429 `overloaded`"
-CROWDED = "a slow or idle one is dropped, or else the new one gets 503"
+CROWDED = "[one is dropped](operations.md#leaks), or the new one gets 503"
+RESERVE = "[a reserve](operations.md#leaks), then 429"
 ENDED = "the call ends with status 14"
 REFUSED = "an error"
 
@@ -88,7 +89,7 @@ GROUPS = {
         (
             "results kept for retries, per shard",
             "sessions.bytes_max",
-            "new sessions get 429; [those of one caller](http.md#writes-that-happen-once) sooner",
+            f"{RESERVE}; [for one caller](http.md#writes-that-happen-once) sooner",
         ),
         (
             "sequence numbers that a session has outstanding",
@@ -187,7 +188,12 @@ GROUPS = {
         ("connections of a node, on all client ports", "limits.connections_max", CROWDED),
         ("connections from one address", "limits.connections_per_address_max", CROWDED),
         ("the time that an HTTP connection is idle", "timeouts.idle_s", "it is closed"),
-        ("watches of a node, with those of the etcd port", "limits.watchers_max", OVERLOADED),
+        ("watches of a node, with those of the etcd port", "limits.watchers_max", RESERVE),
+        (
+            "unread log lines, also of a gateway",
+            "base.runtime.log_lines:WAITING_BYTES_MAX",
+            "further ones are dropped and counted",
+        ),
         ("waiting reads of a node", "limits.waiting_reads_max", OVERLOADED),
         (
             "requests above 16 KiB in a node's memory, by default",

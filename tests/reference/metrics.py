@@ -13,7 +13,7 @@ only its own work; [with several cores](../operations/cores.md), every series ha
 A histogram has the series `_bucket`, `_sum` and `_count`.
 [Monitor a cluster](../operations/monitor.md) says what to alert on."""
 GROUPS = {
-    "Requests": "kv_http_ kv_requests_ kv_request_budget_ kv_lock_ kv_waiting_",
+    "Requests": "kv_http_ kv_requests_ kv_request_budget_ kv_lock_ kv_waiting_ kv_tls_ kv_largest_",
     "Watches": "kv_watch_",
     "Continuous backups and mirrors": "kv_change_reader_ kv_follower_ kv_standby kv_write_barrier",
     "Transactions": "kv_txn_",
@@ -23,7 +23,7 @@ GROUPS = {
     "Work queues": "kv_queue_",
     "Quotas": "kv_quota_",
     "The node's process": (
-        "kv_event_loop_ kv_gc_ kv_build_ kv_interpreter_ kv_certificate_ kv_core_ kv_setting_"
+        "kv_event_loop_ kv_gc_ kv_build_ kv_interpreter_ kv_certificate_ kv_core_ kv_setting_ kv_stderr_"
     ),
     "Rate limits and shared caches": "kv_limit_ kv_cache_",
     "The etcd port": "kv_etcd_",

@@ -98,9 +98,7 @@ class Limits(SettingsGroup, frozen=True):
     ttl_ms_max: Annotated[
         int, Meta(ge=1000, le=1 << 50), "milliseconds; longest time to live of a key or lease"
     ] = 315_360_000_000
-    connections_max: Annotated[
-        Count, "client connections; at the limit, the slowest unfinished request is dropped"
-    ] = 16_384
+    connections_max: Annotated[Count, "client connections of all ports together"] = 16_384
     connections_per_address_max: Annotated[Count, "client connections from one address"] = 14_336
     shard_queue_ops_max: Annotated[Count, "commands queued per shard; more get 429"] = 20_000
     shard_queue_bytes_max: Annotated[Bytes, "bytes queued per shard; more get 429"] = 32 * MIB
@@ -111,7 +109,7 @@ class Limits(SettingsGroup, frozen=True):
     txn_shards_max: Annotated[int, Meta(ge=1, le=64), "shards that one transaction may span"] = 64
     scan_page_items: Annotated[Count, "items in one page of a scan"] = 1000
     scan_page_bytes: Annotated[Bytes, "bytes of keys and values in one page of a scan"] = MIB
-    watchers_max: Annotated[Count, "open watches per node; more get 429"] = 12_000
+    watchers_max: Annotated[Count, "open watches per node, without the reserve"] = 12_000
     waiting_reads_max: Annotated[Count, "long polls and other waiting reads per node; more get 429"] = 10_000
     policy_bytes_max: Annotated[
         Bytes, "bytes of one rate limit's counters over all shards; the least charged are evicted"
@@ -189,7 +187,7 @@ class Sessions(SettingsGroup, frozen=True):
 
     lifetime_s: Annotated[Seconds, "seconds that a write's result is kept for retries"] = 600.0
     window: Annotated[Count, "sequence numbers that one session may have outstanding"] = 1024
-    bytes_max: Annotated[Bytes, "bytes of results per shard; above it, new sessions get 429"] = 64 * MIB
+    bytes_max: Annotated[Bytes, "bytes of results per shard, without the reserve"] = 64 * MIB
 
 
 class Storage(SettingsGroup, frozen=True):

@@ -32,6 +32,7 @@ class Connection(asyncio.Protocol):
         self.is_lingering = False
         self.is_slow = False
         """The connection is waiting for its peer."""
+        self.opened_s = 0.0
         self.since_s = 0.0
         """When the current wait for the peer, or the idle time, began."""
         self.unread_bytes = 0
@@ -80,6 +81,11 @@ class Connection(asyncio.Protocol):
     @property
     def is_idle(self) -> bool:
         raise NotImplementedError
+
+    @property
+    def awaits_first_request(self) -> bool:
+        """Whether an idle connection has yet to be used."""
+        return False
 
     @property
     def wait_limit_s(self) -> float:

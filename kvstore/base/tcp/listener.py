@@ -4,14 +4,14 @@ There is no task or timer per connection. One periodic sweep enforces all deadli
 as its period.
 
 When a new connection exceeds a cap, the listener drops another: preferably one that has already sent its last
-response, else the one that has waited longest for its peer, else the one idle longest. If there is none, it
-refuses the new connection.
+response, else the next by `eviction.py`. If there is none, it refuses the new connection.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import socket
 import ssl
 import sys
@@ -22,11 +22,16 @@ from typing import Any
 import msgspec
 
 from kvstore.base.budget import Budget
+from kvstore.base.failure_log import FailureLog
 from kvstore.base.tcp.acceptor import Acceptor
 from kvstore.base.tcp.connection import Connection
+from kvstore.base.tcp.eviction import EvictionOrder
 from kvstore.base.tcp.stages import StagedTransport, Stages
 from kvstore.base.tls.certificates import common_name_of
+from kvstore.base.tls.failures import describe_tls_error
 from kvstore.base.tls.transport import ServerTransport
+
+log = logging.getLogger(__name__)
 
 
 class ListenerLimits(msgspec.Struct, frozen=True):
@@ -76,7 +81,7 @@ class Listener:
             budget.buffers.append(lambda: self.buffered_bytes)
         self._stages = stages
         self.files_left: Callable[[], int] = lambda: sys.maxsize
-        """How many more connections have a file. Set it before `start`, if other sockets compete for them."""
+        """How many more connections have a file. Listeners that share caps use that of the first."""
         self.loop: asyncio.AbstractEventLoop = None  # type: ignore[assignment] # set by start
         self.now_s = 0.0
         """The loop time of the last sweep. It is cheap to read, and exact enough for idle times."""
@@ -86,11 +91,15 @@ class Listener:
         self.accepted = 0
         self.dropped = 0
         """Connections closed by a deadline or a cap."""
+        self.refused_handshakes = 0
+        self._handshake_log = FailureLog(log)
         self._connections: dict[Connection, None] = {}
         self._addresses: Counter[str] = Counter()
         self._sharing = [self]
         """The listeners whose connections are counted together, against the limits of the first listener in
         this list."""
+        self._eviction_orders: dict[str | None, EvictionOrder] = {}
+        """For the addresses that are at their cap, and under None for all connections."""
         self._lingering: dict[Connection, None] = {}
         self._servers: list[asyncio.Server] = []
         self._acceptors: list[Acceptor] = []
@@ -102,6 +111,11 @@ class Listener:
     @property
     def connection_count(self) -> int:
         return len(self._connections)
+
+    @property
+    def shared_count(self) -> int:
+        """The connections of all listeners that share the caps."""
+        return sum(len(each._connections) for each in self._sharing)
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
@@ -116,7 +130,7 @@ class Listener:
         self.loop = asyncio.get_running_loop()
 
         def new_protocol() -> asyncio.BaseProtocol:
-            protocol = self._new_connection() if tls is None else self._tls_connection(tls)
+            protocol = self._new_connection() if tls is None else self._tls_connection(tls, port)
             return protocol if self._stages is None else StagedTransport(protocol, self._stages)
 
         server = await self.loop.create_server(
@@ -130,24 +144,29 @@ class Listener:
         self._servers.append(server)
         if not isinstance(self.loop, asyncio.BaseEventLoop):  # asyncio's own loop empties the backlog itself.
             self._acceptors += (
-                Acceptor(each.fileno(), new_protocol, self._is_busy, self.files_left)
+                Acceptor(each.fileno(), new_protocol, self._is_busy, self._files_to_accept)
                 for each in server.sockets
             )
         if self._sweeper is None:
             self._sweep()
+
+    def _files_to_accept(self) -> int:
+        """A socket has its file some turns before it is admitted, at whichever port."""
+        opening = sum(each.opening_count for port in self._sharing for each in port._acceptors)
+        return self._sharing[0].files_left() - opening
 
     def _is_busy(self) -> bool:
         return self.budget is not None and self.budget.is_busy
 
     def share_caps_with(self, other: Listener) -> None:
         """Count the connections of both listeners together, against the caps of `other`."""
-        self._sharing = other._sharing
+        self._sharing, self._eviction_orders = other._sharing, other._eviction_orders
         self._sharing.append(self)
 
     def _new_connection(self) -> Connection:
         raise NotImplementedError
 
-    def _tls_connection(self, tls: TlsPort) -> ServerTransport:
+    def _tls_connection(self, tls: TlsPort, port: int) -> ServerTransport:
         """Create a connection behind a transport that detects TLS from the peer's first byte."""
         connection = self._new_connection()
 
@@ -158,7 +177,13 @@ class Listener:
         def on_certificate(certificate: dict[str, Any]) -> None:
             connection.client_name = common_name_of(certificate)
 
-        return ServerTransport(connection, tls.context(), on_plain, on_certificate=on_certificate)
+        def on_failure(address: str, error: ssl.SSLError) -> None:
+            self.refused_handshakes += 1
+            text = f"a TLS handshake of {address} at port {port} has failed: {describe_tls_error(error)}"
+            self._handshake_log.write(self.loop.time(), text)
+            connection.hang_up(is_dropped=False)
+
+        return ServerTransport(connection, tls.context(), on_plain, on_failure, on_certificate)
 
     def end_waits(self) -> None:
         """Called before `stop`, to end the requests that would wait for ever."""
@@ -193,60 +218,69 @@ class Listener:
         """Register a new connection. At a cap, drop another connection or refuse this one."""
         address = connection.address
         self.accepted += 1
-        listeners, caps = self._sharing, self._sharing[0].limits
-        if self.files_left() <= 0:
-            # A refused connection lingers above the cap, so dropping one may not be enough.
-            while self._make_room(None, connection) and self.files_left() <= 0:
-                pass
-        elif sum(each._addresses[address] for each in listeners) >= caps.connections_per_address_max:
-            self._make_room(address, connection)
-        elif sum(each.connection_count for each in listeners) >= caps.connections_max:
-            self._make_room(None, connection)
+        connection.opened_s = self.loop.time()
+        if not (self._make_room(address) and self._make_room(None)):
+            connection.refuse_busy()
         self._connections[connection] = None
         self._addresses[address] += 1
         if self._is_stopping:
             connection.stop()
 
-    def _make_room(self, address: str | None, newcomer: Connection) -> bool:
-        """Drop a connection, or else refuse `newcomer` and return False."""
-        for find in (Listener._oldest_lingering, Listener._slowest, Listener._idlest):
-            for listener in self._sharing:
-                if (victim := find(listener, address)) is not None:
-                    listener.drop(victim)
-                    return True
-        newcomer.refuse_busy()
-        return False
+    def _make_room(self, address: str | None) -> bool:
+        """Drop connections until another fits under the cap of an address, or with None under that of all.
+        A refused connection lingers above the cap, so dropping one may not be enough."""
+        while self._room(address) <= 0:
+            if (victim := self._next_victim(address)) is None:
+                return False
+            victim.listener.drop(victim)
+        return True
+
+    def _room(self, address: str | None) -> int:
+        caps = self._sharing[0].limits
+        if address is None:
+            return min(caps.connections_max - self.shared_count, self._sharing[0].files_left())
+        return caps.connections_per_address_max - sum(each._addresses[address] for each in self._sharing)
+
+    def _next_victim(self, address: str | None) -> Connection | None:
+        for listener in self._sharing:
+            for each in listener._lingering:
+                if address in (None, each.address):
+                    return each
+        order = self._eviction_orders.get(address)
+        victim = None if order is None else order.pop()
+        if victim is None and (order is None or order.is_stale):
+            order = self._eviction_orders[address] = EvictionOrder(self._shared(address), self.loop.time())
+            self.loop.call_soon(order.end_turn)
+            victim = order.pop()
+        return victim
+
+    def _shared(self, address: str | None) -> list[Connection]:
+        return [
+            each for port in self._sharing for each in port._connections if address in (None, each.address)
+        ]
+
+    def set_connections_max(self, count: int) -> None:
+        """Change the cap. The connections above it are dropped, even those in use, to free their files."""
+        self.limits = msgspec.structs.replace(self.limits, connections_max=count)
+        while self.shared_count > count and (victim := self._next_victim(None)):
+            victim.listener.drop(victim)
+        for victim in sorted(self._shared(None), key=lambda each: each.opened_s)[count:]:
+            victim.listener.drop(victim)
 
     def replace(self, old: Connection, new: Connection) -> None:
         """Hand the open socket of `old` over to `new`, a connection that speaks another protocol. Both must
         have the same `address`."""
         assert old.transport is not None
         old.stop_waiting_for_peer()
-        new.transport, new.since_s = old.transport, old.since_s
+        new.transport, new.since_s, new.opened_s = old.transport, old.since_s, old.opened_s
         new.transport.set_protocol(new)
         del self._connections[old]
         self._connections[new] = None
         if self._is_stopping:
             new.stop()
 
-    def _oldest_lingering(self, address: str | None) -> Connection | None:
-        """Find a connection that has sent its last response and only waits to close. These are dropped first,
-        so that refused peers cannot use up the cap."""
-        return next((each for each in self._lingering if address is None or each.address == address), None)
-
-    def _slowest(self, address: str | None) -> Connection | None:
-        return next((each for each in self.slow if address is None or each.address == address), None)
-
-    def _idlest(self, address: str | None) -> Connection | None:
-        idle = (
-            each
-            for each in self._connections
-            if each.is_idle and (address is None or each.address == address)
-        )
-        return min(idle, key=lambda each: each.since_s, default=None)
-
     def drop(self, victim: Connection) -> None:
-        self.dropped += 1
+        self.dropped += victim in self._connections  # An eviction order may name one that has closed.
         self.forget(victim)
         victim.abort()
 
@@ -279,6 +313,7 @@ class Listener:
 
     def _sweep(self) -> None:
         self.now_s = now_s = self.loop.time()
+        self._eviction_orders.clear()
         self._sweep_slow(now_s)
         for connection in [each for each in self._lingering if now_s - each.since_s > self.limits.linger_s]:
             connection.abort()

@@ -13,8 +13,8 @@ from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakValueDictionary
 
+from kvstore.base.failure_log import FailureLog
 from kvstore.gateway.backends.files import SHORTAGES
-from kvstore.gateway.failure_log import FailureLog
 
 PATIENCE_S: Final = 0.25
 """Once a look-up has run for this long, the last good addresses are used in place of its result."""

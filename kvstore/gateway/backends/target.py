@@ -11,6 +11,7 @@ from ipaddress import ip_address
 from typing import Final
 from weakref import WeakSet
 
+from kvstore.base.failure_log import FailureLog
 from kvstore.base.tcp.stages import StagedTransport
 from kvstore.client.aio.listening import time_limit
 from kvstore.gateway.backends.breaker import Breaker
@@ -19,7 +20,6 @@ from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout, Ow
 from kvstore.gateway.backends.files import SHORTAGES
 from kvstore.gateway.backends.resources import Resources
 from kvstore.gateway.backends.tls import BackendTls
-from kvstore.gateway.failure_log import FailureLog
 
 NAME_S: Final = 5.0
 """A connection to a host name is reused only for this long. Each new connection resolves the name again, so

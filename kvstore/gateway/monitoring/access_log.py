@@ -12,14 +12,16 @@ import logging
 import os
 import time
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from functools import lru_cache
+from queue import SimpleQueue
+from threading import Thread
 from typing import Any, Final
 
 import msgspec
 
-from kvstore.gateway.failure_log import FailureLog
+from kvstore.base.failure_log import FailureLog
+from kvstore.base.runtime.log_lines import LAST_LINES_S
 from kvstore.gateway.monitoring.journal import RequestRecord
 
 WAITING_MAX: Final = 50_000
@@ -54,7 +56,8 @@ class AccessLog:
     def __init__(self, descriptor: int, *, is_shared: bool = False) -> None:
         self._is_shared = is_shared
         self._descriptor = descriptor
-        self._writer = ThreadPoolExecutor(1, thread_name_prefix="access-log")
+        self._batches = SimpleQueue[tuple[bytes, int] | None]()
+        self._writer = Thread(target=self._keep_writing, name="access-log", daemon=True)
         self._failures = FailureLog(log)
         # The event loop changes the first two counts and the writer thread the other two, so no lock is
         # needed.
@@ -70,11 +73,23 @@ class AccessLog:
         self._taken_count += len(taken)
         self._refused_count += len(records) - len(taken)
         if taken:
-            self._writer.submit(self._write_all, _encoded([_line(each) for each in taken]), len(taken))
+            self._batches.put((_encoded([_line(each) for each in taken]), len(taken)))
+            if self._writer.ident is None:
+                self._writer.start()
 
     def close(self) -> None:
-        """Wait until the queued lines are written."""
-        self._writer.shutdown()
+        """Wait until the queued lines are written, or the reader has taken no batch for `LAST_LINES_S`."""
+        self._batches.put(None)
+        done_count = -1
+        while self._writer.is_alive() and done_count < self._done_count:
+            done_count = self._done_count
+            self._writer.join(LAST_LINES_S)
+        if left_count := self._taken_count - self._done_count:
+            log.warning("up to %d lines of the access log are lost: its reader has stalled", left_count)
+
+    def _keep_writing(self) -> None:
+        while batch := self._batches.get():
+            self._write_all(*batch)
 
     def _write_all(self, content: bytes, line_count: int) -> None:
         self._lock(fcntl.LOCK_EX)

@@ -44,6 +44,9 @@ class GatewayMetrics(Metrics):
             "kvgateway_http_connections_dropped_total", "Callers cut off by a deadline or a cap."
         )
         self.refused = self.counter("kvgateway_http_refused_total", "Requests that could not be read.")
+        self.refused_handshakes = self.counter(
+            "kvgateway_tls_handshakes_refused_total", "TLS handshakes that either side refused."
+        )
         self.certificate_expires = self.gauge(
             "kvgateway_certificate_expires_seconds",
             "Seconds until the first certificate or authority of this setting expires.",
@@ -54,6 +57,9 @@ class GatewayMetrics(Metrics):
         )
         self.log_lost = self.counter(
             "kvgateway_log_lines_lost_total", "Lines that the access log could not write."
+        )
+        self.stderr_lost = self.counter(
+            "kvgateway_stderr_lines_lost_total", "Other log lines that were lost."
         )
         self.gauge("kvgateway_build_info", "Always 1. The label names the release.", ("version",)).of(
             __version__

@@ -15,12 +15,12 @@ from typing import Any, Final, NamedTuple, Protocol
 import msgspec
 from msgspec import UNSET
 
+from kvstore.base.failure_log import FailureLog
 from kvstore.base.http.messages import JSON, Response
 from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import KvError, Unavailable
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout
 from kvstore.gateway.call import GatewayCall, Step
-from kvstore.gateway.failure_log import FailureLog
 from kvstore.gateway.own_requests import fetch
 from kvstore.gateway.problems import CallerGone, Shed
 from kvstore.gateway.steps.section_paths import PageParameters, filled, placeholders_of

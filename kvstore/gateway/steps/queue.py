@@ -8,9 +8,9 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+from kvstore.base.failure_log import FailureLog
 from kvstore.base.runtime.promises import Promise
 from kvstore.gateway.call import GatewayCall
-from kvstore.gateway.failure_log import FailureLog
 from kvstore.gateway.problems import CallerGone, Shed
 from kvstore.gateway.settings import BackendSettings, QueueSettings
 from kvstore.gateway.steps.shedder import Shedder

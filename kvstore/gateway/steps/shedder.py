@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
+from kvstore.base.failure_log import FailureLog
 from kvstore.gateway.call import GatewayCall
-from kvstore.gateway.failure_log import FailureLog
 from kvstore.gateway.problems import Shed
 
 log = logging.getLogger(__name__)

@@ -15,7 +15,7 @@ import sys
 from prometheus_client import ProcessCollector
 
 from kvstore.base.config import ConfigError
-from kvstore.base.runtime.log_lines import LogLines
+from kvstore.base.runtime.log_lines import log_to_stderr
 from kvstore.gateway.config.loading import Source, as_config_error, load
 from kvstore.gateway.server import Server, run_loop
 from kvstore.gateway.workers.messages import Report, Start, receive, send
@@ -27,7 +27,7 @@ log = logging.getLogger("kvstore.gateway.worker")
 def main(descriptor: str, log_level: str, file: str | None = None) -> int:
     signal.signal(signal.SIGHUP, signal.SIG_IGN)  # until the server handles it
     signal.signal(signal.SIGINT, signal.SIG_DFL)
-    logging.basicConfig(level=int(log_level), handlers=[LogLines(sys.stderr.fileno())])
+    log_to_stderr(int(log_level))
     try:
         return run_loop(_work(socket.socket(fileno=int(descriptor)), Source(file, dict(os.environ))))
     except ConfigError as error:

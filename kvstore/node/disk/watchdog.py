@@ -8,10 +8,10 @@ the node (pitfall 22 in docs/pitfalls.md).
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from collections.abc import Callable
 
+from kvstore.base.runtime.log_lines import exit_now
 from kvstore.node.replication.stall_detector import StallDetector
 
 log = logging.getLogger(__name__)
@@ -29,6 +29,6 @@ def watch_log(busy_s: Callable[[], float], limit_s: float, period_s: float = 1.0
             seconds = busy_s()
             if stall.is_over(seconds):
                 log.critical("the disk has not finished a log write for %.0f s: this process exits", seconds)
-                os._exit(1)
+                exit_now(1)
 
     threading.Thread(target=watch, name="kv-watchdog", daemon=True).start()

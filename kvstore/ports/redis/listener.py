@@ -38,9 +38,8 @@ class RedisListener(Listener):
 class _RedisConnection(Connection):
     """Adapts an asyncio transport to the `Socket` interface that a Redis connection uses.
 
-    Idle clients never time out. At the cap on connections, the listener drops the idle client whose time of
-    last activity, `since_s`, is lowest. That time starts at 0, and replies advance it only after any required
-    login, so clients that have sent nothing or have not logged in are usually dropped first."""
+    Idle clients never time out. The time of last activity, `since_s`, starts at 0, and replies advance it
+    only after any required login. So among long-idle clients, those without a login are dropped first."""
 
     def __init__(self, listener: RedisListener) -> None:
         super().__init__(listener)
@@ -99,6 +98,10 @@ class _RedisConnection(Connection):
         client = self._redis
         is_in_use = client is not None and (client.is_serving or client.subscriber.count > 0)
         return not (is_in_use or self.is_lingering)
+
+    @property
+    def awaits_first_request(self) -> bool:
+        return not self.since_s
 
     def _refuse_with(self, text: bytes) -> None:
         if self._redis is not None:

@@ -34,7 +34,7 @@ def page(path, section="/x"):
 @pytest.fixture
 def check(tmp_path, capsys, monkeypatch):
     """Check a valid file with the given changes; returns the exit code and the standard error."""
-    monkeypatch.setattr(main.logging, "basicConfig", lambda **_: None)
+    monkeypatch.setattr(main, "log_to_stderr", lambda level: None)
     monkeypatch.setattr(server, "raise_limit", lambda _: None)
     (tmp_path / "jwks.json").write_text(json.dumps({"keys": [SECRET_KEY]}))
 

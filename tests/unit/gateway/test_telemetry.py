@@ -84,6 +84,18 @@ def test_lines_that_waited_for_the_writer_need_no_later_request():
     assert is_written
 
 
+def test_a_stalled_reader_does_not_hold_up_the_stop(caplog, monkeypatch):
+    monkeypatch.setattr(access_log, "LAST_LINES_S", 0.01)
+    reading, writing = os.pipe()
+    log = access_log.AccessLog(writing)
+    log.write([ENTRY._replace(path="/" * 2_000_000)])
+    log.close()
+    assert "up to 1 lines of the access log are lost" in caplog.text
+    with open(reading, "rb") as pipe:
+        pipe.readline()
+    os.close(writing)
+
+
 def test_lines_that_cannot_be_written_are_counted_and_reported(caplog):
     reading, writing = os.pipe()
     os.close(reading)

@@ -137,12 +137,11 @@ command.main(["--config", sys.argv[1], "--node", "n1"])
 
 @pytest.mark.slow
 def test_a_disk_that_was_full_behind_the_log_costs_one_line(config: Path) -> None:
-    done = subprocess.run(
-        [sys.executable, "-c", FULL_FOR_A_WHILE, str(config)], capture_output=True, text=True, check=False
-    )
-    assert done.returncode == 0
-    lines = done.stderr.splitlines()
-    assert len(lines) == 2, done.stderr
+    log = config.with_name("log")
+    with log.open("wb") as file:
+        subprocess.run([sys.executable, "-c", FULL_FOR_A_WHILE, str(config)], stderr=file, check=True)
+    lines = log.read_text().splitlines()
+    assert len(lines) == 2, lines
     assert lines[0] == "2 lines are missing here: the log could not be written"
     assert lines[1].endswith("there is room again")
 

@@ -23,6 +23,7 @@ from kvstore.server.scrape import scraper
 from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.stages.split_stages import holding, seal
+from tests.support.api_node import ApiNode, Reply
 
 
 class Watched(Number):
@@ -54,14 +55,14 @@ def script(monkeypatch: pytest.MonkeyPatch) -> Script:
     script.start()
     script.run(1.0)
     for process in script.cluster.processes.values():
-        links: Any = SimpleNamespace(counters=LinkCounters())
+        links: Any = SimpleNamespace(counters=LinkCounters(), refused_handshakes=0)
         metrics = process.api.metrics
         http = HttpServer(process.api.handle)
         dates = Dates((Period("n1.crt", 0.0, 77.0),))
         certificate: Any = SimpleNamespace(shown=SimpleNamespace(dates=dates), warning=lambda now: "")
         certificates, pauses = NodeCertificates(certificate, None, lambda: 0.0), GcPauses(process.runtime.now)
         process.node.resources.process.certificate_warning = certificates.warning
-        metrics.on_scrape(scraper(metrics, process.node, links, http, pauses, certificates))
+        metrics.on_scrape(scraper(metrics, process.node, links, http, pauses, certificates, {}))
     return script
 
 
@@ -101,6 +102,8 @@ def test_the_keys_of_a_sealed_shard_are_counted_only_in_its_children(script: Scr
 
 @pytest.mark.slow
 def test_no_family_is_left_without_a_source(script: Script) -> None:
+    script.process(N1).node.keys.watches.watchers_max = 1
+    script.process(N1).api.handle(ApiNode.request("GET", "/v1/watch?key=a", Reply()))
     script.fill(N1, 20)
     script.ask(N1, "POST", "/v1/shards/0/verify", b"{}")
     for _ in range(2):

@@ -31,3 +31,14 @@ def quota_has_no_steps() -> Iterator[None]:
 def quota_refuses_a_replay() -> Iterator[None]:
     with patch.object(gate, "_repeats_a_vote", lambda *_: False):
         yield
+
+
+@planted(
+    13,
+    "the room for retries has no reserve",
+    shown_by="tests/sim/stories/service/test_reserves.py::test_two_busy_callers_leave_room_for_the_retries_of_others",
+    sign="locked out",
+)
+def retries_without_reserve() -> Iterator[None]:
+    with patch("kvstore.store.sessions.fits_reserve", lambda *_: False):
+        yield

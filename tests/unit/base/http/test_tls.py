@@ -248,3 +248,17 @@ async def test_a_stopping_server_answers_what_was_asked(port: TlsPort, made: Cer
             assert (headers["connection"], body) == ("close", b"last")
             assert await reader.read() == b""
             writer.close()
+
+
+async def test_refused_handshakes_are_counted_and_one_is_logged(port, made, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr("kvstore.base.failure_log.QUIET_S", 3600)
+    strange = Certificates(tmp_path).client("eve")
+    foreign = client_context(made.ca, strange.certificate, strange.key)
+    foreign.maximum_version = ssl.TLSVersion.TLSv1_2
+    async with serving(tls=port) as running:
+        for _ in range(3):
+            with pytest.raises((ssl.SSLError, ConnectionError)):
+                await connect(running.port, foreign)
+        assert running.server.refused_handshakes == 3
+    [line] = [each for each in caplog.messages if "a TLS handshake of 127.0.0.1" in each]
+    assert "its certificate is refused" in line

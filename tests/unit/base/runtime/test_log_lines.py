@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import logging
 import os
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from kvstore.base.runtime import log_lines
 from kvstore.base.runtime.log_lines import LogLines
 
 
@@ -82,3 +85,60 @@ def test_each_line_for_the_journal_begins_with_its_priority(
         LogLines(descriptor).emit(logging.makeLogRecord({"msg": "two\nlines", "levelname": level}))
     marks = [line[:3] for line in os.pread(descriptor, 1000, 0).decode().splitlines() if line[0] == "<"]
     assert marks == (["<3>", "<3>", "<6>", "<6>"] if is_journal else [])
+
+
+@pytest.mark.parametrize("is_blocking", [True, False])
+def test_a_stalled_reader_costs_only_the_lines_without_room(monkeypatch, is_blocking):
+    monkeypatch.setattr(log_lines, "WAITING_BYTES_MAX", 2_000_000)
+    monkeypatch.setattr(log_lines, "LAST_LINES_S", 60)
+    reading, writing = os.pipe()
+    os.set_blocking(writing, is_blocking)
+    lines = LogLines(writing)
+    for message in ("x" * 1_999_000, "kept" * 300, "lost", "lost"):
+        lines.handle(record(message))
+    assert (lines.lost_count, os.get_blocking(writing)) == (2, is_blocking)
+    with open(reading, "rb") as pipe:
+        assert [pipe.readline()[-5:] for _ in range(2)] == [b"xxxx\n", b"kept\n"]
+        lines.handle(record("back"))
+        lines.flush()
+        os.close(writing)
+        note, last = pipe.readlines()
+    assert (note[:19], last[-5:]) == (b"2 lines are missing", b"back\n")
+
+
+def program(body, last_lines_s=60):
+    start = f"""
+import logging, os, signal, sys
+from kvstore.base.runtime import log_lines
+log_lines.FORMAT, log_lines.LAST_LINES_S = "%(message)s", {last_lines_s}
+log_lines.log_to_stderr("INFO")
+"""
+    return [sys.executable, "-W", "ignore", "-c", start + body]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "end", ["sys.exit('last')", "raise OSError('last')", "logging.error('last'); log_lines.exit_now(1)"]
+)
+def test_a_process_writes_its_last_lines_in_order_and_ends_without_a_reader_too(end):
+    body = f"for number in range(2000): logging.info('%1000d', number)\n{end}"
+    words = subprocess.run(program(body), capture_output=True, text=True, timeout=120).stderr.split()
+    assert (words[:2000], words[-1]) == (list(map(str, range(2000))), "last")
+    with subprocess.Popen(program(body, 0.01), stderr=subprocess.PIPE) as unread:
+        assert unread.wait(120) == 1
+
+
+@pytest.mark.slow
+def test_a_supervisor_keeps_its_signals_and_its_child_repeats_no_line():
+    body = """
+logging.info("before")
+signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
+if not os.fork():
+    logging.info("child")
+    os.kill(os.getppid(), signal.SIGTERM)
+    log_lines.exit_now(0)
+os.wait()
+logging.info(signal.sigwait({signal.SIGTERM}).name)
+"""
+    done = subprocess.run(program(body), capture_output=True, text=True, timeout=120)
+    assert (done.returncode, sorted(done.stderr.split())) == (0, ["SIGTERM", "before", "child"])

@@ -2,7 +2,7 @@
 
 import logging
 
-from kvstore.gateway.failure_log import FailureLog
+from kvstore.base.failure_log import FailureLog
 
 
 def test_failures_between_two_lines_are_counted_and_control_characters_escaped(caplog):

@@ -1,0 +1,59 @@
+"""The order in which open connections give way to a new one, at a cap.
+
+Subscribers that keep reading, and callers that wait for a response, never do. Newcomers do only beyond half
+of all connections, or else a flood of silent ones would lock every other caller out.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from operator import attrgetter
+from typing import Final
+
+from kvstore.base.tcp.connection import Connection
+
+LONG_IDLE_S: Final = 10.0
+NEWCOMER_S: Final = 2.0
+"""A peer counts as slow once it has taken this long over its handshake, a request, or reading a response."""
+
+_LONG_IDLE, _SLOW, _IDLE, _NEWCOMER, _IN_USE = range(5)
+
+
+class EvictionOrder:
+    """Ranks the connections once, so that a crowd of new ones does not cost a search for each."""
+
+    def __init__(self, connections: Sequence[Connection], now_s: float) -> None:
+        self._now_s = now_s
+        self.is_stale = False
+        """A new order may find a connection where this one finds none."""
+        self._ranks: list[list[Connection]] = [[] for _ in range(_IN_USE)]
+        """In each rank, the last connection goes first."""
+        for each in reversed(connections):
+            if (rank := self._rank_of(each)) != _IN_USE:
+                self._ranks[rank].append(each)
+        for ranked in self._ranks:
+            ranked.sort(key=attrgetter("since_s"), reverse=True)
+        del self._ranks[_NEWCOMER][: len(connections) // 2]
+
+    def end_turn(self) -> None:
+        """Keep only the long-idle connections, whose order still holds in later turns of the event loop."""
+        self.is_stale = True
+        del self._ranks[_SLOW:]
+
+    def pop(self) -> Connection | None:
+        for rank, ranked in enumerate(self._ranks):
+            while ranked:
+                if self._rank_of(connection := ranked.pop()) == rank:
+                    return connection
+        return None
+
+    def _rank_of(self, connection: Connection) -> int:
+        if not (connection.is_slow or connection.is_idle):
+            return _IN_USE
+        waited_s = self._now_s - max(connection.since_s, connection.opened_s)
+        if not connection.is_slow:
+            if waited_s >= LONG_IDLE_S:
+                return _LONG_IDLE
+            if not connection.awaits_first_request:
+                return _IDLE
+        return _SLOW if waited_s >= NEWCOMER_S else _NEWCOMER
