@@ -92,6 +92,7 @@ class Tail:
             self.is_closed = True
             self._subscription.close()
             del self._watches.tails[self]
+            self._watches.holders.discard(self)
 
     # ---- for the feed ----------------------------------------------------------------------------
 

@@ -43,7 +43,7 @@ def test_a_stop_ends_all_streams_and_takes_no_more(group: HostGroup) -> None:
     assert [line["type"] for line in slow.lines] == ["start", "error"]
     assert not watching.watches.watchers
     with pytest.raises(Unavailable):
-        watching.watches.check_room()
+        watching.watches.check_room("")
     group.run(1.0)
 
 
@@ -52,9 +52,9 @@ def test_the_bound_counts_open_watches(group: HostGroup) -> None:
     watching.watches.watchers_max = 1
     watcher, _ = watching.open()
     with pytest.raises(Overloaded):
-        watching.watches.check_room()
+        watching.watches.check_room("")
     watcher.close()
-    watching.watches.check_room()
+    watching.watches.check_room("")
 
 
 def test_a_crowd_is_served_in_slices_with_the_same_bytes(group: HostGroup) -> None:
