@@ -87,17 +87,17 @@ class Uptime:
         if (leader := self._cluster.leader_of(shard)) is None:
             own = {shard, self._cluster.shard_map.parent_of(shard)}
             hosts = (each.node.host for each in self._cluster.processes.values())
-            if any(own & each.replicas.keys() for each in hosts):
-                return DOWN
+            if replicas := [host.replicas[each] for host in hosts for each in own & host.replicas.keys()]:
+                terms = (each.core.log.last_term for each in replicas if each.shard == shard)
+                return DOUBTFUL if self._is_new(shard, max(terms, default=0)) else DOWN
             self._served_by.pop(shard, None)
             return OFF
         replica = leader.node.host.replicas[shard]
         core, cut = replica.core, self._cluster.network.cut
         voters = [*map(node_of, core.configuration.voters)]
         reached = [each for each in voters if self._runs(each) and (leader.name, each) not in cut]
-        is_new, self._terms[shard] = core.term > self._terms.get(shard, 0), core.term
+        is_new = self._is_new(shard, core.term)
         if not self._runs(leader.name) or len(reached) < majority(len(voters)):
-            # A leader that was elected and lost between two looks has ended one outage, and begun another.
             return DOUBTFUL if is_new else DOWN
         serving = [self._cluster.processes[each] for each in reached]
         before, self._served_by[shard] = self._served_by.get(shard, serving), serving
@@ -107,6 +107,12 @@ class Uptime:
             return DOUBTFUL
         is_changing = not core.has_committed_in_term or core.transfer_target or replica.machine.seal
         return DOUBTFUL if is_changing else UP
+
+    def _is_new(self, shard: ShardId, term: int) -> bool:
+        """A leader that was elected and lost between two looks has ended one outage, and begun another."""
+        known = self._terms.get(shard, 0)
+        self._terms[shard] = max(known, term)
+        return term > known
 
     def _runs(self, name: NodeId) -> bool:
         """A loop that waits for its disk still runs."""
