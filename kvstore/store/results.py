@@ -52,7 +52,7 @@ LEASE_NOT_FOUND: Final = 8
 LOCK_LOST: Final = 9
 REFUSED: Final = 10
 """The op's deadline (`not_after`) has passed or is too far ahead, so the sender must build the op again with
-a new deadline. Or a grant must wait for a lease with its id. Sessions do not store this result."""
+a new deadline. Sessions do not store this result."""
 TXN_FAILED: Final = 11
 """Followed by the failed op's index in its branch, the op's result, and whether the compares held."""
 READS_TOO_LARGE: Final = 12

@@ -19,8 +19,6 @@ from kvstore.errors import (
     KvError,
     LeaseNotFound,
     NotFound,
-    OutcomeUnknown,
-    Unavailable,
 )
 from kvstore.node.leases.deletion import shards_with_keys
 from kvstore.node.leases.owners import owners_of
@@ -38,7 +36,7 @@ from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import ANY_GENERATION, Renewal
 from kvstore.store.leases.queries import LeaseKeysPage, LeasePage, LeaseRow
 from kvstore.store.queries import A, Query
-from kvstore.store.results import PRECONDITION_FAILED, REFUSED
+from kvstore.store.results import PRECONDITION_FAILED
 from kvstore.types import ShardId
 
 PAGE_ITEMS: Final = 1_000
@@ -113,9 +111,6 @@ class Leasing:
         answer = await self._leases.write_home(lease_id, command, identity is not None, context.deadline)
         if answer.code == PRECONDITION_FAILED:
             raise Conflict("a lease with this id exists", lease=lease_id.decode())
-        if answer.code == REFUSED:
-            detail = "an outage has extended a lease with this id: try again until it is renewed or has ended"
-            raise OutcomeUnknown(detail) if answer.was_resent else Unavailable(detail, retry_after=1)
         number = _generation_in(answer)
         generation = self._name_of(number) if self._router.level >= levels.OUTAGES else None
         return Granted(lease_id, answer.clock_ms, answer.result.replayed, generation)

@@ -44,6 +44,11 @@ class LeaseRecord(NamedTuple):
         """The deadline, extended by the outages since it was set. `outages_ms` is their present total."""
         return self.deadline_ms + outages_ms - self.outages_ms
 
+    def has_seen_outage(self, outages_ms: int) -> bool:
+        """Whether there was one since the last renewal that was written. The next must then be written too,
+        because it promises its time, while an extension gives way to a grant."""
+        return self.is_extended or self.outages_ms < outages_ms
+
     def pack(self) -> bytes:
         return _LEASE_WITH_OUTAGES.pack(*self) if self.outages_ms else _LEASE.pack(*self[:-2])
 

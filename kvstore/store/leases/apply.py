@@ -49,7 +49,7 @@ from kvstore.store.leases.ops import (
     ShardDone,
 )
 from kvstore.store.ops import applies
-from kvstore.store.results import LEASE_NOT_FOUND, OK, PRECONDITION_FAILED, REFUSED, Result
+from kvstore.store.results import LEASE_NOT_FOUND, OK, PRECONDITION_FAILED, Result
 from kvstore.store.write_batch import WriteBatch
 
 REVOKED: Final = 1
@@ -76,11 +76,9 @@ class EndedCount:
 @applies(Grant)
 def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
     if (lease := find_lease(batch, op.lease_id)) is not None:
-        # etcd keeps such leases too, and its programs expect its answer.
-        if _is_in_doubt(batch, lease) and not op.lease_id.startswith(ETCD_TAG):
-            batch.has_refused = True
-            return [REFUSED]
-        return [PRECONDITION_FAILED, 0]
+        if not _gives_way(batch, op.lease_id, lease):
+            return [PRECONDITION_FAILED, 0]
+        end(batch, op.lease_id, lease, EXPIRED)
     last = batch.get(keys.LEASE_GENERATION)
     generation = 1 + (0 if last is None else int.from_bytes(last, "big"))
     batch.writes[keys.LEASE_GENERATION] = keys.number(generation)
@@ -90,10 +88,13 @@ def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
     return GenerationResult(OK, generation).as_list()
 
 
-def _is_in_doubt(batch: WriteBatch, lease: LeaseRecord) -> bool:
-    """Whether only an outage keeps the lease alive. Its holder may have given up, and want the id again."""
-    is_due = lease.deadline_ms <= batch.clock_ms
-    return lease.is_extended or (is_due and lease.outages_ms < outages.total_ms(batch))
+def _gives_way(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> bool:
+    """A lease that only an outage keeps alive does not block its id: earlier clients take it for expired, and
+    grant it again. But etcd's programs expect etcd's refusal, and a restore repeats its grants."""
+    if lease_id.startswith(ETCD_TAG) or batch.restoring.refuses_some:
+        return False
+    is_due = lease.is_extended or lease.deadline_ms <= batch.clock_ms
+    return is_due and lease.has_seen_outage(outages.total_ms(batch))
 
 
 @applies(GrantTo)
@@ -133,8 +134,8 @@ def _apply_renew_generations(batch: WriteBatch, op: RenewGenerations) -> Result:
 def _renew(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord | None) -> list[int] | None:
     if lease is None:
         return None
-    clock_ms, due_ms = batch.clock_ms, lease.ends_ms(outages.total_ms(batch))
-    if is_worth_renewing(lease.ttl_ms, due_ms, clock_ms):
+    clock_ms, due_ms = batch.clock_ms, lease.deadline_ms
+    if lease.has_seen_outage(outages.total_ms(batch)) or is_worth_renewing(lease.ttl_ms, due_ms, clock_ms):
         batch.remove_deadline(lease.deadline_ms, deadlines.LEASE, lease_id)
         due_ms = clock_ms + lease.ttl_ms
         set_lease_deadline(batch, lease_id, lease._replace(is_extended=False), due_ms)

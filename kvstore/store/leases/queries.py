@@ -55,13 +55,23 @@ class FindLease(Query[LeaseAnswer | None], frozen=True, tag="lease"):
 
 @since_level(0)
 class FindLeases(Query[list[LeaseAnswer | None]], frozen=True, tag="leases"):
+    """For renewals. The deadline is 0 if one must be written."""
+
     lease_ids: list[bytes]
 
     def answer(self, engine: Engine, meta: Meta) -> list[Packed | None]:
         found = engine.get_many([keys.LEASE + lease_id for lease_id in self.lease_ids])
         leases = (None if record is None else LeaseRecord.unpack(record) for record in found)
         outages_ms = outages.total_ms(engine)
-        return [lease and [lease.generation, lease.ttl_ms, lease.ends_ms(outages_ms)] for lease in leases]
+        return [
+            lease
+            and [
+                lease.generation,
+                lease.ttl_ms,
+                0 if lease.has_seen_outage(outages_ms) else lease.deadline_ms,
+            ]
+            for lease in leases
+        ]
 
 
 @since_level(1)

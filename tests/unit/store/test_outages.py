@@ -25,7 +25,7 @@ def lease(tablet):
 
 def etcd_lease(tablet):
     tablet.run(leases.Grant(lease_id(7), TTL_MS))
-    return EtcdRenew(7), lambda: tablet.machine.query(["leases", [lease_id(7)]])[0]
+    return EtcdRenew(7), lambda: tablet.machine.query(["lease", lease_id(7), None])
 
 
 def lock(tablet):

@@ -78,26 +78,29 @@ def test_a_revoke_of_one_generation_spares_the_next():
     assert [script.ask(N2, "DELETE", each).status for each in (first, second)] == [404, 200]
 
 
-@pytest.mark.parametrize(("is_renewed", "status"), [(False, 201), (True, 412)])
-def test_a_grant_waits_for_a_lease_that_only_an_outage_keeps_alive(is_renewed, status):
+@pytest.mark.parametrize(("outage_s", "later_s"), [(70, 0), (20, 45)])
+@pytest.mark.parametrize(("is_renewed", "statuses"), [(False, (201, 404)), (True, (412, 200))])
+def test_a_grant_replaces_a_lease_that_only_an_outage_keeps_alive(outage_s, later_s, is_renewed, statuses):
     script = started()
 
-    def grant(key):
-        return script.ask(
-            N1, "POST", "/v1/leases", b'{"ttl": 12, "id": "w"}', {"Idempotency-Key": key}
-        ).status
+    def grant():
+        return script.ask(N1, "POST", "/v1/leases", b'{"ttl": 60, "id": "w"}').status
 
-    assert grant("first") == 201
-    script.run(3)
+    assert (grant(), script.ask(N1, "PUT", "/v1/kv/old?lease=w", b"x").status) == (201, 201)
     script.kill(N2, N3)
-    script.run(20)
+    script.run(outage_s)
     script.start(N2, N3)
     script.run(2)
-    assert grant("second") == 503
-    if is_renewed:
+    if later_s:
+        assert grant() == 412
+    if is_renewed:  # Without the outage, a renewal this early would not be written.
         assert script.ask(N1, "PUT", "/v1/leases/w/keepalive").status == 200
-    script.run(9)
-    assert grant("second") == status
+    script.run(later_s)
+    assert script.get(N1, "old").status == 200
+    status = grant()
+    assert (grant(), script.ask(N1, "PUT", "/v1/kv/new?lease=w", b"x").status) == (412, 201)
+    script.run(2)
+    assert (status, script.get(N1, "old").status, script.get(N1, "new").status) == (*statuses, 200)
 
 
 def test_an_outage_that_ends_in_a_restart_counts_for_keys_but_not_for_jobs():
