@@ -75,6 +75,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.base.runtime.gc_pauses",
         "kvstore.base.runtime.log_lines",
         "kvstore.base.runtime.open_files",
+        "kvstore.base.runtime.sliced_input",
         "kvstore.server.probe",
         "kvstore.node.__main__",
         "kvstore.base.http.single_request",
