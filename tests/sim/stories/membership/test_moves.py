@@ -16,6 +16,7 @@ from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.clients.key_clients import Client
 from tests.sim.stages.move_story import MoveStory
 from tests.sim.stages.rebuild_story import SHARD, cut_logs
+from tests.sim.world.slices import slices
 from tests.support.shares import always, few_slow
 
 
@@ -47,6 +48,29 @@ def test_an_only_replica_moves() -> None:
     story.set_placement(story.goal)
     story.check_complete()
     assert story.hosts() == [story.target]
+
+
+def test_a_move_ends_although_the_leader_always_has_entries_to_apply() -> None:
+    def write() -> None:
+        if not story.has_swapped():
+            if len(replica.committed) < 4:
+                story.ask(leader.name, "PUT", "/v1/kv/key-1", b"v")
+            story.world.after(0.02, write)
+
+    def has_swapped() -> bool:
+        assert replica.machine.applied < replica.core.commit
+        return story.has_swapped()
+
+    replica = None
+    with slices(1, lambda each: 0.1 if each is replica else 0):
+        story = MoveStory()
+        leader = story.leader()
+        replica = leader.node.host.replicas[SHARD]
+        write()
+        story.run(1.0)
+        story.set_placement(story.goal)
+        story.until(has_swapped)
+        story.check_complete()
 
 
 @pytest.mark.slow
