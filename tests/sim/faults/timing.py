@@ -8,11 +8,15 @@ from random import Random
 import msgspec
 
 from kvstore.base.runtime.batching import LINGER_S
+from kvstore.store.slices import SLICE_WORK
 from kvstore.types import META_SHARD, node_of
 from tests.sim.world.cluster import Process, SimCluster
 
 SHARE = 0.5
 """Of the seeds that have delays, and of those that have bursts."""
+TINY_SLICE_SHARE = 0.1
+"""Of the passes between tiny slices that are late. A real slice does the work of up to thousands of them for
+one delay. If all were late, a node would apply some 40 entries a second, fewer than the clients write."""
 THREAD_S = 0.02
 BURST_S = 0.04
 BURST_CALLS = 24
@@ -29,7 +33,10 @@ def make_late(process: Process) -> None:
 
     def hold() -> None:
         nonlocal is_held
-        if is_held or rng.random() >= pass_share:
+        is_between_tiny_slices = any(
+            each.machine.is_paused and each.limits.apply_work < SLICE_WORK for each in host.replicas.values()
+        )
+        if is_held or rng.random() >= (TINY_SLICE_SHARE if is_between_tiny_slices else pass_share):
             run_pass()  # As on a real node, a tick does not wait for the scheduled pass.
         else:
             is_held = host.is_pass_scheduled = True
