@@ -11,13 +11,16 @@ from kvstore.base.runtime.protocols import Runtime
 from kvstore.node.replication.calls import Call, ReadAnswer, ReadDone
 from kvstore.node.replication.routing.router import Router
 from kvstore.store.kv.changes import ChangeOptions
-from kvstore.store.kv.queries import ChangePage, Changes, WantedChanges
+from kvstore.store.kv.ops import Item
+from kvstore.store.kv.queries import ChangePage, ChangeRow, Changes, WantedChanges
 from kvstore.types import ShardId
 
 FRESH_S: Final = 15.0
 """A source counts as stale after this long without hearing from the shard."""
 WAIT_S: Final = 5.0
 ANSWER_S: Final = 5.0
+FULL_BYTES: Final = 512 << 10
+"""A page of this size is not extended. It becomes one message, and many gRPC clients refuse over 4 MiB."""
 
 Arrived = Callable[[ChangePage | None, BaseException | None], None]
 """Callback that receives a page, or None if there are no changes yet, or an error."""
@@ -99,14 +102,15 @@ class ChangeSource:
 
     def extend(self, page: ChangePage, options: ChangeOptions, reads_max: int, time_s: float) -> ChangePage:
         """Add the next pages of the local replica, if there is one. An error is left for the next `read`."""
-        until = self._now() + time_s
+        until, byte_count = self._now() + time_s, _bytes_of(page)
         arrived: list[ChangePage | None] = []
         for _ in range(reads_max):
-            if page.next_ordinal or self.newest() is None or self._now() >= until:
+            if page.next_ordinal or byte_count >= FULL_BYTES or self.newest() is None or self._now() >= until:
                 break
             self.read(page.next_revision, options, lambda more, _: arrived.append(more), wait=False)
             if (more := arrived.pop()) is None:
                 break
+            byte_count += _bytes_of(more)
             page = ChangePage(page.rows + more.rows, more.next_revision, more.next_ordinal)
         return page
 
@@ -132,3 +136,9 @@ def _unpacked(arrived: Arrived) -> ReadDone[ChangePage]:
         arrived(None if answer is None else answer.value, error)
 
     return done
+
+
+def _bytes_of(page: ChangePage) -> int:
+    rows = [ChangeRow(*each) for each in page.rows]
+    values = (Item(*item).value or b"" for row in rows for item in (row.item, row.prev) if item)
+    return sum(len(row.key) for row in rows) + sum(map(len, values))

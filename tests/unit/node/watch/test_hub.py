@@ -6,9 +6,10 @@ import pytest
 
 from kvstore.errors import Overloaded, Unavailable
 from kvstore.node.watch.hub import BUCKETS, PROGRESS_S
+from kvstore.node.watch.source import FULL_BYTES
 from tests.sim.world.slices import single_steps
 from tests.support.host_group import N1, HostGroup
-from tests.unit.node.watch.watching import Watching, put_all
+from tests.unit.node.watch.watching import Watching, put, put_all
 
 
 @pytest.fixture
@@ -76,3 +77,15 @@ def test_a_slow_delivery_is_followed_by_a_page_of_several_reads(group: HostGroup
     group.run(1.0)
     for reader in readers:
         assert ("".join(key for _, key, _ in reader.events), len(reader.pieces)) == ("abcde", 3)
+
+
+def test_a_page_of_several_reads_is_bounded_in_bytes(group: HostGroup) -> None:
+    watching = Watching(group, N1)
+    readers = [watching.open()[1] for _ in range(3)]
+    with single_steps(lambda: 1.0):
+        for key in "abcde":
+            put(group, key, "v" * (FULL_BYTES // 2))
+    group.run(1.0)
+    for reader in readers:
+        counts = [piece.count(b'"put"') for piece in reader.pieces]
+        assert (sum(counts), max(counts)) == (5, 2)
