@@ -26,7 +26,10 @@ STDERR: Final = 2
 WAITING_BYTES_MAX: Final = 4 << 20
 LAST_LINES_S: Final = 1.0
 """How long a process that exits waits for its reader."""
+WRITE_S: Final = 0.05
+"""While the reader has room, the caller waits up to this long for its line, so that a crash loses none."""
 CATCH_UP_S: Final = 0.001
+"""The same, if earlier lines still wait."""
 
 
 def log_to_stderr(level: int | str) -> None:
@@ -100,14 +103,14 @@ class LogLines(logging.Handler):
         if not (self.may_block and self._start_thread()):
             self._write_line(line, 0)
             return
-        waiting_bytes = self._taken_bytes - self._done_bytes
+        waiting_bytes, has_room = self._taken_bytes - self._done_bytes, self._is_writable(0)
         if waiting_bytes >= WAITING_BYTES_MAX:
             self._refused_count += 1
         else:
             self._taken_bytes += len(line)
             self._waiting.put((line, self._refused_count, None))
-        if waiting_bytes > select.PIPE_BUF and self._is_writable(0):
-            self._wait(CATCH_UP_S)  # The reader keeps up, and the thread only lacks the GIL.
+        if has_room:
+            self._wait(CATCH_UP_S if waiting_bytes else WRITE_S)
 
     def flush(self) -> None:
         """`logging` calls this at a normal exit."""

@@ -142,3 +142,9 @@ logging.info(signal.sigwait({signal.SIGTERM}).name)
 """
     done = subprocess.run(program(body), capture_output=True, text=True, timeout=120)
     assert (done.returncode, sorted(done.stderr.split())) == (0, ["SIGTERM", "before", "child"])
+
+
+@pytest.mark.slow
+def test_a_killed_process_has_written_its_lines():
+    body = "log_lines.WRITE_S = 60; logging.info('audit'); os.kill(os.getpid(), signal.SIGKILL)"
+    assert subprocess.run(program(body), capture_output=True, timeout=120).stderr == b"audit\n"
