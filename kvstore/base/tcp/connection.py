@@ -8,6 +8,8 @@ import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
+from kvstore.base.runtime.sliced_input import HAS_WAITING_INPUT
+
 if TYPE_CHECKING:
     from kvstore.base.tcp.listener import Listener
 
@@ -86,6 +88,12 @@ class Connection(asyncio.Protocol):
     def awaits_first_request(self) -> bool:
         """Whether an idle connection has yet to be used."""
         return False
+
+    @property
+    def has_waiting_input(self) -> bool:
+        """Whether input waits for its slice. The peer then only seems idle or slow."""
+        transport = self._open_transport()
+        return transport is not None and transport.get_extra_info(HAS_WAITING_INPUT) is True
 
     @property
     def wait_limit_s(self) -> float:

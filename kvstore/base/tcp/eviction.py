@@ -43,7 +43,7 @@ class EvictionOrder:
     def pop(self) -> Connection | None:
         for rank, ranked in enumerate(self._ranks):
             while ranked:
-                if self._rank_of(connection := ranked.pop()) == rank:
+                if self._rank_of(connection := ranked.pop()) == rank and not connection.has_waiting_input:
                     return connection
         return None
 

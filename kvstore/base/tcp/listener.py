@@ -202,9 +202,10 @@ class Listener:
         self._signal_stop_progress()
         last_call_s = min(self.limits.last_call_s, grace_s)
         await _wait_for(self._all_served, last_call_s)
-        for connection in tuple(self._connections):
-            connection.end_idle()
-        await _wait_for(self._all_served, grace_s - last_call_s)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(grace_s - last_call_s):
+                await self._end_idle()
+                await self._all_served.wait()
         await _wait_for(self._all_gone, self.limits.close_wait_s)
         for connection in tuple(self._connections):
             connection.abort()
@@ -213,6 +214,17 @@ class Listener:
             self._sweeper.cancel()
             self._sweeper = None
         self._servers.clear()
+
+    async def _end_idle(self) -> None:
+        left = list(self._connections)
+        while left:
+            connections, left = left, []
+            for each in connections:
+                if each.has_waiting_input:
+                    left.append(each)
+                elif each in self._connections:
+                    each.end_idle()
+            await asyncio.sleep(0)
 
     # --- connections ------------------------------------------------------------------------------
 
@@ -321,8 +333,9 @@ class Listener:
             connection.abort()
         idle_since = now_s - self.limits.idle_s
         for connection in [each for each in self._connections if each.since_s < idle_since and each.is_idle]:
-            self.dropped += 1
-            connection.abort()
+            if not connection.has_waiting_input:
+                self.dropped += 1
+                connection.abort()
         self._sweeper = self.loop.call_later(self.limits.sweep_s, self._sweep)
 
     def _sweep_slow(self, now_s: float) -> None:
@@ -336,7 +349,7 @@ class Listener:
                     self.drop(connection)
                 elif waited_s > limits.write_s:
                     self._check_read_rate(connection, now_s)
-            elif waited_s > connection.wait_limit_s:
+            elif waited_s > connection.wait_limit_s and not connection.has_waiting_input:
                 connection.expire()
 
     def _check_read_rate(self, connection: Connection, now_s: float) -> None:
