@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
+from weakref import WeakValueDictionary
 
 from kvstore.base.runtime.promises import settled, spawn
 from kvstore.errors import ConfirmRequired, KvError, OutcomeUnknown, ShardSealed
@@ -36,13 +37,12 @@ class RangeDeleted(NamedTuple):
 class Ranges:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._line = ScanLine(backend.runtime)
-        self._stale_line = ScanLine(backend.runtime)
-        """Stale scans must not wait behind those that wait for a leader."""
+        self._lines = WeakValueDictionary[Freshness, ScanLine]()
+        """A scan that accepts this node's replicas must not wait behind those that need a leader."""
 
     def scan(self, context: Context, start: KeyRange | Cursor, freshness: Freshness, keys_only: bool) -> Scan:
         hidden = self._authorize(context, start)
-        line = self._stale_line if freshness.consistency == "stale" else self._line
+        line = self._lines.setdefault(freshness, ScanLine(self._backend.runtime))
         return Scan(self._backend, context, start, freshness, hidden, keys_only=keys_only, line=line)
 
     async def count(
