@@ -19,8 +19,6 @@ from typing import Any, Final, cast
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.turns import Backlog
 
-HAS_WAITING_INPUT: Final = "has_waiting_input"
-"""A name for `get_extra_info`."""
 READ_BYTES: Final = 256_000
 HELD_BYTES: Final = 4096
 SETTLED_READS: Final = 16
@@ -159,6 +157,6 @@ class SlicedTransport(asyncio.Transport, asyncio.BufferedProtocol):
         self._socket.set_write_buffer_limits(high, low)
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        if name == HAS_WAITING_INPUT:
+        if name == "has_waiting_input":
             return bool(self._held) and self.is_reading()
         return self._socket.get_extra_info(name, default)

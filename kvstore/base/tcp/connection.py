@@ -8,8 +8,6 @@ import socket
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
-from kvstore.base.runtime.sliced_input import HAS_WAITING_INPUT
-
 if TYPE_CHECKING:
     from kvstore.base.tcp.listener import Listener
 
@@ -91,9 +89,9 @@ class Connection(asyncio.Protocol):
 
     @property
     def has_waiting_input(self) -> bool:
-        """Whether input waits for its slice. The peer then only seems idle or slow."""
+        """Whether input waits for its slice (`runtime/sliced_input.py`). The peer only seems idle then."""
         transport = self._open_transport()
-        return transport is not None and transport.get_extra_info(HAS_WAITING_INPUT) is True
+        return transport is not None and transport.get_extra_info("has_waiting_input") is True
 
     @property
     def wait_limit_s(self) -> float:
