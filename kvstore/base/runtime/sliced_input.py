@@ -23,9 +23,9 @@ READ_BYTES: Final = 256_000
 HELD_BYTES: Final = 4096
 SETTLED_READS: Final = 16
 """A connection is settled after this many reads."""
-FEW_CONNECTIONS: Final = 128
+FEW_CONNECTIONS: Final = 2048
 """A connection that settles while its port has only this many leaves the slices for good, because they cost
-some microseconds for each read. So at most this many are outside."""
+its callers up to a third of their rate. So at most this many are outside."""
 
 
 class SlicedInput:
@@ -76,7 +76,7 @@ class SlicedTransport(asyncio.Transport, asyncio.BufferedProtocol):
         if backlog.has_time:
             self._protocol.data_received(received)
             backlog.charge(now_s)
-            if not self._read_count % SETTLED_READS and shared.connection_count() <= FEW_CONNECTIONS:
+            if self._read_count >= SETTLED_READS and shared.connection_count() <= FEW_CONNECTIONS:
                 shared.call_soon(self._leave)
         else:
             self._held, self._held_since_s = received, now_s
