@@ -274,12 +274,8 @@ class Listener:
         ]
 
     def set_connections_max(self, count: int) -> None:
-        """Change the cap. The connections above it are dropped, even those in use, to free their files."""
+        """Change the cap. Connections above it stay until a new one needs their room."""
         self.limits = msgspec.structs.replace(self.limits, connections_max=count)
-        while self.shared_count > count and (victim := self._next_victim(None)):
-            victim.listener.drop(victim)
-        for victim in sorted(self._shared(None), key=lambda each: each.opened_s)[count:]:
-            victim.listener.drop(victim)
 
     def replace(self, old: Connection, new: Connection) -> None:
         """Hand the open socket of `old` over to `new`, a connection that speaks another protocol. Both must

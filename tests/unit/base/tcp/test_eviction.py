@@ -133,12 +133,13 @@ def test_a_crowd_costs_one_search(state):
     assert ports.look_count <= 700
 
 
-def test_a_lower_cap_frees_the_files_at_once():
+def test_a_lower_cap_drops_no_connection_that_is_in_use():
     ports = Ports()
     for name in ("idle 50", "busy 40", "busy 30", "busy 20"):
         ports.connect(name, int(name.split()[1]))
     ports.first.set_connections_max(2)
-    assert ports.dropped == ["idle 50", "busy 20"]
+    ports.connect("busy")
+    assert ports.dropped == ["idle 50"]
 
 
 def test_crowds_at_three_ports_draw_on_the_same_files():
