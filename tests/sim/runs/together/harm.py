@@ -248,7 +248,7 @@ class NoHarm:
             began_at, names, turn = self._world.now, sorted(self._cluster.processes), turn + 1
             if names and self._write(key, names[turn % len(names)]):
                 served_at = began_at
-            elif self._has_stalling_disk() and self.condition_count > 1:
+            elif self._has_stalling_disk() and (self.condition_count > 1 or self._needs_all_voters(key)):
                 self.blow("the majority may need a disk that is too slow for elections")
             if served_at == began_at or self._blow_at >= served_at - NEWS_S:
                 self.failing.discard(key)
@@ -266,6 +266,9 @@ class NoHarm:
             return True
         may_be_shed = router.LARGE_BYTES < LARGE_BYTES and self._has_stalling_disk()
         return may_be_shed and bool(self._site.ask("DELETE", f"/v1/kv/{key}", via=via))
+
+    def _needs_all_voters(self, key: str) -> bool:
+        return len(self.voters.get(self._cluster.shard_of(key), ())) in (1, 2)
 
     def _has_stalling_disk(self) -> bool:
         return any(each.disk.low > STALL_S for each in self._cluster.machines.values())
