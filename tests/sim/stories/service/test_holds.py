@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.sim.stages.script import N1, N2, N3, Script
+from tests.sim.world.slices import slices
 
 LOCK, WAIT = "/v1/locks/jobs", b'{"ttl": 3, "wait": 8}'
 
@@ -139,3 +140,18 @@ def test_in_a_burst_a_renewal_is_written_without_a_query(monkeypatch):
     monkeypatch.delattr("kvstore.node.leases.keepalive.FindLeases")
     assert json.loads(script.ask(N2, "PUT", "/v1/leases/w/keepalive").body)["ttl_ms"] == 4000
     assert script.ask(N2, "PUT", "/v1/leases/other/keepalive").status == 404
+
+
+def test_a_dead_holders_lease_ends_although_the_leader_always_has_entries_to_apply():
+    replica = None
+    with slices(1, lambda each: 0.1 if each is replica else 0):
+        script = started()
+        script.lead(N1)
+        script.ask(N1, "POST", "/v1/leases", b'{"ttl": 3, "id": "w"}')
+        replica = script.replica(N1)
+        for turn in range(500):
+            if len(replica.committed) < 4:
+                script.send(N1, "PUT", "/v1/kv/busy", b"x")
+            script.run(0.02)
+            assert turn < 50 or not replica.has_applied_all
+        assert script.ask(N2, "GET", "/v1/leases/w").status == 404

@@ -109,14 +109,14 @@ def test_thirty_thousand_keys_that_are_due_together_go_within_a_second() -> None
     assert _count(node) == 0
 
 
-def test_a_leader_that_lags_behind_its_commits_waits() -> None:
+def test_a_leader_waits_until_it_has_applied_the_earlier_terms() -> None:
     group = _led()
     _fill(group, 1, 1_000)
     replica = group[N1].replica()
-    commit, replica.core.commit = replica.core.commit, LogIndex(replica.core.commit + 1)
+    start, replica.core.term_start = replica.core.term_start, LogIndex(replica.core.commit + 1)
     group.run(2.0)
     assert _count(group[N1]) == 1
-    replica.core.commit = commit
+    replica.core.term_start = start
     group.run(0.3)
     assert _count(group[N1]) == 0
 
