@@ -156,8 +156,8 @@ def test_a_watch_of_the_future_holds_a_progress_request_back():
 @pytest.mark.parametrize(
     ("create", "reason"),
     [
-        ({"key": b"b"}, "too many requests: 1 watches are open on this node; "),
-        ({"key": b"b"}, " holds 1 (watchers_max)"),
+        ({"key": b"b"}, "too many requests: 1 watches are open on this node (watchers_max); "),
+        ({"key": b"b"}, " holds 1"),
         ({"key": b"b" * 9_999}, "key_bytes_max"),
         ({"key": b"b", "range_end": b"c" * 9_999}, "key_bytes_max"),
         ({"key": b"b", "filters": [2]}, "the filter 2 is unknown"),
@@ -181,7 +181,7 @@ def test_another_user_gets_a_watch_from_the_reserve_and_gives_it_back():
     for _ in range(2):
         stream = watching(node, {"key": b"a"}, token=token_of("bob"))
         stream.write(create_request={"key": b"a"})
-        assert "17 watches are open on this node; ann@" in stream.read()[0].cancel_reason
+        assert "17 watches are open on this node (watchers_max); ann@" in stream.read()[0].cancel_reason
         stream.cancel()
 
 
