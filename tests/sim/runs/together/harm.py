@@ -150,17 +150,12 @@ class NoHarm:
 
     def look(self) -> None:
         """Call this several times a second."""
-        keys, now = {key for _, key in self._planted_at}, self._world.now
-        if self._site.levels() != {SUPPORTED}:
-            self._old_level_at = now
+        self._find_flaws()
+        now = self._world.now
         for replica in self._site.replicas():
-            self._seen_at.setdefault(replica, now)
-            flaws = {mark_of(replica, key) for key in keys} & {WRONG, DAMAGED}
-            self.flaws[replica.shard, replica.me] = flaws
-            if WRONG in flaws and node_of(replica.me) not in self._wrong_nodes:
-                self._on_spread(replica)
             if replica.damage is not None:
                 self._found_at.setdefault(replica, now)
+            flaws = self.flaws[replica.shard, replica.me]
             if replica.is_disputed and not flaws and mark_of(replica, COLD[0]) == RIGHT:
                 self.is_defended |= not self._site.healing.is_set()
             if replica.is_wrong:
@@ -176,6 +171,18 @@ class NoHarm:
             ):
                 self._applied[replica.shard] = replica.machine.applied
                 self._on_voters(replica.shard, members.voters)
+
+    def _find_flaws(self) -> None:
+        """Call this before judging a verdict, which may rest on a copy that was made since the last look."""
+        keys, now = {key for _, key in self._planted_at}, self._world.now
+        if self._site.levels() != {SUPPORTED}:
+            self._old_level_at = now
+        for replica in self._site.replicas():
+            self._seen_at.setdefault(replica, now)
+            flaws = {mark_of(replica, key) for key in keys} & {WRONG, DAMAGED}
+            self.flaws[replica.shard, replica.me] = flaws
+            if WRONG in flaws and node_of(replica.me) not in self._wrong_nodes:
+                self._on_spread(replica)
 
     def _on_condemned(self, replica: Replica) -> None:
         """Also by a comparison that no operator has asked for. Both children inherit a parent's verdict."""
@@ -221,6 +228,7 @@ class NoHarm:
 
     def on_verified(self, shard: ShardId, states: dict[NodeId, str], began_at: float) -> None:
         self._world.note(f"shard {shard} is verified: {states}")
+        self._find_flaws()
         is_clear = [*states.values()].count("intact") >= majority(len(states))
         named = {node for node, state in states.items() if state == "differs"}
         if is_clear and named - self._wrong_nodes and not self._has_spread_at_old_level:
