@@ -29,7 +29,8 @@ def lone_node(directory, **settings):
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with lone_node(tmp_path_factory.mktemp("etcd")) as cluster:
+    """With the quick timeouts, a leader takes the write of a large value for a disk that hangs."""
+    with lone_node(tmp_path_factory.mktemp("etcd"), timeouts={}) as cluster:
         wait_until_healthy(cluster.etcd["n1"])
         yield cluster
         cluster.complain_about_dead()
