@@ -9,12 +9,13 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from urllib.error import HTTPError
+from urllib.request import urlopen
 
 import pytest
 
 from kvstore.client import Client, op
 from kvstore.core.placement import ShardMap
-from kvstore.errors import KvError
 from tests.support.local_cluster import PROJECT, LocalCluster, kvctl, served_cluster
 from tests.support.releases import SECOND_RELEASE, released
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts
@@ -75,19 +76,23 @@ def test_a_restore_that_is_killed_goes_on_and_never_serves_half(tmp_path: Path) 
             running.send_signal(signal.SIGKILL)
             if running.wait() == 0:
                 break
-            served = [key for key in ("key-000000", "key-029999") if _is_served(cluster, key)]
-            assert served in ([], ["key-000000", "key-029999"]), "half of it is served"
+            cluster.wait_until(lambda: cluster.is_serving("n1"), 60, "n1 has not started")
+            # The shards open one by one, and some may lack a leader. So a key may be refused beside one that
+            # is served, but it must not be missing.
+            statuses = {_status_of(cluster, f"key-{number:06}") for number in range(0, KEYS, 131)}
+            assert not statuses >= {200, 404}, "half of it is served"
         done(cluster, "backup", "restore", backup)
         with Client(*cluster.client.values(), timeout=30.0) as client:
             assert client.count() == KEYS
 
 
-def _is_served(cluster: LocalCluster, key: str) -> bool:
-    with Client(*cluster.client.values(), timeout=2.0) as client:
-        try:
-            return client.get(key) is not None
-        except KvError:
-            return False
+def _status_of(cluster: LocalCluster, key: str) -> int:
+    try:
+        with urlopen(cluster.url("n1", f"/v1/kv/{key}")) as reply:
+            return reply.status
+    except HTTPError as refusal:
+        with refusal:
+            return refusal.code
 
 
 @pytest.mark.slow
