@@ -10,6 +10,7 @@ from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.call import EtcdCall
 from kvstore.ports.etcd.service.keys import Keys
 from kvstore.ports.etcd.service.space import LEADERLESS_S
+from kvstore.store.engine.head_cache import HeadCache
 from kvstore.store.machine import Machine
 from tests.sim.stages.etcd_ports import Stage
 from tests.sim.stages.script import N1, N2
@@ -154,3 +155,14 @@ def test_a_read_times_out_and_does_not_go_back_while_its_node_knows_a_leader():
     call = LocalCall(stage.ports[N2], "Range", pb.RangeRequest(key=b"a", serializable=True), timeout_s=0.3)
     stage.run(0.5)
     assert "timed out" in call.failure.text
+
+
+@pytest.mark.slow
+def test_a_leader_reads_the_key_of_a_forwarded_get_once():
+    stage = Stage()
+    stage.call(N1, "Put", value=bytes(1000))
+    stage.run(0.01)
+    with patch.object(HeadCache, "get", autospec=True, side_effect=HeadCache.get) as get:
+        assert stage.call(N2, "Range").kvs[0].value == bytes(1000)
+    readers = [each.args[0] for each in get.call_args_list if each.args[1].endswith(b"/a")]
+    assert readers == [stage.replica(N1).machine._heads]
