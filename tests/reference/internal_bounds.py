@@ -4,6 +4,7 @@ Each is one of these:
 - the size of a batch, slice, page, queue or cache, beyond which the work goes on in another;
 - a pause, a time-out or a number of tries within one operation;
 - a threshold for a decision or a warning, or the length of a message's text;
+- a limit of an earlier feature level, which `docs/reference/releases.md` states;
 - a bound of a format, or a copy of a limit, that lies at or behind a limit with a row.
 
 A test fails for a setting that ends in `_max` or `_min`, or a constant with `MAX` or `MIN` in its name, that
@@ -153,6 +154,7 @@ ports.redis.engine.consumer_groups: PURGED_MAX _PURGING_BYTES_MAX _OPEN_CONSUMER
 ports.redis.service.leader.sequencer: _CHECKED_KEYS_MAX
 ports.redis.engine.commands.strings: _REDIS_STRING_BYTES_MAX
 ports.redis.engine.cursors: _SEGMENTS_MAX _SMALL_SIZE_MAX
+ports.redis.resp.pipeline: SCRIPT_WORDS_MAX
 ports.redis.resp.pubsub: LOCAL_NAMES_MAX
 ports.redis.engine.database: PAGE_ROWS_MAX SLICE_WORK_MAX
 ports.redis.engine.long_doubles: _EXPONENT_MIN _WRITTEN_EXPONENT_MAX
@@ -188,13 +190,13 @@ store.engine.change_index: INDEX_BYTES_MAX NODE_BYTES_MAX INDEXES_MAX
 store.engine.gaps: TOMBSTONES_MIN GAPS_MAX SPLITS_MAX
 store.engine.head_cache: RECORD_BYTES_MAX
 store.engine.rocks: TABLES_MAX BUFFER_BYTES_MIN
-store.etcd.evaluation: KEPT_BYTES_MAX
+store.etcd.evaluation: KEPT_BYTES_MAX DELETED_KEYS_MAX
 store.etcd.pages: PAGE_COST_MAX FIRST_PAGE_COST_MAX
 store.expiry: EXPIRED_MAX
 store.format.records: INLINE_BYTES_MAX HEAD_VALUE_BYTES_MAX
 store.journal: COMMITS_MAX LEASES_MAX
 store.kv.attachments: AHEAD_MS_MAX
-store.kv.changes: LIMIT_MAX BYTES_MAX
+store.kv.changes: LIMIT_MAX BYTES_MAX WHOLE_BYTES_MAX
 store.kv.compaction: PINS_MAX
 store.kv.history: _INDEXING_COST_MIN _INDEXING_COST_MAX
 store.kv.history: _KNOWN_MAX _WINDOW_KEYS_MIN _WINDOW_KEYS_MAX _RECORD_COST_MAX

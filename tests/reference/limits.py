@@ -121,11 +121,6 @@ GROUPS = {
     ),
     "Watches, leases and locks": (
         ("keys that one watch lists", "service.keys.watch:KEYS_MAX", TOO_LARGE),
-        (
-            "one revision with its `prev` values, if a node without the shard reads it below feature level 3",
-            "store.kv.changes:WHOLE_BYTES_MAX",
-            "the watch stands still until the level is raised",
-        ),
         ("the wait of a long poll", "service.keys.kv:WAIT_MS_MAX", INVALID),
         ("leases in a page of their list", "service.coordination.leases:PAGE_ITEMS_MAX", INVALID),
         ("the time to live of a lock", "store.locks.ops:TTL_MS_MIN store.locks.ops:TTL_MS_MAX", INVALID),
@@ -483,7 +478,6 @@ GROUPS = {
             ENDED,
         ),
         ("keys that one request deletes", "store.etcd.evaluation:LARGE_DELETED_KEYS_MAX", "an error"),
-        ("the same below feature level 3", "store.etcd.evaluation:DELETED_KEYS_MAX", "an error"),
         ("the names of these keys", "store.etcd.evaluation:DELETED_NAME_BYTES_MAX", "an error"),
         (
             "the time of a request that deletes a range",
@@ -501,8 +495,7 @@ GROUPS = {
             "an error",
         ),
         (
-            "values that a write only compares, replaces or deletes; below feature level 3, "
-            "and in a read, they count in the row above",
+            "values that a write only compares, replaces or deletes; in a read, they count in the row above",
             "store.etcd.evaluation:VISITED_BYTES_MAX",
             "an error",
         ),
@@ -691,11 +684,6 @@ GROUPS = {
             "it is invalid",
         ),
         ("lines that a script logs", "ports.redis.lua.frames:LOG_LINES_MAX", "the others are dropped"),
-        (
-            "arguments of a script for which `PUBLISH` counts receivers, below feature level 3",
-            "ports.redis.resp.pipeline:SCRIPT_WORDS_MAX",
-            "it answers 0, and delivers",
-        ),
         (
             "stored scripts",
             "ports.redis.engine.stored_scripts:SCRIPTS_MAX",
