@@ -47,7 +47,7 @@ class QueueInfo:
     dead: int = field(default=0, compare=False, repr=False)
     """The number of dead letters. Like `oldest_s`, this is left out of `==` and `repr`."""
     oldest_s: float | None = field(default=None, compare=False, repr=False)
-    """For how many seconds the oldest waiting item has been ready. None below feature level 4."""
+    """For how many seconds the oldest waiting item has been ready. None if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,8 +22,11 @@ from tests.reference.source import attribute_texts, definition_of
 
 INTRODUCTION = """The signatures and docstrings of all that `kvstore.client`, `kvstore.apps` and
 `kvstore.testing` export. [The Python clients](client.md) explains them with examples. A `Duration` is
-seconds, text like `"30s"`, or a `timedelta`. Where a signature shows no type, the parameter has its
+seconds, text like `"30s"`, or a `timedelta`. An asyncio class takes the arguments of the blocking one, and
+needs `async` before `with` and `for`. Where a signature shows no type, the parameter has its
 usual one:"""
+OPERATIONS = """`op.put`, `op.get`, `op.delete` and `op.incr` make operations for `Client.commit` and
+`Batch.add`, from the same arguments as the methods of [`Batch`](#batch)."""
 USUAL_TYPES = {
     "str | bytes": "key value name",
     "str | bytes | None": "prefix start end",
@@ -112,9 +115,10 @@ def write():
 def describe(module, name):
     thing = RETURNED.get(name) or getattr(module, name)
     if thing is op:
-        yield "Makes the operations for `Client.commit` and `Batch.add`."
-        for function in (op.put, op.get, op.delete, op.incr):
-            yield from describe_function(f"op.{function.__name__}", definition_of(function))
+        yield paragraph(OPERATIONS)
+    elif thing is client.Expire:
+        yield from docstring_of(definition_of(thing))
+        yield f"It has the attributes of {link('`Delete`')}."
     elif inspect.isfunction(thing):
         yield from describe_function(name, definition_of(thing))
     elif thing is RequestLimiter:
@@ -128,16 +132,16 @@ def describe(module, name):
 
 
 def describe_class(name, kind, twin=None):
-    """Of an asyncio class, only the paragraphs and members that differ from those of its blocking `twin`."""
+    """Of an asyncio class, only the sentences and members that differ from those of its blocking `twin`."""
     members = members_of(kind)
     constructor = members.pop("__init__", None)
     is_made_by_callers = MADE_BY_CALLERS.fullmatch(name)
-    if is_made_by_callers:
-        yield signature(name, constructor).replace("kv: C,", f"kv: {'Async' if twin else ''}Client,")
-    said = set(docstring_of(definition_of(twin))) if twin else set()
-    yield from (block for block in docstring_of(definition_of(kind), name) if block not in said)
     if twin:
+        said = set(map(as_blocking, sentences_of(twin)))
+        yield paragraph(" ".join(each for each in sentences_of(kind) if as_blocking(each) not in said))
         twins = members_of(twin)
+        if is_made_by_callers:
+            assert parameters(constructor)[1:] == parameters(twins["__init__"])[1:], name
         same = [
             each for each in members if each in twins and parameters(members[each]) == parameters(twins[each])
         ]
@@ -147,13 +151,27 @@ def describe_class(name, kind, twin=None):
         text += ", except for the members below." if members else "."
         yield paragraph(text + (f" Await {codes(awaited)}." if awaited else ""))
     else:
+        if is_made_by_callers:
+            yield signature(name, constructor).replace("kv: C,", "kv: Client,")
+        yield from docstring_of(definition_of(kind), name)
         if is_made_by_callers and ast.get_docstring(constructor):
             yield from docstring_of(constructor)
         yield table(("attribute", "type", "meaning"), attributes_of(kind))
     for member, node in members.items():
         if not is_property(node) and f"{name}.{member}" not in NOT_FOR_CALLERS:
             yield f"#### `{name}.{member}`"
-            yield from describe_function(member, node)
+            if twin and member in twins and ast.get_docstring(node) == ast.get_docstring(twins[member]):
+                yield from (signature(member, node), f"Like `{twin.__name__}.{member}`.")
+            else:
+                yield from describe_function(member, node)
+
+
+def sentences_of(kind):
+    return re.split(r"(?<=\.)\s+", " ".join(docstring_of(definition_of(kind), kind.__name__)))
+
+
+def as_blocking(sentence):
+    return re.sub(r"async (?=with|for)", "", " ".join(sentence.split())).replace("an `Async", "a `")
 
 
 def members_of(kind):
