@@ -10,17 +10,12 @@ from typing import Any
 from kvstore.base.config import split_address
 from tests.support.local_cluster import LocalCluster, served_cluster
 
-QUICK = {"tick_ms": 10, "heartbeat_ms": 20, "election_ms_min": 60, "election_ms_max": 80, "lease_ms": 50}
-"""Timeouts for a lone node, which cannot lose an election."""
-
 
 @contextmanager
 def redis_cluster(
     directory: Path, nodes: int = 3, shards: int = 2, **settings: Any
 ) -> Iterator[LocalCluster]:
     """A cluster whose ports, `cluster.redis[name]`, all answer. `settings` are sections of cluster.yaml."""
-    if nodes == 1:
-        settings["timeouts"] = QUICK | settings.get("timeouts", {})
     with served_cluster(directory, nodes=nodes, shards=shards, redis=True, settings=settings) as cluster:
         for address in cluster.redis.values():
             wait_until_answering(address)

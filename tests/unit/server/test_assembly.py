@@ -8,7 +8,6 @@ import pytest
 
 import kvstore
 from tests.support.local_cluster import kvctl, served_cluster
-from tests.support.redis_nodes import QUICK
 
 OF_PROTOCOLS = ("kvstore.ports.etcd.", "kvstore.ports.redis.", "lupa", "h2", "hpack", "google.protobuf")
 DECLARATIONS = {
@@ -40,9 +39,7 @@ def test_the_server_imports_only_the_declarations():
 @pytest.mark.slow
 def test_a_node_imports_no_more_while_it_runs(tmp_path):
     environment = {"PYTHONPROFILEIMPORTTIME": "1"}
-    with served_cluster(
-        tmp_path, nodes=1, shards=1, settings={"timeouts": QUICK}, environment=environment
-    ) as cluster:
+    with served_cluster(tmp_path, nodes=1, shards=1, environment=environment) as cluster:
         assert kvctl(cluster, "put", "a", "1").returncode == 0
         assert cluster.stop("n1") == 0
         lines = cluster.log("n1").splitlines()

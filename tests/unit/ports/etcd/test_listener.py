@@ -20,17 +20,15 @@ from tests.support.certificates import Certificates
 from tests.support.local_cluster import kvctl, served_cluster
 
 PUT = pb.PutRequest(key=b"a", value=b"1")
-QUICK = {"tick_ms": 10, "heartbeat_ms": 20, "election_ms_min": 60, "election_ms_max": 80, "lease_ms": 50}
 
 
 def lone_node(directory, **settings):
-    return served_cluster(directory, nodes=1, shards=1, etcd=True, settings={"timeouts": QUICK, **settings})
+    return served_cluster(directory, nodes=1, shards=1, etcd=True, settings=settings)
 
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    """With the quick timeouts, a leader takes the write of a large value for a disk that hangs."""
-    with lone_node(tmp_path_factory.mktemp("etcd"), timeouts={}) as cluster:
+    with lone_node(tmp_path_factory.mktemp("etcd")) as cluster:
         wait_until_healthy(cluster.etcd["n1"])
         yield cluster
         cluster.complain_about_dead()
