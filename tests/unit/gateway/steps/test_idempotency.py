@@ -34,7 +34,7 @@ def cluster():
 
 
 @asynccontextmanager
-async def keeping(cluster, *answers, wall=None, route="", wait="300ms", slots=""):
+async def keeping(cluster, *answers, wall=None, route="", wait="1h", slots=""):
     """A gateway that stores answers, in front of a backend that gives `answers` in order."""
     store = Store(cluster.endpoints)
     try:
@@ -91,7 +91,7 @@ async def test_a_repeated_request_gets_the_first_answer(cluster):
 async def test_of_requests_at_the_same_time_one_is_done(cluster):
     async def slowly(reader, writer):
         await reader.readexactly(1)
-        await asyncio.sleep(0.1)
+        await until(lambda: len(running.calls) == 9)
         writer.write(CREATED)
 
     async with keeping(cluster, slowly) as running:
@@ -105,7 +105,7 @@ async def test_of_requests_at_the_same_time_one_is_done(cluster):
     ("leave", "waiting"), [(reset, 1), (asyncio.StreamWriter.close, 1), (asyncio.StreamWriter.close, 0)]
 )
 async def test_a_caller_that_left_the_queue_frees_its_key(cluster, leave, waiting):
-    async with keeping(cluster, CREATED, wait="1h", slots="queue: {wait: 30s}") as running:
+    async with keeping(cluster, CREATED, slots="queue: {wait: 30s}") as running:
         registry = running.parts.registry
         registry.upstreams["b"].shedder.limit = 0
         _, writer = await running.connect()
@@ -151,7 +151,7 @@ async def test_a_caller_that_left_finds_the_answer(cluster, is_queued):
 
 
 async def silent(reader, writer):
-    await asyncio.sleep(1)
+    await reader.read()
 
 
 async def broken_off(reader, writer):
@@ -166,7 +166,7 @@ async def broken_off(reader, writer):
     ids=["silent", "broken off", "large"],
 )
 async def test_what_cannot_be_replayed_is_not_done_again(cluster, answers):
-    async with keeping(cluster, answers) as running:
+    async with keeping(cluster, answers, wait="300ms" if answers is silent else "1h") as running:
         await running.exchange(request())
         await settled(running)
         assert await code_of(running) == (409, "not-replayable")
@@ -194,8 +194,12 @@ async def test_what_never_left_may_be_sent_again(cluster):
 
 
 async def test_a_gateway_that_died_leaves_no_second_run(cluster):
+    async def hanging(reader, writer):
+        await until(lambda: len(running.calls) == 2)
+        writer.close()
+
     wall = [1e9]
-    async with keeping(cluster, silent, wall=wall) as running:
+    async with keeping(cluster, hanging, wall=wall) as running:
         first = asyncio.create_task(running.exchange(request()))
         async with asyncio.timeout(10):
             while not running.behind.requests:
@@ -318,7 +322,7 @@ async def test_a_disk_that_fills_meanwhile_frees_the_key_of_a_request_that_was_n
         state.enter_context(full(cluster))
         writer.write(b"HTTP/1.1 503 Busy\r\nContent-Length: 0\r\n\r\n")
 
-    async with keeping(cluster, busy, OK, wait="60s") as running:
+    async with keeping(cluster, busy, OK) as running:
         with ExitStack() as state:
             assert status_of(await running.exchange(request())) == 503
             await settled(running)
