@@ -41,8 +41,15 @@ SERVERS = {
 APP = """
 import json, os, time
 
-from kvstore.apps import Cache, Experiments, Limiter, NearCache
+from kvstore.apps import Cache, Experiments, Limiter, NearCache, breaker
+from kvstore.apps.flags import experiments as flags
+from kvstore.apps.limits import asking
 from kvstore.client import Client
+from kvstore.client.transport import plan
+
+# A slow answer must cause neither a replay nor a fallback.
+plan.ATTEMPT_S_MIN = flags.WAIT_S = 30
+breaker.SILENCE_S = breaker.ELECTION_S = asking.SILENCE_S = asking.ELECTION_S = 30
 
 kv = Client(os.environ["STORE"], timeout=30, tls=os.environ.get("CA"))
 limiter, experiments, near, cache = Limiter(kv), Experiments(kv), NearCache(kv, prefix="cfg/"), Cache(9)

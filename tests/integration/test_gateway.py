@@ -17,9 +17,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from jwt.algorithms import ECAlgorithm
 
 from chaos.targets.local import free_ports
+from kvstore.gateway import server
 from tests.support.gateway import dead_port
 from tests.support.gateway_process import WAIT_S, gateway, service, to
-from tests.support.processes import until
+from tests.support.processes import patch_new_processes, until
 
 
 def test_environment_alone_serves_and_reports(tmp_path):
@@ -75,11 +76,13 @@ def test_a_mistyped_url_of_keys_does_not_end_a_running_gateway(tmp_path):
 
 
 @pytest.mark.slow
-def test_file_that_is_being_written_is_left_alone(tmp_path):
+def test_file_that_is_being_written_is_left_alone(tmp_path, monkeypatch):
+    # With the usual time, a short stall of the writer would count as its end.
+    patch_new_processes(monkeypatch, tmp_path, server, SETTLE_S=3, POLL_S=0.1)
     with service("a") as behind, gateway(tmp_path, to(behind.url)) as running:
         with running.file.open("w") as file:
             file.write(to(behind.url).replace("/*", "/half"))
-            for _ in range(30):
+            for _ in range(80):
                 file.write("# a slow writer\n")
                 file.flush()
                 assert running.ask("/") == (200, b"a")

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from kvstore.gateway.tokens import hash_of
-from tests.support.gateway_process import gateway, service
+from tests.support.gateway_process import gateway, service, slow_down_limiters
 from tests.support.local_cluster import kvctl, served_cluster
 from tests.support.processes import until
 
@@ -45,7 +45,8 @@ def post(running, secret=None, path=USERS, **headers):
     return running.ask(path, "POST", **headers)[0]
 
 
-def test_callers_are_authenticated_and_rate_limited(tmp_path: Path) -> None:
+def test_callers_are_authenticated_and_rate_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    slow_down_limiters(monkeypatch, tmp_path)
     with ExitStack() as stack:
         cluster = stack.enter_context(served_cluster(tmp_path / "cluster"))
         users = stack.enter_context(service("users"))
@@ -94,7 +95,10 @@ def test_callers_are_authenticated_and_rate_limited(tmp_path: Path) -> None:
             assert not any(secret in output for secret in secrets)
 
 
-def test_a_reset_gives_a_token_of_a_tier_its_quota_again(tmp_path: Path) -> None:
+def test_a_reset_gives_a_token_of_a_tier_its_quota_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    slow_down_limiters(monkeypatch, tmp_path)
     (tmp_path / "limits.yaml").write_text(
         "plans: {by: key, rate: 100/second, rates: {'tier:free': 1/day}}\n"
         "writes: {by: [user, endpoint], endpoints: ['POST /api/*'], rate: 1/day}\n"

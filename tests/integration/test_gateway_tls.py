@@ -17,7 +17,7 @@ from kvstore.cli.security.access import new_token
 from kvstore.client import Client
 from kvstore.gateway.config.loading import Source, load
 from tests.support.certificates import Certificates
-from tests.support.gateway_process import WAIT_S, gateway, service, to
+from tests.support.gateway_process import WAIT_S, gateway, service, slow_down_limiters, to
 from tests.support.processes import until
 
 TLS = "tls: {certificate: certs/gw.crt, key: certs/gw.key}\n"
@@ -65,7 +65,8 @@ def demo():
 
 
 @pytest.mark.slow
-def test_gateways_and_limits_work_on_a_secured_store_with_the_documented_grants(demo, tmp_path):
+def test_gateways_and_limits_work_on_a_secured_store_with_the_documented_grants(demo, tmp_path, monkeypatch):
+    slow_down_limiters(monkeypatch, tmp_path)
     own = urllib.request.Request(f"{demo['gateway']['url']}/api/v1/x")
     own.add_header("Authorization", f"Bearer {demo['gateway']['token']}")
     with urllib.request.urlopen(own, timeout=WAIT_S) as answer:

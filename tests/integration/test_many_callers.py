@@ -5,7 +5,6 @@ timeouts, which `test_check_turns.py` tests in virtual time. The `soak` rows hav
 """
 
 import asyncio
-import os
 import resource
 import socket
 import time
@@ -20,7 +19,7 @@ from kvstore.apps import AsyncLimiter
 from kvstore.client import AsyncClient, Client
 from kvstore.client.aio import listening
 from kvstore.gateway.tokens import parse_record
-from tests.support.gateway_process import Service, gateway, service, to
+from tests.support.gateway_process import Service, gateway, service, slow_down_limiters, to
 from tests.support.local_cluster import LocalCluster
 from tests.support.processes import until
 
@@ -32,9 +31,7 @@ def burst_count(request, tmp_path, monkeypatch):
     """For a single burst, also slows the clock down, here and in new processes."""
     if request.param == 1:
         monkeypatch.setattr(listening, "STEP_S", listening.TICK_S / 100)
-        patch = f"import {listening.__name__} as module; module.STEP_S = {listening.STEP_S}"
-        (tmp_path / "sitecustomize.py").write_text(patch)
-        monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+        slow_down_limiters(monkeypatch, tmp_path)
     return request.param
 
 

@@ -15,8 +15,11 @@ from http.client import HTTPConnection, HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+import pytest
+
 from chaos.targets.local import free_ports
-from tests.support.processes import until
+from kvstore.client.aio import listening
+from tests.support.processes import patch_new_processes, until
 
 WAIT_S = 30.0
 
@@ -123,6 +126,11 @@ def gateway(directory: Path, config: str | None, *arguments: str, **environment:
     finally:
         running.process.kill()
         running.process.wait()
+
+
+def slow_down_limiters(monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
+    """For exact counts: new gateways do not take half a second of a node's silence for an outage."""
+    patch_new_processes(monkeypatch, directory, listening, STEP_S=listening.TICK_S / 100)
 
 
 def to(url: str) -> str:

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 
@@ -24,6 +25,13 @@ def until(find: Callable[[], Any], limit_s: float = 60.0, ignoring: tuple[type[E
         waited_s = time.monotonic() - began
         assert waited_s < limit_s, f"still {found!r} after {limit_s} s"
         time.sleep(min(0.005 + waited_s / 50, 0.1))
+
+
+def patch_new_processes(monkeypatch: Any, directory: Path, module: ModuleType, **constants: float) -> None:
+    """Set constants of a module in each Python process that the test starts from now on."""
+    patch = f"import {module.__name__} as module; vars(module).update({constants})"
+    (directory / "sitecustomize.py").write_text(patch)
+    monkeypatch.setenv("PYTHONPATH", str(directory), prepend=os.pathsep)
 
 
 def state(process: int) -> str:
