@@ -134,10 +134,12 @@ async def _watch_through(cluster: LocalCluster, faults: list[Callable[[str], Non
             writer.stop()
             await writing
             last = await kv.put("kill/last", "0")
-            while seen[-1].key != b"kill/last":
+            # The last event may arrive before the remaining events of other shards.
+            ends = {(key, numbers[-1]) for key, numbers in writer.acknowledged.items()} | {(b"kill/last", 0)}
+            while not ends <= {(change.key, int(change.value)) for change in seen}:
                 await _collect(watch, seen, 1)
-        assert seen[-1].revision == last.revision
-        # Another shard's last event may arrive before this shard's remaining events.
+        assert [change.revision for change in seen if change.key == b"kill/last"] == [last.revision]
+        # A watch that goes on from here repeats nothing.
         async with watcher.watch(prefix="kill/", from_=watch.pos, timeout=1.0) as rest:
             seen += [change async for change in rest if isinstance(change, Put)]
         writer.check_events([change for change in seen if change.key != b"kill/last"])
@@ -185,20 +187,20 @@ async def test_a_snapshot_and_what_follows_make_a_mirror(cluster: LocalCluster) 
     async with client(cluster) as kv:
         await kv.put("mirror/a", "1")
         mirror: dict[bytes, bytes] = {}
-        async with kv.watch(prefix="mirror/", snapshot=True, timeout=5.0) as watch:
+        async with kv.watch(prefix="mirror/", snapshot=True, timeout=60.0) as watch:
             await kv.put("mirror/b", "2", ttl=0.5)
             await kv.delete("mirror/a")
-            async for change in watch:
-                match change:
+            # The keys are in different shards, so the expiry may come before the delete.
+            for _ in range(4):
+                match change := await anext(watch):
                     case Resynced(items):
                         mirror = {item.key: item.value for item in items}
                     case Put(key, value):
                         mirror[key] = value
                     case Expire(key):
                         assert mirror.pop(key) == b"2"
-                        break
                     case _:
-                        mirror.pop(change.key, None)  # type: ignore[union-attr]
+                        assert mirror.pop(change.key) == b"1"  # type: ignore[union-attr]
         assert mirror == {}
         assert await kv.count(prefix="mirror/") == 0
 

@@ -9,6 +9,7 @@ import pytest
 from chaos.targets.local import LocalCluster
 from kvstore.client import AsyncClient, Client, watching
 from kvstore.client.transport import probes
+from tests.support.processes import until
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +28,7 @@ def test_waits_go_on_at_another_node(tmp_path: Path, monkeypatch: pytest.MonkeyP
 
 async def wait_and_freeze(cluster: LocalCluster) -> None:
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(8))
-    hung = cluster.leader_of(0)
+    hung = until(lambda: cluster.leader_of(0))
     others = [address for name, address in cluster.client.items() if name != hung]
     endpoints = cluster.client[hung], *others
     turns = []

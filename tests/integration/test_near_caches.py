@@ -9,6 +9,7 @@ import pytest
 from kvstore.apps import NearCache
 from kvstore.client import Client
 from tests.support.local_cluster import served_cluster
+from tests.support.processes import until
 
 
 @pytest.mark.slow
@@ -29,11 +30,7 @@ def test_what_is_kept_is_shown_while_its_leader_is_dead_and_changes_come_through
         for number in range(1, 3):
             wait_until_it_shows(b"%d" % (number - 1))
             asked = near._copies.values.stats().misses
-            cluster.wait_until(
-                lambda: cluster.leader_of_key("cfg/a") is not None, 30, "the key has no leader"
-            )
-            leader = cluster.leader_of_key("cfg/a")
-            assert leader is not None
+            leader = until(lambda: cluster.leader_of_key("cfg/a"))
             cluster.kill(leader)
             assert [near.get("cfg/a") for _ in range(100)] == [b"%d" % (number - 1)] * 100
             assert near._copies.values.stats().misses == asked

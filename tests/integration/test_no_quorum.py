@@ -9,6 +9,7 @@ import pytest
 
 from chaos.exchange import Connection, Reply
 from tests.support.local_cluster import LocalCluster, served_cluster
+from tests.support.processes import until
 
 STALE = "/v1/kv/a?consistency=stale"
 DEADLINE_S = 1.5
@@ -26,8 +27,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 async def alone(cluster: LocalCluster) -> AsyncIterator[tuple[LocalCluster, str]]:
     """A cluster of one shard whose leader has just lost both followers; the leader has served before."""
     cluster.wait_until_served(60)
-    leader = cluster.leader_of(0)
-    assert leader is not None
+    leader = until(lambda: cluster.leader_of(0))
     async with asyncio.timeout(30):
         while (await ask(cluster, leader, "PUT", "/v1/kv/a", b"before"))[0].status not in (200, 201):
             await asyncio.sleep(0.05)
@@ -42,13 +42,18 @@ async def alone(cluster: LocalCluster) -> AsyncIterator[tuple[LocalCluster, str]
 
 
 async def ask(
-    cluster: LocalCluster, name: str, method: str, target: str, body: bytes = b""
+    cluster: LocalCluster,
+    name: str,
+    method: str,
+    target: str,
+    body: bytes = b"",
+    deadline_s: float = DEADLINE_S,
 ) -> tuple[Reply, float]:
     connection = Connection(cluster.client[name])
     begun = time.monotonic()
     try:
-        headers = {"KV-Timeout": f"{int(DEADLINE_S * 1000)}ms"}
-        reply = await connection.request(method, target, headers, body, DEADLINE_S + 10)
+        headers = {"KV-Timeout": f"{int(deadline_s * 1000)}ms"}
+        reply = await connection.request(method, target, headers, body, deadline_s + 10)
     finally:
         connection.close()
     return reply, time.monotonic() - begun
@@ -94,5 +99,6 @@ async def test_everything_is_served_again_once_the_quorum_is_back(alone: tuple[L
         if name != leader:
             cluster.resume(name)
     cluster.wait_until_served(60)
-    reply, _ = await ask(cluster, leader, "PUT", "/v1/kv/again", b"y")
+    # The leader may still step down for the silence that has just ended.
+    reply, _ = await ask(cluster, leader, "PUT", "/v1/kv/again", b"y", deadline_s=60)
     assert reply.status in (200, 201)

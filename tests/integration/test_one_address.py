@@ -7,6 +7,7 @@ import pytest
 from kvstore.cli.monitoring import samples
 from tests.support.kvctl import run_kvctl
 from tests.support.local_cluster import served_cluster
+from tests.support.processes import until
 
 pytestmark = pytest.mark.slow
 
@@ -23,8 +24,8 @@ def test_the_endpoint_relays_the_metrics_of_all_nodes(tmp_path, monkeypatch):
 
     monkeypatch.setattr(samples, "request_once", unreachable)
     with served_cluster(tmp_path, nodes=3, shards=2) as cluster:
-        cluster.wait_until(lambda: "not checked" not in str(run("doctor")), 60.0, "checks are skipped", 0.1)
-        assert {each["check"]: each["state"] for each in run("doctor")["checks"]}["nodes"] == "ok"
+        report = until(lambda: "not checked" not in str(found := run("doctor")) and found)
+        assert {each["check"]: each["state"] for each in report["checks"]}["nodes"] == "ok"
         tried.clear()
         top = run("top", "--count", "1", "--every", "100ms")
     assert [each["memory_bytes"] > 0 for each in top["nodes"]] == [True] * 3

@@ -10,6 +10,7 @@ import pytest
 from chaos.targets.local import LocalCluster
 from kvstore.client import Client, QueueInfo
 from kvstore.reserved import queue_tag
+from tests.support.processes import until
 from tests.support.releases import PROJECT, RELEASES, released
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
@@ -67,7 +68,7 @@ def test_each_job_is_acknowledged_once_although_two_workers_and_the_leader_are_k
                 cluster.wait_until(lambda: logged("stuck").total() == 2, 120, "two workers hold a job")
                 start_workers(WORKERS - 2, "working")
             elif number == JOBS // 3:
-                cluster.kill(cluster.leader_of_key(queue_tag(b"jobs").decode()))
+                cluster.kill(until(lambda: cluster.leader_of_key(queue_tag(b"jobs").decode())))
             elif number == 2 * JOBS // 3:
                 for worker in workers[:2]:
                     worker.kill()

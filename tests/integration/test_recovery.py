@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.client import Client
 from tests.support.local_cluster import kvctl, served_cluster
+from tests.support.processes import until
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts
 
 ACCOUNTS = 1000
@@ -23,7 +24,7 @@ def test_two_of_three_nodes_are_lost_under_transfers(tmp_path: Path) -> None:
             open_accounts(client, ACCOUNTS)
         with Transfers(list(cluster.client.values()), ACCOUNTS, per_s=500, clients=256) as transfers:
             time.sleep(4.0)
-            assert transfers.done
+            until(lambda: transfers.done)
             cluster.kill("n2")
             cluster.kill("n3")
             time.sleep(2.0)

@@ -27,6 +27,7 @@ from kvstore.node.meta.joining import certificate_files, settings_for
 from tests.support.busy_cluster import WRITES, BusyCluster, BusyEtcdPort, busy
 from tests.support.certificates import Certificates
 from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
+from tests.support.processes import until
 from tests.support.real_redis import RespPeer
 from tests.support.redis_nodes import wait_until_answering
 from tests.support.releases import FIRST_RELEASE, PROJECT, RELEASES, SECOND_RELEASE, released
@@ -127,8 +128,9 @@ async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases:
         def nodes_down():
             return [row for row in cluster.get("n1", "/v1/nodes")["nodes"] if not row["up"]]
 
-        await asyncio.to_thread(cluster.wait_until, lambda: len(nodes_down()) == 1, 60, "n3 counts as up")
-        (down,) = nodes_down()
+        (down,) = await asyncio.to_thread(
+            until, lambda: len(rows := nodes_down()) == 1 and rows, ignoring=(OSError,)
+        )
         assert (down["id"], down["release"]) == ("n3", __version__)
         await load.acknowledge(WRITES_BETWEEN)
         cluster.node_environment["n3"] = {}
