@@ -242,3 +242,14 @@ def test_a_node_whose_join_has_failed_does_not_hold_up_the_upgrade() -> None:
     assert script.ask(N1, "POST", "/v1/nodes", msgspec.json.encode(said)).status == 201
     script.run(1.0)
     assert upgrade(script) == (200, {"feature_level": SUPPORTED})
+
+
+@pytest.mark.slow
+def test_the_upgrade_waits_for_a_node_that_is_slow_to_save_its_minimum_level(old: Script) -> None:
+    for name in (N2, N3, NodeId("n4")):
+        upgrade_node(old, name)
+    old.network.sift = lambda source, target, message: (
+        None if isinstance(message, peer.StatusReply) and message.min_level and source == N3 else message
+    )
+    old.world.after(1.5, old.mend)
+    assert upgrade(old) == (200, {"feature_level": 1})
