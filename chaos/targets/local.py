@@ -6,6 +6,7 @@ their parent.
 """
 
 import ctypes
+import fcntl
 import os
 import random
 import re
@@ -14,9 +15,13 @@ import signal
 import socket
 import subprocess
 import sys
+import tempfile
 import time
+from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack, suppress
+from functools import cache
+from itertools import cycle, islice
 from pathlib import Path
 from typing import IO, Any
 
@@ -27,6 +32,9 @@ from kvstore.types import machine_of
 
 PORTS = range(20_000, 32_000)
 """Below the kernel's ephemeral port range, so that a node's port is still free when the node restarts."""
+CLAIMS_MAX = 500
+_shuffled_ports = cycle(random.sample(PORTS, len(PORTS)))
+_claimed: deque[int] = deque()
 
 CORES_MAX = 9
 CORE_PORTS = [port for port in range(10_000, 17_000, CORES_MAX + 1) if port % 200 < 100]
@@ -375,13 +383,31 @@ def plant(cluster: LocalCluster, mutant: str) -> None:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports that are free now and that no outgoing connection will take."""
-    found: list[int] = []
-    for port in filter(_is_free, random.sample(PORTS, len(PORTS))):
-        found.append(port)
-        if len(found) == count:
-            return found
-    raise TargetError("no free ports")
+    """Ports that are free now, and that neither an outgoing connection nor another search will take."""
+    candidates = islice(_shuffled_ports, len(PORTS))
+    found = list(islice((port for port in candidates if _try_claim(port) and _is_free(port)), count))
+    if len(found) < count:
+        raise TargetError("no free ports")
+    return found
+
+
+def _try_claim(port: int) -> bool:
+    """A port looks free while its node starts or is down. So each process locks its latest ports' bytes in
+    a shared file."""
+    try:
+        fcntl.lockf(_claims_file(), fcntl.LOCK_EX | fcntl.LOCK_NB, 1, port)
+    except (BlockingIOError, PermissionError):
+        return False
+    _claimed.append(port)
+    if len(_claimed) > CLAIMS_MAX:
+        fcntl.lockf(_claims_file(), fcntl.LOCK_UN, 1, _claimed.popleft())
+    return True
+
+
+@cache
+def _claims_file() -> int:
+    path = Path(tempfile.gettempdir(), f"kvstore-ports-{os.getuid()}")
+    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
 
 
 def _is_free(port: int) -> bool:

@@ -15,13 +15,14 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from chaos.targets.local import free_ports
 from kvstore.base.config import ConfigError, parse_config
 from kvstore.errors import Fatal
 from kvstore.server import join
 from kvstore.server import main as command
 from kvstore.types import NodeId
 from tests.support.certificates import Certificates
-from tests.unit.server.node_process import WAIT_S, Process, free_ports
+from tests.unit.server.node_process import WAIT_S, Process
 
 N2 = NodeId("n2")
 
