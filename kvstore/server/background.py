@@ -64,6 +64,16 @@ def are_free(ports: Sequence[int]) -> bool:
     return True
 
 
+def try_claim(ports: Sequence[int], claim: socket.socket) -> bool:
+    """Like `are_free`. Until its servers listen, another demo would find the same ports free, so this binds
+    the UDP socket `claim` to the first one."""
+    try:
+        claim.bind(("127.0.0.1", ports[0]))
+    except OSError:
+        return False
+    return are_free(ports)
+
+
 def die_with_parent() -> None:
     """Has Linux send SIGTERM to the calling process when its parent dies, even by SIGKILL."""
     from kvstore.base.runtime.linux import signal_at_parents_end

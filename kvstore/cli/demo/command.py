@@ -374,16 +374,9 @@ def _status_of(endpoint: str, path: str) -> int | None:
 
 
 def _usual_ports(node_count: int, claim: socket.socket) -> list[int]:
-    """Returns the default client ports followed by the peer ports, or an empty list if one is taken.
-
-    Until the nodes listen, a concurrent demo would find the same ports free. Binding the UDP socket `claim`
-    locks that demo out."""
+    """Returns the default client ports followed by the peer ports, or an empty list if one is taken."""
     found = [first + at for first in (CLIENT_PORT, PEER_PORT) for at in range(node_count)]
-    try:
-        claim.bind(("127.0.0.1", CLIENT_PORT))
-    except OSError:
-        return []
-    return found if background.are_free(found) else []
+    return found if background.try_claim(found, claim) else []
 
 
 def _other_ports(first: int, node_count: int, taken: list[int]) -> list[int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import socket
 import subprocess
 import threading
 import time
@@ -31,7 +32,8 @@ class DemoGateway:
         self._service = ThreadingHTTPServer(("127.0.0.1", 0), _Service)
         self._thread = threading.Thread(target=self._service.serve_forever, args=(0.1,), daemon=True)
         self._thread.start()
-        port, admin = PORTS if background.are_free(PORTS) else background.free_ports(2)
+        self._claim = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+        port, admin = PORTS if background.try_claim(PORTS, self._claim) else background.free_ports(2)
         self.id = "gateway"
         self.endpoint = f"127.0.0.1:{admin}"
         """The gateway's admin address, which serves `/readyz`."""
@@ -67,6 +69,7 @@ class DemoGateway:
         background.end([self.process], STOP_S)
         self._service.shutdown()
         self._service.server_close()
+        self._claim.close()
 
 
 class _Service(BaseHTTPRequestHandler):

@@ -15,6 +15,7 @@ import pytest
 from click.testing import Result
 
 from kvstore.cli.demo import command as demo
+from kvstore.cli.demo import gateway
 from kvstore.server import background
 from tests.support.kvctl import run_kvctl
 from tests.support.processes import Work, is_alive, until
@@ -251,3 +252,12 @@ def test_nodes_end_even_if_kvctl_is_killed(interactive: subprocess.Popen[str], s
     interactive.kill()
     interactive.wait()
     assert_gone(scratch)
+
+
+def test_two_gateways_that_start_at_once_take_different_ports(tmp_path, monkeypatch):
+    monkeypatch.setattr(gateway, "PORTS", background.free_ports(2))
+    monkeypatch.setattr(gateway, "command_for", lambda _: ["sleep", "60"])
+    first, second = (gateway.DemoGateway(tmp_path, "", None) for _ in range(2))
+    first.stop()
+    second.stop()
+    assert first.url != second.url
