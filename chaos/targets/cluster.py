@@ -15,6 +15,9 @@ from typing import Any, Self
 
 META_SHARD = 65535
 
+PROBE_S = 2.0
+"""The wait for a node that may be hung."""
+
 
 class TargetError(Exception):
     """The cluster did not behave as required in time. The message includes the last lines of the logs."""
@@ -42,6 +45,8 @@ class Cluster:
         """An administrator's token, if authentication is on."""
         self.tls: ssl.SSLContext | None = None
         """Set this if the client ports need TLS."""
+        self.answer_s = PROBE_S
+        """The default timeout of `get` and `metrics`."""
 
     def __enter__(self) -> Self:
         return self
@@ -112,22 +117,22 @@ class Cluster:
         request = urllib.request.Request(self.url(name, target), headers=headers)
         return urllib.request.urlopen(request, timeout=timeout_s, context=self.tls)
 
-    def get(self, name: str, target: str, timeout_s: float = 2.0) -> Any:
+    def get(self, name: str, target: str, timeout_s: float | None = None) -> Any:
         """GET a JSON document from one node. Raises OSError if the request fails."""
-        with self._open(name, target, timeout_s) as reply:
+        with self._open(name, target, timeout_s or self.answer_s) as reply:
             return json.load(reply)
 
     def is_serving(self, name: str) -> bool:
         """Whether the node answers at all."""
         try:
-            self.get(name, "/livez")
+            self.get(name, "/livez", PROBE_S)
         except OSError:
             return False
         return True
 
     def metrics(self, name: str) -> dict[str, float]:
         """The node's Prometheus metrics, summed over their labels."""
-        with self._open(name, "/metrics", 2.0) as reply:
+        with self._open(name, "/metrics", self.answer_s) as reply:
             text = reply.read().decode()
         sums: dict[str, float] = {}
         for line in text.splitlines():
@@ -143,7 +148,7 @@ class Cluster:
             if self.is_paused(name):
                 continue
             try:
-                rows = self.get(name, "/v1/shards")["shards"]
+                rows = self.get(name, "/v1/shards", PROBE_S)["shards"]
             except OSError:
                 continue
             return {row["id"]: row["leader"] for row in rows if row["id"] != META_SHARD}
@@ -155,7 +160,7 @@ class Cluster:
     def leader_of_key(self, key: str) -> str | None:
         for name in self.running():
             try:
-                leader: str | None = self.get(name, f"/v1/keys/{key}/explain")["leader"]
+                leader: str | None = self.get(name, f"/v1/keys/{key}/explain", PROBE_S)["leader"]
             except OSError:
                 continue
             return leader

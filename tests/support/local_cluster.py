@@ -22,6 +22,7 @@ StartCluster = Callable[..., LocalCluster]
 def served_cluster(directory: Path, timeout_s: float = 120.0, **options: Any) -> Iterator[LocalCluster]:
     """A cluster whose shards all have leaders; killed at the end."""
     with LocalCluster(directory, **options) as cluster:
+        cluster.answer_s = 15.0  # A busy machine can stall a healthy node for seconds.
         cluster.start()
         cluster.wait_until_served(timeout_s)
         yield cluster
