@@ -42,7 +42,7 @@ GROUPS = {
         ("keys and values in a page of a scan", "limits.scan_page_bytes", "the rest is on the next page"),
         ("requests in one `/v1/requests`; leases in one keepalive", "limits.batch_ops_max", TOO_LARGE),
         ("those of the requests that run at once", "ports.http.requests:RUNNING_MAX", "the others wait"),
-        ("running scans, per freshness", "service.keys.scan_line:RUNNING_MAX", "more wait"),
+        ("running scans, in each of 3 lines", "service.keys.scans:RUNNING_MAX", "more wait"),
         ("a body that has no limit of its own here", "ports.http.dispatch:BODY_BYTES_MAX", TOO_LARGE),
         (
             "a chunk's size line, or a trailer field",

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
-from weakref import WeakValueDictionary
 
 from kvstore.base.runtime.promises import settled, spawn
+from kvstore.base.runtime.semaphore import Semaphore
 from kvstore.errors import ConfirmRequired, KvError, OutcomeUnknown, ShardSealed
 from kvstore.node.replication.routing.router import Router
+from kvstore.node.replication.routing.staleness import state_age_s
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.service.keys.scan_line import ScanLine
-from kvstore.service.keys.scans import Count, Cursor, Freshness, KeyRange, Scan
+from kvstore.service.keys.scans import RUNNING_MAX, Count, Cursor, Freshness, KeyRange, Scan
 from kvstore.store import commands
 from kvstore.store.kv.ops import DeleteRange, DeleteRangeResult
 from kvstore.types import ShardId
@@ -37,12 +37,13 @@ class RangeDeleted(NamedTuple):
 class Ranges:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._lines = WeakValueDictionary[Freshness, ScanLine]()
-        """A scan that accepts this node's replicas must not wait behind those that need a leader."""
+        self._leader_line = Semaphore(backend.runtime, RUNNING_MAX)
+        self._bounded_line = Semaphore(backend.runtime, RUNNING_MAX)
+        self._stale_line = Semaphore(backend.runtime, RUNNING_MAX)
 
     def scan(self, context: Context, start: KeyRange | Cursor, freshness: Freshness, keys_only: bool) -> Scan:
         hidden = self._authorize(context, start)
-        line = self._lines.setdefault(freshness, ScanLine(self._backend.runtime))
+        line = self._line_of(freshness)
         return Scan(self._backend, context, start, freshness, hidden, keys_only=keys_only, line=line)
 
     async def count(
@@ -86,6 +87,18 @@ class Ranges:
             raise errors[0]
         detail = f"{len(errors)} shards did not confirm; {deleted} keys are known to be deleted: {errors[0]}"
         raise OutcomeUnknown(detail, deleted=deleted)
+
+    def _line_of(self, freshness: Freshness) -> Semaphore:
+        """A scan that needs no leader must not wait behind those that do. One with `max_staleness` does if a
+        replica is too old, which this node can tell only of its own."""
+        if freshness.consistency != "stale":
+            return self._leader_line
+        if freshness.max_staleness_s is None:
+            return self._stale_line
+        router, now = self._backend.router, self._backend.runtime.now()
+        replicas = filter(None, map(router.local, router.shards()))
+        is_too_old = any(state_age_s(each, now) > freshness.max_staleness_s for each in replicas)
+        return self._leader_line if is_too_old else self._bounded_line
 
     def _authorize(self, context: Context, start: KeyRange | Cursor) -> tuple[bytes, ...]:
         keys = start.keys if isinstance(start, Cursor) else start

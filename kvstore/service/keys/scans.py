@@ -21,7 +21,8 @@ import msgspec
 from kvstore import levels
 from kvstore.base.encoding import api
 from kvstore.base.runtime.promises import gather, spawn
-from kvstore.errors import InvalidArgument, ShardSealed
+from kvstore.base.runtime.semaphore import Semaphore
+from kvstore.errors import InvalidArgument, ReadTimeout, ShardSealed
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.node.watch import positions
 from kvstore.node.watch.lineage import collapse, inherit, spread
@@ -30,12 +31,13 @@ from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.keys.key_ops import ttl_ms
 from kvstore.service.keys.revisions import locate_in_shards
-from kvstore.service.keys.scan_line import ScanLine
 from kvstore.store.kv import queries
 from kvstore.store.kv.queries import Row, ScanOptions
 from kvstore.store.queries import A
 from kvstore.types import ShardId
 
+RUNNING_MAX: Final = 128
+"""Bounds the memory of a line of scans: each holds the rows of some shards while it waits for the others."""
 _SLACK_ITEMS: Final = 4
 _SLACK_BYTES: Final = 65_536
 _SCAN_COST: Final = 10_000
@@ -195,9 +197,9 @@ class Scan(_RangeReader):
     """Merges the ordered pages of all shards. Shards hold about equal shares of the keys, so each is asked
     for its share of a page plus some slack, and asked again only if it runs out before the others."""
 
-    def __init__(self, *arguments: Any, keys_only: bool, line: ScanLine | None = None) -> None:
+    def __init__(self, *arguments: Any, keys_only: bool, line: Semaphore | None = None) -> None:
         super().__init__(*arguments)
-        self._line = line or ScanLine(self._backend.runtime)
+        self._line = line or Semaphore(self._backend.runtime, 1)
         self._flags: ScanOptions = {"reverse": True} if self.keys.is_descending else {}
         if keys_only:
             self._flags["keys_only"] = True
@@ -207,11 +209,12 @@ class Scan(_RangeReader):
 
     async def page(self, limit: int | None = None) -> list[Row]:
         """Return the next rows in key order, within the configured size of a page."""
-        await self._line.enter(self._deadline)
+        if not await self._line.acquire(self._deadline):
+            raise ReadTimeout(f"the scan has timed out behind others; {RUNNING_MAX} run at once")
         try:
             return await self._page(limit)
         finally:
-            self._line.leave()
+            self._line.release()
 
     async def _page(self, limit: int | None) -> list[Row]:
         if not self._parts:

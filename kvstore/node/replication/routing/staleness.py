@@ -12,17 +12,19 @@ run. A closer bound would have to trust the wall clock across a power cut."""
 
 
 def age_s(replica: Replica, query: list[Any], now: float) -> float:
-    if replica.has_applied_all and replica.holds_lease(now):
-        age = 0.0
-    elif replica.heard_at < 0:
-        return UNKNOWN_AGE_S
-    else:
-        age = now - replica.heard_at
+    age = state_age_s(replica, now)
     intents = replica.machine.intents
     if intents.exclusive_count and intents.writers_met(query):
         # The transaction may have committed at any time since it was prepared here.
         return max(age, intents.oldest_s(replica.stamp_ms(now) + 1))
     return age
+
+
+def state_age_s(replica: Replica, now: float) -> float:
+    """The age for keys that no transaction holds."""
+    if replica.has_applied_all and replica.holds_lease(now):
+        return 0.0
+    return UNKNOWN_AGE_S if replica.heard_at < 0 else now - replica.heard_at
 
 
 def may_answer(replica: Replica, age: float) -> bool:

@@ -6,12 +6,12 @@ that work. So only a few Txns that sort the same range run at once, and other wr
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from kvstore.base.runtime.promises import Promise
 from kvstore.base.runtime.protocols import Runtime
+from kvstore.base.runtime.semaphore import Semaphore
 from kvstore.store.etcd import selection, tree
 from kvstore.store.etcd.ops import TreeResult
 
@@ -29,24 +29,20 @@ def sorted_range(root: tree.Tree) -> bytes | None:
 class SortingWrites:
     def __init__(self, runtime: Runtime) -> None:
         self._runtime = runtime
-        self._lines: dict[bytes, deque[Promise[None]]] = {}
-        """By the start of the range. The first `RUNNING_MAX` of a line have had their turn."""
+        self._lines = defaultdict[bytes, Semaphore](lambda: Semaphore(runtime, RUNNING_MAX))
+        """By the start of the range."""
         self._succeeded_s = 0.0
 
     async def run(self, start: bytes, write: Callable[[float], Awaitable[TreeResult]]) -> TreeResult:
         """`write` gets the seconds to add to its deadline: those of its wait in which other writes succeeded.
         So a long line causes no timeout, and prolongs none."""
-        line, turn, began_s = self._lines.setdefault(start, deque()), Promise[None](), self._runtime.now()
-        line.append(turn)
+        line, began_s = self._lines[start], self._runtime.now()
+        await line.acquire()
         try:
-            if len(line) > RUNNING_MAX:
-                await turn
             result = await write(max(0.0, self._succeeded_s - began_s))
             self._succeeded_s = self._runtime.now()
             return result
         finally:
-            line.remove(turn)
-            if len(line) >= RUNNING_MAX:
-                self._runtime.call_soon(line[RUNNING_MAX - 1].resolve, None)
-            elif not line:
+            line.release()
+            if not line.held_count:
                 del self._lines[start]

@@ -1,0 +1,37 @@
+"""A semaphore for coroutines that await promises. The oldest waiter goes first."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.protocols import Runtime
+
+
+class Semaphore:
+    def __init__(self, runtime: Runtime, permits: int) -> None:
+        self._runtime = runtime
+        self._permits = permits
+        self.held_count = 0
+        self._waiting: OrderedDict[Promise[bool], None] = OrderedDict()
+
+    async def acquire(self, deadline: float | None = None) -> bool:
+        """Wait for a permit, which the caller must `release`. False if the deadline comes first."""
+        if self.held_count < self._permits:
+            self.held_count += 1
+            return True
+        self._waiting[turn := Promise[bool]()] = None
+        if deadline is not None:
+            self._runtime.call_later(max(0.0, deadline - self._runtime.now()), self._expire, turn)
+        return await turn
+
+    def release(self) -> None:
+        if self._waiting:
+            self._runtime.call_soon(self._waiting.popitem(last=False)[0].resolve, True)
+        else:
+            self.held_count -= 1
+
+    def _expire(self, turn: Promise[bool]) -> None:
+        if turn in self._waiting:
+            del self._waiting[turn]
+            turn.resolve(False)
