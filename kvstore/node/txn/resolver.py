@@ -78,7 +78,7 @@ class TxnResolver:
             machine = replica.machine
             if replica.led_term is None or machine.is_closed or not machine.intents.pending:
                 continue
-            if replica.has_applied_all and replica.may.lead:
+            if replica.has_applied_earlier_terms and replica.may.lead:
                 self._look_at(replica, now)
         self._host.runtime.call_later(LOOK_EVERY_S, self._look)
 

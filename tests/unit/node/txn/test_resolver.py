@@ -35,7 +35,7 @@ class Post:
         self.replica = SimpleNamespace(
             shard=shard,
             led_term=Term(1),
-            has_applied_all=True,
+            has_applied_earlier_terms=True,
             may=RIGHTS[State.HEALTHY],
             machine=SimpleNamespace(is_closed=False, intents=SimpleNamespace(pending=self.pending)),
             stamp_ms=lambda now: int((now - begun) * 1000),
@@ -156,7 +156,7 @@ def test_committed_record_stays_while_a_shard_was_not_reached() -> None:
 
 
 @pytest.mark.parametrize(
-    "change", [{"led_term": None}, {"has_applied_all": False}, {"may": RIGHTS[State.WRONG]}]
+    "change", [{"led_term": None}, {"has_applied_earlier_terms": False}, {"may": RIGHTS[State.WRONG]}]
 )
 def test_only_a_leader_that_knows_the_present_looks(change: dict[str, Any]) -> None:
     post = Post(PREPARED)
