@@ -66,6 +66,7 @@ def host_settings(config: Config) -> HostSettings:
         inline_sync_s=config.storage.inline_sync_ms / 1000,
         lapse_s=(timeouts.election_ms_min + timeouts.election_ms_max) / 2000,
         disk_stalled_s=timeouts.election_ms_max / 1000,
+        request_s=timeouts.request_s,
         disk_dead_s=timeouts.disk_dead_s,
     )
 

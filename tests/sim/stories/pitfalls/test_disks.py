@@ -520,3 +520,26 @@ def test_pitfall_41_a_tear_taken_for_damage_is_caught_without_its_guard(
     _take_a_tear_for_damage(monkeypatch)
     with pytest.raises(AssertionError, match="a torn last batch was taken for damage"):
         all_nodes_lose_power_in_the_middle_of_a_write()
+
+
+def test_a_lone_voter_keeps_leading_on_a_slow_disk() -> None:
+    script = Script(nodes=1)
+    script.start()
+    script.run(3.0)
+    term = script.replica(N1).led_term
+    disk = script.cluster.machines[N1].disk
+    disk.low = disk.high = 2.2  # Above the election timeout, but two syncs fit into a request's.
+    script.fill(N1, 5)
+    assert script.replica(N1).led_term == term
+
+
+def test_a_lone_voter_whose_disk_hangs_is_unready_and_refuses_requests() -> None:
+    script = Script(nodes=1)
+    script.start()
+    script.run(3.0)
+    script.cluster.machines[N1].disk.hung_until = script.world.now + 60.0
+    first = script.send(N1, "PUT", "/v1/kv/k", b"v")
+    script.run(2.5)
+    assert script.ask(N1, "GET", "/readyz").status == 503
+    assert (script.put(N1, "k", "w").status, script.get(N1, "k").status, first.status) == (503, 504, 504)
+    script.run_until(lambda: bool(script.exits), 30.0, "the node exits")
