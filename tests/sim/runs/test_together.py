@@ -27,6 +27,8 @@ BUGS = {
     "conversion_without_scrub": ("damage conversion", "a scrub would have found"),
     "background_work_over_damage": ("damage conversion scrub down", "a conversion halts"),
     "role_changes_in_the_next_pass": ("late bursts", "lags behind its core"),
+    "watches_without_reserve": ("greed", "locked out"),
+    "scan_keeps_its_permit": ("greed", "stands still"),
     "restart_starts_conversion": ("conversion", "a restart starts"),
     "can_stop_ignores_full_disks": ("full stop", "stopped taking writes"),
     "switchover_to_full_standby": ("mirror", "not exactly one site"),

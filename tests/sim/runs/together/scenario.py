@@ -37,6 +37,7 @@ from tests.sim.runs.scenario import (
     small_splits,
 )
 from tests.sim.runs.together import conditions, haste, people, switchover, work
+from tests.sim.runs.together.greed import Greed
 from tests.sim.runs.together.harm import COLD, NoHarm
 from tests.sim.runs.together.holding import Holding
 from tests.sim.runs.together.large_commands import LargeCommands
@@ -78,6 +79,7 @@ PARTS: dict[str, type[Part]] = {
     "redis": people.Redis,
     "queues": people.Queues,
     "holding": Holding,
+    "greed": Greed,
     "tunnel": Tunnel,
     "stop": people.Stop,
     "advice": people.Advice,
