@@ -3,7 +3,7 @@ descriptors."""
 
 import shutil
 import socket
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -29,6 +29,9 @@ class Client:
     def put(self, key: str) -> None:
         request = f"PUT /v1/kv/{key} HTTP/1.1\r\nHost: x\r\nContent-Length: {VALUE_BYTES}\r\n\r\n"
         self._socket.sendall(request.encode() + bytes(VALUE_BYTES))
+
+    def watch(self) -> None:
+        self._socket.sendall(b"GET /v1/watch?key=k HTTP/1.1\r\nHost: x\r\n\r\n")
 
     def status(self) -> int | None:
         """The status of a request, or None if the node has closed the connection to make room."""
@@ -88,6 +91,22 @@ def test_a_node_splits_only_as_far_as_its_files_reach_and_says_so(tmp_path: Path
         cluster.restart("n1")
         cluster.wait_until(lambda: cluster.is_serving("n1") and is_stuck(), 60, "the node is not back")
         assert kvctl(cluster, "get", "k").stdout.strip() == "v"
+
+
+@pytest.mark.slow
+def test_splits_take_the_files_that_they_need_from_a_crowd_of_watchers(tmp_path: Path) -> None:
+    with limited(LocalCluster(tmp_path, nodes=1, shards=4), 600, 600) as cluster, ExitStack() as stack:
+        cluster.start()
+        cluster.wait_until_served(60)
+        watchers = [stack.enter_context(closing(Client(cluster.client["n1"]))) for _ in range(260)]
+        for each in watchers:
+            each.watch()
+            assert each.status() == 200
+        assert kvctl(cluster, "cluster", "set", "--shards", "64").returncode == 0
+        # The watchers leave no room for a request. Each of the 60 splits has two children.
+        cluster.wait_until(lambda: cluster.log("n1").count(" is born ") == 120, 240, "the splits stop", 0.5)
+        assert "Too many open files" not in cluster.log("n1")
+        assert "because the store needs their files" in cluster.log("n1")
 
 
 def test_a_low_soft_limit_is_raised(tmp_path: Path) -> None:

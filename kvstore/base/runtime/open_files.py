@@ -5,6 +5,8 @@ connection is only refused."""
 from __future__ import annotations
 
 import contextlib
+import errno
+import os
 from typing import NamedTuple
 
 OWN_FILES = 80
@@ -80,3 +82,11 @@ def raise_limit(wanted: int) -> int | None:
             resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
             soft = allowed
     return soft
+
+
+def shortfall() -> int:
+    """How many files the process must close to have `OWN_FILES` descriptors free."""
+    try:
+        return len(os.listdir("/dev/fd")) + OWN_FILES - os.sysconf("SC_OPEN_MAX")
+    except OSError as error:
+        return OWN_FILES if error.errno == errno.EMFILE else 0

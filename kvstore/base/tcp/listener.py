@@ -17,12 +17,14 @@ import ssl
 import sys
 from collections import Counter
 from collections.abc import Callable
+from operator import attrgetter
 from typing import Any
 
 import msgspec
 
 from kvstore.base.budget import Budget
 from kvstore.base.failure_log import FailureLog
+from kvstore.base.runtime import open_files
 from kvstore.base.tcp.acceptor import Acceptor
 from kvstore.base.tcp.connection import Connection
 from kvstore.base.tcp.eviction import EvictionOrder
@@ -274,8 +276,20 @@ class Listener:
         ]
 
     def set_connections_max(self, count: int) -> None:
-        """Change the cap. Connections above it stay until a new one needs their room."""
+        """Change the cap. Connections above it stay until a new one, or the store, needs their room."""
         self.limits = msgspec.structs.replace(self.limits, connections_max=count)
+
+    def _free_files(self) -> None:
+        """Drop connections above a lowered cap, as far as the process runs short of descriptors. Those in use
+        go last, the newest first."""
+        lingering_count = sum(len(port._lingering) for port in self._sharing)
+        excess = self.shared_count - lingering_count - self.limits.connections_max
+        if excess <= 0 or (count := min(excess, open_files.shortfall())) <= 0:
+            return
+        log.warning("dropping %d connections, because the store needs their files: raise `ulimit -n`", count)
+        for _ in range(count):
+            victim = self._next_victim(None) or max(self._shared(None), key=attrgetter("opened_s"))
+            victim.listener.drop(victim)
 
     def replace(self, old: Connection, new: Connection) -> None:
         """Hand the open socket of `old` over to `new`, a connection that speaks another protocol. Both must
@@ -324,6 +338,8 @@ class Listener:
     def _sweep(self) -> None:
         self.now_s = now_s = self.loop.time()
         self._eviction_orders.clear()
+        if self is self._sharing[0]:
+            self._free_files()
         self._sweep_slow(now_s)
         for connection in [each for each in self._lingering if now_s - each.since_s > self.limits.linger_s]:
             connection.abort()

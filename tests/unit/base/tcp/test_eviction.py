@@ -10,6 +10,7 @@ import pytest
 import uvloop
 
 from kvstore.base.http.server import HttpLimits, HttpServer
+from kvstore.base.runtime import open_files
 from kvstore.base.tcp.acceptor import OVERDRAFT
 from kvstore.base.tcp.connection import Connection
 from kvstore.base.tcp.listener import Listener, ListenerLimits
@@ -163,3 +164,14 @@ def test_crowds_at_three_ports_draw_on_the_same_files():
 
     with ExitStack() as clients:
         assert uvloop.run(scenario(clients)) <= 40 + 2 * OVERDRAFT
+
+
+def test_connections_above_a_lowered_cap_go_only_as_far_as_files_are_short(monkeypatch):
+    ports = Ports()
+    for name in ("busy 60", "idle 50", "busy 40", "busy 30", "busy 20"):
+        ports.connect(name, int(name.split()[1]))
+    ports.first.set_connections_max(2)
+    for shortfall, dropped in (0, []), (2, ["idle 50", "busy 20"]), (9, ["idle 50", "busy 20", "busy 30"]):
+        monkeypatch.setattr(open_files, "shortfall", lambda count=shortfall: count)
+        ports.first._free_files()
+        assert ports.dropped == dropped
