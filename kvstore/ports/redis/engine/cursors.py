@@ -98,6 +98,10 @@ class Walk(Struct, frozen=True):
     def name_of(self, key: bytes) -> bytes:
         return key[len(self.prefix) + HASH_BYTES :]
 
+    def names_of(self, rows: list[Row]) -> list[bytes]:
+        start = len(self.prefix) + HASH_BYTES
+        return [key[start:] for key, _, _ in rows]
+
     def _key_at(self, hash_: int) -> bytes:
         return self.prefix + hash_.to_bytes(HASH_BYTES) if hash_ < HASHES else layout.end_of(self.prefix)
 

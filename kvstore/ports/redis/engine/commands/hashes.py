@@ -3,7 +3,6 @@
 Each field is one record, keyed by a digest of the field's name. Its value starts with a sequence number, so
 that a small hash can be returned in insertion order. The header's `last` is the latest sequence number."""
 
-from collections.abc import Callable
 from typing import Final
 
 from kvstore.ports.redis.engine import cursors, layout, long_doubles, picks
@@ -124,17 +123,17 @@ def hincrbyfloat(database: Database, arguments: Arguments) -> Work[Reply]:
 
 @command("hgetall", 2, "readonly")
 def hgetall(database: Database, arguments: Arguments) -> Work[Reply]:
-    return Map((yield from _read_all(database, arguments[0], _field_and_value)))
+    return Map((yield from _read_all(database, arguments[0])))
 
 
 @command("hkeys", 2, "readonly")
 def hkeys(database: Database, arguments: Arguments) -> Work[Reply]:
-    return (yield from _read_all(database, arguments[0], lambda field, _: (field,), is_brief=True))
+    return (yield from _read_all(database, arguments[0], has_values=False))
 
 
 @command("hvals", 2, "readonly")
 def hvals(database: Database, arguments: Arguments) -> Work[Reply]:
-    return (yield from _read_all(database, arguments[0], lambda _, stored: (stored[_NUMBER_BYTES:],)))
+    return (yield from _read_all(database, arguments[0], has_fields=False))
 
 
 @command("hscan", -3, "readonly")
@@ -152,7 +151,7 @@ def hscan(database: Database, arguments: Arguments) -> Work[Reply]:
     def take(row: Row) -> None:
         member = walk.name_of(row[0])
         if cursors.matches(database, options.pattern, member):
-            parts = _field_and_value(member, row[1])
+            parts = member, row[1][_NUMBER_BYTES:]
             database.count_reply(sum(map(len, parts)), len(parts))
             if is_ordered:
                 numbered.append((row[1][:_NUMBER_BYTES], parts))
@@ -202,35 +201,39 @@ def _write(database: Database, header: Collection, field: bytes, value: bytes) -
     database.put(key, stored[:_NUMBER_BYTES] + value)
 
 
-def _field_and_value(field: bytes, stored: bytes) -> tuple[bytes, bytes]:
-    return field, stored[_NUMBER_BYTES:]
-
-
 def _read_all(
-    database: Database, name: bytes, render: Callable[[bytes, bytes], Arguments], is_brief: bool = False
+    database: Database, name: bytes, *, has_fields: bool = True, has_values: bool = True
 ) -> Work[list[bytes]]:
     header = database.collection(name, Kind.HASH)
     if header is None:
         return []
     database.count_reply(0, header.size)
-    walk = Walk.of_members(database, header, is_brief)
+    walk = Walk.of_members(database, header, is_brief=not has_values)
     is_ordered = header.size <= _ORDERED_SIZE_MAX
-    numbered: list[tuple[bytes, Arguments]] = []
+    width = has_fields + has_values
+    numbers: list[bytes] = []
     found: list[bytes] = []
     left = header.size
     for rows in walk.pages(rows_max=min(left, PAGE_ROWS_MAX)):
-        for key, stored, _ in rows:
-            parts = render(walk.name_of(key), stored)
-            database.count_reply(sum(map(len, parts)), len(parts) - 1)
-            if is_ordered:
-                numbered.append((stored[:_NUMBER_BYTES], parts))
-            else:
-                found += parts
+        parts = [b""] * (width * len(rows))
+        if has_fields:
+            parts[::width] = walk.names_of(rows)
+        if has_values:
+            parts[width - 1 :: width] = [stored[_NUMBER_BYTES:] for _, stored, _ in rows]
+        database.count_reply(sum(map(len, parts)), len(parts) - len(rows))
+        found += parts
+        if is_ordered:
+            numbers += [stored[:_NUMBER_BYTES] for _, stored, _ in rows]
         left -= len(rows)
         if not left:
             break
         yield from database.pace()
-    return [part for _, parts in sorted(numbered) for part in parts] if is_ordered else found
+    if is_ordered:
+        order = sorted(range(len(numbers)), key=numbers.__getitem__)
+        for first in range(width):
+            column = found[first::width]
+            found[first::width] = [column[at] for at in order]
+    return found
 
 
 def _some_fields(database: Database, header: Collection, count: int) -> Work[list[bytes]]:

@@ -137,12 +137,13 @@ class Overlay:
         if (prefix + start).startswith(self._hidden):
             return []
         rows: list[Row] = []
-        byte_count = 0
-        for key, (value, deadline_ms) in self.snapshot.scan(prefix + start, prefix + end, reverse, is_brief):
-            if len(rows) >= limit or byte_count >= SCAN_BYTES_MAX:
-                break
-            rows.append((key[len(prefix) :], value, deadline_ms))
+        byte_count, prefix_bytes = 0, len(prefix)
+        found = self.snapshot.scan(prefix + start, prefix + end, reverse, is_brief)
+        for key, (value, deadline_ms) in islice(found, max(limit, 0)):
+            rows.append((key[prefix_bytes:], value, deadline_ms))
             byte_count += len(key) + len(value)
+            if byte_count >= SCAN_BYTES_MAX:
+                break
         return rows
 
     def count(self, start: bytes, end: bytes, /) -> tuple[int, list[bytes]] | None:

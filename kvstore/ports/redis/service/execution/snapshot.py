@@ -119,15 +119,14 @@ class Snapshot:
         if self._differing is None:
             self._differing = SortedSet([*self.writes, *self._replaced])
         stored = self.machine.engine.scan(keys.HEAD + start, keys.HEAD + end, reverse=reverse)
-        rows: Iterator[tuple[bytes, Record | None]] = (
-            (key[1:], self.record_of(head, is_brief)) for key, head in stored
-        )
-        if self._differing:
-            differing = self._differing.irange(start, end, (True, False), reverse)
-            own = ((key, self.get(key, is_brief)) for key in differing)
-            merged = heapq.merge(own, rows, key=itemgetter(0), reverse=reverse)
-            rows = (next(versions) for _, versions in groupby(merged, itemgetter(0)))
-        return ((key, record) for key, record in rows if record is not None)
+        rows = ((key[1:], record) for key, head in stored if (record := self.record_of(head, is_brief)))
+        if self._differing.bisect_left(start) == self._differing.bisect_left(end):
+            return rows
+        differing = self._differing.irange(start, end, (True, False), reverse)
+        own = ((key, self.get(key, is_brief)) for key in differing)
+        merged = heapq.merge(own, rows, key=itemgetter(0), reverse=reverse)
+        newest = (next(versions) for _, versions in groupby(merged, itemgetter(0)))
+        return ((key, record) for key, record in newest if record is not None)
 
     def count(self, start: bytes, end: bytes, now_ms: int) -> tuple[int, list[bytes]] | None:
         """Counts a range with the key index, and lists its expired keys. Returns None if it must be scanned
