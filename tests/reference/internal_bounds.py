@@ -177,6 +177,7 @@ ports.redis.service.wire: COMMANDS_MAX PIPELINES_MAX
 ports.redis.service.leader.confirmations: _AHEAD_MAX
 ports.redis.service.origin.sender: REQUEST_BYTES_MAX STORED_BYTES_MAX
 ports.redis.service.leader.group_commit: REQUESTS_MAX
+ports.redis.service.leader.pending: _PASSING_BYTES_MAX
 ports.redis.service.execution.overlay: SCAN_BYTES_MAX
 ports.redis.service.execution.snapshot: CORRECTED_KEYS_MAX
 ports.redis.service.origin.script_store: _LOOKUPS_MAX

@@ -182,6 +182,17 @@ def redis_waiters_not_foreseen() -> Iterator[None]:
         yield
 
 
+@planted(
+    0,
+    "any write passes the blocked commands that are woken",
+    shown_by="tests/sim/stories/redis/test_waits.py::test_only_writes_of_other_keys_pass_a_crowd_of_woken_commands",
+    sign="too early",
+)
+def redis_any_write_passes() -> Iterator[None]:
+    with patch.object(group_commit.Waiters, "are_unrelated_to", lambda *_: True):
+        yield
+
+
 @planted(0, "the wait for a confirmation fills the batch", aim=sick("far_node"), sign="serve redis")
 def redis_confirmation_ends_batch() -> Iterator[None]:
     with patch.object(Executor, "extend"):

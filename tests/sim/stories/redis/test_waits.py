@@ -17,6 +17,7 @@ from kvstore.types import ShardId
 from tests.sim.stages import split_stages
 from tests.sim.stages.redis_stages import NO_ARRAY, RedisScript, Step, bulk, multi, popped
 from tests.sim.stages.script import N1, N2, N3
+from tests.sim.world.slices import single_steps
 
 
 @pytest.fixture
@@ -174,6 +175,42 @@ def test_only_as_many_waiters_are_confirmed_as_there_are_jobs(script) -> None:
     script.begin(N1, "EVAL return 1 q", database=16)
     script.replies(script.begin(N1, "RPUSH q a b c", "RPUSH", "ZADD q", "LMOVE q", "EVAL"))
     assert (script.replies(waiters[2]), sum(resent)) == ([popped("q", "c")], 3)
+
+
+def test_only_writes_of_other_keys_pass_a_crowd_of_woken_commands() -> None:
+    script = RedisScript()
+    held = {
+        "RPOP q": b"$-1\r\n",
+        "RPUSH taken last": b":41\r\n",
+        "SORT none BY nosort STORE sorted": b":0\r\n",
+        "EVAL return(redis.call('llen','q')) 1 other": b":0\r\n",
+        "PUBLISH news done": b":0\r\n",
+    }
+    waiters = [script.block(N1, "BLMOVE q taken LEFT RIGHT 0") for _ in range(40)]
+    with patch("kvstore.ports.redis.service.leader.group_commit.REQUESTS_MAX", 2):
+        script.say(N1, "RPUSH q " + " ".join(map(str, range(40))))
+        behind = []
+        for command in (*held, multi("RPOP q")):
+            behind.append(script.begin(N1, command))
+            script.run(0.001)
+        assert script.say(N1, "INCR other") == b":1\r\n"
+        assert not any(each.is_done for each in (waiters[-1], *behind)), "answered too early"
+        assert [script.replies(each)[0] for each in behind] == [*held.values(), b"*1\r\n$-1\r\n"]
+    assert [each.replies for each in waiters] == [[bulk(str(number))] for number in range(40)]
+    script.check()
+
+
+def test_waiters_follow_a_new_leader_in_slices_and_keep_their_order(script) -> None:
+    waiters, moved = [script.block(N1, "BLPOP q 0") for _ in range(4)], []
+    script.hold(lambda *link: moved.append(isinstance(link[2], peer.ForwardRedis)))
+    with single_steps(lambda: 2.0):
+        script.lead(N2)
+        script.run(0.2)
+        assert sum(moved) == 2, "only the first has been sent, and sent again once it blocked"
+    waiters.pop(1).end_wait(False)
+    script.run(2.5)
+    script.say(N3, "RPUSH q a b c")
+    assert [script.replies(each) for each in waiters] == [[popped("q", element)] for element in "abc"]
 
 
 def test_the_keys_of_a_wait_are_bounded(script) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from kvstore.base.runtime.turns import SLICE_S
 from kvstore.node.replication.calls import Stage
 from kvstore.ports.redis.engine.outcomes import PAUSE, Blocked, Work
 from kvstore.ports.redis.engine.replies import NULL_ARRAY, encode
@@ -70,6 +71,8 @@ class GroupCommit:
         """The keys whose blocked commands this batch retried. If this batch fails to commit, the next batch
         retries those commands again."""
         self._arrived: list[PendingRequest] = []
+        self._is_passing = False
+        """Whether this batch runs between two that serve a crowd of woken commands. It serves none itself."""
         self._spare_s = CONFIRM_S_MAX
         """How much longer the batch may wait for confirmations of blocked clients before that counts against
         its time limit."""
@@ -85,7 +88,11 @@ class GroupCommit:
         if self._waiters.count:
             self._arrived = list(islice(queue, REQUESTS_MAX))
         self._confirmations.begin_commit()
-        if self._waiters.ready:
+        if self._waiters.have_filled_batch:
+            self._waiters.have_filled_batch = False
+            if passing_count := self._move_unrelated_ahead(queue):
+                arrived_count, self._is_passing = passing_count, True
+        if self._waiters.ready and not self._is_passing:
             yield from self._wake()
         for _ in range(arrived_count):
             if self._is_full:
@@ -111,6 +118,22 @@ class GroupCommit:
             op_type = ShrinkAndTouch if shrinks else WriteAndTouch
             return op_type(*conditions, writes | touches, replies, overlay.keeps(), list(touches))
         return (WriteShrink if shrinks else Write)(*conditions, writes, replies, overlay.keeps())
+
+    def _move_unrelated_ahead(self, queue: deque[PendingRequest]) -> int:
+        """Moves requests that share no key with a blocked command to the front, and returns their number. A
+        connection has only one request under way, so its order is kept."""
+        passing: dict[PendingRequest, None] = {}
+        until = self._now() + SLICE_S
+        for pending in [each for each in queue if each.may_pass]:
+            pending.may_pass = self._waiters.are_unrelated_to(pending.request)
+            if pending.may_pass:
+                passing[pending] = None
+            if self._now() >= until:
+                break
+        reordered = passing | dict.fromkeys(queue)
+        queue.clear()
+        queue.extend(reordered)
+        return len(passing)
 
     def _take(self, pending: PendingRequest) -> None:
         pending.is_in_commit = True
@@ -192,7 +215,7 @@ class GroupCommit:
 
     def _after_command(self, mark: int) -> Work[None] | None:
         """Serves the commands blocked on keys just written. As in Redis, they precede the next command."""
-        if not self._waiters.count:
+        if not self._waiters.count or self._is_passing:
             return None
         self._waiters.note_written(self._overlay.keys_written(mark))
         return self._wake() if self._waiters.ready else None
@@ -204,7 +227,7 @@ class GroupCommit:
             del ready[key]
             self.woken_keys[key] = None
             if not (yield from self._serve_waiters_of(key)):
-                ready[key] = None
+                ready[key], self._waiters.have_filled_batch = None, True
                 return
 
     def _serve_waiters_of(self, key: bytes) -> Work[bool]:

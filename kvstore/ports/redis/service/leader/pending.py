@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from operator import attrgetter
 from typing import Final
@@ -14,8 +15,8 @@ from kvstore.node.replication.calls import Call, Stage, UnloggedAnswer
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Blocked
-from kvstore.ports.redis.engine.table import lookup
-from kvstore.ports.redis.service.wire import Multi, Request
+from kvstore.ports.redis.engine.table import COMMANDS, lookup
+from kvstore.ports.redis.service.wire import NATIVE_DB, CommandOrMulti, Multi, Request
 from kvstore.store.redis.space import prefix_of
 
 _AWAITED_KINDS: Final = {"lists": Kind.LIST, "sorted_sets": Kind.ZSET, "streams": Kind.STREAM}
@@ -25,6 +26,8 @@ WAITERS_BYTES_MAX: Final = 128 << 20
 _KEY_BYTES: Final = 1000
 _PLACE_BYTES: Final = 150
 """Each awaited key takes about `_KEY_BYTES` of memory, and `_PLACE_BYTES` more per command blocked on it."""
+_PASSING_BYTES_MAX: Final = 64 << 10
+"""A larger request does not pass woken commands, because checking its keys would take too long."""
 
 
 class PendingRequest:
@@ -42,6 +45,8 @@ class PendingRequest:
         """Whether to store the answer even if nothing is written, because a duplicate may still arrive."""
         self.is_queued = False
         self.is_in_commit = False
+        self.may_pass = not request.may_wait and request.byte_count <= _PASSING_BYTES_MAX
+        """False once it is known that the request must stay behind woken commands."""
         self.wait: Wait | None = None
         self.timer: Timer | None = None
 
@@ -79,6 +84,8 @@ class Wait:
         self.keys = list(
             dict.fromkeys(prefix_of(pipeline.database) + layout.key_of(name) for name in blocked.keys)
         )
+        is_move = command[0].lower() in (b"blmove", b"brpoplpush")
+        self.destination = prefix_of(pipeline.database) + layout.key_of(command[2]) if is_move else None
         self.byte_count = 2 * request.byte_count + _PLACE_BYTES * len(self.keys)
         self.group = blocked.group
         self.kind = _AWAITED_KINDS.get(lookup(command).family) if blocked.group is None else None
@@ -102,10 +109,13 @@ class Waiters:
         self.by_key: dict[bytes, SortedKeyList] = {}
         self.group_readers: dict[bytes, int] = {}
         """For each key, how many XREADGROUP commands are blocked on it. They fail if the key is deleted."""
+        self._destinations = Counter[bytes]()
         self.count = 0
         self._byte_count = 0
         self.ready: dict[bytes, None] = {}
         """An ordered set of the keys that were written, and whose blocked commands are yet to be retried."""
+        self.have_filled_batch = False
+        """Whether the last batch had no room for all the commands that were woken."""
         self.postponed: dict[bytes, None] = {}
         """The keys with a blocked command that was woken but could not run, for example because of a lock.
         The sequencer's periodic timer retries those commands."""
@@ -118,6 +128,8 @@ class Waiters:
         pending.wait = wait
         self.count += 1
         self._byte_count += wait.byte_count
+        if wait.destination is not None:
+            self._destinations[wait.destination] += 1
         for key in wait.keys:
             if key not in self.by_key:
                 self.by_key[key] = SortedKeyList(key=attrgetter("order"))
@@ -131,6 +143,8 @@ class Waiters:
             return
         self.count -= 1
         self._byte_count -= wait.byte_count
+        if wait.destination is not None and (others := self._destinations.pop(wait.destination) - 1):
+            self._destinations[wait.destination] = others
         for key in wait.keys:
             self.by_key[key].remove(pending)
             if not self.by_key[key]:
@@ -140,6 +154,23 @@ class Waiters:
 
     def note_written(self, keys: Iterable[bytes]) -> None:
         self.ready.update((key, None) for key in keys if key in self.by_key)
+
+    def are_unrelated_to(self, request: Request) -> bool:
+        """Whether the request surely uses no key that a blocked command reads or writes."""
+        return all(
+            pipeline.database == NATIVE_DB or self._is_unrelated(prefix_of(pipeline.database), command)
+            for pipeline in request.pipelines
+            for command in pipeline.commands
+        )
+
+    def _is_unrelated(self, prefix: bytes, words: CommandOrMulti) -> bool:
+        if isinstance(words, Multi) or (command := COMMANDS.get(words[0].lower())) is None:
+            return False
+        # Scripts and SORT use keys that they do not name, as do commands without keys, such as FLUSHDB.
+        if callable(command.key_positions) or command.family == "sorting":
+            return False
+        keys = [prefix + layout.key_of(name) for name in command.keys(words)]
+        return bool(keys) and not any(key in self.by_key or key in self._destinations for key in keys)
 
     def all_after(self, key: bytes, pending: PendingRequest) -> Iterator[PendingRequest]:
         """Yields the requests blocked on `key` behind `pending`. The caller must not add or remove requests
