@@ -9,7 +9,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
+from kvstore.base.runtime.promises import Promise
+from kvstore.base.runtime.turns import Backlog
 from kvstore.errors import Conflict, Denied, LeaseNotFound, OutOfRange, TooLarge
+from kvstore.ports.etcd.service.renewals import FULL_COUNT
 from kvstore.ports.etcd.service.space import Space
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
@@ -47,6 +50,7 @@ class EtcdLeases:
         self._backend = backend
         self._guard = backend.guard
         self._space = space
+        self._answers = Backlog(backend.runtime)
 
     async def grant(self, context: Context, ttl_s: int, number: int = 0) -> Lease:
         """Grants a lease. If `number` is 0, its id is a random positive number."""
@@ -83,6 +87,11 @@ class EtcdLeases:
             else:
                 outcomes[number] = verdict or Lease(revision, number, 0)
         results = await self._space.renew(ops, context.deadline) if ops else []
+        if len(ops) >= FULL_COUNT:
+            # One entry may renew thousands of leases, and answering takes longer than renewing.
+            turn: Promise[None] = Promise()
+            self._answers.add(lambda: turn.resolve(None))
+            await turn
         for op, result in zip(ops, results, strict=True):
             renewed = op.result_of(result)
             outcomes[op.lease] = Lease(renewed.revision, op.lease, renewed.ttl_ms // 1000)

@@ -11,6 +11,7 @@ from kvstore.store.etcd import leases as store_leases
 from kvstore.store.etcd.ops import EtcdRevoke
 from kvstore.store.etcd.space import PREFIX, lease_id
 from kvstore.store.txn.ops import Compare, Decide, Prepare
+from tests.sim.world.slices import single_steps
 from tests.support.etcd_calls import EtcdNode, secured_etcd
 from tests.support.users import add_user, token_of
 
@@ -94,11 +95,28 @@ def test_keepalives_run_together_up_to_a_limit_and_are_answered_in_order():
     batches = []
     while held:
         held.pop()()
-        batches.append([each.ID for each in stream.read()])
         node.runtime.run(renewals.WAIT_S)
+        batches.append([each.ID for each in stream.read()])
     assert [len(each) for each in batches] == [1, port_leases.RENEWALS_MAX, 3]
     assert sum(batches, []) == list(numbers)
     assert (stream.is_ended, stream.failure) == (True, None)
+
+
+def test_large_batches_of_keepalives_are_answered_in_slices():
+    node = leased()
+    streams = [node.open("LeaseKeepAlive") for _ in range(3)]
+    held = node.router.held = []
+    for stream in streams:
+        for number in range(1, renewals.FULL_COUNT + 2):
+            stream.write(ID=number)
+    with single_steps(lambda: 1.0):
+        while held:
+            held.pop()()
+            node.runtime.run(renewals.WAIT_S)
+        assert [len(each.read()) for each in streams] == [1, 1, 1]
+        for _ in streams:
+            node.runtime.run(1.0)
+            assert sum(len(each.read()) for each in streams) == renewals.FULL_COUNT
 
 
 def test_keepalives_that_share_a_command_get_their_own_answers():
