@@ -112,7 +112,12 @@ class Interests:
                 page.get((interest.prefix, True) if interest.key is None else (interest.key, False))
                 or Events()
             )
-        topics = tuple(each for each in page if not each[1] and subscription in self._exact.get(each[0], ()))
+        keys = interest.keys[subscription.feed.shard]
+        if len(keys) > len(page):
+            keys = [
+                key for key, is_prefix in page if not is_prefix and subscription in self._exact.get(key, ())
+            ]
+        topics = tuple((key, False) for key in sorted(keys) if (key, False) in page)
         events = (event for each in topics for event in page[each])
         return page[topics[0]].shared(topics, lambda: Events(sorted(events, key=attrgetter("at"))))
 

@@ -6,10 +6,11 @@ import pytest
 
 from kvstore.errors import Overloaded, Unavailable
 from kvstore.node.watch.hub import BUCKETS, PROGRESS_S
+from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.source import FULL_BYTES
 from tests.sim.world.slices import single_steps
 from tests.support.host_group import N1, HostGroup
-from tests.unit.node.watch.watching import Watching, put, put_all
+from tests.unit.node.watch.watching import SHARD, Watching, put, put_all
 
 
 @pytest.fixture
@@ -66,6 +67,19 @@ def test_a_crowd_is_served_in_slices_with_the_same_bytes(group: HostGroup) -> No
         assert sum(len(reader.events) for reader in readers) == 1
     group.run(1.0)
     assert len({id(reader.pieces[1]) for reader in readers}) == 1
+
+
+def test_watches_of_fewer_and_of_more_keys_than_a_page_has_share_their_events(group: HostGroup) -> None:
+    watching = Watching(group, N1)
+    put_all(group, "cbac")
+    watching.open(Interest(b"b"), revision=0)
+    few, many = (
+        watching.open(Interest(None, keys={SHARD: keys.split()}), revision=0)[1]
+        for keys in (b"a c", b"c x y a z")
+    )
+    group.run(0.1)
+    assert [key for _, key, _ in few.events] == ["c", "a", "c"]
+    assert few.pieces[1] is many.pieces[1]
 
 
 def test_a_slow_delivery_is_followed_by_a_page_of_several_reads(group: HostGroup, monkeypatch) -> None:
