@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from typing import Any, Protocol, TypeVar
 
 import msgspec
 
 from kvstore.errors import KvError
-from kvstore.node.watch.positions import At
+from kvstore.node.watch.positions import At, before
 from kvstore.store.kv.ops import Item
+from kvstore.store.kv.queries import ChangeRow
 from kvstore.types import ShardId
 
 T = TypeVar("T")
@@ -32,6 +33,19 @@ class Event(msgspec.Struct, eq=False):
     """The position at which a watch resumes once it has received this event."""
     encoded: dict[object, bytes] = {}
     """A cache, so that the event is encoded once for many watches."""
+
+    @classmethod
+    def of(cls, shard: ShardId, row: ChangeRow) -> Event:
+        at = before(row.revision, row.before)
+        after = at + 1 if row.after else before(row.revision + 1)
+        item, prev = row.item and Item(*row.item), row.prev and Item(*row.prev)
+        return cls(shard, row.revision, row.kind, row.key, item or None, prev or None, at, after)
+
+
+def bytes_of(events: Sequence[Event], overhead_bytes: int = 0) -> int:
+    """The size of the keys and values, plus `overhead_bytes` for each event."""
+    values = (item.value or b"" for each in events for item in (each.item, each.prev) if item)
+    return sum(overhead_bytes + len(each.key) for each in events) + sum(map(len, values))
 
 
 class Events(list[Event]):

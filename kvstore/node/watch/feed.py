@@ -26,7 +26,6 @@ from kvstore.node.watch.positions import At, before, ordinal_of, revision_of
 from kvstore.node.watch.source import Arrived, ChangeSource
 from kvstore.node.watch.watcher import Subscription
 from kvstore.store.kv.changes import LIMIT_MAX, ChangeOptions
-from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import ChangePage, ChangeRow
 from kvstore.types import ShardId
 
@@ -278,12 +277,7 @@ class Feed:
         for packed in page.rows:
             row = ChangeRow(*packed)
             if topics := interests.topics_of(row.key):
-                at = before(row.revision, row.before)
-                after = at + 1 if row.after else before(row.revision + 1)
-                item, prev = row.item and Item(*row.item), row.prev and Item(*row.prev)
-                event = Event(
-                    self.shard, row.revision, row.kind, row.key, item or None, prev or None, at, after
-                )
+                event = Event.of(self.shard, row)
                 for topic in topics:
                     found[topic].append(event)
         return found

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from kvstore.base.runtime.turns import Backlog
-from kvstore.node.watch.events import Events
+from kvstore.node.watch.events import Events, bytes_of
 
 KEPT_BYTES_MAX: Final = 16 << 20
 """The events that a node keeps for waiting tails. Older ones are read again from the change log."""
@@ -38,10 +38,10 @@ class Outlets:
         ticket = events.shared("ticket", object)
         if ticket not in self.kept:
             self.kept[ticket] = events
-            self._kept_bytes += _bytes_of(events)
+            self._kept_bytes += bytes_of(events, _EVENT_BYTES)
             # One large revision may stay, or each tail of a stream would read it again.
             while self._kept_bytes > KEPT_BYTES_MAX and len(self.kept) > 1:
-                self._kept_bytes -= _bytes_of(self.kept.popitem(last=False)[1])
+                self._kept_bytes -= bytes_of(self.kept.popitem(last=False)[1], _EVENT_BYTES)
         return ticket
 
     def wait(self, outlet: Outlet, callback: Callable[[], None]) -> None:
@@ -68,8 +68,3 @@ class Outlets:
             self.kept.clear()
             self._kept_bytes = 0
         return bool(waiting)
-
-
-def _bytes_of(events: Events) -> int:
-    values = (item.value or b"" for each in events for item in (each.item, each.prev) if item)
-    return sum(_EVENT_BYTES + len(each.key) for each in events) + sum(map(len, values))

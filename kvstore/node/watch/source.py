@@ -10,8 +10,8 @@ from kvstore import levels
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.node.replication.calls import Call, ReadAnswer, ReadDone
 from kvstore.node.replication.routing.router import Router
+from kvstore.node.watch.events import Event, bytes_of
 from kvstore.store.kv.changes import ChangeOptions
-from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import ChangePage, ChangeRow, Changes, WantedChanges
 from kvstore.types import ShardId
 
@@ -102,7 +102,7 @@ class ChangeSource:
 
     def extend(self, page: ChangePage, options: ChangeOptions, reads_max: int, time_s: float) -> ChangePage:
         """Add the next pages of the local replica, if there is one. An error is left for the next `read`."""
-        until, byte_count = self._now() + time_s, _bytes_of(page)
+        until, byte_count = self._now() + time_s, bytes_of(self._events_of(page))
         arrived: list[ChangePage | None] = []
         for _ in range(reads_max):
             if page.next_ordinal or byte_count >= FULL_BYTES or self.newest() is None or self._now() >= until:
@@ -110,9 +110,12 @@ class ChangeSource:
             self.read(page.next_revision, options, lambda more, _: arrived.append(more), wait=False)
             if (more := arrived.pop()) is None:
                 break
-            byte_count += _bytes_of(more)
+            byte_count += bytes_of(self._events_of(more))
             page = ChangePage(page.rows + more.rows, more.next_revision, more.next_ordinal)
         return page
+
+    def _events_of(self, page: ChangePage) -> list[Event]:
+        return [Event.of(self.shard, ChangeRow(*each)) for each in page.rows]
 
     def _heard(self, answer: ChangePage | None, error: BaseException | None, arrived: Arrived) -> None:
         if error is None:
@@ -136,9 +139,3 @@ def _unpacked(arrived: Arrived) -> ReadDone[ChangePage]:
         arrived(None if answer is None else answer.value, error)
 
     return done
-
-
-def _bytes_of(page: ChangePage) -> int:
-    rows = [ChangeRow(*each) for each in page.rows]
-    values = (Item(*item).value or b"" for row in rows for item in (row.item, row.prev) if item)
-    return sum(len(row.key) for row in rows) + sum(map(len, values))
