@@ -15,6 +15,8 @@ from collections.abc import Callable
 from typing import Final
 
 ACCEPTS_PER_TURN: Final = 256
+STAGED_ACCEPTS_PER_TURN: Final = 128
+"""A port with stages does not slice its input, so all their TLS handshakes may share one turn."""
 BUSY_ACCEPTS_PER_TURN: Final = 32
 """During a burst of large requests, each new connection is likely to bring a long first read."""
 OVERDRAFT: Final = 16
@@ -26,11 +28,11 @@ class Acceptor:
         self,
         listening_fd: int,
         new_protocol: Callable[[], asyncio.BaseProtocol],
-        is_busy: Callable[[], bool] = bool,
+        per_turn: Callable[[], int],
         files_left: Callable[[], int] = lambda: sys.maxsize,
     ) -> None:
         self._files_left = files_left
-        self._is_busy = is_busy
+        self._per_turn = per_turn
         self._loop = asyncio.get_running_loop()
         self._new_protocol = new_protocol
         self._opening: set[asyncio.Task[None]] = set()
@@ -53,7 +55,7 @@ class Acceptor:
 
     def _accept(self) -> None:
         room = self._files_left() + OVERDRAFT
-        for _ in range(min(room, BUSY_ACCEPTS_PER_TURN if self._is_busy() else ACCEPTS_PER_TURN)):
+        for _ in range(min(room, self._per_turn())):
             try:
                 accepted, _address = self._socket.accept()
             except OSError:

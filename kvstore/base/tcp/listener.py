@@ -25,7 +25,12 @@ import msgspec
 from kvstore.base.budget import Budget
 from kvstore.base.failure_log import FailureLog
 from kvstore.base.runtime import open_files
-from kvstore.base.tcp.acceptor import Acceptor
+from kvstore.base.tcp.acceptor import (
+    ACCEPTS_PER_TURN,
+    BUSY_ACCEPTS_PER_TURN,
+    STAGED_ACCEPTS_PER_TURN,
+    Acceptor,
+)
 from kvstore.base.tcp.connection import Connection
 from kvstore.base.tcp.eviction import EvictionOrder
 from kvstore.base.tcp.stages import StagedTransport, Stages
@@ -148,7 +153,7 @@ class Listener:
         self._servers.append(server)
         if not isinstance(self.loop, asyncio.BaseEventLoop):  # asyncio's own loop empties the backlog itself.
             self._acceptors += (
-                Acceptor(each.fileno(), new_protocol, self._is_busy, self._files_to_accept)
+                Acceptor(each.fileno(), new_protocol, self._accepts_per_turn, self._files_to_accept)
                 for each in server.sockets
             )
         if self._sweeper is None:
@@ -159,8 +164,10 @@ class Listener:
         opening = sum(each.opening_count for port in self._sharing for each in port._acceptors)
         return self._sharing[0].files_left() - opening
 
-    def _is_busy(self) -> bool:
-        return self.budget is not None and self.budget.is_busy
+    def _accepts_per_turn(self) -> int:
+        if self.budget is not None and self.budget.is_busy:
+            return BUSY_ACCEPTS_PER_TURN
+        return ACCEPTS_PER_TURN if self._stages is None else STAGED_ACCEPTS_PER_TURN
 
     def share_caps_with(self, other: Listener) -> None:
         """Count the connections of both listeners together, against the caps of `other`."""
