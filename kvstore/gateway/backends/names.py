@@ -9,6 +9,7 @@ import errno
 import logging
 import socket
 import threading
+from collections import deque
 from contextlib import suppress
 from typing import Any, Final
 from weakref import WeakValueDictionary
@@ -30,6 +31,9 @@ class Name:
         self._loop = loop
         self._host = host
         self._addresses: list[str] = []
+        self._firsts: deque[str] = deque()
+        """The addresses that DNS has put first. They take turns, or a burst that shares one look-up would
+        defeat round-robin DNS."""
         self._error = OSError()
         """Why there are no addresses."""
         self._ended = asyncio.Event()
@@ -46,13 +50,19 @@ class Name:
         `timeout_s`. If there are none, the caller must limit the wait. Raises: OSError."""
         if not self.is_pending:
             self._begin()
-        until_s = self._began_s + min(PATIENCE_S, timeout_s / 2) if self._addresses else None
+        return await self.result(min(PATIENCE_S, timeout_s / 2))
+
+    async def result(self, patience_s: float) -> list[str]:
+        """The result of the latest look-up, or after `patience_s` the last good one. Raises: OSError."""
+        until_s = self._began_s + patience_s if self._addresses else None
         with suppress(TimeoutError):
             async with asyncio.timeout_at(until_s):
                 await self._ended.wait()
         if not self._addresses:
             raise self._error.with_traceback(None)
-        return self._addresses
+        first = self._firsts[0]
+        self._firsts.rotate(-1)
+        return [first, *(each for each in self._addresses if each != first)]
 
     def _begin(self) -> None:
         self._ended.clear()
@@ -71,6 +81,8 @@ class Name:
         self._ended.set()
         if isinstance(outcome, list):
             self._addresses = outcome
+            others = set(outcome) - {outcome[0]}
+            self._firsts = deque([outcome[0], *(each for each in self._firsts if each in others)])
             return
         self._error = outcome
         if isinstance(outcome, socket.gaierror) and outcome.errno in _NO_SUCH_NAME:

@@ -166,8 +166,18 @@ class Target:
         """Connect to the first of the host's addresses that accepts. Raises: OSError."""
         if self._name is None:
             return await self._open_at(self._host, math.inf)
-        *others, last = await self._name.addresses(timeout_s)
-        age_s_max = UNCONFIRMED_S if self._name.is_pending else NAME_S
+        addresses = await self._name.addresses(timeout_s)
+        if self._name.is_pending:
+            try:
+                return await self._open_first(addresses, UNCONFIRMED_S)
+            except OSError:  # The backend may have moved.
+                tried, addresses = addresses, await self._name.result(timeout_s / 2)
+                if set(addresses) <= set(tried):
+                    raise
+        return await self._open_first(addresses, NAME_S)
+
+    async def _open_first(self, addresses: list[str], age_s_max: float) -> BackendConnection:
+        *others, last = addresses
         for address in others:
             try:
                 return await self._open_at(address, age_s_max)

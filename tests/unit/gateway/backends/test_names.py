@@ -126,3 +126,25 @@ async def test_lack_of_files_fails_no_health_check(dns):
         answer = await running.exchange(LAST)
         assert (problem_of(answer)["code"], b"Retry-After: 1" in answer) == ("shed", True)
         assert running.parts.registry.targets[0].breaker.is_closed
+
+
+async def test_burst_is_spread_over_the_addresses_that_dns_puts_first(dns):
+    name = Name(asyncio.get_running_loop(), "shop.test")
+    for answer, firsts in ("abc", "aaaa"), ("abc", "aaaa"), ("bac", "baba"), ("cb", "cbcb"):
+        dns.answer = list(answer)
+        found = await asyncio.gather(*(name.addresses(3600) for _ in firsts))
+        assert "".join(each[0] for each in found) == firsts
+        assert all(sorted(each) == sorted(answer) for each in found)
+
+
+async def test_slow_look_up_is_awaited_if_the_last_address_refuses(dns, monkeypatch):
+    monkeypatch.setattr("kvstore.gateway.backends.names.PATIENCE_S", 0)
+    async with backend() as behind, gateway(named(behind)) as running:
+        with socket.socket() as deaf:
+            deaf.bind(("127.0.0.2", behind.port))
+            dns.answer = ["127.0.0.2"]
+            assert status_of(await running.exchange(LAST)) == 502
+            dns.silent, dns.answer = {"shop.test"}, ["127.0.0.1"]
+            # DNS answers once the connection to the last address has failed.
+            monkeypatch.setattr(running.parts.registry.resources.files, "give_back", dns.is_back.set)
+            assert status_of(await running.exchange(LAST)) == 200
