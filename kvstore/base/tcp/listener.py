@@ -24,7 +24,6 @@ import msgspec
 
 from kvstore.base.budget import Budget
 from kvstore.base.failure_log import FailureLog
-from kvstore.base.runtime import open_files
 from kvstore.base.tcp.acceptor import (
     ACCEPTS_PER_TURN,
     BUSY_ACCEPTS_PER_TURN,
@@ -91,6 +90,8 @@ class Listener:
         self._stages = stages
         self.files_left: Callable[[], int] = lambda: sys.maxsize
         """How many more connections have a file. Listeners that share caps use that of the first."""
+        self.shortfall: Callable[[], int] = int
+        """How many files the process must close."""
         self.loop: asyncio.AbstractEventLoop = None  # type: ignore[assignment] # set by start
         self.now_s = 0.0
         """The loop time of the last sweep. It is cheap to read, and exact enough for idle times."""
@@ -291,7 +292,7 @@ class Listener:
         go last, the newest first."""
         lingering_count = sum(len(port._lingering) for port in self._sharing)
         excess = self.shared_count - lingering_count - self.limits.connections_max
-        if excess <= 0 or (count := min(excess, open_files.shortfall())) <= 0:
+        if excess <= 0 or (count := min(excess, self.shortfall())) <= 0:
             return
         log.warning("dropping %d connections, because the store needs their files: raise `ulimit -n`", count)
         for _ in range(count):

@@ -10,7 +10,6 @@ import pytest
 import uvloop
 
 from kvstore.base.http.server import HttpLimits, HttpServer
-from kvstore.base.runtime import open_files
 from kvstore.base.tcp.acceptor import OVERDRAFT
 from kvstore.base.tcp.connection import Connection
 from kvstore.base.tcp.listener import Listener, ListenerLimits
@@ -172,6 +171,6 @@ def test_connections_above_a_lowered_cap_go_only_as_far_as_files_are_short(monke
         ports.connect(name, int(name.split()[1]))
     ports.first.set_connections_max(2)
     for shortfall, dropped in (0, []), (2, ["idle 50", "busy 20"]), (9, ["idle 50", "busy 20", "busy 30"]):
-        monkeypatch.setattr(open_files, "shortfall", lambda count=shortfall: count)
+        monkeypatch.setattr(ports.first, "shortfall", lambda count=shortfall: count)
         ports.first._free_files()
         assert ports.dropped == dropped
