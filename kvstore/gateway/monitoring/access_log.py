@@ -21,10 +21,11 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.base.failure_log import FailureLog
-from kvstore.base.runtime.log_lines import LAST_LINES_S
 from kvstore.gateway.monitoring.journal import RequestRecord
 
 WAITING_MAX: Final = 50_000
+STALLED_S: Final = 10.0
+"""A batch may have thousands of lines, for which a slow reader needs seconds."""
 
 _encode_lines: Final = msgspec.json.Encoder().encode_lines
 
@@ -78,12 +79,12 @@ class AccessLog:
                 self._writer.start()
 
     def close(self) -> None:
-        """Wait until the queued lines are written, or the reader has taken no batch for `LAST_LINES_S`."""
+        """Wait until the queued lines are written, or the reader has taken no batch for `STALLED_S`."""
         self._batches.put(None)
         done_count = -1
         while self._writer.is_alive() and done_count < self._done_count:
             done_count = self._done_count
-            self._writer.join(LAST_LINES_S)
+            self._writer.join(STALLED_S)
         if left_count := self._taken_count - self._done_count:
             log.warning("up to %d lines of the access log are lost: its reader has stalled", left_count)
 

@@ -85,7 +85,7 @@ def test_lines_that_waited_for_the_writer_need_no_later_request():
 
 
 def test_a_stalled_reader_does_not_hold_up_the_stop(caplog, monkeypatch):
-    monkeypatch.setattr(access_log, "LAST_LINES_S", 0.01)
+    monkeypatch.setattr(access_log, "STALLED_S", 0.01)
     reading, writing = os.pipe()
     log = access_log.AccessLog(writing)
     log.write([ENTRY._replace(path="/" * 2_000_000)])
