@@ -126,6 +126,7 @@ class Server:
             stages=self._parts.registry.stages,
         )
         budget.count_callers = lambda: self._http.connection_count
+        budget.try_drop_idle_caller = self._http.try_drop_idle
         self._http.files_left = budget.left_for_callers
         admin = Admin(
             self.readiness, lambda: self.metrics().exposition(), lambda: document(self._loaded.settings)

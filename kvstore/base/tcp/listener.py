@@ -259,6 +259,14 @@ class Listener:
             victim.listener.drop(victim)
         return True
 
+    def try_drop_idle(self) -> bool:
+        """Drop a connection that has been answered and has no request under way, if there is one."""
+        while (victim := self._next_victim(None)) is not None:
+            if victim in victim.listener._lingering or (victim.is_idle and not victim.awaits_first_request):
+                victim.listener.drop(victim)
+                return True
+        return False
+
     def _room(self, address: str | None) -> int:
         caps = self._sharing[0].limits
         if address is None:

@@ -24,6 +24,7 @@ class FileBudget:
         self._sockets_max = max(4, limit - min(max(limit // 8, OWN_FILES_MIN), OWN_FILES_MAX))
         self.callers_max = self._sockets_max - min(self._sockets_max // 4, BACKEND_FILES_MAX)
         self.count_callers: Callable[[], int] = int
+        self.try_drop_idle_caller: Callable[[], bool] = bool
         self.backend_count = 0
 
     def left_for_callers(self) -> int:
@@ -31,7 +32,7 @@ class FileBudget:
 
     def take(self) -> None:
         """Count a socket to a backend until `give_back`. Raises: OSError."""
-        if self.backend_count + self.count_callers() >= self._sockets_max:
+        if self.backend_count + self.count_callers() >= self._sockets_max and not self.try_drop_idle_caller():
             raise OSError(errno.EMFILE, "Too many open files; raise the limit (ulimit -n)")
         self.backend_count += 1
 

@@ -174,3 +174,11 @@ def test_connections_above_a_lowered_cap_go_only_as_far_as_files_are_short(monke
         monkeypatch.setattr(ports.first, "shortfall", lambda count=shortfall: count)
         ports.first._free_files()
         assert ports.dropped == dropped
+
+
+def test_only_idle_connections_give_their_files_to_a_request():
+    ports = Ports()
+    for name in ("busy 60", "slow 50", "idle 5", "idle 40"):
+        ports.connect(name, int(name.split()[1]))
+    assert [ports.first.try_drop_idle() for _ in range(3)] == [True, True, False]
+    assert ports.dropped == ["idle 40", "idle 5"]

@@ -87,3 +87,11 @@ async def test_file_that_the_system_refuses_opens_no_breaker(tmp_path, host):
             resource.prlimit(running.process.pid, resource.RLIMIT_NOFILE, limits)
             assert await ask("/") == 200
             writer.close()
+
+
+def test_a_request_gets_the_file_of_an_idle_caller():
+    files = FileBudget(1024)
+    files.count_callers, files.try_drop_idle_caller = lambda: 896, [False, True].pop
+    files.take()
+    with pytest.raises(OSError, match="ulimit"):
+        files.take()
