@@ -170,10 +170,6 @@ class Routes:
     def node_addresses(self) -> set[str]:
         return set(self._nodes.values())
 
-    @property
-    def shard_count(self) -> int:
-        return len(self._shards)
-
     def is_fetch_due(self, now: float) -> bool:
         """Whether the caller should fetch `/v1/routes`. Returning True counts as a fetch, so that only one of
         many concurrent calls does it."""

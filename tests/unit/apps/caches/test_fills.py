@@ -263,9 +263,8 @@ async def test_concurrent_misses_share_requests(cluster, caches, state, monkeypa
 
 @pytest.mark.parametrize("replicated", [True])
 async def test_fills_beyond_the_bound_wait_for_their_turn(cluster, caches, monkeypatch):
-    monkeypatch.setattr(markers, "TRANSACTIONS_MAX", bound := len(cluster.map.shards))
-    monkeypatch.setattr(markers, "SHARD_TRANSACTIONS_MIN", 1)
-    keys, steps = list(map(str, range(10 * bound))), []
+    monkeypatch.setattr(markers, "TRANSACTIONS_MAX", bound := 3)
+    keys, steps = [f"{{ann}}{each}" for each in range(10 * bound)], []
     monkeypatch.setattr(cluster, "before", lambda seen: steps.append("marker=" in seen.target))
     monkeypatch.setattr(cluster, "after", lambda seen: steps.append(-("marker=" in seen.target)))
     monkeypatch.setattr("kvstore.client.transport.plan.ATTEMPT_S_MIN", 60)
@@ -274,6 +273,23 @@ async def test_fills_beyond_the_bound_wait_for_their_turn(cluster, caches, monke
         await asyncio.gather(*(cache.get_or_load(key, lambda key: asyncio.sleep(0, key)) for key in keys))
         assert max(accumulate(steps)) <= bound
         assert list(await cache.get_many(keys)) == keys
+
+
+@pytest.mark.parametrize("shard_count", [1, 2])
+async def test_only_shards_with_loads_divide_the_turns(cluster, shard_count, monkeypatch):
+    async with AsyncClient(*cluster.endpoints, timeout=60) as kv:
+        await kv.get("routes")
+        shard_of, sent = kv._driver.core.routes.shard_of, []
+        keys = list({shard_of(b"%d" % each): b"%d" % each for each in range(100)}.values())
+        monkeypatch.setattr(kv, "_call", lambda call, limit: sent.append(call) or asyncio.Future())
+        mark = markers.Markers(kv, b"turns/", ASYNC).mark
+        for used in (keys[:shard_count], keys[-shard_count:]):
+            tasks = [asyncio.create_task(ASYNC.run(mark(key))) for key in used * 200]
+            await asyncio.sleep(0)
+            assert len(sent) == markers.TRANSACTIONS_MAX
+            assert all(task.cancel() for task in tasks)
+            await asyncio.wait(tasks)
+            sent.clear()
 
 
 async def test_loads_at_a_hung_shard_leave_turns_for_the_others(cluster, monkeypatch):
