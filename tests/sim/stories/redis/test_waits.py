@@ -200,17 +200,18 @@ def test_only_writes_of_other_keys_pass_a_crowd_of_woken_commands() -> None:
     script.check()
 
 
-def test_waiters_follow_a_new_leader_in_slices_and_keep_their_order(script) -> None:
-    waiters, moved = [script.block(N1, "BLPOP q 0") for _ in range(4)], []
-    script.hold(lambda *link: moved.append(isinstance(link[2], peer.ForwardRedis)))
-    with single_steps(lambda: 2.0):
+def test_a_leader_that_returns_at_once_pops_nothing_for_a_client_that_has_left(script) -> None:
+    script.block(N1, "BLPOP other 0")
+    waiter = script.block(N3, "BLPOP q 0")
+    with single_steps(lambda: 1.0):
         script.lead(N2)
-        script.run(0.2)
-        assert sum(moved) == 2, "only the first has been sent, and sent again once it blocked"
-    waiters.pop(1).end_wait(False)
-    script.run(2.5)
-    script.say(N3, "RPUSH q a b c")
-    assert [script.replies(each) for each in waiters] == [[popped("q", element)] for element in "abc"]
+        script.run(0.1)
+        script.lead(N1)
+        waiter.end_wait(False)
+        script.run(0.1)
+        script.say(N1, "RPUSH q a")
+        script.run(3)
+    assert script.say(N1, "LLEN q") == b":1\r\n"
 
 
 def test_the_keys_of_a_wait_are_bounded(script) -> None:
