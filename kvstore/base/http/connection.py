@@ -88,6 +88,7 @@ class Connection(tcp.Connection):
             return False
         self.is_lingering = False  # no input is unread, so closing cannot cause a reset
         (self._held or self._open)[-1].is_last = True
+        self.may_be_abandoned = all(each.method in _SAFE for each in (*self._open, *self._held))
         for exchange in tuple(self._open):
             if exchange.on_end_of_input is not None:
                 exchange.on_end_of_input()

@@ -32,6 +32,8 @@ class Connection(asyncio.Protocol):
         self.is_lingering = False
         self.is_slow = False
         """The connection is waiting for its peer."""
+        self.may_be_abandoned = False
+        """The peer has closed or half-closed the connection, and only reads are unanswered."""
         self.opened_s = 0.0
         self.since_s = 0.0
         """When the current wait for the peer, or the idle time, began."""

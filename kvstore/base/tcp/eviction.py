@@ -2,6 +2,7 @@
 
 Subscribers that keep reading, and callers that wait for a response, never do. Newcomers do only beyond half
 of all connections, or else a flood of silent ones would lock every other caller out.
+Long polls and watches whose peer has closed its end go last, because it may still be reading.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ LONG_IDLE_S: Final = 10.0
 NEWCOMER_S: Final = 2.0
 """A peer counts as slow once it has taken this long over its handshake, a request, or reading a response."""
 
-_LONG_IDLE, _SLOW, _IDLE, _NEWCOMER, _IN_USE = range(5)
+_LONG_IDLE, _SLOW, _IDLE, _NEWCOMER, _ABANDONED, _IN_USE = range(6)
 
 
 class EvictionOrder:
@@ -48,9 +49,12 @@ class EvictionOrder:
         return None
 
     def _rank_of(self, connection: Connection) -> int:
-        if not (connection.is_slow or connection.is_idle):
+        is_in_use = not (connection.is_slow or connection.is_idle)
+        if is_in_use and not connection.may_be_abandoned:
             return _IN_USE
         waited_s = self._now_s - max(connection.since_s, connection.opened_s)
+        if is_in_use:
+            return _ABANDONED if waited_s >= NEWCOMER_S else _IN_USE
         if not connection.is_slow:
             if waited_s >= LONG_IDLE_S:
                 return _LONG_IDLE

@@ -162,6 +162,29 @@ async def test_busy_connections_are_never_dropped_for_a_newcomer() -> None:
         newcomer.close()
 
 
+@pytest.mark.parametrize(("method", "status"), [(b"GET", 200), (b"DELETE", 503)])
+async def test_only_a_read_makes_room_once_its_peer_has_closed(
+    method: bytes, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvstore.base.tcp.eviction.NEWCOMER_S", 0)
+    has_closed = asyncio.Event()
+
+    def handle(request: Request) -> None:
+        request.on_end_of_input = has_closed.set
+        if has_closed.is_set():
+            request.respond(Response(200))
+
+    async with serving(handle, connections_max=1) as running:
+        _, writer = await running.connect()
+        writer.write(get().replace(b"GET", method))
+        writer.close()
+        await has_closed.wait()
+        reader, newcomer = await running.connect()
+        newcomer.write(get())
+        assert (await read_answer(reader))[0] == status
+        newcomer.close()
+
+
 async def test_idle_connection_makes_room_for_a_newcomer() -> None:
     async with serving(connections_max=1) as running:
         reader, writer = await running.connect()

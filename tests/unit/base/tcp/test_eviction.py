@@ -89,6 +89,15 @@ def test_the_order_holds_across_ports_and_spares_newcomers_and_those_in_use(cap,
     assert names == ["busy"] * 7 + ["refused"]
 
 
+def test_half_closed_reads_go_last_and_only_after_a_while():
+    ports = Ports(connections_max=3)
+    for age_s in (50, 1):
+        ports.connect(f"busy {age_s}", age_s).may_be_abandoned = True
+    ports.connect("idle")
+    assert [ports.connect("busy").name for _ in range(3)] == ["busy", "busy", "refused"]
+    assert ports.dropped == ["idle", "busy 50"]
+
+
 def test_an_address_at_its_cap_pays_itself():
     ports = Ports(connections_per_address_max=1)
     ports.connect("idle other", 50, "b")
