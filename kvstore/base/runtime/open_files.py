@@ -5,7 +5,6 @@ connection is only refused."""
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 from typing import NamedTuple
 
@@ -17,6 +16,8 @@ PEER_FILES = 8
 """Sockets per other node: three connections in each direction, and two spare for reconnecting."""
 TABLET_FILES = 6
 """The files of an open tablet apart from its table (SST) files: lock, logs, manifest, directories."""
+FLUSH_FILES = 2
+"""The further files that a tablet opens for a flush. All tablets may flush together."""
 TABLES_MIN, TABLES_MAX = 10, 54
 """Bounds on the number of RocksDB's table files that each tablet keeps open. RocksDB accepts no fewer than
 `TABLES_MIN`. `TABLES_MAX` files hold about 800 MiB; with only that many, a larger tablet would have to reopen
@@ -84,9 +85,10 @@ def raise_limit(wanted: int) -> int | None:
     return soft
 
 
-def shortfall() -> int:
-    """How many files the process must close to have `OWN_FILES` descriptors free."""
+def spare_files(tablets: int) -> int:
+    """The descriptors that are free now, less those that the process may need at once."""
     try:
-        return len(os.listdir("/dev/fd")) + OWN_FILES - os.sysconf("SC_OPEN_MAX")
-    except OSError as error:
-        return OWN_FILES if error.errno == errno.EMFILE else 0
+        free = os.sysconf("SC_OPEN_MAX") - len(os.listdir("/dev/fd"))
+    except OSError:  # Listing needs a descriptor too.
+        free = 0
+    return free - OWN_FILES - FLUSH_FILES * tablets

@@ -90,8 +90,9 @@ class Listener:
         self._stages = stages
         self.files_left: Callable[[], int] = lambda: sys.maxsize
         """How many more connections have a file. Listeners that share caps use that of the first."""
-        self.shortfall: Callable[[], int] = int
-        """How many files the process must close."""
+        self.spare_files: Callable[[], int] = int
+        """How many files the process can do without just now. Negative if it needs more."""
+        self._wanted_cap = self._former_cap = limits.connections_max
         self.loop: asyncio.AbstractEventLoop = None  # type: ignore[assignment] # set by start
         self.now_s = 0.0
         """The loop time of the last sweep. It is cheap to read, and exact enough for idle times."""
@@ -292,20 +293,24 @@ class Listener:
         ]
 
     def set_connections_max(self, count: int) -> None:
-        """Change the cap. Connections above it stay until a new one, or the store, needs their room."""
-        self.limits = msgspec.structs.replace(self.limits, connections_max=count)
+        """Change the cap. While more connections are open, it falls only as far as files are short."""
+        self._wanted_cap, self._former_cap = count, max(count, self._former_cap)
+        self._fit_cap()
 
-    def _free_files(self) -> None:
-        """Drop connections above a lowered cap, as far as the process runs short of descriptors. Those in use
-        go last, the newest first."""
-        lingering_count = sum(len(port._lingering) for port in self._sharing)
-        excess = self.shared_count - lingering_count - self.limits.connections_max
-        if excess <= 0 or (count := min(excess, self.shortfall())) <= 0:
-            return
-        log.warning("dropping %d connections, because the store needs their files: raise `ulimit -n`", count)
-        for _ in range(count):
-            victim = self._next_victim(None) or max(self._shared(None), key=attrgetter("opened_s"))
-            victim.listener.drop(victim)
+    def _fit_cap(self) -> None:
+        """Drops the connections above a lowered cap. Those in use go last, the newest first."""
+        open_count = self.shared_count - sum(len(port._lingering) for port in self._sharing)
+        cap = self._wanted_cap
+        if open_count <= cap:
+            self._former_cap = cap
+        else:
+            cap = max(cap, min(self._former_cap, self.shared_count + self.spare_files()))
+        self.limits = msgspec.structs.replace(self.limits, connections_max=cap)
+        if open_count > cap:
+            log.warning("dropping connections, because the store needs their files: raise `ulimit -n`")
+            for _ in range(self.shared_count - cap):
+                victim = self._next_victim(None) or max(self._shared(None), key=attrgetter("opened_s"))
+                victim.listener.drop(victim)
 
     def replace(self, old: Connection, new: Connection) -> None:
         """Hand the open socket of `old` over to `new`, a connection that speaks another protocol. Both must
@@ -354,8 +359,8 @@ class Listener:
     def _sweep(self) -> None:
         self.now_s = now_s = self.loop.time()
         self._eviction_orders.clear()
-        if self is self._sharing[0]:
-            self._free_files()
+        if self._former_cap > self._wanted_cap:
+            self._fit_cap()
         self._sweep_slow(now_s)
         for connection in [each for each in self._lingering if now_s - each.since_s > self.limits.linger_s]:
             connection.abort()

@@ -178,11 +178,19 @@ def test_connections_above_a_lowered_cap_go_only_as_far_as_files_are_short(monke
     ports = Ports()
     for name in ("busy 60", "idle 50", "busy 40", "busy 30", "busy 20"):
         ports.connect(name, int(name.split()[1]))
-    ports.first.set_connections_max(2)
-    for shortfall, dropped in (0, []), (2, ["idle 50", "busy 20"]), (9, ["idle 50", "busy 20", "busy 30"]):
-        monkeypatch.setattr(ports.first, "shortfall", lambda count=shortfall: count)
-        ports.first._free_files()
+    for spare, dropped in (0, []), (-2, ["idle 50", "busy 20"]), (-9, ["idle 50", "busy 20", "busy 30"]):
+        monkeypatch.setattr(ports.first, "spare_files", lambda count=spare: count)
+        ports.first.set_connections_max(2)
         assert ports.dropped == dropped
+
+
+def test_a_lowered_cap_refuses_no_caller_while_files_are_spare():
+    ports = Ports()
+    for _ in range(3):
+        ports.connect("busy")
+    ports.first.spare_files = lambda: 2
+    ports.first.set_connections_max(2)
+    assert [ports.connect("busy").name for _ in range(3)] == ["busy", "busy", "refused"]
 
 
 def test_only_idle_connections_give_their_files_to_a_request():
