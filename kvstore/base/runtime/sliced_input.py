@@ -32,7 +32,7 @@ class SlicedInput:
     """What the connections of one port share."""
 
     def __init__(self, runtime: Runtime, connection_count: Callable[[], int] = lambda: sys.maxsize) -> None:
-        """Omit `connection_count` if a connection may carry many callers, or change its protocol."""
+        """A connection that may bring many callers' requests in one turn must count as that many."""
         self.connection_count = connection_count
         self.call_soon = runtime.call_soon
         self.now = runtime.now
@@ -137,6 +137,8 @@ class SlicedTransport(asyncio.Transport, asyncio.BufferedProtocol):
 
     def set_protocol(self, protocol: asyncio.BaseProtocol) -> None:
         self._protocol = cast("asyncio.Protocol", protocol)
+        if self._socket.get_protocol() is not self:
+            self._socket.set_protocol(protocol)
 
     def can_write_eof(self) -> bool:
         return self._socket.can_write_eof()

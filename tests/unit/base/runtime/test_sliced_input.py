@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from contextlib import asynccontextmanager
+from copy import copy
 
 import pytest
 
@@ -91,6 +92,14 @@ def test_only_a_few_settled_connections_leave_the_slices(run, count, has_left):
             while b"last" not in log:
                 await asyncio.sleep(0)
             assert (caller.transport._read_count == SETTLED_READS) == has_left
+            successor = copy(caller)
+            successor.log = heard = []
+            caller.transport.set_protocol(successor)
+            caller.far.sendall(b"next")
+            while not heard and b"next" not in log:
+                runtime.run()
+                await asyncio.sleep(0)
+            assert heard == [b"next"]
 
     run(scene())
 
