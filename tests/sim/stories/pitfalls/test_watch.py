@@ -187,11 +187,14 @@ def a_watch_is_cut_amid_the_changes_of_one_revision() -> None:
 
 def _position_after_the_revision(patch: pytest.MonkeyPatch) -> None:
     """Give each change the position after its whole revision."""
+    event_of = Event.of
 
-    def make(shard: Any, revision: int, *fields: Any) -> Event:
-        return Event(shard, revision, *fields[:-1], positions.behind(revision))
+    def make(shard: Any, row: Any) -> Event:
+        event = event_of(shard, row)
+        event.after = positions.behind(event.revision)
+        return event
 
-    patch.setattr("kvstore.node.watch.feed.Event", make)
+    patch.setattr(Event, "of", make)
 
 
 def _position_before_the_revision(patch: pytest.MonkeyPatch) -> None:
