@@ -19,6 +19,8 @@ from kvstore.gateway.backends.files import SHORTAGES
 
 PATIENCE_S: Final = 0.25
 """Once a look-up has run for this long, the last good addresses are used in place of its result."""
+SAMPLES: Final = 3
+"""The look-ups per address that it takes to learn the orders in which DNS answers."""
 _NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)})
 
 log = logging.getLogger(__name__)
@@ -34,6 +36,8 @@ class Name:
         self._firsts: deque[str] = deque()
         """The addresses that DNS has put first. They take turns, or a burst that shares one look-up would
         defeat round-robin DNS."""
+        self._samples_left = 0
+        """How many more look-ups a burst makes, to learn which new addresses DNS puts first."""
         self._error = OSError()
         """Why there are no addresses."""
         self._ended = asyncio.Event()
@@ -48,29 +52,42 @@ class Name:
     async def addresses(self, timeout_s: float) -> list[str]:
         """Start or join a look-up. If DNS is slow or fails, return the last good addresses within half of
         `timeout_s`. If there are none, the caller must limit the wait. Raises: OSError."""
-        if not self.is_pending:
-            self._begin()
-        return await self.result(min(PATIENCE_S, timeout_s / 2))
+        is_shared = self._join_or_begin()
+        until_s = self._began_s + min(PATIENCE_S, timeout_s / 2)
+        await self._wait(until_s)
+        while is_shared and self._samples_left and self._loop.time() < until_s:
+            is_shared = self._join_or_begin()
+            await self._wait(until_s)
+        return self._next()
 
     async def result(self, patience_s: float) -> list[str]:
         """The result of the latest look-up, or after `patience_s` the last good one. Raises: OSError."""
-        until_s = self._began_s + patience_s if self._addresses else None
+        await self._wait(self._began_s + patience_s)
+        return self._next()
+
+    async def _wait(self, until_s: float) -> None:
         with suppress(TimeoutError):
-            async with asyncio.timeout_at(until_s):
+            async with asyncio.timeout_at(until_s if self._addresses else None):
                 await self._ended.wait()
+
+    def _next(self) -> list[str]:
         if not self._addresses:
             raise self._error.with_traceback(None)
         first = self._firsts[0]
         self._firsts.rotate(-1)
         return [first, *(each for each in self._addresses if each != first)]
 
-    def _begin(self) -> None:
+    def _join_or_begin(self) -> bool:
+        """Return whether a look-up was running already."""
+        if self.is_pending:
+            return True
         self._ended.clear()
         self._began_s = self._loop.time()
         try:
             threading.Thread(target=self._run, name="kvgateway-names", daemon=True).start()
         except RuntimeError:
             self._end(OSError(errno.ENOMEM, "No thread can be started to look up the name"))
+        return False
 
     def _run(self) -> None:
         outcome = _look_up(self._host)
@@ -80,11 +97,14 @@ class Name:
     def _end(self, outcome: list[str] | OSError) -> None:
         self._ended.set()
         if isinstance(outcome, list):
+            if len(outcome) > len(self._addresses) or len(self._firsts) == len(self._addresses):
+                self._samples_left = SAMPLES * len(outcome)
             self._addresses = outcome
             others = set(outcome) - {outcome[0]}
             self._firsts = deque([outcome[0], *(each for each in self._firsts if each in others)])
+            self._samples_left = max(0, self._samples_left - 1) if len(self._firsts) < len(outcome) else 0
             return
-        self._error = outcome
+        self._error, self._samples_left = outcome, 0
         if isinstance(outcome, socket.gaierror) and outcome.errno in _NO_SUCH_NAME:
             self._addresses = []
         elif self._addresses:

@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 
-from kvstore.gateway.backends.names import Name
+from kvstore.gateway.backends.names import SAMPLES, Name
 from tests.support.gateway import OK, backend, gateway, to
 from tests.support.http_socket import get, problem_of, status_of, until
 
@@ -135,6 +135,28 @@ async def test_burst_is_spread_over_the_addresses_that_dns_puts_first(dns):
         found = await asyncio.gather(*(name.addresses(3600) for _ in firsts))
         assert "".join(each[0] for each in found) == firsts
         assert all(sorted(each) == sorted(answer) for each in found)
+
+
+async def test_first_burst_is_spread_over_new_addresses_of_round_robin_dns(dns, monkeypatch):
+    def rotating(*arguments, **options):
+        dns.answer.append(dns.answer.pop(0))
+        return dns(*arguments, **options)
+
+    monkeypatch.setattr(socket, "getaddrinfo", rotating)
+    name = Name(asyncio.get_running_loop(), "shop.test")
+    for answer in "abc", "abcde", "fgh":
+        dns.answer = list(answer)
+        found = await asyncio.gather(*(name.addresses(3600) for _ in answer * 20))
+        assert Counter(each[0] for each in found) == pytest.approx(dict.fromkeys(answer, 20), abs=1)
+    assert dns.asked["shop.test"] <= 11
+
+
+async def test_bursts_share_one_look_up_once_the_order_is_known_to_be_fixed(dns):
+    dns.answer = ["a", "b"]
+    name = Name(asyncio.get_running_loop(), "shop.test")
+    for more in range(3):
+        assert await asyncio.gather(*(name.addresses(3600) for _ in range(50))) == [["a", "b"]] * 50
+        assert dns.asked["shop.test"] == 2 * SAMPLES + more
 
 
 async def test_slow_look_up_is_awaited_if_the_last_address_refuses(dns, monkeypatch):
