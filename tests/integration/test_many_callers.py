@@ -19,7 +19,7 @@ from kvstore.apps import AsyncLimiter
 from kvstore.client import AsyncClient, Client
 from kvstore.client.aio import listening
 from kvstore.gateway.tokens import parse_record
-from tests.support.gateway_process import Service, gateway, service, slow_down_limiters, to
+from tests.support.gateway_process import SLOW_CLOCK, Service, gateway, service, slow_down_limiters, to
 from tests.support.local_cluster import LocalCluster
 from tests.support.processes import until
 
@@ -30,7 +30,8 @@ CALLERS = 10_000
 def burst_count(request, tmp_path, monkeypatch):
     """For a single burst, also slows the clock down, here and in new processes."""
     if request.param == 1:
-        monkeypatch.setattr(listening, "STEP_S", listening.TICK_S / 100)
+        for name, value in SLOW_CLOCK.items():
+            monkeypatch.setattr(listening, name, value)
         slow_down_limiters(monkeypatch, tmp_path)
     return request.param
 

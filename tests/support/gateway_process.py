@@ -128,9 +128,12 @@ def gateway(directory: Path, config: str | None, *arguments: str, **environment:
         running.process.wait()
 
 
+SLOW_CLOCK = {"STEP_S": listening.TICK_S / 100, "READ_TURNS": 50_000}
+
+
 def slow_down_limiters(monkeypatch: pytest.MonkeyPatch, directory: Path) -> None:
     """For exact counts: new gateways do not take half a second of a node's silence for an outage."""
-    patch_new_processes(monkeypatch, directory, listening, STEP_S=listening.TICK_S / 100)
+    patch_new_processes(monkeypatch, directory, listening, **SLOW_CLOCK)
 
 
 def to(url: str) -> str:

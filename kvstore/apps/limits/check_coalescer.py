@@ -1,7 +1,7 @@
 """Lets the checks of an `AsyncLimiter` share requests, at little cost for each.
 
 A burst must not look like an outage. So its requests take turns, their timeouts begin when they are sent, and
-time in which the event loop is busy does not count.
+a busy event loop causes no timeout.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 from kvstore.apps.breaker import SILENCE_S, CircuitBreaker
 from kvstore.client.aio.coalesce import Coalescer
 from kvstore.client.aio.driver import Driver, event
-from kvstore.client.aio.listening import ListeningClock, time_limit
+from kvstore.client.aio.listening import ListeningClock, Timer, time_limit
 from kvstore.client.batch import BATCH_BYTES_MAX
 from kvstore.client.coalesce import (
     NO_SHARD,
@@ -27,7 +27,7 @@ from kvstore.client.coalesce import (
     ShardCalls,
     send_group,
 )
-from kvstore.client.transport.exchange import Event, Send, Sleep
+from kvstore.client.transport.exchange import Event, Failure, Fault, Send, Sleep
 from kvstore.errors import Unavailable
 
 WINDOW_MIN: Final = 2
@@ -36,6 +36,7 @@ WINDOW_MAX: Final = 64
 """The window grows up to this while requests spend their time on the network, and not at the node."""
 TURN_S_MAX: Final = 10.0
 """A request that has waited this long for its turn is sent anyway."""
+_ROUNDING_S: Final = 1e-6
 
 
 class CheckCoalescer(Coalescer):
@@ -51,6 +52,8 @@ class CheckCoalescer(Coalescer):
         """The full requests that are in flight or wait for their turn."""
         self._turns: deque[asyncio.Future[bool]] = deque()
         """Each tells a waiting request whether it may be sent."""
+        self._held: dict[ShardCalls, asyncio.Future[bool]] = {}
+        """The unfinished requests that wait or have waited, with their turns."""
         self._window = WINDOW_MIN
         self._quickest_s = math.inf
         self._round_trip_s = math.inf
@@ -73,6 +76,30 @@ class CheckCoalescer(Coalescer):
             self._leave(queue.key, queue.group)
         return waiter
 
+    async def within(self, answer: asyncio.Future[Any], timeout_s: float) -> Any:
+        """Wait for the answer to a check. One that must wait for its turn does so for at most `timeout_s`,
+        and has that time again for the answer. Raises: TimeoutError."""
+        timer: Timer
+
+        def on_due() -> None:
+            nonlocal timer
+            turn = next((turn for part, turn in self._held.items() if answer in part.calls), None)
+            if turn is None:
+                scope.reschedule(0)
+                return
+            if not turn.done():
+                self._turns.remove(turn)
+                turn.set_result(True)
+            timer = clock.call_at(clock.time() + timeout_s, lambda: scope.reschedule(0))
+
+        with self.clock as clock:
+            async with asyncio.timeout(None) as scope:
+                timer = clock.call_at(clock.time() + timeout_s, on_due)
+                try:
+                    return await answer
+                finally:
+                    timer.cancel()
+
     async def _run(
         self, queue_key: QueueKey, parts: list[ShardCalls], began_at: float, on_answer: Callable[[int], None]
     ) -> None:
@@ -86,10 +113,11 @@ class CheckCoalescer(Coalescer):
             self._full_count += 1
             try:
                 if self._full_count - len(self._turns) > self._window:
-                    await self._wait_for_turn()
+                    await self._wait_for_turn(part)
                 await self._ask(queue_key, part, on_answer)
             finally:
                 self._full_count -= 1
+                self._held.pop(part, None)
                 self._pass_turns()
 
     def _pass_turns(self) -> None:
@@ -105,14 +133,15 @@ class CheckCoalescer(Coalescer):
     def _adjust_window(self, took_s: float) -> None:
         """The window can double in one round trip, so it grows only while answers are far from late."""
         self._quickest_s = min(self._quickest_s, took_s)
-        trip_s = self._round_trip_s
+        # Even if so quick an answer spent all its time at the node, twice the load is answered in time.
+        trip_s = self._quickest_s if self._quickest_s < SILENCE_S / 3 else self._round_trip_s
         if trip_s >= SILENCE_S or took_s - trip_s >= min(trip_s, (SILENCE_S - trip_s) / 4):
             self._window = max(WINDOW_MIN, self._window - 1)
         elif self._turns:
             self._window = min(WINDOW_MAX, self._window + 1)
 
-    async def _wait_for_turn(self) -> None:
-        turn = self.clock.loop.create_future()
+    async def _wait_for_turn(self, part: ShardCalls) -> None:
+        turn = self._held[part] = self.clock.loop.create_future()
         self._turns.append(turn)
         try:
             async with time_limit(self.clock, self.clock.time() + TURN_S_MAX):
@@ -123,7 +152,7 @@ class CheckCoalescer(Coalescer):
         except TimeoutError:
             pass
         finally:
-            if not turn.done():
+            if turn.cancel():
                 self._turns.remove(turn)
 
     async def _ask(self, queue_key: QueueKey, part: ShardCalls, on_answer: Callable[[int], None]) -> None:
@@ -138,9 +167,14 @@ class CheckCoalescer(Coalescer):
             return is_late or any(each.done() and not each.cancelled() for each in waiters)
 
         async def perform(effect: Send | Sleep) -> Event:
-            nonlocal has_results
+            nonlocal has_results, offset_s
             if isinstance(effect, Send):
-                happened = event(await driver.connections.exchange(effect, clock))
+                sent_at = clock.time()
+                outcome = await driver.connections.exchange(effect, clock)
+                if isinstance(outcome, Failure) and outcome.fault is Fault.TIMED_OUT:
+                    # The node had all of this time, even if the clock stood still.
+                    offset_s += max(0.0, sent_at + effect.timeout_s + _ROUNDING_S - clock.time())
+                happened = event(outcome)
                 has_results = happened.reply is not None and happened.reply.status == 200
             else:
                 if self._turns and waits_for_shard():

@@ -9,7 +9,7 @@ from enum import Enum
 from typing import TYPE_CHECKING, Any, cast
 
 from kvstore.base import forks
-from kvstore.client.aio.listening import Clock, time_limit
+from kvstore.client.aio.listening import Clock, ResponseTimer, Timer, time_limit
 from kvstore.client.transport.exchange import CLOSED, QUIET, Failure, Fault, Open, Pending, Reply, Send
 from kvstore.client.transport.http1 import Response, describe_error, encode
 from kvstore.client.transport.resolver import Resolver
@@ -44,7 +44,7 @@ class Connections:
         await asyncio.sleep(0)  # lets the transports close their sockets
 
     async def exchange(self, send: Send, clock: Clock | None = None) -> Reply | Failure:
-        """`clock` measures the timeout, in place of the event loop."""
+        """With a `ListeningClock`, a busy event loop causes no timeout."""
         clock = clock or asyncio.get_running_loop()
         begun = await self._ask(send, clock, clock.time() + send.timeout_s, _Until.COMPLETE, send.pending)
         if isinstance(begun, Failure):
@@ -282,7 +282,10 @@ class _Connection(asyncio.Protocol):
             self._awaited, self._waiter = what, self._loop.create_future()
             if self._pieces:
                 self._resume_reading()
-            timer = (clock or self._loop).call_at(until, self._wake)
+            if clock is None or clock is self._loop:
+                timer: Timer = self._loop.call_at(until, self._wake)
+            else:
+                timer = ResponseTimer(self._loop, until - clock.time(), self._wake)
             try:
                 await self._waiter
             except BaseException:

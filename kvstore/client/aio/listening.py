@@ -11,6 +11,8 @@ TICK_S: Final = 0.01
 STEP_S: Final = 0.03
 """The most that the clock advances between two ticks. Half a second thus lasts at least 16 turns of the loop,
 which is enough to connect with TLS and read a response."""
+READ_TURNS: Final = 1
+"""The turns in which a response may still be read after its deadline. uvloop runs timers before it reads."""
 
 
 class Timer(Protocol):
@@ -75,6 +77,29 @@ class _Alarm:
     def _on_timer(self) -> None:
         if self._clock.time() < self._when:
             self._arm()
+        else:
+            self._callback()
+
+
+class ResponseTimer:
+    """Ends the wait for the response to a request that was just written. The store works while the loop is
+    busy, so all time counts from the next turn on. uvloop sends nothing before then."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, wait_s: float, callback: Callable[[], object]
+    ) -> None:
+        self._loop, self._callback = loop, callback
+        self._timer: Timer = loop.call_soon(self._on_sent, wait_s)
+
+    def cancel(self) -> None:
+        self._timer.cancel()
+
+    def _on_sent(self, wait_s: float) -> None:
+        self._timer = self._loop.call_later(wait_s, self._on_overdue, READ_TURNS)
+
+    def _on_overdue(self, turns_left: int) -> None:
+        if turns_left:
+            self._timer = self._loop.call_later(0.001, self._on_overdue, turns_left - 1)
         else:
             self._callback()
 

@@ -1,6 +1,7 @@
 """How a burst of checks takes turns, in virtual time."""
 
 import asyncio
+import socket
 from functools import partial
 
 import pytest
@@ -12,6 +13,7 @@ from kvstore.client import AsyncClient
 from kvstore.client.aio.listening import STEP_S
 from kvstore.client.coalesce import OPS_MAX
 from kvstore.client.transport.exchange import Failure, Fault
+from kvstore.errors import Unavailable
 from tests.support.limit_replies import NO_LEADER, reply
 from tests.support.virtual_client import VirtualLoop
 
@@ -20,7 +22,9 @@ ALL_ALLOWED = reply(200, {"results": [ALLOWED] * OPS_MAX})
 REQUESTS = 4 * WINDOW_MIN
 
 
-def burst(answer, *, turn_s=0.0, answer_s=lambda send: 0.4, earlier_s=None, is_starting=False):
+def burst(
+    answer, *, turn_s=0.0, answer_s=lambda send: 0.4, earlier_s=None, is_starting=False, timeout_s=None
+):
     """Return when each check was allowed, and when all had ended. The node is silent without an `answer`.
     `turn_s` is the program's own work in each turn of the loop. A check before the burst took `earlier_s`."""
     earlier = [(earlier_s, reply(200, {"results": [ALLOWED]}))] if earlier_s else []
@@ -49,10 +53,12 @@ def burst(answer, *, turn_s=0.0, answer_s=lambda send: 0.4, earlier_s=None, is_s
             if earlier:
                 await coalescer.combine(send, b"\x80", ELECTION_S)
             checks = [coalescer.combine(send, b"\x80", ELECTION_S) for _ in range(REQUESTS * OPS_MAX)]
+            if timeout_s:
+                checks = [asyncio.create_task(coalescer.within(each, timeout_s)) for each in checks]
             for each in checks:
                 each.add_done_callback(lambda done: done.exception() or allowed_at.append(loop.time()))
             await asyncio.wait(checks)
-            assert breaker.may_ask(loop.time()) == bool(allowed_at)
+            assert timeout_s or breaker.may_ask(loop.time()) == bool(allowed_at)
             return allowed_at, loop.time()
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
@@ -79,12 +85,23 @@ def test_a_shard_without_a_leader_delays_the_checks_of_others_by_one_turn():
 
 
 @pytest.mark.parametrize(
-    ("earlier_s", "rounds"), [(0.1, 3), (0.002, 4), (None, 4)], ids=["far", "slow", "new"]
+    ("earlier_s", "answer_s", "rounds"),
+    [(0.2, 0.2, 3), (0.002, 0.1, 4), (None, 0.2, 4), (None, 0.1, 3)],
+    ids=["far", "slow", "far or slow", "quick enough"],
 )
-def test_more_requests_are_in_flight_only_if_the_node_is_known_to_be_far(earlier_s, rounds):
-    allowed_at, ended_at = burst(ALL_ALLOWED, answer_s=lambda send: 0.1, earlier_s=earlier_s)
+def test_more_requests_are_in_flight_only_if_that_makes_no_answer_late(earlier_s, answer_s, rounds):
+    allowed_at, ended_at = burst(ALL_ALLOWED, answer_s=lambda send: answer_s, earlier_s=earlier_s)
     assert len(allowed_at) == REQUESTS * OPS_MAX
-    assert ended_at - (earlier_s or 0) == pytest.approx(0.1 * rounds, abs=0.02)
+    assert ended_at - (earlier_s or 0) == pytest.approx(answer_s * rounds, abs=0.02)
+
+
+def test_the_wait_for_a_turn_does_not_use_up_a_short_timeout():
+    allowed_at, ended_at = burst(ALL_ALLOWED, answer_s=lambda send: 0.2, timeout_s=0.25)
+    assert (len(allowed_at), ended_at) == (REQUESTS * OPS_MAX, pytest.approx(0.45, abs=0.02))
+
+
+def test_a_short_timeout_limits_the_wait_for_a_turn():
+    assert burst(None, timeout_s=0.1) == ([], pytest.approx(0.2, abs=0.02))
 
 
 def test_a_request_that_fails_while_others_are_answered_fails_alone():
@@ -111,6 +128,30 @@ def test_a_new_limiter_waits_for_no_election(answer):
 def test_each_long_turn_of_the_loop_counts_towards_an_outage():
     turn_count = burst(None, turn_s=0.1)[1] / 0.1
     assert SILENCE_S / STEP_S < turn_count < 2 * SILENCE_S / STEP_S
+
+
+def test_a_node_that_has_the_request_gets_no_more_time_from_a_busy_loop():
+    async def main(node):
+        loop, breaker = asyncio.get_running_loop(), CircuitBreaker()
+
+        def work():
+            loop.jump(0.2)
+            loop.call_soon(work)
+
+        work()
+        async with AsyncClient("{}:{}".format(*node.getsockname())) as kv:
+            coalescer, send = CheckCoalescer(kv._driver, breaker), partial(ask, kv._driver.core, breaker)
+            check = coalescer.combine(send, b"\x80", ELECTION_S)
+            with (await loop.sock_accept(node))[0] as connection:
+                await loop.sock_recv(connection, 1)
+                sent_at = loop.time()
+                with pytest.raises(Unavailable, match="no node has answered"):
+                    await check
+                return loop.time() - sent_at
+
+    with socket.create_server(("127.0.0.1", 0)) as node, asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        node.setblocking(False)
+        assert SILENCE_S <= runner.run(main(node)) < SILENCE_S + 5 * 0.2
 
 
 def test_full_requests_for_a_shard_without_a_leader_do_not_fail_the_checks_behind_them():
