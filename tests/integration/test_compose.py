@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.image import built_image
+
 ROOT = Path(__file__).parents[2]
 PROJECT = "kvstore-compose-test"
 NODES = ("n1", "n2", "n3")
@@ -58,16 +60,7 @@ class Compose:
         self.ports = dict(zip(NODES, ports, strict=True))
         published = {f"KVSTORE_{node.upper()}_PORT": str(port) for node, port in self.ports.items()}
         published["KVGATEWAY_PORT"] = str(self.gateway_port)
-        self._environment = {**os.environ, **published, "KVSTORE_IMAGE": "kvstore:test"}
-
-    def build(self) -> None:
-        # Use the classic builder and the host's network, because some engines support nothing else.
-        subprocess.run(
-            ["docker", "build", "--quiet", "--network", "host", "--tag", "kvstore:test", "."],
-            cwd=ROOT,
-            env={**os.environ, "DOCKER_BUILDKIT": "0"},
-            check=True,
-        )
+        self._environment = {**os.environ, **published, "KVSTORE_IMAGE": built_image()}
 
     def __call__(self, *arguments: str) -> str:
         command = [*_compose_command(), "--project-name", PROJECT, *arguments]
@@ -125,7 +118,6 @@ def compose() -> Iterator[Compose]:
     if not _has_engine():
         pytest.skip("needs a container engine that answers")
     cluster = Compose()
-    cluster.build()
     cluster(*PROFILES, "down", "--volumes", "--remove-orphans")
     cluster("up", "--detach", "--no-build")
     try:

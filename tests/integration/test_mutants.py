@@ -3,6 +3,7 @@
 Run with `pytest -m chaos tests/integration/test_mutants.py`. Targets that are not available are skipped.
 """
 
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 from chaos.catalogue import missing_for
 from chaos.run import OK, VIOLATION
 from chaos.targets.local import PROJECT
+from tests.support.image import built_image
 
 ATTEMPTS = 3
 """Faults and load are random, so finding a bug may take more than one run."""
@@ -46,7 +48,8 @@ def run(
     command = [sys.executable, "-m", "chaos", "run", "--target", target, "--nemesis", nemesis]
     command += ["--workload", workload, "--fault", fault, "--minutes", "0.5", "--directory", str(directory)]
     command += ["--think", "10", "--mutant", mutant, "--port", port]
-    done = subprocess.run(command, cwd=PROJECT, check=False, stdout=subprocess.PIPE, text=True)
+    variables = os.environ | ({"KVSTORE_IMAGE": built_image()} if target == "compose" else {})
+    done = subprocess.run(command, cwd=PROJECT, env=variables, check=False, stdout=subprocess.PIPE, text=True)
     print(done.stdout)
     return done.returncode, done.stdout
 
