@@ -45,7 +45,9 @@ def test_redis_exporter_reports_the_keys_and_no_error(server, tmp_path):
         server.disturb()
         found = eventually(scrape)
     assert 0 < found[AVERAGE_TTL] <= 1000
-    for name in ("memory_used_bytes", "cpu_user_seconds_total", 'commands_total{cmd="mset"}'):
+    # The kernel divides the time by samples, so either part can be 0 in a young process.
+    assert found["redis_cpu_user_seconds_total"] + found["redis_cpu_sys_seconds_total"] > 0
+    for name in ("memory_used_bytes", 'commands_total{cmd="mset"}'):
         assert found[f"redis_{name}"] > 0
     assert "redis_slowlog_length" in found
     assert "level=error" not in log.read_text()
