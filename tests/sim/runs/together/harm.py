@@ -22,7 +22,7 @@ Four things are excused:
 - Damage leaves no right majority. After the healing, the simulator makes the records readable again.
 - A dispute lasts. The operator then decides it. If that would need a recovery, the run
   ends with the check of linearizability.
-- A shard stops while one disk needs 0.8 s for a sync and a second condition holds, or it has two voters.
+- A shard stops while one disk needs 0.8 s for a sync and a second condition holds, or it needs all voters.
   Elections that need such a disk mostly time out.
 """
 
@@ -256,7 +256,7 @@ class NoHarm:
             began_at, names, turn = self._world.now, sorted(self._cluster.processes), turn + 1
             if names and self._write(key, names[turn % len(names)]):
                 served_at = began_at
-            elif self._has_stalling_disk() and (self.condition_count > 1 or self._has_two_voters(key)):
+            elif self._has_stalling_disk() and (self.condition_count > 1 or self._needs_all_voters(key)):
                 self.blow("the majority may need a disk that is too slow for elections")
             if served_at == began_at or self._blow_at >= served_at - NEWS_S:
                 self.failing.discard(key)
@@ -275,8 +275,10 @@ class NoHarm:
         may_be_shed = router.LARGE_BYTES < LARGE_BYTES and self._has_stalling_disk()
         return may_be_shed and bool(self._site.ask("DELETE", f"/v1/kv/{key}", via=via))
 
-    def _has_two_voters(self, key: str) -> bool:
-        return len(self.voters.get(self._cluster.shard_of(key), ())) == 2
+    def _needs_all_voters(self, key: str) -> bool:
+        """From level 7 a lone voter keeps leading, so it needs no election."""
+        count = len(self.voters.get(self._cluster.shard_of(key), ()))
+        return count == 2 or (count == 1 and self._site.levels() != {SUPPORTED})
 
     def _has_stalling_disk(self) -> bool:
         return any(each.disk.low > STALL_S for each in self._cluster.machines.values())

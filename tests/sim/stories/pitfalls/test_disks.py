@@ -10,6 +10,7 @@ import errno
 
 import pytest
 
+from kvstore import levels
 from kvstore.core.raft import Core, output
 from kvstore.core.wal import recovery
 from kvstore.core.wal.replay import Replay
@@ -531,6 +532,23 @@ def test_a_lone_voter_keeps_leading_on_a_slow_disk() -> None:
     disk.low = disk.high = 2.2  # Above the election timeout, but two syncs fit into a request's.
     script.fill(N1, 5)
     assert script.replica(N1).led_term == term
+
+
+@pytest.mark.parametrize("level", [levels.OUTAGES - 1, levels.OUTAGES])
+def test_a_lone_voter_on_a_slow_disk_keeps_a_renewed_lease(level: int) -> None:
+    script = Script(nodes=1)
+    machine = script.cluster.machines[N1]
+    machine.supported = level
+    script.start()
+    script.run(2.0)
+    script.ask(N1, "POST", "/v1/leases", b'{"ttl": 3, "id": "mine"}')
+    script.run(1.0)
+    for sync_s in [3.0] * 16 + [0.001] * 12:
+        machine.disk.low = machine.disk.high = sync_s
+        script.send(N1, "PUT", "/v1/kv/k", b"v")
+        script.send(N1, "PUT", "/v1/leases/mine/keepalive")
+        script.run(1.0)
+    assert script.ask(N1, "GET", "/v1/leases/mine").status == 200
 
 
 def test_a_lone_voter_whose_disk_hangs_is_unready_and_refuses_requests() -> None:
