@@ -144,7 +144,7 @@ def test_in_a_burst_a_renewal_is_written_without_a_query(monkeypatch):
 
 def test_a_dead_holders_lease_ends_although_the_leader_always_has_entries_to_apply():
     replica = None
-    with slices(1, lambda each: 0.1 if each is replica else 0):
+    with slices(1, lambda each: 0.03 if each is replica else 0):
         script = started()
         script.lead(N1)
         script.ask(N1, "POST", "/v1/leases", b'{"ttl": 3, "id": "w"}')
@@ -155,3 +155,19 @@ def test_a_dead_holders_lease_ends_although_the_leader_always_has_entries_to_app
             script.run(0.02)
             assert turn < 50 or not replica.has_applied_all
         assert script.ask(N2, "GET", "/v1/leases/w").status == 404
+
+
+@pytest.mark.parametrize(("level", "ttl_s"), [(6, 1), (7, 3)])
+def test_a_renewed_lease_outlasts_the_leaders_backlog_of_entries(level, ttl_s):
+    script = started(level)
+    script.lead(N1)
+    script.ask(N1, "POST", "/v1/leases", b'{"ttl": %d, "id": "w"}' % ttl_s)
+    leader, slow_until = script.replica(N1), script.world.now + 12
+    with slices(1, lambda each: 0.03 if each is leader and script.world.now < slow_until else 0):
+        for turn in range(480):
+            if turn < 150:
+                script.send(N1, "PUT", f"/v1/kv/k{turn}", b"x")
+            if turn % (10 * ttl_s) == 0:
+                script.send(N1, "PUT", "/v1/leases/w/keepalive")
+            script.run(1 / 30)
+    assert script.ask(N1, "GET", "/v1/leases/w").status == 200
