@@ -60,7 +60,8 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         layout, found = Layout(self.name), FrontAnswer()
         summary = decoded(_read(engine, layout.summary), Summary) or Summary(0, 0)
-        due = [each for each in self._due(engine, layout, summary) if not each.hold.is_last]
+        looked_at = islice(self._due(engine, layout, summary), LOOKED_AT_MAX)
+        due = [each for each in looked_at if not each.hold.is_last]
         if due:
             found.due_ms = due[0].hold.due_ms
         if summary.fresh_count > 0:
@@ -76,7 +77,9 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
     def _due(self, engine: Engine, layout: Layout, summary: Summary) -> Iterator[Due]:
         if summary.may_have_due(self.clock_ms):
             closed_until, outages_ms = engine.get(keys.CLOSED_UNTIL), outages.total_ms(engine)
-            for item_id, hold in holds(engine, layout, (summary.floor_ms, 0), self.clock_ms, LOOKED_AT_MAX):
+            # A peek looks past extended holds, as a take does. For metrics that would cost too much.
+            count = HOLDS_SEARCHED_MAX if outages_ms and self.with_value else LOOKED_AT_MAX
+            for item_id, hold in holds(engine, layout, (summary.floor_ms, 0), self.clock_ms, count):
                 if hold.ends_ms(outages_ms) <= self.clock_ms:
                     yield Due(item_id, hold.run_out(closed_until))
 

@@ -171,3 +171,17 @@ def test_a_renewed_lease_outlasts_the_leaders_backlog_of_entries(level, ttl_s):
                 script.send(N1, "PUT", "/v1/leases/w/keepalive")
             script.run(1 / 30)
     assert script.ask(N1, "GET", "/v1/leases/w").status == 200
+
+
+def test_a_peek_finds_the_due_item_behind_holds_that_an_outage_has_extended():
+    script = started()
+    items = [{"value": "held"}] * 30 + [{"value": "due", "delay": 12}]
+    script.ask(N1, "POST", "/v1/queues/q/batch", json.dumps({"items": items}).encode())
+    script.ask(N1, "POST", "/v1/queues/q/turn", b'{"take": 30, "ttl": 10}')
+    script.part(N1)
+    script.part(N2)
+    script.run(12)
+    script.mend()
+    script.run(5)
+    assert b'"due"' in script.ask(N1, "GET", "/v1/queues/q/peek").body
+    assert b'"due"' in script.ask(N1, "POST", "/v1/queues/q/take").body
