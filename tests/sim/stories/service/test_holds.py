@@ -173,6 +173,23 @@ def test_a_renewed_lease_outlasts_the_leaders_backlog_of_entries(level, ttl_s):
     assert script.ask(N1, "GET", "/v1/leases/w").status == 200
 
 
+def test_expiry_waits_as_soon_as_an_entry_is_a_second_late():
+    script = started()
+    script.lead(N1)
+    leader = script.replica(N1)
+    script.ask(N1, "POST", "/v1/leases", b'{"ttl": 2, "id": "w"}')
+    script.run(0.3)
+    first_index, pauses = leader.machine.applied, {0: 0.9, 1: 2.0}
+    with slices(1, lambda each: each is leader and pauses.pop(each.machine.applied - first_index, 0)):
+        for _ in range(2):
+            script.send(N1, "PUT", "/v1/kv/k", b"x")
+            script.run(0.2)
+        last_index = leader.core.last_index
+        script.run(1.8)
+        assert leader.committed
+        assert leader.core.last_index == last_index, "an EXPIRE would overtake the renewals that wait"
+
+
 def test_a_peek_finds_the_due_item_behind_holds_that_an_outage_has_extended():
     script = started()
     items = [{"value": "held"}] * 30 + [{"value": "due", "delay": 12}]
