@@ -43,6 +43,11 @@ GROUPS = {
         ("requests in one `/v1/requests`; leases in one keepalive", "limits.batch_ops_max", TOO_LARGE),
         ("those of the requests that run at once", "ports.http.requests:RUNNING_MAX", "the others wait"),
         ("running scans, in each of 3 lines", "service.keys.scans:RUNNING_MAX", "more wait"),
+        (
+            "far links' multiple of that, and of sorting writes",
+            "service.backend:DISTANCE_FACTOR_MAX",
+            "more wait",
+        ),
         ("a body that has no limit of its own here", "ports.http.dispatch:BODY_BYTES_MAX", TOO_LARGE),
         (
             "a chunk's size line, or a trailer field",

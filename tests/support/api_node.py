@@ -462,6 +462,9 @@ class StubCluster:
     def node_records(self) -> dict[NodeId, NodeRecord]:
         return self.records
 
+    def round_trips_s(self) -> dict[NodeId, float]:
+        return {}
+
     def leaderless_s(self, shard: ShardId) -> float:
         return 0.0 if self.leader_of(shard) else float("inf")
 

@@ -37,9 +37,9 @@ class RangeDeleted(NamedTuple):
 class Ranges:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self._leader_line = Semaphore(backend.runtime, RUNNING_MAX)
-        self._bounded_line = Semaphore(backend.runtime, RUNNING_MAX)
-        self._stale_line = Semaphore(backend.runtime, RUNNING_MAX)
+        self._leader_line = Semaphore(backend.runtime, RUNNING_MAX, backend.distance_factor)
+        self._bounded_line = Semaphore(backend.runtime, RUNNING_MAX, backend.distance_factor)
+        self._stale_line = Semaphore(backend.runtime, RUNNING_MAX, backend.distance_factor)
 
     def scan(self, context: Context, start: KeyRange | Cursor, freshness: Freshness, keys_only: bool) -> Scan:
         hidden = self._authorize(context, start)

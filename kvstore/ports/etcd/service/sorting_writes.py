@@ -27,9 +27,9 @@ def sorted_range(root: tree.Tree) -> bytes | None:
 
 
 class SortingWrites:
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, factor: Callable[[], int]) -> None:
         self._runtime = runtime
-        self._lines = defaultdict[bytes, Semaphore](lambda: Semaphore(runtime, RUNNING_MAX))
+        self._lines = defaultdict[bytes, Semaphore](lambda: Semaphore(runtime, RUNNING_MAX, factor))
         """By the start of the range."""
         self._succeeded_s = 0.0
 

@@ -1,5 +1,7 @@
 """Txns that sort the same range, as those of Go's Mutex, leave room in the log for other writes."""
 
+from itertools import permutations
+
 import pytest
 
 from kvstore.base.runtime.promises import Promise
@@ -77,3 +79,12 @@ def test_a_grant_that_ends_during_the_wait_allows_no_write(monkeypatch, error):
     node.runtime.run(0.5)
     assert "permission denied" in str(last.failure)
     assert not node.call("Range", key=b"m/1", token=token_of("root")).kvs
+
+
+def test_over_a_far_link_more_callers_share_a_round_trip():
+    stage = Stage()
+    stage.network.delays.update(dict.fromkeys(permutations(stage.ports, 2), 0.075))
+    stage.run(6.0)
+    crowd = [enqueue(stage, N2, b"m", number) for number in range(4 * RUNNING_MAX)]
+    stage.run(0.55)
+    assert all(each.is_ended and each.result().succeeded for each in crowd)

@@ -1,9 +1,10 @@
 """A bounded number of scans run at once. Those that wait for a leader do not hold up those that need none."""
 
+from itertools import permutations
 from unittest.mock import patch
 
 from kvstore.service.keys.scans import RUNNING_MAX
-from tests.sim.stages.script import N1, N2, Script
+from tests.sim.stages.script import N1, N2, N3, Script
 
 SCAN = "/v1/kv?prefix=k"
 STALE = f"{SCAN}&consistency=stale"
@@ -39,3 +40,14 @@ def test_scans_that_differ_in_their_staleness_share_the_bound():
     script.mend()
     script.run(3)
     assert {each.status for each in crowd} == {200}, "the line stands still"
+
+
+def test_over_a_far_link_more_scans_share_a_round_trip():
+    script = Script(shards=1)
+    script.network.delays.update(dict.fromkeys(permutations((N1, N2, N3), 2), 0.075))
+    script.start()
+    script.lead(N1)
+    script.run(2)
+    crowd = [script.send(N2, "GET", SCAN) for _ in range(4 * RUNNING_MAX)]
+    script.run(0.4)
+    assert all(each.response and each.status == 200 for each in crowd)

@@ -14,3 +14,14 @@ def test_a_free_permit_goes_to_the_oldest_waiter_that_has_not_timed_out():
     runtime.run(5)
     assert [each.result() for each in tries] == [True, True, False, True, False]
     assert semaphore.held_count == 2
+
+
+def test_permits_are_withdrawn_when_the_factor_falls():
+    runtime, factor = ApiNode().runtime, 2
+    semaphore = Semaphore(runtime, 1, lambda: factor)
+    tries = [spawn(semaphore.acquire()) for _ in range(3)]
+    factor = 1
+    for is_served in (False, True):
+        semaphore.release()
+        runtime.run(1)
+        assert [each.is_done for each in tries] == [True, True, is_served]
