@@ -826,9 +826,9 @@ GROUPS = {
             "the stream counts as broken",
         ),
         (
-            "the wait for a lock in one request of a client",
+            "a client's wait for a lock during an outage",
             "client.transport.place:WAIT_S_MAX",
-            "the next request takes over its place",
+            "it raises after its `timeout`",
         ),
         (
             "such a wait while the store refuses writes",

@@ -14,7 +14,7 @@ from kvstore.client.transport import codec
 from kvstore.client.transport.exchange import Reply
 
 WAIT_S_MAX = 300.0
-"""The longest wait that one attempt asks for. The next attempt takes over the place long before that."""
+"""How long a call waits beyond the last poll or probe that succeeded."""
 POLL_S_MAX = 10.0
 """Nodes answer a poll within this time, or within a third of the TTL if that is less."""
 UNWRITABLE_S_MAX = 30.0
@@ -32,13 +32,15 @@ class Place:
         """The time within which a node answers a poll."""
         self.kept_at = -math.inf
         """When a node has last said that it keeps the place."""
+        self.probed_at = -math.inf
+        """When a probe has last passed."""
         self.probe_at = 0.0
         """A poll that is not overdue needs no probe before this time."""
         self.token: str | None = None
         """Releasing it leaves the queue. A node names it in each answer after which the place is kept."""
 
-    def attempt_wait_s(self, left_s: float) -> float:
-        return min(left_s, WAIT_S_MAX)
+    def wait_until(self, began_at: float) -> float:
+        return max(began_at, self.kept_at, self.probed_at) + WAIT_S_MAX
 
     def is_polled(self, level: int | None) -> bool:
         """Whether the nodes are known to answer polls. `level` is the cluster's feature level."""
@@ -50,6 +52,7 @@ class Place:
         self.kept_at, self.token = now, fields.get("token")
 
     def on_probe(self, reply: Reply, now: float) -> None:
+        self.probed_at = now
         with suppress(codec.Garbled):
             self.probe_at = now + codec.integer(codec.document(reply), "waiting") / PROBES_PER_S
 

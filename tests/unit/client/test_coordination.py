@@ -19,7 +19,7 @@ from kvstore.client.coordination import (
     keep_lease,
     revoke,
 )
-from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Request, Send, Sleep
+from kvstore.client.transport.exchange import QUIET, Event, Failure, Fault, Reply, Request, Send, Sleep
 from kvstore.client.transport.plan import WAIT_ANSWER_S
 from kvstore.errors import InvalidArgument, OutcomeUnknown, ReadOnly
 from tests.support.client_script import Script, known_core, plain_core
@@ -396,6 +396,33 @@ def test_a_waiter_polls_under_one_identity_for_as_long_as_it_waits():
         stage.reply(202, {"poll": number + 1, "poll_ms": 3000}, after_s=3)
     stage.fail()
     assert stage.request.headers["KV-Poll"] == "0"
+
+
+@pytest.mark.parametrize("poll_count", [0, 200])
+def test_an_endless_wait_ends_after_five_minutes_of_an_outage(poll_count):
+    stage = acquiring(wait_s=float("inf"))
+    for number in range(poll_count):
+        stage.reply(202, {"poll": number + 1, "poll_ms": 3000}, after_s=3)
+    began_at = stage.now
+
+    def refuse() -> None:
+        while stage.now < began_at + 310:
+            stage.wake() if isinstance(stage.effect, Sleep) else stage.problem(503, "unavailable", after_s=1)
+
+    with pytest.raises(Unavailable):
+        refuse()
+    assert stage.now > began_at + 305
+
+
+def test_probes_prolong_a_wait_at_nodes_that_answer_no_polls():
+    stage = acquiring(wait_s=float("inf"))
+    while stage.now < 700:
+        if stage.request.method == "GET":
+            stage.reply(200, {"waiting": 1})
+        else:
+            assert stage.request.headers["KV-Sequence"] == "1"
+            assert int(stage.body["wait"].removesuffix("ms")) > 290_000
+            stage._answer(stage.effect.pending.quiet_s, failure=QUIET)
 
 
 def test_a_waiter_outlasts_a_switchover_but_not_a_store_that_stays_closed():
