@@ -16,7 +16,8 @@ from kvstore.base import forks
 from kvstore.client import coordination
 from kvstore.client.base.driver import BaseDriver
 from kvstore.client.coordination import Claimed, ClaimQueue, Granted, HeldClaim, Release
-from kvstore.client.transport.plan import ApiCall
+from kvstore.client.transport.exchange import Sleep
+from kvstore.client.transport.plan import ApiCall, Plan
 from kvstore.errors import KvError
 
 if TYPE_CHECKING:
@@ -80,9 +81,12 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         ):
             self.is_given_up, call = True, self.late_release()
             # The plan keeps this object alive, for `owed_revoke`.
-            driver.in_background(
-                claim.give_up(driver.core, call, driver.event(), lambda: self._driver.is_closing)
-            )
+            driver.in_background(self._release_later(call))
+
+    def _release_later(self, call: ApiCall[Any]) -> Plan[None]:
+        """A request has just failed. The pause spares a program that now closes its client a second wait."""
+        event = yield Sleep(coordination.AGAIN_S)
+        yield from self._claim.give_up(self._driver.core, call, event, lambda: self._driver.is_closing)
 
     def _end_claim(self) -> bool:
         """Stop renewing at the end of the block. Returns whether the claim was held until now."""

@@ -97,3 +97,18 @@ def test_a_closed_client_refuses_a_lock(kv):
     kv.close()
     with pytest.raises(Unavailable, match="closed"), kv.lock("jobs"):
         pass
+
+
+def test_a_release_that_has_just_failed_is_not_repeated_for_a_closing_client(kv, cluster, monkeypatch):
+    def refuse(seen):
+        return problem(409, "read-only") if seen.method == "DELETE" else None
+
+    monkeypatch.setattr("kvstore.client.coordination.AGAIN_S", 600)
+    for kind in ("aio", "blocking"):
+        monkeypatch.setattr(f"kvstore.client.{kind}.driver.BACKGROUND_S_MAX", 0.2)
+    monkeypatch.setattr("kvstore.client.coordination.RELEASE_S_MAX", 600)
+    monkeypatch.setattr("kvstore.client.blocking.coordination.LEAVE_S_MAX", 600)
+    cluster.before = refuse
+    kv.lock("jobs", ttl=600).acquire().release()
+    kv.close()
+    assert sum(seen.method == "DELETE" for seen in cluster.seen) == 1
