@@ -15,6 +15,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from contextvars import copy_context
 from typing import Any
 
 START_S = 10
@@ -96,7 +97,8 @@ def start(work: Callable[[], object], name: str, *, is_daemon: bool = True) -> t
     launched, errors, once = Latch(), list[BaseException](), threading.Lock()
     thread = threading.Thread(target=lambda: once.acquire(False) and work(), name=name, daemon=is_daemon)
     next(launcher := launch())
-    _thread.start_new_thread(next, (launcher, None))
+    # Tracing libraries patch `Thread.start` to read the context of its caller.
+    _thread.start_new_thread(copy_context().run, (next, launcher, None))  # type: ignore[arg-type]
     for _ in range(START_S):  # Second by second, so that a pause of the whole process counts as one.
         if launched.wait(1.0):
             break

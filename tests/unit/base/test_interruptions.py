@@ -6,6 +6,7 @@ import operator
 import subprocess
 import sys
 import threading
+from contextvars import ContextVar
 from functools import partial
 
 import pytest
@@ -60,3 +61,17 @@ last = Last()
 def test_a_finalizer_at_exit_is_refused_its_thread():
     done = subprocess.run([sys.executable, "-c", FINALIZER], capture_output=True, text=True, check=True)
     assert "at interpreter shutdown" in done.stderr
+
+
+def test_a_patched_start_sees_the_callers_context(monkeypatch):
+    """Sentry and OpenTelemetry carry their context into a thread in this way."""
+    tag, seen, plain = ContextVar("tag", default=""), {}, threading.Thread.start
+
+    def patched(thread):
+        seen[thread.name] = tag.get()
+        plain(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", patched)
+    tag.set("shop")
+    start(lambda: None, "tagged").join()
+    assert seen["tagged"] == "shop"
