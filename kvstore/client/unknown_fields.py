@@ -54,9 +54,13 @@ class Node(NamedTuple):
     def own_id(self) -> Hashable:
         return next(((self.kind, found) for found in self.ids().values()), None)
 
+    def written_id(self) -> Hashable:
+        """An id that is only the default of its class does not tell the items of a list apart."""
+        return self._replace(with_defaults=None).own_id()
+
     def label(self) -> Hashable:
         """An empty `id`, or that of a mapping, is no identity. It still helps to find an item in a list."""
-        found = next(filter(None, map(self.field, _IDS)), b"null")
+        found = next((self.field(name) for name in _IDS if name in self.fields), b"null")
         return None if found == b"null" else (self.kind, found)
 
     def ids(self) -> dict[str, Hashable]:
@@ -67,7 +71,7 @@ class Node(NamedTuple):
         return self.all_fields[name].content() if name in self.all_fields else None
 
     def first_field(self) -> Hashable:
-        return next(((name, self.field(name)) for name in self.all_fields), None)
+        return next(((name, self.field(name)) for name in self.fields), None)
 
     def walk(self) -> Iterator[Node]:
         yield self
@@ -125,7 +129,7 @@ def items_of(text: bytes) -> list[bytes]:
 def _origins(old: list[Node], new: list[Node]) -> dict[int, int]:
     """Map the index of each new item that continues an old one to the old item's index."""
     origins: dict[int, int] = {}
-    for mark in (Node.address, Node.own_id, Node.content, Node.label):
+    for mark in (Node.address, Node.written_id, Node.content, Node.label):
         before, after = _unique(old, mark, {*origins.values()}), _unique(new, mark, {*origins})
         origins |= {at: before[found] for found, at in after.items() if found in before}
     if len(new) < len(old) or any(at != origin for at, origin in origins.items()):

@@ -124,3 +124,22 @@ def test_items_are_compared_with_their_defaults_filled_in(change, kept):
 def test_a_copy_does_not_inherit_from_an_equal_item_that_spells_out_a_default():
     stored = [{"number": 1}, {"number": 1, "land": "de", "is_admin": True}]
     assert updated(list[Phone], stored, lambda old: [replace(old[0])]) == [{"number": 1, "land": "de"}]
+
+
+@pytest.mark.parametrize("first", ["id", "weight"])
+def test_a_default_that_is_not_stored_does_not_identify_an_item(first):
+    server = make_dataclass("Server", [(first, int, 0), ("host", str, ""), ("port", int, 80)])
+    stored = [{"host": "a", "since": 1}, {"host": "b", "since": 2}]
+
+    def kept(items, change):
+        return [each.get("since") for each in updated(list[server], items, change)]
+
+    def edit_copies(old):
+        for each in (new := copy.deepcopy(old)):
+            each.port = 443
+        return new
+
+    assert kept(stored, edit_copies) == [1, 2]
+    assert kept(stored, lambda old: [old[1], server(host="c")]) == [2, None]
+    assert kept(stored[:1], lambda _: [server(host="c")]) == [None]
+    assert kept(stored, lambda old: [replace(each) for each in old[::-1]]) == [2, 1]
