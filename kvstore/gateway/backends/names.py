@@ -7,6 +7,7 @@ import asyncio
 import encodings.idna  # noqa: F401 - `getaddrinfo` would import it, which fails if no file is left
 import errno
 import logging
+import math
 import socket
 import threading
 from collections import deque
@@ -19,6 +20,10 @@ from kvstore.gateway.backends.files import SHORTAGES
 
 PATIENCE_S: Final = 0.25
 """Once a look-up has run for this long, the last good addresses are used in place of its result."""
+STALE_PATIENCE_S: Final = 2.0
+"""The same for addresses older than `FRESH_S`, which the backend may have left long ago."""
+FRESH_S: Final = 6.0
+"""Steady traffic causes a look-up more often than this."""
 SAMPLES: Final = 3
 """The look-ups per address that it takes to learn the orders in which DNS answers."""
 _NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)})
@@ -43,6 +48,8 @@ class Name:
         self._ended = asyncio.Event()
         self._ended.set()
         self._began_s = 0.0
+        self._stale_at_s = math.inf
+        """Infinite while DNS fails, because a longer wait would not help then."""
         self._failures = FailureLog(log)
 
     @property
@@ -53,7 +60,8 @@ class Name:
         """Start or join a look-up. If DNS is slow or fails, return the last good addresses within half of
         `timeout_s`. If there are none, the caller must limit the wait. Raises: OSError."""
         is_shared = self._join_or_begin()
-        until_s = self._began_s + min(PATIENCE_S, timeout_s / 2)
+        patience_s = PATIENCE_S if self._began_s < self._stale_at_s else STALE_PATIENCE_S
+        until_s = self._began_s + min(patience_s, timeout_s / 2)
         await self._wait(until_s)
         while is_shared and self._samples_left and self._loop.time() < until_s:
             is_shared = self._join_or_begin()
@@ -99,12 +107,12 @@ class Name:
         if isinstance(outcome, list):
             if len(outcome) > len(self._addresses) or len(self._firsts) == len(self._addresses):
                 self._samples_left = SAMPLES * len(outcome)
-            self._addresses = outcome
+            self._addresses, self._stale_at_s = outcome, self._loop.time() + FRESH_S
             others = set(outcome) - {outcome[0]}
             self._firsts = deque([outcome[0], *(each for each in self._firsts if each in others)])
             self._samples_left = max(0, self._samples_left - 1) if len(self._firsts) < len(outcome) else 0
             return
-        self._error, self._samples_left = outcome, 0
+        self._error, self._samples_left, self._stale_at_s = outcome, 0, math.inf
         if isinstance(outcome, socket.gaierror) and outcome.errno in _NO_SUCH_NAME:
             self._addresses = []
         elif self._addresses:

@@ -39,6 +39,7 @@ def dns(monkeypatch):
     monkeypatch.setattr(socket, "getaddrinfo", mock := Dns())
     monkeypatch.setattr("kvstore.gateway.backends.connection.IDLE_S", 3600)
     monkeypatch.setattr("kvstore.gateway.backends.names.PATIENCE_S", 3600)
+    monkeypatch.setattr("kvstore.gateway.backends.names.FRESH_S", 3600)
     yield mock
     mock.is_back.set()
 
@@ -170,3 +171,26 @@ async def test_slow_look_up_is_awaited_if_the_last_address_refuses(dns, monkeypa
             # DNS answers once the connection to the last address has failed.
             monkeypatch.setattr(running.parts.registry.resources.files, "give_back", dns.is_back.set)
             assert status_of(await running.exchange(LAST)) == 200
+
+
+@pytest.mark.parametrize(
+    ("pause_s", "last_answer", "used"),
+    [(4000, ["old"], "new"), (0, ["old"], "old"), (4000, OSError(), "old")],
+)
+async def test_slow_look_up_is_awaited_after_a_pause_unless_dns_is_down(
+    dns, monkeypatch, pause_s, last_answer, used
+):
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(loop, "time", lambda: 0.0)
+    monkeypatch.setattr("kvstore.gateway.backends.names.PATIENCE_S", 0.25)
+    name = Name(loop, "shop.test")
+    for dns.answer in ["old"], last_answer:
+        await name.addresses(2)
+    dns.silent, dns.answer = {"shop.test"}, ["new"]
+    found = asyncio.create_task(name.addresses(2))
+    for seconds in pause_s, 0.5:
+        skip(monkeypatch, seconds)
+        for _ in range(10):
+            await asyncio.sleep(0)
+    dns.is_back.set()
+    assert await found == [used]
