@@ -43,6 +43,8 @@ class Name:
         defeat round-robin DNS."""
         self._samples_left = 0
         """How many more look-ups a burst makes, to learn which new addresses DNS puts first."""
+        self._repeat_count = 0
+        """How many answers in a row were the same. Enough of them show that the order is fixed."""
         self._error = OSError()
         """Why there are no addresses."""
         self._ended = asyncio.Event()
@@ -107,6 +109,9 @@ class Name:
         if isinstance(outcome, list):
             if len(outcome) > len(self._addresses) or len(self._firsts) == len(self._addresses):
                 self._samples_left = SAMPLES * len(outcome)
+            self._repeat_count = self._repeat_count + 1 if outcome == self._addresses else 1
+            if self._repeat_count >= SAMPLES * len(outcome):
+                self._firsts.clear()
             self._addresses, self._stale_at_s = outcome, self._loop.time() + FRESH_S
             others = set(outcome) - {outcome[0]}
             self._firsts = deque([outcome[0], *(each for each in self._firsts if each in others)])

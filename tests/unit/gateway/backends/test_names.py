@@ -194,3 +194,10 @@ async def test_slow_look_up_is_awaited_after_a_pause_unless_dns_is_down(
             await asyncio.sleep(0)
     dns.is_back.set()
     assert await found == [used]
+
+
+async def test_address_that_dns_no_longer_puts_first_loses_its_turn(dns):
+    name = Name(asyncio.get_running_loop(), "shop.test")
+    for dns.answer in ["ab"] + ["ba"] * 2 * SAMPLES:
+        await name.addresses(3600)
+    assert await asyncio.gather(*(name.addresses(3600) for _ in range(4))) == [["b", "a"]] * 4
