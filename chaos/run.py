@@ -278,10 +278,9 @@ class _Run:
 
     async def _read_everything(self) -> None:
         begun, reads = _now(), self._workload.final_reads()
-        for caller in self._callers:
-            caller.timeout_s = (
-                self._plan.heal_s
-            )  # all faults have ended, so only a slow machine can cause delays
+        if not self._wrong:  # The cluster has healed, so only a slow machine can cause delays.
+            for caller in self._callers:
+                caller.timeout_s = self._plan.heal_s
         for start in range(0, len(reads), len(self._callers)):
             chunk = reads[start : start + len(self._callers)]
             await asyncio.gather(*(read(caller) for read, caller in zip(chunk, self._callers, strict=False)))
