@@ -61,12 +61,12 @@ def test_a_planted_bug_is_found(
     missing = missing_for(nemesis.split(","), target)
     if missing:
         pytest.skip(missing)
-    codes = []
+    codes, sign = [], "has two holders" if workload == "jobs" else "not linearizable"
     for attempt in range(ATTEMPTS):
         code, output = run(target, nemesis, workload, fault, tmp_path / str(attempt), mutant)
         codes.append(code)
         # The history must reveal the bug: a cluster that merely breaks down does not test the checker.
-        if code == VIOLATION and "not linearizable" in output:
+        if code == VIOLATION and sign in output:
             return
     pytest.fail(f"{mutant} was not found; the runs ended with {codes}")
 
