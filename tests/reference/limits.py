@@ -758,7 +758,7 @@ GROUPS = {
         (
             "look-ups of new tokens from one address at once",
             "gateway.steps.lookups:AT_ONCE_MAX",
-            "the others wait, for up to a minute. It begins at ten, and each valid token adds one",
+            "the others wait, for up to a minute. It grows from ten once they wait 5 s",
         ),
         (
             "the time that a response is stored for a retry",

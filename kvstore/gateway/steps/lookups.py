@@ -26,7 +26,9 @@ MISSES: Final = "10/second"
 AT_ONCE: Final = 10
 """Concurrent lookups of new tokens per address, at first. So a burst of guesses cannot outrun `MISSES`."""
 AT_ONCE_MAX: Final = 512
-"""Each valid token adds a slot, up to this many, until the address has no lookups left."""
+PACED_S: Final = 5.0
+"""Each valid token that has waited this long adds a slot, until the address has no lookups left. Shorter
+bursts keep their slow pace, at which a backend without a queue sheds none of them."""
 TURN_S: Final = 60.0
 """Maximum time of a lookup, including its wait for a slot."""
 
@@ -36,6 +38,7 @@ class _Turns:
 
     def __init__(self) -> None:
         self.slots = asyncio.Semaphore(AT_ONCE)
+        self.slot_count = AT_ONCE
         self.found_count = 0
         self.outage_count = 0
         """Lookups that failed while no other found a token. Each also fails the lookups that wait."""
@@ -81,7 +84,8 @@ class Lookups:
 
     async def _read_in_turn(self, digest: str, source: str) -> bytes | None:
         turns = self._turns.setdefault(source, _Turns())
-        outage_count = turns.outage_count
+        loop = asyncio.get_running_loop()
+        outage_count, paced_until = turns.outage_count, loop.time() + PACED_S
         async with asyncio.timeout(TURN_S), turns.slots:
             self._check(source)
             if turns.outage_count != outage_count:
@@ -94,7 +98,8 @@ class Lookups:
                 raise
             if value is not None:
                 turns.found_count += 1
-                if AT_ONCE + turns.found_count <= AT_ONCE_MAX:
+                if loop.time() >= paced_until and turns.slot_count < AT_ONCE_MAX:
+                    turns.slot_count += 1
                     turns.slots.release()
             elif not (verdict := self._misses.judge(source)).remaining:
                 self._paused.put(source, True, ttl=max(1, verdict.reset_ms) / 1000)

@@ -279,7 +279,9 @@ async def test_a_token_may_come_in_x_api_key_and_then_does_not_reach_the_backend
         assert behind.fields()["authorization"] == "Bearer theirs"
 
 
-async def test_each_valid_token_lets_its_address_look_up_one_more_at_once(cluster, monkeypatch):
+@pytest.mark.parametrize(("paced_s", "counts"), [(0, (10, 20, 40, 50)), (3600, (10, 10, 10))])
+async def test_each_valid_token_that_has_waited_long_adds_a_slot(cluster, monkeypatch, paced_s, counts):
+    monkeypatch.setattr("kvstore.gateway.steps.lookups.PACED_S", paced_s)
     monkeypatch.setattr("kvstore.gateway.steps.lookups.AT_ONCE_MAX", 50)
     reads = []
 
@@ -295,10 +297,10 @@ async def test_each_valid_token_lets_its_address_look_up_one_more_at_once(cluste
         monkeypatch.setattr(store.tokens, "get", read)
         lookups = Lookups(store)
         found = [lookups.look_up(str(number), "192.0.2.1") for number in range(300)]
-        for count in (10, 20, 40, 50):
+        for count in counts:
             for each in await running(count):
                 each.set_result(b"{}")
-        for each in await running(50):
+        for each in await running(counts[-1]):
             each.set_exception(Unavailable("an outage"))
-        await until(lambda: asyncio.sleep(0, all(each.error for each in found[120:])))
-        assert len(reads) == 170, "those that waited fail without a timeout of their own"
+        await until(lambda: asyncio.sleep(0, all(each.error for each in found[sum(counts) :])))
+        assert len(reads) == sum(counts) + counts[-1], "those that waited fail without a timeout of their own"
