@@ -32,7 +32,8 @@ log = logging.getLogger(__name__)
 
 
 class Name:
-    """A host name, with at most one running look-up."""
+    """A host name, with one look-up at a time. If that is slow and there are no addresses to fall back on,
+    a second one may overtake it, because the resolver repeats a lost query only after seconds."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, host: str) -> None:
         self._loop = loop
@@ -49,6 +50,7 @@ class Name:
         """Why there are no addresses."""
         self._ended = asyncio.Event()
         self._ended.set()
+        self._running_count = 0
         self._began_s = 0.0
         self._stale_at_s = math.inf
         """Infinite while DNS fails, because a longer wait would not help then."""
@@ -88,9 +90,11 @@ class Name:
         return [first, *(each for each in self._addresses if each != first)]
 
     def _join_or_begin(self) -> bool:
-        """Return whether a look-up was running already."""
-        if self.is_pending:
+        """Return whether the caller joins a running look-up."""
+        is_stuck = not self._addresses and self._loop.time() > self._began_s + PATIENCE_S
+        if self.is_pending and not (is_stuck and self._running_count == 1):
             return True
+        self._running_count += 1
         self._ended.clear()
         self._began_s = self._loop.time()
         try:
@@ -105,6 +109,7 @@ class Name:
             self._loop.call_soon_threadsafe(self._end, outcome)
 
     def _end(self, outcome: list[str] | OSError) -> None:
+        self._running_count -= 1
         self._ended.set()
         if isinstance(outcome, list):
             if len(outcome) > len(self._addresses) or len(self._firsts) == len(self._addresses):

@@ -201,3 +201,19 @@ async def test_address_that_dns_no_longer_puts_first_loses_its_turn(dns):
     for dns.answer in ["ab"] + ["ba"] * 2 * SAMPLES:
         await name.addresses(3600)
     assert await asyncio.gather(*(name.addresses(3600) for _ in range(4))) == [["b", "a"]] * 4
+
+
+@pytest.mark.parametrize("is_lost_once", [True, False])
+async def test_a_stuck_first_look_up_gets_one_more_beside_it(dns, monkeypatch, is_lost_once):
+    monkeypatch.setattr("kvstore.gateway.backends.names.PATIENCE_S", -1)
+    dns.silent = {"shop.test"}
+    name = Name(asyncio.get_running_loop(), "shop.test")
+    first = asyncio.create_task(name.addresses(1))
+    await until(lambda: dns.asked)
+    if is_lost_once:
+        dns.silent = set()
+    waiting = asyncio.gather(first, *(name.addresses(1) for _ in range(9)))
+    await until(lambda: dns.asked["shop.test"] > 1)
+    if not is_lost_once:
+        dns.is_back.set()
+    assert (await waiting, dns.asked["shop.test"]) == ([["127.0.0.1"]] * 10, 2)
