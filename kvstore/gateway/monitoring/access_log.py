@@ -24,8 +24,9 @@ from kvstore.base.failure_log import FailureLog
 from kvstore.gateway.monitoring.journal import RequestRecord
 
 WAITING_MAX: Final = 50_000
-STALLED_S: Final = 10.0
-"""A batch may have thousands of lines, for which a slow reader needs seconds."""
+PIECE_BYTES: Final = 64 * 1024
+STALLED_S: Final = 20.0
+"""A stop gives up on a reader that needs this long for one piece."""
 
 _encode_lines: Final = msgspec.json.Encoder().encode_lines
 
@@ -64,6 +65,8 @@ class AccessLog:
         # needed.
         self._taken_count = self._refused_count = 0
         self._done_count = self._failed_count = 0
+        self._piece: memoryview | None = None
+        """What the thread is writing. None also while another worker holds the lock."""
 
     @property
     def lost_count(self) -> int:
@@ -79,11 +82,11 @@ class AccessLog:
                 self._writer.start()
 
     def close(self) -> None:
-        """Wait until the queued lines are written, or the reader has taken no batch for `STALLED_S`."""
+        """Wait until the queued lines are written, or the reader has stalled."""
         self._batches.put(None)
-        done_count = -1
-        while self._writer.is_alive() and done_count < self._done_count:
-            done_count = self._done_count
+        piece = None
+        while self._writer.is_alive() and (piece is None or piece is not self._piece):
+            piece = self._piece
             self._writer.join(STALLED_S)
         if left_count := self._taken_count - self._done_count:
             log.warning("up to %d lines of the access log are lost: its reader has stalled", left_count)
@@ -94,12 +97,16 @@ class AccessLog:
 
     def _write_all(self, content: bytes, line_count: int) -> None:
         self._lock(fcntl.LOCK_EX)
+        offset = 0
         try:
-            while content:
-                content = content[os.write(self._descriptor, content) :]
+            while offset < len(content):
+                end = content.find(b"\n", offset + PIECE_BYTES) + 1  # standard error may share the file
+                self._piece = memoryview(content)[offset : end or None]
+                offset += os.write(self._descriptor, self._piece)
         except OSError as error:  # a closed pipe or a full disk must not stop requests
-            self._failed_count += content.count(b"\n")
+            self._failed_count += content.count(b"\n", offset)
             self._failures.write(time.monotonic(), f"the access log cannot be written: {error}")
+        self._piece = None
         self._lock(fcntl.LOCK_UN)
         self._done_count += line_count
 

@@ -96,6 +96,23 @@ def test_a_stalled_reader_does_not_hold_up_the_stop(caplog, monkeypatch):
     os.close(writing)
 
 
+def test_a_stop_waits_while_the_reader_takes_pieces_of_one_batch(caplog, monkeypatch):
+    reading, writing = os.pipe()
+    log = access_log.AccessLog(writing)
+    join, lines = log._writer.join, []
+
+    def read_a_little(_):
+        lines.extend(pipe.readline() for _ in range(5))
+        if len(lines) == 20:
+            join()
+
+    with open(reading, "rb") as pipe, open(writing, "wb"):
+        monkeypatch.setattr(log._writer, "join", read_a_little)
+        log.write([ENTRY._replace(path="/" * 2_000_000)] * 20)
+        log.close()
+    assert (len(lines), caplog.text) == (20, "")
+
+
 def test_lines_that_cannot_be_written_are_counted_and_reported(caplog):
     reading, writing = os.pipe()
     os.close(reading)
