@@ -96,6 +96,8 @@ class Server:
         )
         files = raise_limit(FILES_WANTED)
         budget = FileBudget(files)
+        if self._store is not None:
+            self._store.draw_on(budget)
         self._parts = Parts(
             registry=Registry(loop, budget),
             bodies=BodyHolder(),

@@ -17,6 +17,7 @@ from kvstore.base.tls.client import ClientTls
 from kvstore.client.aio.client import AsyncClient
 from kvstore.errors import Denied, KvError, RateLimited
 from kvstore.gateway import tokens
+from kvstore.gateway.backends.files import FileBudget
 
 TOKENS_MAX: Final = 50_000
 """Size of the token cache, including entries for tokens that do not exist."""
@@ -48,6 +49,10 @@ class Store:
         self._failures = FailureLog(log)
         self.problem = ""
         """Why the latest health check failed, or empty if it passed."""
+
+    def draw_on(self, files: FileBudget) -> None:
+        connections = self.kv._driver.connections
+        files.count_store, connections.admit = connections.count, files.admit_to_store
 
     def run(self, request: Coroutine[Any, Any, T]) -> Promise[T]:
         """Run a store request in a task. The task continues, up to the request's own deadline, even if the

@@ -74,7 +74,7 @@ client.watching: OPEN_S_MAX SILENCE_S_MAX SOUND_S_MIN READ_KEYS_MAX
 service.diagnosis.checks: CLOCK_S_MAX FREE_BYTES_MIN SYNC_S_MAX LAG_ENTRIES_MAX LOOP_LAG_S_MAX FILES_SHARE_MAX
 service.diagnosis.checks: BACKUP_AHEAD_S_MAX NAMED_MAX QUOTA_SHARE_MAX
 rules.documents: _FIELD_CHARS_MAX
-gateway.backends.files: OWN_FILES_MIN OWN_FILES_MAX BACKEND_FILES_MAX
+gateway.backends.files: BACKEND_FILES_MAX
 gateway.backends.heads: _KINDS_MAX
 gateway.steps.jwt: REMEMBERED_MAX
 gateway.steps.lookups: UNKNOWN_MAX

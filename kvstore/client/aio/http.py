@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
 from typing import TYPE_CHECKING, Any, cast
@@ -35,7 +36,13 @@ class Connections:
         self._idle: dict[str, list[_Connection]] = {}
         self._open: set[_Connection] = set()
         self._resolver = Resolver()
+        self._connecting_count = 0
+        self.admit: Callable[[int], None] = lambda count: None
+        """Gets `count()` before each new connection, and may refuse it with an OSError."""
         self.is_closed = False
+
+    def count(self) -> int:
+        return len(self._open) + self._connecting_count
 
     async def close(self) -> None:
         self.is_closed = True
@@ -108,8 +115,10 @@ class Connections:
         failure = OSError("its name stands for no address")
         for number, (family, kind, protocol, _, address_info) in enumerate(addresses):
             share_s = (until - clock.time()) / (len(addresses) - number)
+            self.admit(self.count())
             made = socket.socket(family, kind, protocol)
             made.setblocking(False)
+            self._connecting_count += 1
             try:
                 async with time_limit(clock, clock.time() + share_s, "no connection in time"):
                     await loop.sock_connect(made, address_info)
@@ -125,6 +134,8 @@ class Connections:
             except BaseException:
                 made.close()
                 raise
+            finally:
+                self._connecting_count -= 1
         raise failure
 
     async def _resolve(self, host: str, port: int, is_fresh: bool) -> list[Any]:

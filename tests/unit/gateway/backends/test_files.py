@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import resource
+import socket
 import subprocess
 from collections import Counter
 from contextlib import ExitStack, closing
 
 import pytest
 
-from kvstore.gateway.backends.files import FileBudget
+from kvstore.client.transport.exchange import Request, Send
+from kvstore.gateway.backends.files import STORE_FILES, FileBudget
+from kvstore.gateway.store import Store
 from tests.support import gateway_process
 from tests.support.gateway import OK, backend, gateway, to
 from tests.support.http_socket import get, put, read_answer, status_of, until
@@ -20,7 +23,7 @@ SWITCH = b"HTTP/1.1 101 Switching Protocols\r\n" + UPGRADE + b"Sec-WebSocket-Acc
 TOUCHY = "timeout: 1h, breaker: {failures: 1, open: 1h}, health: {path: /up, interval: 10ms, failures: 1}"
 
 
-@pytest.mark.parametrize(("limit", "callers"), [(256, 144), (1024, 672), (4096, 3096), (17_000, 16_000)])
+@pytest.mark.parametrize(("limit", "callers"), [(256, 156), (1024, 732), (4096, 3096), (17_000, 16_000)])
 def test_budget_scales_with_the_limit(limit, callers):
     assert FileBudget(limit).left_for_callers() == callers
 
@@ -65,7 +68,7 @@ async def test_websockets_leave_files_for_the_admin_port_and_open_no_breaker(tmp
                 statuses.update(await asyncio.gather(*(handshake() for _ in range(at_once))))
                 assert running.admin("/livez")[0] == 200
             assert statuses.keys() == {101, 503}
-            assert 40 <= statuses[101] <= 96
+            assert 40 <= statuses[101] <= 104
             assert "ERROR" not in running.err.read_text().upper()
 
 
@@ -91,7 +94,28 @@ async def test_file_that_the_system_refuses_opens_no_breaker(tmp_path, host):
 
 def test_a_request_gets_the_file_of_an_idle_caller():
     files = FileBudget(1024)
-    files.count_callers, files.try_drop_idle_caller = lambda: 896, [False, True].pop
+    files.count_callers, files.try_drop_idle_caller = lambda: 976, [False, True].pop
     files.take()
     with pytest.raises(OSError, match="ulimit"):
         files.take()
+
+
+@pytest.mark.parametrize("free_count", [0, 20])
+async def test_a_store_that_hangs_takes_its_own_files_and_half_of_the_free_ones(free_count):
+    files = FileBudget(1024)
+    files.count_callers = lambda: 976 - STORE_FILES - free_count
+    with socket.create_server(("127.0.0.1", 0), backlog=200) as node:
+        address = "{}:{}".format(*node.getsockname())
+        store = Store([address])
+        store.draw_on(files)
+        send = Send(address, Request("GET", "/", {}, b""), 3600)
+        calls = [asyncio.create_task(store.kv._driver.connections.exchange(send)) for _ in range(100)]
+        open_count = STORE_FILES + free_count // 2
+        assert all("ulimit" in each.detail for each in await asyncio.gather(*calls[open_count:]))
+        await until(lambda: files.count_store() == open_count)
+        for _ in range(free_count // 2):
+            files.take()
+        with pytest.raises(OSError, match="ulimit"):
+            files.take()
+        await store.close()
+        await asyncio.wait(calls)
