@@ -465,6 +465,9 @@ class StubCluster:
     def round_trips_s(self) -> dict[NodeId, float]:
         return {}
 
+    def is_leader_silent(self, shard: ShardId) -> bool:
+        return self.leaderless_s(shard) > 0
+
     def leaderless_s(self, shard: ShardId) -> float:
         return 0.0 if self.leader_of(shard) else float("inf")
 

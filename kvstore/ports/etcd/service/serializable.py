@@ -3,7 +3,7 @@
 A member of etcd answers a write after it has applied it, so its later reads show that write. Here the leader
 answers, and the local replica may be behind. A read that finds it so is repeated as a linearizable one.
 It waits for an election, and takes what the node has only after `LEADERLESS_S` without a leader, or if
-there is none shortly before its deadline.
+the leader is silent shortly before its deadline.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class SerializableRead:
 
     def _gives_up(self) -> bool:
         is_late = self._runtime.now() >= self._last_poll_s
-        return self._space.leaderless_s > 0 if is_late else self._space.lacks_leader
+        return self._space.is_leader_silent if is_late else self._space.lacks_leader
 
     def _on_current(self, answer: ReadAnswer[Result] | None, error: BaseException | None) -> None:
         if self._is_waiting:

@@ -135,7 +135,9 @@ def test_a_range_in_pieces_that_requires_a_leader_never_goes_back(name):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("after_s", "timeout_s"), [(0.0, 2.0), (1.5, 0.5), (1.5, 0.03)])
+@pytest.mark.parametrize(
+    ("after_s", "timeout_s"), [(0.0, 0.2), (0.0, 0.5), (0.0, 2.0), (0.2, 0.03), (1.5, 0.5), (1.5, 0.03)]
+)
 def test_a_read_with_a_short_timeout_is_answered_during_an_election(after_s, timeout_s):
     stage = Stage()
     stage.call(N2, "Put", value=b"new")
@@ -148,10 +150,10 @@ def test_a_read_with_a_short_timeout_is_answered_during_an_election(after_s, tim
 
 
 @pytest.mark.slow
-def test_a_read_times_out_and_does_not_go_back_while_its_node_knows_a_leader():
+def test_a_read_times_out_and_does_not_go_back_while_its_node_hears_a_leader():
     stage = Stage()
+    stage.sift(lambda _, target, message: not (target == N2 and isinstance(message, AppendRequest)))
     stage.call(N2, "Put", value=b"new")
-    stage.part(N2)
     call = LocalCall(stage.ports[N2], "Range", pb.RangeRequest(key=b"a", serializable=True), timeout_s=0.3)
     stage.run(0.5)
     assert "timed out" in call.failure.text
