@@ -85,6 +85,11 @@ class Connection(asyncio.Protocol):
         raise NotImplementedError
 
     @property
+    def is_in_transaction(self) -> bool:
+        """Whether an idle connection has begun work that its peer cannot resume on a new one."""
+        return False
+
+    @property
     def awaits_first_request(self) -> bool:
         """Whether an idle connection has yet to be used."""
         return False

@@ -17,7 +17,7 @@ LONG_IDLE_S: Final = 10.0
 NEWCOMER_S: Final = 2.0
 """A peer counts as slow once it has taken this long over its handshake, a request, or reading a response."""
 
-_LONG_IDLE, _SLOW, _IDLE, _NEWCOMER, _ABANDONED, _IN_USE = range(6)
+_LONG_IDLE, _SLOW, _IDLE, _NEWCOMER, _IN_TRANSACTION, _ABANDONED, _IN_USE = range(7)
 
 
 class EvictionOrder:
@@ -56,6 +56,8 @@ class EvictionOrder:
         if is_in_use:
             return _ABANDONED if waited_s >= NEWCOMER_S else _IN_USE
         if not connection.is_slow:
+            if connection.is_in_transaction:
+                return _IN_TRANSACTION
             if waited_s >= LONG_IDLE_S:
                 return _LONG_IDLE
             if not connection.awaits_first_request:

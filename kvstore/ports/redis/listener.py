@@ -106,6 +106,11 @@ class _RedisConnection(Connection):
         return not (is_in_use or self.is_lingering)
 
     @property
+    def is_in_transaction(self) -> bool:
+        client = self._redis
+        return client is not None and (client.transaction.is_open or bool(client.transaction.watches))
+
+    @property
     def awaits_first_request(self) -> bool:
         return not self.since_s
 

@@ -165,6 +165,21 @@ def test_limits_on_connections_and_an_orderly_stop(tmp_path):
 
 
 @pytest.mark.slow
+def test_connections_in_a_transaction_give_way_after_other_idle_ones(tmp_path):
+    with redis_cluster(tmp_path, nodes=1, shards=1, limits={"connections_max": 3}) as cluster:
+        address = cluster.redis["n1"]
+        with ExitStack() as stack:
+            peers = []
+            for command in "WATCH w", "MULTI", "PING", "SUBSCRIBE a":
+                peers.append(stack.enter_context(Peer(address)))
+                peers[-1](*command.split())
+            watching, queuing, idle, _ = peers
+            assert (watching("PING"), queuing("PING"), idle.rest()) == ("+PONG", "+QUEUED", b"")
+            with Peer(address) as newcomer:
+                assert (newcomer("PING"), watching.rest()) == ("+PONG", b"")
+
+
+@pytest.mark.slow
 def test_tls_names_the_caller_by_its_certificate(tmp_path):
     certificates = Certificates(tmp_path / "certs")
     own, client = certificates.node("n1"), certificates.client("admin")
