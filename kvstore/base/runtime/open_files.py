@@ -16,8 +16,8 @@ PEER_FILES = 8
 """Sockets per other node: three connections in each direction, and two spare for reconnecting."""
 TABLET_FILES = 6
 """The files of an open tablet apart from its table (SST) files: lock, logs, manifest, directories."""
-FLUSH_FILES = 2
-"""The further files that a tablet opens for a flush. All tablets may flush together."""
+FLUSH_FILES = 1
+"""A flush leaves a tablet with one more open table file. All tablets may flush together."""
 TABLES_MIN, TABLES_MAX = 10, 54
 """Bounds on the number of RocksDB's table files that each tablet keeps open. RocksDB accepts no fewer than
 `TABLES_MIN`. `TABLES_MAX` files hold about 800 MiB; with only that many, a larger tablet would have to reopen

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from kvstore.base.runtime.open_files import (
@@ -16,6 +18,7 @@ from kvstore.base.runtime.open_files import (
     TABLET_FILES,
     files_advised,
     share,
+    spare_files,
 )
 
 
@@ -65,3 +68,9 @@ def test_tablets_in_memory_leave_the_files_to_connections() -> None:
     shares = share(1024, 0, 2, 16_384)
     assert shares is not None
     assert shares.connections + shares.backlog == 1024 - used(0, 2, 0)
+
+
+@pytest.mark.parametrize(("free", "is_short"), [(260, False), (129, True)])
+def test_files_are_short_only_without_room_for_a_flush_of_each_tablet(free: int, is_short: bool) -> None:
+    with patch("os.sysconf", return_value=4096), patch("os.listdir", return_value=[""] * (4096 - free)):
+        assert (spare_files(tablets=129) < 0) == is_short
