@@ -142,19 +142,17 @@ def test_in_a_burst_a_renewal_is_written_without_a_query(monkeypatch):
     assert script.ask(N2, "PUT", "/v1/leases/other/keepalive").status == 404
 
 
-def test_a_dead_holders_lease_ends_although_the_leader_always_has_entries_to_apply():
-    replica = None
-    with slices(1, lambda each: 0.03 if each is replica else 0):
-        script = started()
-        script.lead(N1)
-        script.ask(N1, "POST", "/v1/leases", b'{"ttl": 3, "id": "w"}')
-        replica = script.replica(N1)
-        for turn in range(500):
-            if len(replica.committed) < 4:
-                script.send(N1, "PUT", "/v1/kv/busy", b"x")
-            script.run(0.02)
-            assert turn < 50 or not replica.has_applied_all
-        assert script.ask(N2, "GET", "/v1/leases/w").status == 404
+def test_a_dead_holders_lease_ends_although_the_leaders_log_is_always_behind():
+    script = started()
+    script.lead(N1)
+    script.ask(N1, "POST", "/v1/leases", b'{"ttl": 3, "id": "w"}')
+    disk = script.cluster.machines[N1].disk
+    disk.low = disk.high = 0.6
+    for _ in range(100):
+        script.send(N1, "PUT", "/v1/kv/busy", b"x")
+        script.run(0.1)
+    assert not script.replica(N1).has_applied_all
+    assert script.ask(N2, "GET", "/v1/leases/w").status == 404
 
 
 @pytest.mark.parametrize(("level", "ttl_s"), [(6, 1), (7, 3)])
@@ -173,21 +171,21 @@ def test_a_renewed_lease_outlasts_the_leaders_backlog_of_entries(level, ttl_s):
     assert script.ask(N1, "GET", "/v1/leases/w").status == 200
 
 
-def test_expiry_waits_as_soon_as_an_entry_is_a_second_late():
+def test_expiry_waits_for_a_short_backlog_and_the_renewal_behind_it():
     script = started()
     script.lead(N1)
-    leader = script.replica(N1)
-    script.ask(N1, "POST", "/v1/leases", b'{"ttl": 2, "id": "w"}')
-    script.run(0.3)
-    first_index, pauses = leader.machine.applied, {0: 0.9, 1: 2.0}
-    with slices(1, lambda each: each is leader and pauses.pop(each.machine.applied - first_index, 0)):
-        for _ in range(2):
-            script.send(N1, "PUT", "/v1/kv/k", b"x")
-            script.run(0.2)
-        last_index = leader.core.last_index
-        script.run(1.8)
+    leader, pauses = script.replica(N1), iter([0.7])
+    for name in (b"dead", b"living"):
+        script.ask(N1, "POST", "/v1/leases", b'{"ttl": 2, "id": "%s"}' % name)
+    script.run(1.8)
+    script.put(N1, "k", "x")
+    with slices(1, lambda each: each is leader and next(pauses, 0)):
+        script.send(N1, "PUT", "/v1/kv/k", b"x")
+        script.run(0.05)
         assert leader.committed
-        assert leader.core.last_index == last_index, "an EXPIRE would overtake the renewals that wait"
+        assert script.ask(N1, "PUT", "/v1/leases/living/keepalive").status == 200
+    script.run(1)
+    assert script.ask(N1, "GET", "/v1/leases/dead").status == 404
 
 
 def test_a_peek_finds_the_due_item_behind_holds_that_an_outage_has_extended():
