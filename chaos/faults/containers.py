@@ -54,9 +54,10 @@ class Isolate(Nemesis):
             return None
         others = [self._containers.address(other) for other in self.cluster.names if other != name]
         fault = self._fault(now_s, name)
-        for other in filter(None, others):
-            self._iptables(name, "--append", "INPUT", "--source", other, "--jump", "DROP")
-            self._iptables(name, "--append", "OUTPUT", "--destination", other, "--jump", "DROP")
+        # All links at once, or the clients are stuck at the first cut before the leader is alone.
+        if peers := ",".join(filter(None, others)):
+            self._iptables(name, "--append", "OUTPUT", "--destination", peers, "--jump", "DROP")
+            self._iptables(name, "--append", "INPUT", "--source", peers, "--jump", "DROP")
         return fault
 
     def end(self, fault: Fault, now_s: float) -> None:
