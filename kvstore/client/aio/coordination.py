@@ -44,7 +44,8 @@ class Renewer(BaseRenewer[asyncio.Event]):
             self._claim.end(error)
         if self._claim.why_lost is not None:
             self._report_loss()
-        self._give_up_if_lapsed()
+        if not self.may_finish_late:
+            self._give_up_if_lapsed()
 
     async def leave(self) -> bool:
         """Release the claim at the end of the block, and return whether it was held until now. The release

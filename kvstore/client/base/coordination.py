@@ -51,6 +51,8 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         self.late_release: Callable[[], ApiCall[Any]] | None = None
         """Builds the call for `HeldClaim.give_up`."""
         self.is_given_up = False
+        self.may_finish_late = False
+        """Set for a job: after an outage, the store may still accept the ack of a lapsed hold."""
 
     @property
     def claim(self) -> HeldClaim:

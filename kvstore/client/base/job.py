@@ -36,6 +36,7 @@ class _Renewer(Protocol[Lost]):
     _release: Release
     _claim: HeldClaim
     late_release: Callable[[], ApiCall[Any]] | None
+    may_finish_late: bool
 
     @property
     def claim(self) -> HeldClaim: ...
@@ -75,6 +76,7 @@ class BaseJob(Generic[Flag]):
             queue._driver, claim, release, queue.name, f"job {self.id} of queue"
         )
         self._renewer.late_release = partial(_release_lapsed, queue, taken.token, claim)
+        self._renewer.may_finish_late = True
         self._renewer.start()
 
     def __repr__(self) -> str:
@@ -174,7 +176,8 @@ class BaseJob(Generic[Flag]):
         if self._queue._retries.deliveries_max is not None:
             text = "".join(traceback.format_exception_only(error)).strip()
             self._renewer._release = self._queue._calls.release(self._token, self._delay_s, text)
-        self._renewer.late_release = self._renewer._release.as_call
+        if not self._renewer.claim.has_lapsed:
+            self._renewer.late_release = self._renewer._release.as_call
 
     def _hand_over(self) -> bool:
         """Leave the acknowledgement to the worker, instead of the end of the `with` block. Returns whether

@@ -55,6 +55,8 @@ class Renewer(BaseRenewer[threading.Event]):
         if claim.why_lost is not None:
             self._report_loss()
         self.holder = None
+        if self.may_finish_late:
+            self._end.wait()
         self._give_up_if_lapsed()
         self._end.wait()
         self._notice_fork()  # under gevent, this thread is a greenlet and survives a fork

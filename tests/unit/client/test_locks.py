@@ -18,12 +18,14 @@ from kvstore.client import (
     AsyncClient,
     Client,
     InvalidArgument,
+    ItemLost,
     KvError,
     LeaseNotFound,
     Locked,
     LockLost,
     Unavailable,
 )
+from kvstore.client.base.coordination import BaseRenewer
 from tests.support.either_client import cluster, kv  # noqa: F401
 from tests.support.live_cluster import problem
 from tests.support.processes import until
@@ -509,8 +511,10 @@ def test_a_leader_repeats_its_job_only_after_an_outage_of_its_own_cluster(kv, cl
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("ends_block", [False, True])
-@pytest.mark.parametrize("kind", ["lock", "lease", "job"])
+@pytest.mark.parametrize(
+    ("kind", "ends_block"),
+    [("lock", False), ("lock", True), ("lease", False), ("lease", True), ("job", True)],
+)
 def test_a_hold_that_an_outage_has_kept_is_given_up_when_the_store_is_back(
     kv, blocking, cluster, kind, ends_block
 ):
@@ -551,3 +555,26 @@ def test_a_job_that_fails_during_an_outage_keeps_its_error_and_its_limit(kv, blo
     cluster.before = lambda seen: None
     [dead] = until(lambda: cluster.ask("GET", "/v1/queues/q/dead")["items"])
     assert dead["error"] == "ZeroDivisionError"
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+def test_a_lapsed_job_is_left_to_its_handler(kv, blocking, cluster, monkeypatch, is_checked):
+    def give_up(renewer, plain=BaseRenewer._give_up):
+        events.append("given up")
+        plain(renewer)
+
+    events = []
+    monkeypatch.setattr(BaseRenewer, "_give_up", give_up)
+    # On a busy machine, the TTL may pass before any renewal has failed.
+    monkeypatch.setattr("kvstore.client.coordination.HeldClaim.has_lapsed", property(lambda own: own.is_lost))
+    cluster.stop_clock()
+    blocking.queue("q").put("v")
+    cluster.before = lambda seen: problem(503, "no-leader") if "keepalive" in seen.target else None
+    outcome = pytest.raises(ItemLost) if is_checked else nullcontext()
+    with outcome, kv.queue("q", ttl=1, max_deliveries=1).take() as job:
+        until(job.lost.is_set)
+        assert (blocking.queue("q").peek(), events) == (None, [])
+        if is_checked:
+            job.check()
+    ending = "/release?lapsed=1" if is_checked else "/ack"
+    until(lambda: any(seen.target.endswith(ending) for seen in cluster.seen))
