@@ -21,11 +21,11 @@ Reader = Callable[[dict[str, Any]], Line]
 _CHOICE: Final = "give --format kvctl if the values are text, or --format consul if they are base64"
 
 
-def choose(given: str | None, unit: str, items: Items) -> tuple[Reader, Items]:
+def choose(given: str | None, unit: str, items: Items, from_line: int) -> tuple[Reader, Items]:
     """Returns the reader for all objects, and all items. Raises Failure if their beginning is ambiguous."""
     if given is not None:
         return of_consul if given == "consul" else _of_text, items
-    guess = _Guess(unit)
+    guess = _Guess(unit, from_line)
     taken = guess.judge(items)
     if guess.obstacle:
         raise Failure(f"{guess.obstacle}; nothing was stored", next_step=_CHOICE)
@@ -36,8 +36,8 @@ class _Guess:
     """Values beside `flags` are base64, and others are text. Files that were joined have both kinds, so each
     kind is judged once, by the objects where it begins."""
 
-    def __init__(self, unit: str) -> None:
-        self._unit = unit
+    def __init__(self, unit: str, from_line: int) -> None:
+        self._unit, self._from_line = unit, from_line
         self._judged: set[bool] = set()
         """The kinds, as results of `has_flags`."""
         self.obstacle = ""
@@ -71,7 +71,7 @@ class _Guess:
             if not is_flagged:
                 if looks_encoded and not plain:
                     output.warn(f"values without `flags` look like base64, but are stored as text: {_CHOICE}")
-            elif plain:
+            elif plain := [number for number in plain if number >= self._from_line]:
                 self.obstacle = (
                     f"the input has `flags`, like Consul's export, but {self._unit} {plain[0]} does not look "
                     "like a key with a base64 value"

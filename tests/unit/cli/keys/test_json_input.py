@@ -137,5 +137,13 @@ def test_the_beginning_or_an_option_decides_the_format(
 @pytest.mark.parametrize("more", [{}, {"flags": 0}])
 def test_only_a_beginning_is_read_before_the_first_line_is_stored(first, more):
     file = BytesIO((first + text_of(*items_of(*map(str, range(1000, 4000)), **more))).encode())
-    item_formats.choose(None, *export._numbered_items(json_input.start_of(file, 1000), file))
+    item_formats.choose(None, *export._numbered_items(json_input.start_of(file, 1000), file), 1)
     assert len(file.readlines()) > 1900
+
+
+@pytest.mark.parametrize(("from_line", "exit_code", "count"), [("2", 1, 0), ("3", 0, 1)])
+def test_a_skipped_value_that_is_not_base64_stops_no_import(run, cluster, from_line, exit_code, count):
+    items = items_of("Yg==", "a b", "YQ==", flags=0)
+    for text in (text_of(*items), text_of(items, indent=1)):
+        done = run("import", "--from-line", from_line, stdin=text.encode())
+        assert (done.exit_code, len(stored(cluster))) == (exit_code, count)
