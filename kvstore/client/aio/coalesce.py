@@ -26,7 +26,7 @@ from kvstore.client.coalesce import (
     ShardCalls,
 )
 from kvstore.client.op import Operation
-from kvstore.client.transport.plan import ApiCall
+from kvstore.client.transport.plan import ATTEMPT_S_MIN, ApiCall
 
 if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
@@ -63,7 +63,7 @@ class Coalescer(forks.PerProcess):
         now = loop.time()
         route = self._queues.route(call, limit_s, now)
         if route is None:
-            if isinstance(call, Operation) and self._lacks_route(call):
+            if isinstance(call, Operation) and limit_s > ATTEMPT_S_MIN and self._lacks_route(call):
                 return self._call_unrouted(call, limit_s)
             return self._driver.call_within(call.as_call(), limit_s)
         queue, shard = route
@@ -101,19 +101,20 @@ class Coalescer(forks.PerProcess):
         return core.is_routing and core.routes.shard_of(call.key) is None
 
     async def _call_unrouted(self, call: Operation[T], limit_s: float) -> T:
-        """Wait for a slot for at most half of the timeout. The routes usually come in that time."""
+        """Wait for a slot for at most a quarter of the time that the first attempt does not need. The routes
+        usually come in that time."""
         slots, loop = self._unrouted, asyncio.get_running_loop()
         if not slots.locked():
             async with slots:
                 return await self._driver.call_within(call.as_call(), limit_s)
         deadline = loop.time() + limit_s
         with suppress(TimeoutError):
-            async with asyncio.timeout(limit_s / 2) as waiting, slots:
+            async with asyncio.timeout((limit_s - ATTEMPT_S_MIN) / 4) as waiting, slots:
                 waiting.reschedule(None)
                 if self._lacks_route(call):
                     return await self._driver.call_within(call.as_call(), deadline - loop.time())
         left_s = round(deadline - loop.time() - 0.05, 1)  # only equal timeouts share a batch
-        if self._lacks_route(call) or left_s <= 0:
+        if self._lacks_route(call) or left_s < ATTEMPT_S_MIN:
             return await self._driver.call_within(call.as_call(), deadline - loop.time())
         return await self.call(call, left_s)
 

@@ -30,6 +30,7 @@ from kvstore.client.transport.exchange import Event, Failure, Reply, Send
 from tests.support.client_script import Script, known_core
 from tests.support.first_release import omit_ttls
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
+from tests.support.virtual_client import VirtualLoop
 
 
 @pytest.fixture
@@ -436,3 +437,18 @@ def test_queues_that_nobody_uses_are_forgotten() -> None:
     assert queues.at(PLACE) is queue
     queues.answered(shared, 1, 0.001)
     assert queues.at(PLACE) is not queue
+
+
+@pytest.mark.parametrize(("timeout_s", "answer_s"), [(0.75, 0.7), (1.2, 0.95), (5, 3.9)])
+def test_a_burst_without_routes_keeps_the_time_for_its_answers(monkeypatch, timeout_s, answer_s):
+    async def answer(call, limit_s):
+        await asyncio.sleep(min(answer_s, limit_s))
+        return answer_s < limit_s <= timeout_s
+
+    async def burst():
+        async with AsyncClient("127.0.0.1:1", timeout=timeout_s) as kv:
+            monkeypatch.setattr(kv._driver, "call_within", answer)
+            return await asyncio.gather(*(kv.put(str(each), "v") for each in range(200)))
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert all(runner.run(burst()))
