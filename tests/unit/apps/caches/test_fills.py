@@ -16,8 +16,9 @@ from kvstore.base.config.settings import Limits
 from kvstore.client import AsyncClient, Client
 from kvstore.client.steps import ASYNC
 from kvstore.client.transport.routes import Routes
-from kvstore.errors import Unsupported
+from kvstore.errors import Conflict, ReadOnly, Unavailable, Unsupported
 from tests.support.live_cluster import LiveCluster, problem
+from tests.support.virtual_client import VirtualLoop
 
 either_kind = pytest.mark.parametrize("replicated", [False, True], ids=["memory", "replicated"])
 
@@ -437,3 +438,24 @@ async def test_each_request_is_in_a_span(cluster, caches, replicated, monkeypatc
     expected = ["get", *["mark"] * replicated, "fill", *(name for name, *_ in calls)] * 2
     names = [each.name for each in exporter.get_finished_spans() if each.parent is None]
     assert names == [f"kvstore cache.{name}" for name in expected]
+
+
+@pytest.mark.parametrize("error", [None, Conflict, ReadOnly, Unavailable])
+def test_loads_wait_for_their_turn_as_long_as_the_shard_answers(monkeypatch, error):
+    sent = []
+
+    async def answer(call, limit):
+        sent.append(call)
+        await asyncio.sleep(0.75)
+        if error:
+            raise error("no")
+
+    async def burst():
+        async with AsyncClient("127.0.0.1:1", timeout=1) as kv:
+            monkeypatch.setattr(kv, "_call", answer)
+            mark = markers.Mark(markers.Markers(kv, b"turns/", ASYNC), b"key", b"marker", 1, False)
+            await asyncio.gather(*(ASYNC.run(mark.fill(b"v")) for _ in range(1000)), return_exceptions=True)
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(burst())
+    assert len(sent) == (2 * markers.TRANSACTIONS_MAX if error is Unavailable else 1000)
