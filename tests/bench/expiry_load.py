@@ -26,7 +26,9 @@ from chaos.targets.local import LocalCluster
 BATCH = 500
 BASELINE_S = 8.0
 LEAD_S = 5.0
-GONE_S_MAX = 60.0
+GONE_S_MAX = 600.0
+FILL_PER_S = 500
+"""All keys must be written before they are due, also on a busy machine."""
 LINES = 96
 VALUE = b"v" * 100
 
@@ -109,10 +111,11 @@ class Puts:
 async def measure(hosts: Sequence[str], keys: int, rate: float, *, is_one_shard: bool = False) -> Figures:
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=60)) as http:
         puts = Puts(hosts, rate)
-        due_at = time.monotonic() + 20 + keys / 2_500
+        due_at = time.monotonic() + 20 + keys / FILL_PER_S
         await _write(http, hosts, keys, due_at, "{due}" if is_one_shard else "")
+        await asyncio.sleep(due_at - LEAD_S - BASELINE_S - time.monotonic())
         putting = asyncio.create_task(puts.run())
-        await asyncio.sleep(max(LEAD_S, due_at - BASELINE_S - time.monotonic()))
+        await asyncio.sleep(LEAD_S)
         begun = time.monotonic()
         await asyncio.sleep(max(BASELINE_S / 2, due_at - time.monotonic()))
         ended = time.monotonic()

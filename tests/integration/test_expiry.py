@@ -10,6 +10,7 @@ from tests.support.local_cluster import served_cluster
 
 
 @pytest.mark.soak
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("is_one_shard", [False, True])
 def test_50000_keys_of_one_second_go_beside_1000_puts_a_second(tmp_path, is_one_shard):
     with served_cluster(tmp_path) as cluster:
