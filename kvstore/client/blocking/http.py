@@ -79,8 +79,8 @@ class Pool:
         for stream in streams:
             stream.close()
         for connections in idle.values():
-            for connection in connections:
-                connection.close()
+            while connections:  # An interrupted `_take` may still have this list.
+                connections.pop().close()
 
     def abandon(self) -> None:
         """In a forked child, close the inherited sockets without shutting down the parent's connections."""
