@@ -196,6 +196,7 @@ def send_together(http, requests):
         for _, status, _, body in msgpack.Unpacker(response, read_size=MIB, max_buffer_size=1 << 30):
             answers += 1
             if status >= 400:
+                assert "limit" in json.loads(body), body
                 http.nodes.refusals.add(json.loads(body)["limit"])
     assert answers == len(requests)
 
