@@ -13,9 +13,9 @@ import _thread
 import math
 import sys
 import threading
+from _contextvars import copy_context
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from contextvars import copy_context
 from typing import Any
 
 START_S = 10
