@@ -28,3 +28,13 @@ def test_a_wait_that_gathered_nothing_is_not_repeated() -> None:
     runtime.call_later.call_args.args[1]()
     renewals.add(2)
     assert sent == [[0], [1], [2]]
+
+
+def test_a_stream_that_does_not_wait_for_each_answer_is_delayed_again() -> None:
+    runtime, renewals, sent = _added(2)
+    for number in (2, 3):
+        runtime.call_later.call_args.args[1]()
+        renewals.add(number, count=FULL_COUNT - 1)
+        assert len(sent) == number
+    renewals.add(4)
+    assert sent == [[0], [1], [2], [3, 4]]
