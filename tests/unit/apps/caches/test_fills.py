@@ -265,6 +265,7 @@ async def test_concurrent_misses_share_requests(cluster, caches, state, monkeypa
 @pytest.mark.parametrize("replicated", [True])
 async def test_fills_beyond_the_bound_wait_for_their_turn(cluster, caches, monkeypatch):
     monkeypatch.setattr(markers, "TRANSACTIONS_MAX", bound := 3)
+    monkeypatch.setattr(markers._Turns, "on_success", lambda *_: None)  # No calls fit on the link.
     keys, steps = [f"{{ann}}{each}" for each in range(10 * bound)], []
     monkeypatch.setattr(cluster, "before", lambda seen: steps.append("marker=" in seen.target))
     monkeypatch.setattr(cluster, "after", lambda seen: steps.append(-("marker=" in seen.target)))
@@ -459,3 +460,27 @@ def test_loads_wait_for_their_turn_as_long_as_the_shard_answers(monkeypatch, err
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(burst())
     assert len(sent) == (2 * markers.TRANSACTIONS_MAX if error is Unavailable else 1000)
+
+
+@pytest.mark.parametrize("round_trip_s", [0, 0.3])
+def test_fills_keep_a_node_busy_and_its_queue_short_at_any_distance(monkeypatch, round_trip_s):
+    fill_count, service_s, node, steps = 1500, 0.001, asyncio.Lock(), []
+
+    async def answer(call, limit):
+        steps.append(1)
+        async with node:
+            await asyncio.sleep(service_s)
+        steps.append(-1)
+        await asyncio.sleep(round_trip_s)
+
+    async def burst():
+        async with AsyncClient("127.0.0.1:1") as kv:
+            monkeypatch.setattr(kv, "_call", answer)
+            mark = markers.Mark(markers.Markers(kv, b"turns/", ASYNC), b"key", b"marker", 1, False)
+            began_at = (now := asyncio.get_running_loop().time)()
+            await asyncio.gather(*(ASYNC.run(mark.fill(b"v")) for _ in range(fill_count)))
+            return now() - began_at
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(burst()) < 1.1 * fill_count * service_s + 2 * round_trip_s
+    assert max(accumulate(steps)) <= markers.TRANSACTIONS_MAX + 3
