@@ -27,8 +27,6 @@ WAITING_MAX: Final = 50_000
 PIECE_BYTES: Final = 64 * 1024
 STALLED_S: Final = 20.0
 """A stop gives up on a reader that needs this long for one piece."""
-LOCK_WAITS: Final = 3
-"""It waits this many times as long for the lock, which another program may hold for ever."""
 
 _encode_lines: Final = msgspec.json.Encoder().encode_lines
 
@@ -86,10 +84,9 @@ class AccessLog:
     def close(self) -> None:
         """Wait until the queued lines are written, or the reader has stalled."""
         self._batches.put(None)
-        piece, waits_left = None, LOCK_WAITS
-        while self._writer.is_alive() and (piece is not self._piece or (piece is None and waits_left > 0)):
+        piece = None
+        while self._writer.is_alive() and (piece is None or piece is not self._piece):
             piece = self._piece
-            waits_left = waits_left - 1 if piece is None else LOCK_WAITS
             self._writer.join(STALLED_S)
         if left_count := self._taken_count - self._done_count:
             log.warning("up to %d lines of the access log are lost: its reader has stalled", left_count)

@@ -3,7 +3,6 @@ from __future__ import annotations
 import json
 import os
 import select
-import threading
 from contextlib import suppress
 
 import pytest
@@ -95,19 +94,6 @@ def test_a_stalled_reader_does_not_hold_up_the_stop(caplog, monkeypatch):
     with open(reading, "rb") as pipe:
         pipe.readline()
     os.close(writing)
-
-
-def test_a_lock_that_is_never_released_does_not_hold_up_the_stop(caplog, monkeypatch, tmp_path):
-    released = threading.Event()
-    monkeypatch.setattr(access_log, "STALLED_S", 0.01)
-    monkeypatch.setattr("fcntl.lockf", lambda *_: released.wait())
-    with (tmp_path / "log").open("wb") as file:
-        log = access_log.AccessLog(file.fileno(), is_shared=True)
-        log.write([ENTRY])
-        log.close()
-        released.set()
-        log._writer.join()
-    assert "1 lines of the access log are lost" in caplog.text
 
 
 def test_a_stop_waits_while_the_reader_takes_pieces_of_one_batch(caplog, monkeypatch):
