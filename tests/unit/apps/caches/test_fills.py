@@ -265,7 +265,7 @@ async def test_concurrent_misses_share_requests(cluster, caches, state, monkeypa
 @pytest.mark.parametrize("replicated", [True])
 async def test_fills_beyond_the_bound_wait_for_their_turn(cluster, caches, monkeypatch):
     monkeypatch.setattr(markers, "TRANSACTIONS_MAX", bound := 3)
-    monkeypatch.setattr(markers._Turns, "on_success", lambda *_: None)  # No calls fit on the link.
+    monkeypatch.setattr("os.sysconf", lambda name: 2 * bound)  # the limit on open files
     keys, steps = [f"{{ann}}{each}" for each in range(10 * bound)], []
     monkeypatch.setattr(cluster, "before", lambda seen: steps.append("marker=" in seen.target))
     monkeypatch.setattr(cluster, "after", lambda seen: steps.append(-("marker=" in seen.target)))
@@ -465,6 +465,7 @@ def test_loads_wait_for_their_turn_as_long_as_the_shard_answers(monkeypatch, err
 @pytest.mark.parametrize("round_trip_s", [0, 0.3])
 def test_fills_keep_a_node_busy_and_its_queue_short_at_any_distance(monkeypatch, round_trip_s):
     fill_count, service_s, node, steps = 1500, 0.001, asyncio.Lock(), []
+    monkeypatch.setattr("os.sysconf", lambda name: 1024)
 
     async def answer(call, limit):
         steps.append(1)
