@@ -14,6 +14,7 @@ import pytest
 
 from tests.sim.__main__ import report, run_seed
 from tests.sim.checks.coverage import FAKES, Coverage
+from tests.sim.faults.drawn import ALL_STAGED, EVERYWHERE
 from tests.sim.runs.aim import Aim
 from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S, Scenario
 from tests.support.shares import always, few_slow
@@ -71,9 +72,11 @@ def test_seed_holds(seed: int, coverage: Coverage) -> None:
 def test_seeds_reach_what_they_are_for(coverage: Coverage) -> None:
     if coverage.seeds < len(SEEDS):
         pytest.skip("needs the seeds before it")
-    for state, fault in RARE_STATES.items():
+    # A short seed has only a few faults, so chance leaves some kinds out.
+    undrawn = {name: name for name in coverage.never() if name in (*EVERYWHERE, *ALL_STAGED)}
+    for name, fault in (RARE_STATES | undrawn).items():
         for seed in range(1, 21):
-            if coverage.states[state]:
+            if name not in coverage.never():
                 break
             aim = Aim(faults=(fault,), clients=("registers",))
             outcome = Scenario(seed, fault_s=aim.fault_s, aim=aim).run()
