@@ -26,6 +26,8 @@ async function repeat(client, step) {
 }
 
 const redis = new Redis(connection).on("error", report);
+// ioredis gives up if +switch-master arrives while it asks for the master.
+redis.on("end", () => redis.connect().catch(report));
 repeat("ioredis", (number) => redis.rpush("ioredis", number));
 
 const options = { password, pingInterval: 1000, socket: { socketTimeout: 3000 } };
