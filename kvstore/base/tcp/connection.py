@@ -155,10 +155,7 @@ class Connection(asyncio.Protocol):
         self.is_refusing = self.is_lingering = True
         if transport := self._open_transport():
             transport.resume_reading()
-            try:
-                self._half_close(transport)
-            except OSError:
-                transport.abort()
+            self._half_close(transport)
 
     def abort(self) -> None:
         if self.transport is not None:
@@ -167,8 +164,12 @@ class Connection(asyncio.Protocol):
     def _half_close(self, transport: asyncio.Transport) -> None:
         """Closing with unread input would reset the connection and destroy the response in transit (RFC 9112
         9.6). So linger: half-close, and discard input for a while after the response is sent."""
-        if transport.can_write_eof():
-            transport.write_eof()
+        try:
+            if transport.can_write_eof():
+                transport.write_eof()
+        except OSError:  # asyncio's own loop raises if the peer has reset the connection.
+            transport.abort()
+            return
         transport.set_write_buffer_limits(0)
         if not self.is_paused:
             self._linger()

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import json
 import socket
+import struct
 from typing import Any
 
 import pytest
@@ -363,6 +364,21 @@ async def test_a_stop_waits_for_a_closed_connection_that_still_sends_its_answer(
     assert not stopping.done()
     wire.connection.connection_lost(None)
     await stopping
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
+def test_a_stop_ends_an_idle_connection_whose_reset_is_still_unread(run: Any) -> None:
+    async def stop() -> None:
+        async with serving(last_call_s=0) as running:
+            with socket.create_connection(("127.0.0.1", running.port)) as peer:
+                await until(lambda: running.server.connection_count == 1)
+                (connection,) = running.server._connections
+                connection.hold_input(True)
+                peer.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+            await running.server.stop()
+            await until(lambda: running.server.connection_count == 0)
+
+    run(stop())
 
 
 async def test_request_that_crosses_the_end_of_an_idle_connection_meets_no_reset() -> None:
