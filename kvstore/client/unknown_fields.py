@@ -129,9 +129,18 @@ def items_of(text: bytes) -> list[bytes]:
 def _origins(old: list[Node], new: list[Node]) -> dict[int, int]:
     """Map the index of each new item that continues an old one to the old item's index."""
     origins: dict[int, int] = {}
-    for mark in (Node.address, Node.written_id, Node.content, Node.label):
+
+    def pairs(mark: Callable[[Node], Hashable]) -> dict[int, int]:
         before, after = _unique(old, mark, {*origins.values()}), _unique(new, mark, {*origins})
-        origins |= {at: before[found] for found, at in after.items() if found in before}
+        return {at: before[found] for found, at in after.items() if found in before}
+
+    origins |= pairs(Node.address)
+    origins |= pairs(Node.written_id)
+    origins |= {at: origin for at, origin in pairs(Node.content).items() if new[at].text == old[origin].text}
+    # Matching the copies that spell out their defaults must not make a shared default id look unique.
+    labelled = pairs(Node.label)
+    origins |= pairs(Node.content)
+    origins |= labelled.items() & pairs(Node.label).items()
     if len(new) < len(old) or any(at != origin for at, origin in origins.items()):
         return origins
     # Nothing has moved, so each remaining item is either an edited copy or a replacement.

@@ -143,3 +143,17 @@ def test_a_default_that_is_not_stored_does_not_identify_an_item(first):
     assert kept(stored, lambda old: [old[1], server(host="c")]) == [2, None]
     assert kept(stored[:1], lambda _: [server(host="c")]) == [None]
     assert kept(stored, lambda old: [replace(each) for each in old[::-1]]) == [2, 1]
+
+
+@pytest.mark.parametrize("first", [{}, {"id": 0}])
+def test_a_new_item_does_not_inherit_by_a_default_id_that_a_copy_shares(first):
+    server = make_dataclass("Server", [("id", int, 0), ("host", str, ""), ("port", int, 80)])
+    stored = [first | {"host": "a", "since": 1}, {"id": 0, "host": "b", "since": 2}]
+    items = updated(list[server], stored, lambda old: [replace(old[0]), server(host="c")])
+    assert [each.get("since") for each in items] == [1, None]
+
+
+def test_equal_content_counts_for_more_than_an_empty_id():
+    server = make_dataclass("Server", [("id", str, ""), ("host", str, "")])
+    stored = [{"host": "a", "since": 1}, {"id": "", "host": "b", "since": 2}]
+    assert updated(list[server], stored, lambda old: [replace(old[0])])[0]["since"] == 1
