@@ -15,6 +15,7 @@ import pytest
 from tests.sim.__main__ import report, run_seed
 from tests.sim.checks.coverage import FAKES, Coverage
 from tests.sim.faults.drawn import ALL_STAGED, EVERYWHERE
+from tests.sim.faults.staged import STAGED_SPLITS
 from tests.sim.runs.aim import Aim
 from tests.sim.runs.scenario import FAULT_PHASE_S, SHORT_FAULT_PHASE_S, Scenario
 from tests.support.shares import always, few_slow
@@ -84,6 +85,13 @@ def test_seeds_reach_what_they_are_for(coverage: Coverage) -> None:
             assert not outcome.failures, (seed, aim)
     assert coverage.never() == [], "faults and states that no seed came to"
     assert coverage.acknowledged > 0.5 * coverage.operations
+
+
+@pytest.mark.slow
+def test_seeds_can_draw_every_fault() -> None:
+    """Those of splits get their weight only while a split is under way."""
+    drawn = {kind for seed in SEEDS for kind, weight in Scenario(seed).faults.weights.items() if weight}
+    assert {*EVERYWHERE, *ALL_STAGED} - drawn == {*STAGED_SPLITS}
 
 
 @pytest.mark.parametrize("seed_count_min", few_slow([1, 3], 1))
