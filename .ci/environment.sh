@@ -95,7 +95,9 @@ run_tests() {
 }
 
 install_lowest() {
-  python .ci/lowest.py >"$venv/lowest.txt" && install "$venv-lowest" --requirement "$venv/lowest.txt" -e .
+  # Without pkg_resources, google-crc32c 1.5 falls back on pure Python.
+  python .ci/lowest.py >"$venv/lowest.txt" &&
+    install "$venv-lowest" --requirement "$venv/lowest.txt" 'setuptools<80' -e .
 }
 
 # test_lowest ARGUMENTS...: runs tests with the lowest allowed version of each dependency.
