@@ -169,8 +169,11 @@ class ServerTransport(asyncio.Transport, asyncio.Protocol):
             self._socket.write(self._outgoing.read())
 
     def _close_half(self) -> None:
-        if not self._socket.is_closing():
-            self._socket.write_eof()
+        try:
+            if not self._socket.is_closing():
+                self._socket.write_eof()
+        except OSError:  # asyncio's own loop raises if the peer has reset the connection.
+            self._socket.abort()
 
     # --- from the server --------------------------------------------------------------------------
 

@@ -4,8 +4,10 @@ A node stops on any unexpected error, so the resulting errors must be handled.
 """
 
 import asyncio
+import errno
 from contextlib import asynccontextmanager
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -72,3 +74,11 @@ def test_an_accepted_connection_that_has_closed_can_still_be_ended(tmp_path, end
             assert accepting.is_closing()
 
     uvloop.run(run())
+
+
+def test_a_failed_handshake_of_a_peer_that_has_gone_only_ends_its_connection(tmp_path):
+    socket = Mock(is_closing=lambda: False, write_eof=Mock(side_effect=OSError(errno.ENOTCONN, "")))
+    accepting = ServerTransport(Greeted(), Certificate(Certificates(tmp_path).node("n1")).accepting())
+    accepting.connection_made(socket)
+    accepting.data_received(b"\x16\x03\x01\x00\x05hello")
+    socket.abort.assert_called_once()
