@@ -265,7 +265,7 @@ async def test_concurrent_misses_share_requests(cluster, caches, state, monkeypa
 @pytest.mark.parametrize("replicated", [True])
 async def test_fills_beyond_the_bound_wait_for_their_turn(cluster, caches, monkeypatch):
     monkeypatch.setattr(markers, "TRANSACTIONS_MAX", bound := 3)
-    monkeypatch.setattr("os.sysconf", lambda name: 2 * bound)  # the limit on open files
+    monkeypatch.setattr("os.sysconf", lambda name: bound + 1)  # the limit on open files
     keys, steps = [f"{{ann}}{each}" for each in range(10 * bound)], []
     monkeypatch.setattr(cluster, "before", lambda seen: steps.append("marker=" in seen.target))
     monkeypatch.setattr(cluster, "after", lambda seen: steps.append(-("marker=" in seen.target)))
