@@ -19,21 +19,26 @@ class Greed(Part):
     share = 0.15
 
     def run(self) -> None:
+        watches: dict[Process, list[Request]] = {}
         while self.site.goes_on(self.rng.uniform(1, 8)):
             if process := self.cluster.processes.get(self.site.some_node()):
                 self.is_busy = True
                 self._send(process, GREEDY, SCAN + self.rng.choice(FRESHNESS), RUNNING_MAX + 8)
-                self._leak_watches(process)
+                self._leak_watches(process, watches.setdefault(process, []))
                 self.is_busy = False
 
-    def _leak_watches(self, process: Process) -> None:
+    def _leak_watches(self, process: Process, requests: list[Request]) -> None:
+        self._hang_up(process, requests)  # Some waited for a leader, and opened after the limit was lifted.
         with patch.object(process.node.keys.watches, "watchers_max", WATCHERS_MAX):
-            requests = self._send(process, GREEDY, "/v1/watch?key=k0", WATCHERS_MAX + 8)
+            requests += self._send(process, GREEDY, "/v1/watch?key=k0", WATCHERS_MAX + 8)
             self.site.goes_on(1.0)
             # A caller of an earlier round may still hold its watch.
             self.cluster.count("leaks")
             requests += self._send(process, f"10.0.2.{self.cluster.counts['leaks']}", "/v1/watch?key=k0", 1)
             self.site.goes_on(1.0)
+        self._hang_up(process, requests)
+
+    def _hang_up(self, process: Process, requests: list[Request]) -> None:
         for each in requests:
             if each.on_gone is not None:
                 process.runtime.call_soon(each.on_gone)
