@@ -40,11 +40,11 @@ def test_the_tests_and_examples_of_a_release_pass(release, tree_of, tmp_path_fac
     if (root / "tests/support/live_cluster.py").exists():
         for folder in ("tests/support", "tests/sim"):
             shutil.copytree(PROJECT / folder, root / folder, dirs_exist_ok=True)
-    shutil.copy(PROJECT / "tests/released/settled_demo.py", root)
+    shutil.copy(PROJECT / "tests/released/old_races.py", root)
     options = ["-m", "", "--tb=short", "--junitxml=report.xml", f"--basetemp={tmp_path_factory.mktemp('t')}"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-p", "settled_demo", *options, *arguments],
+        [sys.executable, "-m", "pytest", "-p", "old_races", *options, *arguments],
         cwd=root,
         env=environment | {"PYTHONPATH": str(root)},
         capture_output=True,

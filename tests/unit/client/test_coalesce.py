@@ -230,10 +230,10 @@ def alone_and_together(kind: str, cluster: LiveCluster, *call: Any, **options: A
     """The outcome of a call when it is sent alone, and when it queues behind a call to the same shard."""
     name, *args = call
     [alone] = together(kind, cluster, [(name, tuple(args), options)])
-    hold_first(cluster, "GET", 0.05)
     count = len(cluster.requests("POST", "/v1/batch"))
-    *_, shared = together(kind, cluster, [("get", ("one",), {})] * 3 + [(name, tuple(args), options)])
-    assert len(cluster.requests("POST", "/v1/batch")) > count
+    while len(cluster.requests("POST", "/v1/batch")) == count:  # Threads may start more than `HOLD_S` apart.
+        hold_first(cluster, "GET", 0.05)
+        *_, shared = together(kind, cluster, [("get", ("one",), {})] * 3 + [(name, tuple(args), options)])
     return alone, shared
 
 
