@@ -75,10 +75,10 @@ def next_change(
     rebuilds advance. If the change removes the leader itself, the caller must transfer leadership instead."""
     if configuration.is_joint:
         return None  # Raft leaves the joint configuration automatically
-    for learner in configuration.learners:
-        change = _advance_learner(configuration, desired, learner, view)
-        if change is not None:
-            return change
+    steps = (_advance_learner(configuration, desired, each, view) for each in configuration.learners)
+    if changes := [each for each in steps if each is not None]:
+        # The leader leaves last, because its only healthy successor may be one of the other learners.
+        return min(changes, key=lambda each: view.me in each.removed)
     if desired is None or configuration.learners:
         return None
     taken = _nodes(configuration.voters)

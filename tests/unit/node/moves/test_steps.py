@@ -97,6 +97,12 @@ def test_an_only_voter_leaves_when_its_successor_votes_beside_it() -> None:
     assert next_change(both, desired("n2"), Sees(me="n1/1", dead="n2/2")) is None
 
 
+@pytest.mark.parametrize("target", ["n0", "n4"])
+def test_a_move_that_takes_the_leader_away_holds_up_no_rebuild(target: str) -> None:
+    both = group("n1/1 n2/1 n3/1", " ".join(sorted([f"{target}/2", "n1/3"])))
+    assert next_change(both, desired(f"n1 n3 {target}"), Sees(dead="n1/1")) == votes("n1/3", "n1/1")
+
+
 def test_nobody_leaves_a_shard_that_lacks_voters() -> None:
     assert next_change(group("n1/1 n2/1", "n3/1"), desired("n1 n2 n3"), WELL) == votes("n3/1")
     assert next_change(group("n1/1", ""), desired("n1 n2 n3"), WELL) == comes("n2/2")
