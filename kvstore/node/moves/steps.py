@@ -77,8 +77,7 @@ def next_change(
         return None  # Raft leaves the joint configuration automatically
     steps = (_advance_learner(configuration, desired, each, view) for each in configuration.learners)
     if changes := [each for each in steps if each is not None]:
-        # The leader leaves last, because its only healthy successor may be one of the other learners.
-        return min(changes, key=lambda each: view.me in each.removed)
+        return min(changes, key=lambda each: _obstacles(configuration, each, view))
     if desired is None or configuration.learners:
         return None
     taken = _nodes(configuration.voters)
@@ -86,6 +85,14 @@ def next_change(
         if node not in taken and view.is_connected(node):
             return _add_learner(configuration, node)
     return _remove_surplus(configuration, desired, view) if taken > set(desired) else None
+
+
+def _obstacles(configuration: Configuration, change: Change, view: PeerView) -> tuple[bool, bool]:
+    """Whether the change removes a leader without a healthy successor, and whether it promotes a flawed
+    learner. Such a step may wait for ever, so it must not hold up that of another learner."""
+    others = (each for each in configuration.voters if each != view.me)
+    has_successor = any(view.is_live(each) and not view.is_flawed(each) for each in others)
+    return view.me in change.removed and not has_successor, any(map(view.is_flawed, change.voters))
 
 
 def _remove_surplus(configuration: Configuration, desired: Sequence[NodeId], view: PeerView) -> Change | None:
