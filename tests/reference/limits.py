@@ -208,6 +208,11 @@ GROUPS = {
             "the others wait",
         ),
         (
+            "their wait in a transaction across shards, which locks other keys meanwhile",
+            "node.txn.coordinator:RESEND_S",
+            OVERLOADED,
+        ),
+        (
             "those that wait for one shard, beyond the first 32 MiB",
             "limits.shard_queue_bytes_max",
             f"{OVERLOADED}. Redis clients wait, and get `TRYAGAIN` at four times the sum",

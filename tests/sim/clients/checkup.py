@@ -11,8 +11,10 @@ from collections.abc import Callable, Coroutine
 from random import Random
 from typing import Any
 
+from kvstore.base.budget import LARGE_BYTES
 from kvstore.base.http.messages import Request, Response
 from kvstore.base.runtime.promises import Promise, gather, spawn
+from kvstore.node.replication.routing import router
 from kvstore.types import NodeId
 from tests.sim.clients import etcd_clients
 from tests.sim.clients.caller import Caller, parse
@@ -156,9 +158,11 @@ class Checkup(Caller):
 
         def attempt() -> None:
             may_fail = not self._judged.is_done
+            # Some seeds count even a tiny prepare as large, and a large one waits only briefly for admission.
+            may_be_shed = target == "/v1/txn" and router.LARGE_BYTES < LARGE_BYTES
 
             def answered(response: Response) -> None:
-                if may_fail and response.status in (503, 504):
+                if (may_fail and response.status in (503, 504)) or (may_be_shed and response.status == 429):
                     self.world.after(RETRY_S, attempt)
                 else:
                     self.world.after(0.0, answer.resolve, response)

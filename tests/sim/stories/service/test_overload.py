@@ -14,9 +14,10 @@ from kvstore.base.budget import ARRIVAL_S, SILENCE_S, Budget
 from kvstore.core.wire import peer
 from kvstore.errors import OutcomeUnknown, Overloaded
 from kvstore.node.replication import admission
+from kvstore.node.txn.coordinator import RESEND_S
 from kvstore.ports.redis.resp.port import RedisPort
 from kvstore.store import commands
-from tests.sim.stages.bank import Bank
+from tests.sim.stages.bank import OPENING, Bank
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.sim.world.redis_link import Link
 from tests.support.api_node import StubRuntime
@@ -314,6 +315,26 @@ def test_writes_that_wait_for_a_lock_do_not_hold_up_others(via):
     bank.settle()
     assert {each.status for each in locked} == {200}
     assert not script.process(via).node.router.admission._queues
+
+
+@pytest.mark.slow
+@small_window
+def test_a_transaction_that_waits_for_admission_soon_unlocks_its_other_shards():
+    bank = Bank()
+    script = bank.script
+    script.network.sift = lambda source, target, message: (
+        None if isinstance(message, peer.ForwardWrite) and message.shard == 1 else message
+    )
+    for _ in range(6):
+        script.send(N3, "PUT", f"/v1/kv/{bank.key_in(1, 'large')}", VALUE)
+    puts = [{"op": "put", "key": key, "value": VALUE.decode()} for key in bank.accounts[:2]]
+    transaction = bank.send(N3, puts, KV_Timeout="30s")
+    bank.wait_until_held(0)
+    script.run(RESEND_S)
+    assert (transaction.status, bank.is_held(0)) == (429, False)
+    script.mend()
+    bank.settle()
+    assert bank.balances() == [OPENING] * 3
 
 
 def test_each_shard_takes_as_large_a_burst_as_its_setting_allows():
