@@ -165,6 +165,19 @@ def test_commands_leave_nothing_large_to_the_collector(script, slices) -> None:
 
 
 @pytest.mark.slow
+def test_the_resent_copies_of_a_slow_write_do_not_pile_up_at_the_leader() -> None:
+    script, value = RedisScript(timeouts={"request_s": 60.0}), b"x" * 100_000
+    backend = script.process(N1).api.service.backend
+    with patch.object(backend.turns, "next", lambda: sleep(backend.runtime, 40.0)):
+        script.say(N2, "SET first 1")
+        slow = script.begin(N2, [b"APPEND", b"a", value])
+        script.run(35.0)
+    assert len(value) < backend.router.budget.used_bytes < 5 * len(value)
+    assert script.replies(slow, 10.0) == [script.say(N3, "STRLEN a")] == [b":100000\r\n"]
+    assert not backend.router.budget.used_bytes
+
+
+@pytest.mark.slow
 def test_only_the_last_value_of_a_record_is_held_and_counted(script) -> None:
     script.say(N1, f"SETRANGE a {MIB} x")
     tracemalloc.start()

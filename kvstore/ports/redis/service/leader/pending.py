@@ -11,6 +11,7 @@ from typing import Final
 from sortedcontainers import SortedKeyList
 
 from kvstore.base.runtime.protocols import Timer
+from kvstore.errors import OutcomeUnknown
 from kvstore.node.replication.calls import Call, Stage, UnloggedAnswer
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.layout import Kind
@@ -28,6 +29,9 @@ _PLACE_BYTES: Final = 150
 """Each awaited key takes about `_KEY_BYTES` of memory, and `_PLACE_BYTES` more per command blocked on it."""
 _PASSING_BYTES_MAX: Final = 64 << 10
 """A larger request does not pass woken commands, because checking its keys would take too long."""
+CALLS_MAX: Final = 4
+"""A slow request is resent every few seconds, and each call holds a copy of its commands. The sender awaits
+only the newest, but calls can overtake each other."""
 
 
 class PendingRequest:
@@ -49,6 +53,11 @@ class PendingRequest:
         """False once it is known that the request must stay behind woken commands."""
         self.wait: Wait | None = None
         self.timer: Timer | None = None
+
+    def add_call(self, call: Call) -> None:
+        self.calls.append(call)
+        if len(self.calls) > CALLS_MAX:
+            self.calls.pop(0).fail(OutcomeUnknown("the request was sent again, and has not ended yet"))
 
     def has_caller(self, now: float) -> bool:
         """Fails the `calls` that are past their deadline, and returns whether any still awaits an answer."""
