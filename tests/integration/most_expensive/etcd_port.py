@@ -142,7 +142,8 @@ def transactions_that_return_or_copy(etcd):
     write = {"request_put": {"key": b"x"}}
     etcd("Txn", success=[write, {"request_range": ALL}], refused=READ)
     for option in ("prev_kv", "ignore_value"):
-        etcd("Txn", success=nested("put", [{"key": key, option: True} for key in keys]), refused=READ)
+        puts = [{"key": key, option: True} for key in keys[:IN_A_WRITE]]
+        etcd("Txn", success=nested("put", puts), refused=READ)
     etcd("DeleteRange", **ALL, prev_kv=True, refused=READ)
     compares = [
         ALL | {"target": CompareTarget.VALUE, "result": CompareResult.NOT_EQUAL, "value": b"x"}

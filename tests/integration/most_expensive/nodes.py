@@ -120,8 +120,9 @@ class Nodes:
             log = cluster.log(name)
             news, self._log_lengths[name] = log[self._log_lengths[name] :], len(log)
             assert not re.search("Traceback|MemoryError|quarantined", news), news
+        # A follower that has fallen behind may have to fetch a snapshot of several GiB.
         cluster.wait_until(
-            lambda: cluster.get(self.asked, "/v1/cluster", WAIT_S)["health"] == "ok", 60, "not healthy"
+            lambda: cluster.get(self.asked, "/v1/cluster", WAIT_S)["health"] == "ok", WAIT_S, "not healthy"
         )
         peak = self.memory("VmHWM")
         assert peak <= CAP_BYTES, f"a node has used {peak // MIB} MiB"

@@ -320,7 +320,8 @@ def database_of_the_http_keys(redis):
     keys = [b"{a}%d" % number for number in range(redis.nodes.size.other_values)]
     for key in keys:
         redis([b"set", key, VALUE])
-    for words in ([b"mget", *keys * 10], [b"exists", *keys], [b"keys", b"*"], [b"dbsize"], [b"del", *keys]):
+    most = islice(cycle(keys), DEFAULTS.limits.batch_ops_max)
+    for words in ([b"mget", *most], [b"exists", *keys], [b"keys", b"*"], [b"dbsize"], [b"del", *keys]):
         redis(words)
 
 
