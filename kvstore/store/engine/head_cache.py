@@ -13,6 +13,7 @@ generations that share a budget are full, each cache drops its old generation an
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final
 from weakref import WeakSet
 
@@ -20,6 +21,8 @@ from kvstore.store.engine.interface import Engine
 
 RECORD_BYTES_MAX: Final = 512
 """Longer records are dropped after each write batch."""
+KEY_BYTES_PER_RECORD: Final = 128
+"""Longer keys count as several records in the budget. The key of a Redis member may have 16 KiB."""
 _COLD_SHARE: Final = 16
 """The cache counts as cold if more than 1/16 of the look-ups in a write batch were cache misses."""
 _UNKNOWN: Final = object()
@@ -56,8 +59,8 @@ class HeadCache:
         self._old: dict[bytes, bytes | None] = {}
         self.young: dict[bytes, bytes | None] = {}
         """Records by record key. None means that the key is absent."""
-        self._counted = 0
-        """The number of records in `young` that have been reported to the budget."""
+        self._counted = self._charged = 0
+        """The number of records in `young` that have been reported to the budget, and their weight there."""
         self._missed = 0
         self._large: list[bytes] = []
         self.is_ahead = False
@@ -147,8 +150,13 @@ class HeadCache:
         self._large.clear()
         grown = len(self.young) - self._counted
         if grown:
+            weight = self._weight_of_newest(grown) if grown > 0 else grown
             self._counted += grown
-            self._budget.grow(grown)
+            self._charged += weight
+            self._budget.grow(weight)
+
+    def _weight_of_newest(self, count: int) -> int:
+        return max(count, sum(map(len, islice(reversed(self.young), count))) // KEY_BYTES_PER_RECORD)
 
     def clear(self) -> None:
         self.is_ahead = False
@@ -156,12 +164,12 @@ class HeadCache:
         self.young = {}
         self._missed = 0
         self._large.clear()
-        self._budget.grow(-self._counted)
-        self._counted = 0
+        self._budget.grow(-self._charged)
+        self._counted = self._charged = 0
 
     def age(self) -> None:
         if self.is_ahead:
             self._old = {}
         else:
             self._old, self.young = self.young, {}
-        self._counted = 0
+        self._counted = self._charged = 0

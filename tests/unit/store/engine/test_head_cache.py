@@ -109,3 +109,15 @@ def test_what_is_given_up_leaves_the_budget_to_others(engine: Engine) -> None:
     heads.fetch([b"hbig"])
     heads.settle(1, [])
     assert budget._young_count == 2
+
+
+@pytest.mark.parametrize("key_bytes", [128, 1024, 16_384])
+def test_long_keys_take_no_more_memory_than_short_ones(engine: Engine, key_bytes: int) -> None:
+    budget = HeadCacheBudget(1000)
+    heads = HeadCache(engine, budget)
+    for number in range(1999):
+        heads.find(number.to_bytes(key_bytes))
+        heads.settle(1, [])
+    assert 500 * 128 < sum(map(len, kept(heads))) <= 1000 * 128
+    heads.clear()
+    assert budget._young_count == 0
