@@ -144,19 +144,21 @@ class HeadCache:
         self.is_cold = self._missed * _COLD_SHARE > looked_up
         self._missed = 0
         self.is_ahead = False
+        added = len(self.young) - self._counted
+        excess = self._excess_of_newest(added) if added > 0 else 0
         for key in (*large, *self._large):
             self.young.pop(key, None)
             self._old.pop(key, None)
         self._large.clear()
-        grown = len(self.young) - self._counted
-        if grown:
-            weight = self._weight_of_newest(grown) if grown > 0 else grown
-            self._counted += grown
+        weight = len(self.young) - self._counted + excess
+        self._counted = len(self.young)
+        if weight:
             self._charged += weight
             self._budget.grow(weight)
 
-    def _weight_of_newest(self, count: int) -> int:
-        return max(count, sum(map(len, islice(reversed(self.young), count))) // KEY_BYTES_PER_RECORD)
+    def _excess_of_newest(self, count: int) -> int:
+        """How many further records the keys of the `count` newest records count for."""
+        return max(0, sum(map(len, islice(reversed(self.young), count))) // KEY_BYTES_PER_RECORD - count)
 
     def clear(self) -> None:
         self.is_ahead = False

@@ -57,6 +57,8 @@ _RECORDS_AHEAD: Final = 32
 _RECORDS_KEPT: Final = 1024
 """The most change records that are cached as they are written, so that compaction need not read them again.
 With 100 changes per record, that covers the default `history_revisions`."""
+_KEPT_BYTES_MAX: Final = 32 << 10
+"""A change record that names more bytes of keys is loaded only when its turn is near."""
 PINS_MAX: Final = 16
 _HOLDING: Final = (keys.PINS, keys.NAMED_PINS, keys.CHANGE_READER_PINS, keys.ETCD)
 
@@ -151,7 +153,8 @@ class Compaction:
             budget += 2 * count
             known = self._oldest
             # Cache the new record only if that leaves no gap.
-            if known and known[-1].head.last_revision + 1 == first_revision and len(known) < _RECORDS_KEPT:
+            is_next = known and known[-1].head.last_revision + 1 == first_revision
+            if is_next and len(known) < _RECORDS_KEPT and _is_light(others):
                 head = ChangeHead(clock_ms, last_revision, count, others, offset)
                 known.append(_Record(key, first_revision, head))
             if batch.history_size is not None:
@@ -222,9 +225,15 @@ class Compaction:
             if last.head.last_revision == batch.revision:
                 return False
             start = last.key + b"\x00"
-        found = _records(batch.scan, start)
-        self._oldest.extend(islice(found, _RECORDS_AHEAD - len(self._oldest)))
+        for record in islice(_records(batch.scan, start), _RECORDS_AHEAD - len(self._oldest)):
+            self._oldest.append(record)
+            if len(self._oldest) >= 2 and not _is_light(record.head.others):
+                break
         return len(self._oldest) >= 2
+
+
+def _is_light(record_keys: Iterable[bytes]) -> bool:
+    return sum(map(len, record_keys)) <= _KEPT_BYTES_MAX
 
 
 @applies(CompactHistory)

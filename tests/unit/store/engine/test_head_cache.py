@@ -121,3 +121,13 @@ def test_long_keys_take_no_more_memory_than_short_ones(engine: Engine, key_bytes
     assert 500 * 128 < sum(map(len, kept(heads))) <= 1000 * 128
     heads.clear()
     assert budget._young_count == 0
+
+
+def test_a_record_that_is_dropped_hides_no_long_key(engine: Engine) -> None:
+    heads = HeadCache(engine, HeadCacheBudget(1000))
+    for number in range(100):
+        heads.find(b"ha")
+        heads.settle(1, [])
+        heads.find(number.to_bytes(16_384))
+        heads.settle(2, [b"ha"])
+    assert len(kept(heads)) <= 8

@@ -139,3 +139,13 @@ def test_each_pin_holds_to_its_end_however_many_there_are_and_over_restarts(make
         tablet.clock_ms += MINUTE
     tablet.put(b"a", b"new")
     assert tablet.machine.compacted == tablet.machine.revision
+
+
+def test_the_deleted_keys_of_the_history_do_not_stay_in_memory(make_tablet: MakeTablet) -> None:
+    tablet = make_tablet(limits=StoreLimits(history_revisions=2000))
+    names = [b"%01000d" % number for number in range(50)]
+    for _ in range(40):
+        tablet.run(*(commands.put(name, b"") for name in names))
+        tablet.run(*map(commands.delete, names))
+        assert sum(len(each.head.others) for each in tablet.machine._compaction._oldest) <= 2 * len(names)
+    assert 1900 < tablet.machine.compacted <= 2000
