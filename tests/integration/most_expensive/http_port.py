@@ -113,7 +113,6 @@ class Http:
         """The keys of the large values. They belong to the lease `large`."""
 
         def fill(count):
-            self.nodes.stocks["position"] = self("scan", prefix="none")["pos"]
             with self.open("lease_grant", body={"id": "large", "ttl": "24h"}) as response:
                 assert response.status in (200, 201, 412)
             return self.put_all(count, lambda: {"lease": "large"})
@@ -327,14 +326,16 @@ def split(http):
 
 @CASES.add("txn", "watch")
 def transaction_that_deletes_and_its_watches(http):
+    """It puts the values again, because the earlier cases may have taken longer than the history lasts."""
     keys = http.use_up_keys()
+    since = {"from": http("scan", prefix="none")["pos"], "prev": 1}
+    http.put_all(len(keys), lambda: {"lease": "large"})
     for some in pieces(keys, LIMITS.txn_ops_max):
         http("txn", body={"then": ops("delete", some)})
     http.nodes.check()
     http.nodes.restart()
     http("put", PREFIX + "end", body=b"")
-    since = {"from": http.nodes.stocks["position"], "prev": 1}
-    # The first watch gets all values twice. The second must read past them.
+    # The first watch gets all values three times. The second must read past them.
     for watched, least in (
         ({"prefix": PREFIX}, 2 * len(keys)),
         ({"key": [PREFIX + "end", *map(str, range(watch.KEYS_MAX - 1))]}, 0),
