@@ -158,6 +158,10 @@ def test_commands_leave_nothing_large_to_the_collector(script, slices) -> None:
             script.begin(name, "BLPOP q 0")
             for step in ("RPUSH q a", "GET a", "NOPE", "SETRANGE a 9000000 x", multi("SET a 1", "SUNION s")):
                 script.say(name, step)
+            for step in ("SET a 1", "GET a", "MGET a b", "SETRANGE a 2000000 x", multi("INCR a"), "DEL a b"):
+                script.say(name, step, database=16)
+            for step in ([b"EVAL", b"redis.call('SET', 'a', 1)", b"0"], "PUBLISH c m", "FLUSHDB"):
+                script.say(name, step)
         script.run(6.0)
         assert alive_count() == before
     finally:
