@@ -424,7 +424,7 @@ def imports(http):
         rows = [[b"r/%d" % number, value, None, None, None] for number, value in enumerate(rows)]
         http("restore", body=step | {"step": "keys", "rows": rows})
     http("restore", body=step | {"step": "end"})
-    for values in ([VALUE] * IN_A_BODY, [b""] * words):
+    for values in ([VALUE] * IN_A_BODY, [b""] * min(words, LIMITS.batch_ops_max)):
         items = [[b"%d" % number, value] for number, value in enumerate(values)]
         http("etcd_import", body={"items": items, "source_revision": 1 << 40})
         http("etcd_import", body={"items": [], "deletes": [key for key, _ in items]})
@@ -552,10 +552,10 @@ def rate_limits(http):
             {"name": f"l{n}", "subject": "s", "rate": policy.LOG_RATE_MAX, "period": "hour"}
             for n in range(OWN_LIMITS_MAX)
         ]
-        checks = [{"user": f"u{number}", "limits": own} for number in range(LIMITS.checks_max)]
+        count = min(LIMITS.checks_max, LIMITS.check_patterns_max // policy.ENDPOINTS_MAX // len(names))
+        checks = [{"user": f"u{number}", "limits": own} for number in range(count)]
         http("limit_check", body={"checks": checks[: http.nodes.size.words // OWN_LIMITS_MAX]})
         caller = {"user": "u", "endpoint": f"GET /{names[0]}"}
-        count = min(LIMITS.checks_max, LIMITS.check_patterns_max // policy.ENDPOINTS_MAX // len(names))
         http("limit_check", body={"checks": [caller] * count})
         http("limit_peek", body=caller | {"limits": own})
         http("limit_allowance", body=caller | {"policy": names[0], "wanted": 1000})

@@ -35,7 +35,7 @@ from tests.support.real_redis import RespPeer
 BYTES_MAX = DEFAULTS.redis.write_bytes_max - 64 * 1024
 REFUSAL = re.compile(
     rb"larger than (redis\.\w+)|more than (\d+ records)|(redis\.script_\w+)|(the limit is \d+)|(\d+ patterns)"
-    rb"|its (limit of \d+ s)"
+    rb"|its (limit of \d+ s)|ran past (timeouts\.request_s)"
 )
 """By a limit on what a command causes. None is so large that it is refused before it runs."""
 OVER_ALL = "for _, key in ipairs(KEYS) do %s end".replace(" ", "\t")
