@@ -94,18 +94,24 @@ async def ask_by_key(
 ) -> list[tuple[Part, T]]:
     """Call `ask` for each shard's part of `keys`, all at once, and return the parts with their answers. If
     `ask` raises ShardSealed, the part is replaced by its pieces. Raises: the first other error of `ask`."""
+    shard_map = router.shard_map
+    parts = numbered(shard_map, grouped(shard_map, range(len(keys)), keys.__getitem__), {})
+    return await _ask_parts(router, keys, ask, parts)
 
-    async def ask_all(parts: list[Part]) -> list[tuple[Part, T]]:
-        return [each for answers in await gather(spawn(ask_one(part)) for part in parts) for each in answers]
+
+async def _ask_parts(
+    router: Router, keys: Sequence[bytes], ask: Callable[[Part], Awaitable[T]], parts: list[Part]
+) -> list[tuple[Part, T]]:
+    """As a recursive closure this would form a cycle, and keep the request until the collector runs."""
 
     async def ask_one(part: Part) -> list[tuple[Part, T]]:
         try:
             return [(part, await ask(part))]
         except ShardSealed as sealed:
-            return await ask_all(part.cut(router.shard_map, keys.__getitem__, sealed.is_doubtful))
+            pieces = part.cut(router.shard_map, keys.__getitem__, sealed.is_doubtful)
+            return await _ask_parts(router, keys, ask, pieces)
 
-    shard_map = router.shard_map
-    return await ask_all(numbered(shard_map, grouped(shard_map, range(len(keys)), keys.__getitem__), {}))
+    return [each for answers in await gather(spawn(ask_one(part)) for part in parts) for each in answers]
 
 
 async def ask_shards(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from typing import Any
 
 import pytest
@@ -83,3 +84,13 @@ def test_other_errors_are_raised() -> None:
     for asking in (ask_shards(router, [0, 1], ask), ask_by_key(router, KEYS, ask)):
         with pytest.raises(NoLeader):
             spawn(asking).result()
+
+
+def test_an_answered_request_is_freed_without_the_collector() -> None:
+    async def ask(part: Part) -> int:
+        return part.shard
+
+    reference = weakref.ref(ask)
+    assert spawn(ask_by_key(InstantRouter(2), KEYS, ask)).result()
+    del ask
+    assert reference() is None
