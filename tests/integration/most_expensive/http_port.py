@@ -21,6 +21,7 @@ from kvstore.rules.experiments import document
 from kvstore.rules.limits import policy
 from kvstore.service.coordination import leases
 from kvstore.service.keys import watch
+from kvstore.store.etcd.tree import PARTS_MAX
 from kvstore.store.locks import ops as locks
 from kvstore.store.queues.ops import ITEMS_MAX, NAME_BYTES_MAX
 from tests.integration.most_expensive.nodes import DEFAULTS, SHARDS, VALUE, WAIT_S, Cases, pieces
@@ -424,7 +425,7 @@ def imports(http):
         rows = [[b"r/%d" % number, value, None, None, None] for number, value in enumerate(rows)]
         http("restore", body=step | {"step": "keys", "rows": rows})
     http("restore", body=step | {"step": "end"})
-    for values in ([VALUE] * IN_A_BODY, [b""] * min(words, LIMITS.batch_ops_max)):
+    for values in ([VALUE] * IN_A_BODY, [b""] * min(words, PARTS_MAX - 1)):
         items = [[b"%d" % number, value] for number, value in enumerate(values)]
         http("etcd_import", body={"items": items, "source_revision": 1 << 40})
         http("etcd_import", body={"items": [], "deletes": [key for key, _ in items]})
@@ -514,11 +515,14 @@ def locks_and_elections(http):
         http("unlock", name, token)
 
 
+def document_count(http):
+    return min(LIMITS.documents_bytes_max // MIB, max(1, http.nodes.size.other_values // 16))
+
+
 @contextmanager
 def documents(http, kind, listing, make):
     """Stores documents of nearly 1 MiB: as many as the limit allows, at the full size."""
-    count = min(LIMITS.documents_bytes_max // MIB, max(1, http.nodes.size.other_values // 16))
-    names = [f"d{number}" for number in range(count)]
+    names = [f"d{number}" for number in range(document_count(http))]
     for name in names:
         body = msgspec.json.encode(make(name))
         assert 0.8 * MIB < len(body) <= MIB, len(body)
@@ -572,6 +576,7 @@ def experiments(http):
     def of_a_large_value(name):
         return {"variants": {"a": {"weight": 1, "value": "v" * (MIB - 100)}}}
 
+    http.nodes.cap_bytes += 10 * MIB * document_count(http)
     for make in (of_short_values, of_a_large_value):
         with documents(http, "experiment", "experiments", make) as names:
             context = msgspec.json.encode({"context": {"targetingKey": "u" * 16_000}})

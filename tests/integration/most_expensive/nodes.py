@@ -69,6 +69,8 @@ class Nodes:
         """The operations that the present case has sent."""
         self.refusals = set()
         """The limits by which they were refused."""
+        self.cap_bytes = CAP_BYTES
+        """The present case may add what the manual asks for on top."""
         self.stocks = {}
         """What the cases have stored and not yet deleted, by a name of their choice."""
         self._filled = set()
@@ -92,6 +94,7 @@ class Nodes:
             self.restart()
         self.sent.clear()
         self.refusals.clear()
+        self.cap_bytes = CAP_BYTES
         for pid in self._pids(*names):
             with suppress(OSError):  # then the peak is that of all cases so far
                 Path(f"/proc/{pid}/clear_refs").write_text("5")
@@ -125,7 +128,7 @@ class Nodes:
             lambda: cluster.get(self.asked, "/v1/cluster", WAIT_S)["health"] == "ok", WAIT_S, "not healthy"
         )
         peak = self.memory("VmHWM")
-        assert peak <= CAP_BYTES, f"a node has used {peak // MIB} MiB"
+        assert peak <= self.cap_bytes, f"a node has used {peak // MIB} MiB"
         return peak
 
     def memory(self, field):
