@@ -177,7 +177,7 @@ ports.redis.service.wire: COMMANDS_MAX PIPELINES_MAX
 ports.redis.service.leader.confirmations: _AHEAD_MAX
 ports.redis.service.origin.sender: REQUEST_BYTES_MAX STORED_BYTES_MAX
 ports.redis.service.leader.group_commit: REQUESTS_MAX
-ports.redis.service.leader.pending: _PASSING_BYTES_MAX
+ports.redis.service.leader.pending: _PASSING_BYTES_MAX CALLS_MAX
 ports.redis.service.execution.overlay: SCAN_BYTES_MAX
 ports.redis.service.execution.snapshot: CORRECTED_KEYS_MAX
 ports.redis.service.origin.script_store: _LOOKUPS_MAX
@@ -198,7 +198,7 @@ store.format.records: INLINE_BYTES_MAX HEAD_VALUE_BYTES_MAX
 store.journal: COMMITS_MAX LEASES_MAX
 store.kv.attachments: AHEAD_MS_MAX
 store.kv.changes: LIMIT_MAX BYTES_MAX WHOLE_BYTES_MAX
-store.kv.compaction: PINS_MAX
+store.kv.compaction: _KEPT_BYTES_MAX PINS_MAX
 store.kv.history: _INDEXING_COST_MIN _INDEXING_COST_MAX
 store.kv.history: _KNOWN_MAX _WINDOW_KEYS_MIN _WINDOW_KEYS_MAX _RECORD_COST_MAX
 store.kv.large_values: PAGE_KEYS_MAX PAGE_BYTES_MAX
