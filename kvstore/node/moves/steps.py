@@ -37,8 +37,12 @@ class PeerView(Protocol):
         """Whether the replica's node is connected and has not quarantined the replica."""
         ...
 
+    def is_damaged(self, replica: ReplicaId) -> bool:
+        """Whether the replica is in service, but known to be damaged or wrong."""
+        ...
+
     def is_flawed(self, replica: ReplicaId) -> bool:
-        """Whether the replica is in service, but known to be damaged, wrong or on a full disk."""
+        """Whether the replica is damaged or on a full disk."""
         ...
 
     def keeps_pace(self, learner: ReplicaId) -> bool: ...
@@ -87,12 +91,16 @@ def next_change(
     return _remove_surplus(configuration, desired, view) if taken > set(desired) else None
 
 
-def _obstacles(configuration: Configuration, change: Change, view: PeerView) -> tuple[bool, bool]:
-    """Whether the change removes a leader without a healthy successor, and whether it promotes a flawed
-    learner. Such a step may wait for ever, so it must not hold up that of another learner."""
-    others = (each for each in configuration.voters if each != view.me)
-    has_successor = any(view.is_live(each) and not view.is_flawed(each) for each in others)
-    return view.me in change.removed and not has_successor, any(map(view.is_flawed, change.voters))
+def _obstacles(configuration: Configuration, change: Change, view: PeerView) -> list[bool]:
+    """Whether the change removes a leader without a fit successor, and whether it promotes an unfit learner.
+    Such a step may wait for ever, so it must not hold up that of another learner. Damage comes first in
+    the list: it always blocks a step, and a full disk only sometimes."""
+    successors = [each for each in configuration.voters if each != view.me and view.is_live(each)]
+    obstacles = []
+    for is_unfit in view.is_damaged, view.is_flawed:
+        obstacles.append(view.me in change.removed and all(map(is_unfit, successors)))
+        obstacles.append(any(map(is_unfit, change.voters)))
+    return obstacles
 
 
 def _remove_surplus(configuration: Configuration, desired: Sequence[NodeId], view: PeerView) -> Change | None:

@@ -19,10 +19,8 @@ from tests.unit.node.moves.groups import JOINT, LEARNING, NEW, OLD, SWAPPED, THI
 class Sees:
     """A view in which all replicas are healthy, unless a test overrides it."""
 
-    def __init__(
-        self, *, dead: str = "", slow: str = "", hopeless: str = "", flawed: str = "", me: str = "n2/1"
-    ) -> None:
-        self.me, self.flawed = ReplicaId(me), flawed.split()
+    def __init__(self, *, dead="", slow="", hopeless="", damaged="", full="", me="n2/1") -> None:
+        self.me, self.damaged, self.full = ReplicaId(me), damaged.split(), full.split()
         self.dead, self.slow, self.hopeless = dead.split(), slow.split(), hopeless.split()
 
     def is_connected(self, node: NodeId) -> bool:
@@ -31,8 +29,11 @@ class Sees:
     def is_live(self, replica: ReplicaId) -> bool:
         return replica not in self.dead
 
+    def is_damaged(self, replica: ReplicaId) -> bool:
+        return replica in self.damaged
+
     def is_flawed(self, replica: ReplicaId) -> bool:
-        return replica in self.flawed
+        return replica in self.damaged + self.full
 
     def keeps_pace(self, learner: ReplicaId) -> bool:
         return learner not in self.slow
@@ -102,9 +103,12 @@ def test_an_only_voter_leaves_when_its_successor_votes_beside_it() -> None:
 @pytest.mark.parametrize("target", ["n0", "n4"])
 def test_a_step_that_may_wait_for_ever_holds_up_no_other_learner(target: str) -> None:
     both = group("n1/1 n2/1 n3/1", " ".join(sorted([f"{target}/2", "n1/3"])))
+    wanted = desired(f"n1 n3 {target}")
     rebuild, move = votes("n1/3", "n1/1"), votes(f"{target}/2", "n2/1")
     for flawed, step in {"n3/1": rebuild, "n3/1 n1/3": rebuild, f"{target}/2": rebuild, "n1/3": move}.items():
-        assert next_change(both, desired(f"n1 n3 {target}"), Sees(dead="n1/1", flawed=flawed)) == step
+        assert next_change(both, wanted, Sees(dead="n1/1", damaged=flawed)) == step
+        assert next_change(both, wanted, Sees(dead="n1/1", full=flawed)) == step
+    assert next_change(both, wanted, Sees(damaged="n1/1 n1/3", full="n1/1 n1/3 n3/1")) == move
 
 
 def test_nobody_leaves_a_shard_that_lacks_voters() -> None:
