@@ -551,14 +551,16 @@ def rate_limits(http):
         numbers = {"rate": 1000, "period": "hour", "algorithm": "token-bucket", "prefetch": 0.1}
         return {"by": "user", "endpoints": [*endpoints, f"GET /{name}"], "rates": rates} | numbers
 
+    own = [
+        {"name": f"l{n}", "subject": "s", "rate": policy.LOG_RATE_MAX, "period": "hour"}
+        for n in range(OWN_LIMITS_MAX)
+    ]
+    users = range(min(LIMITS.checks_max, http.nodes.size.words // OWN_LIMITS_MAX))
+    checks = [{"user": f"u{number}", "limits": own} for number in users]
+    http("limit_check", body={"checks": checks})
     with documents(http, "limit_policy", "limit_policies", largest) as names:
-        own = [
-            {"name": f"l{n}", "subject": "s", "rate": policy.LOG_RATE_MAX, "period": "hour"}
-            for n in range(OWN_LIMITS_MAX)
-        ]
         count = min(LIMITS.checks_max, LIMITS.check_patterns_max // policy.ENDPOINTS_MAX // len(names))
-        checks = [{"user": f"u{number}", "limits": own} for number in range(count)]
-        http("limit_check", body={"checks": checks[: http.nodes.size.words // OWN_LIMITS_MAX]})
+        http("limit_check", body={"checks": checks[:count]})
         caller = {"user": "u", "endpoint": f"GET /{names[0]}"}
         http("limit_check", body={"checks": [caller] * count})
         http("limit_peek", body=caller | {"limits": own})
