@@ -208,7 +208,7 @@ GROUPS = {
             "the others wait",
         ),
         (
-            "their wait in a transaction across shards, which locks other keys meanwhile",
+            "their first wait in a transaction across shards, which locks other keys meanwhile",
             "node.txn.coordinator:RESEND_S",
             OVERLOADED,
         ),

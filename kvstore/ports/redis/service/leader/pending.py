@@ -35,8 +35,8 @@ only the newest, but calls can overtake each other."""
 
 
 class PendingRequest:
-    """A request that the leader has not answered yet. `calls` has one router `Call` for each time that the
-    request arrived, first or as a resend, and all of them get the same answer."""
+    """A request that the leader has not answered yet. `calls` has one router `Call` for each of the
+    request's last `CALLS_MAX` arrivals, and all of them get the same answer."""
 
     def __init__(self, request: Request, number: int) -> None:
         assert request.identity is not None, "a request that only reads needs no leader"
