@@ -79,12 +79,13 @@ def next_change(
     rebuilds advance. If the change removes the leader itself, the caller must transfer leadership instead."""
     if configuration.is_joint:
         return None  # Raft leaves the joint configuration automatically
-    steps = (_advance_learner(configuration, desired, each, view) for each in configuration.learners)
+    taken = _nodes(configuration.voters)
+    rebuilds_first = sorted(configuration.learners, key=lambda each: node_of(each) not in taken)
+    steps = (_advance_learner(configuration, desired, each, view) for each in rebuilds_first)
     if changes := [each for each in steps if each is not None]:
         return min(changes, key=lambda each: _obstacles(configuration, each, view))
     if desired is None or configuration.learners:
         return None
-    taken = _nodes(configuration.voters)
     for node in desired:
         if node not in taken and view.is_connected(node):
             return _add_learner(configuration, node)

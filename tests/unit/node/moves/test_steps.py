@@ -109,6 +109,7 @@ def test_a_step_that_may_wait_for_ever_holds_up_no_other_learner(target: str) ->
         assert next_change(both, wanted, Sees(dead="n1/1", damaged=flawed)) == step
         assert next_change(both, wanted, Sees(dead="n1/1", full=flawed)) == step
     assert next_change(both, wanted, Sees(damaged="n1/1 n1/3", full="n1/1 n1/3 n3/1")) == move
+    assert next_change(both, wanted, Sees(dead="n1/1", full=f"n1/3 {target}/2")) == rebuild
 
 
 def test_nobody_leaves_a_shard_that_lacks_voters() -> None:
