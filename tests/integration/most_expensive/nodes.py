@@ -26,7 +26,7 @@ DEFAULTS = Config(cluster="any", nodes=())
 PATIENT = {"request_s": WAIT_S, "header_s": WAIT_S, "body_s": WAIT_S, "disk_dead_s": WAIT_S}
 PATIENT |= {"disk_stall_ms": WAIT_S * 1000}
 LATE_ELECTIONS = {"election_ms_min": 8000, "election_ms_max": 10_000}
-"""The only settings that differ from the defaults, so that a busy machine fails no request."""
+"""Only time limits differ from the defaults, so that a busy machine fails no request."""
 SHARDS = 2
 VALUE = b"v" * MIB
 
@@ -154,8 +154,10 @@ class Nodes:
 def capped_nodes(directory, size):
     options = {"nodes": size.nodes, "shards": SHARDS, "etcd": True, "redis": True}
     timeouts = PATIENT | LATE_ELECTIONS if size.nodes > 1 else PATIENT
+    # A write on the Redis port gets at most half of a session's lifetime.
+    settings = {"timeouts": timeouts, "sessions": {"lifetime_s": 2 * WAIT_S}}
     try:
-        with served_cluster(directory, WAIT_S, settings={"timeouts": timeouts}, **options) as cluster:
+        with served_cluster(directory, WAIT_S, settings=settings, **options) as cluster:
             yield Nodes(cluster, size)
     finally:
         for data in directory.glob("*/data"):
