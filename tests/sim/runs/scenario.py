@@ -265,12 +265,14 @@ class Scenario:
     # ---- the run ---------------------------------------------------------------------------------
 
     def run(self) -> Outcome:
+        self._is_converging = False
+        slices = slices_of_seed(self.seed, lambda: self._is_converging)
         try:
             with (
                 nullcontext() if self.changes is None else small_splits(Random(f"{self.seed}/slices")),
                 noting_swallowed(self.errors),
                 blocks_of_seed(self.seed),
-                slices_of_seed(self.seed) if self.may_apply_slowly else nullcontext(),
+                slices if self.may_apply_slowly else nullcontext(),
                 values_in_heads if self.keeps_values_in_heads else large_values_of_seed(self.seed),
             ):
                 self._run()
@@ -304,7 +306,7 @@ class Scenario:
         self.failures += self.newcomer.check()
         if not self.upgrade.is_on:
             self._check_zones()
-        self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S)
+        self._converge()
         self.failures += [*idle.check(), *self.upgrade.check()]
         self._check_outcome()
 
@@ -320,6 +322,10 @@ class Scenario:
         while self._has_bursts and (at_s := at_s + rng.uniform(*timing.GAP_S)) < self.fault_s:
             self.world.after(at_s, timing.burst, self.cluster, rng)
         self.world.run_until(self.world.now + self.fault_s)
+
+    def _converge(self, look_s: float = LOOK_S) -> None:
+        self._is_converging = True
+        self.world.run_while(lambda: not self._has_converged(), HEAL_S, look_s)
 
     def _has_converged(self) -> bool:
         hashes = self.cluster.state_hashes().values()

@@ -157,6 +157,12 @@ def test_same_seed_same_trace_in_any_process() -> None:
 
 
 @pytest.mark.sim_long
+def test_a_new_replica_that_tiny_slices_held_back_converges() -> None:
+    outcome = run_seed(4164009)
+    assert not outcome.failures, report(outcome, FAULT_PHASE_S)
+
+
+@pytest.mark.sim_long
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize("first", range(1, LONG_SEEDS + 1, SEEDS_PER_TEST))
 def test_many_seeds_hold(first: int) -> None:

@@ -12,7 +12,7 @@ from chaos.etcd_requests import STORED_PREFIX
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.crowd import Stage, probers
 from tests.sim.clients.etcd_clients import PREFIX, EtcdClient, EtcdWatcher
-from tests.sim.runs.scenario import HEAL_S, LOOK_S, Scenario
+from tests.sim.runs.scenario import Scenario
 
 
 class ThroughEtcd(Scenario):
@@ -42,5 +42,5 @@ class ThroughEtcd(Scenario):
         held = self._writers[0].read_all()
         for watcher in self._watchers:
             self.failures += watcher.catch_up(held)
-        self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S)
+        self._converge()
         super()._check_outcome()

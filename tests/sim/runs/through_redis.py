@@ -27,7 +27,7 @@ from tests.sim.clients.redis_clients import (
 )
 from tests.sim.clients.redis_groups import GroupClient
 from tests.sim.clients.redis_pools import PoolClient
-from tests.sim.runs.scenario import HEAL_S, LOOK_S, Scenario
+from tests.sim.runs.scenario import Scenario
 
 
 class ThroughRedis(Scenario):
@@ -90,5 +90,5 @@ class ThroughRedis(Scenario):
     def _check_outcome(self) -> None:
         for client in self._final_readers:
             client.read_finally()
-        self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S)
+        self._converge()
         super()._check_outcome()

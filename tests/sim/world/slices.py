@@ -62,14 +62,18 @@ def single_steps(wait_s: Callable[[], float]) -> Iterator[None]:
 
 
 @contextmanager
-def slices_of_seed(seed: int) -> Iterator[None]:
-    """One seed in three has tiny slices."""
+def slices_of_seed(seed: int, is_converging: Callable[[], bool]) -> Iterator[None]:
+    """One seed in three has tiny slices. Their pauses can hold a replica to 90 entries a second, so they end
+    when the run waits for the replicas to converge."""
     if seed % 3:
         yield
         return
     rng = Random(f"{seed}/tiny slices")
     steps_rng = Random(f"{seed}/single steps")
-    with slices(rng.choice((1, 6, 30)), lambda _: _wait_s(rng)), single_steps(lambda: _wait_s(steps_rng)):
+    with (
+        slices(rng.choice((1, 6, 30)), lambda _: 0 if is_converging() else _wait_s(rng)),
+        single_steps(lambda: _wait_s(steps_rng)),
+    ):
         yield
 
 

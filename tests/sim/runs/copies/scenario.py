@@ -122,7 +122,7 @@ class Copies(Scenario):
             self._finish()
         self._heal()
         self.world.run_until(self.world.now + 3.0)
-        self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S)
+        self._converge()
         self._check_outcome()
 
     def _begin(self, name: str, work: Callable[[], None]) -> None:

@@ -28,7 +28,7 @@ from tests.sim.runs.holders.holds import HOLDS, QUEUES
 from tests.sim.runs.holders.role import Role
 from tests.sim.runs.holders.troubles import NODES_MIN, Troubles
 from tests.sim.runs.holders.uptime import Uptime
-from tests.sim.runs.scenario import HEAL_S, LOOK_S, Scenario
+from tests.sim.runs.scenario import Scenario
 from tests.sim.runs.together.site import Site
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.threads import Thread, sleep
@@ -89,7 +89,7 @@ class Holders(Scenario):
                 waiting = [name for name, thread in self._threads.items() if thread.is_alive()]
                 self.failures.append(f"the run does not end: {waiting}")
         if not self.failures:
-            self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S)
+            self._converge()
             self._check_outcome()
 
     def _direct(self) -> None:

@@ -280,7 +280,7 @@ class Together(Scenario):
         if "level" not in self.drawn:
             self._check_zones()
         self.world.run_until(self.world.now + 6.0)
-        self.world.run_while(lambda: not self._has_converged(), HEAL_S, LOOK_S / 10)
+        self._converge(LOOK_S / 10)
         self._check_outcome()
 
     def _finish(self) -> None:
