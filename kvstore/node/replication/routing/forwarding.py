@@ -15,6 +15,7 @@ from typing import Any
 import msgpack
 import msgspec
 
+from kvstore.base.budget import Budget
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire import peer
 from kvstore.errors import (
@@ -271,8 +272,9 @@ class ForwardReceiver:
     Writes and linearizable reads become direct calls, because only the sender knows whether it means to reach
     a sealed shard. The replica's own answer tells it of the seal."""
 
-    def __init__(self, host: Host, accept: Callable[[Call], None]) -> None:
+    def __init__(self, host: Host, budget: Budget, accept: Callable[[Call], None]) -> None:
         self._host = host
+        self._budget = budget
         self._accept = accept
         self._now = host.runtime.now
         self._held_reads_of = cache(partial(HeldReads, host))
@@ -289,7 +291,7 @@ class ForwardReceiver:
         def on_message(node: NodeId, message: Any) -> None:
             if self._is_first(node, message.id):
                 deadline = self._now() + message.timeout_ms / 1000
-                handler(message, deadline, self._replier(node, message.id, _read_reply))
+                handler(message, deadline, self._replier(node, message.id, deadline, _read_reply))
 
         self._host.register({kind: on_message})
 
@@ -299,7 +301,7 @@ class ForwardReceiver:
         if not self._is_first(node, write.id):
             return
         deadline = self._now() + write.timeout_ms / 1000
-        done = self._replier(node, write.id, lambda answer: WriteReply(answer.result, answer.clock_ms))
+        done = self._replier(node, write.id, deadline, _write_reply)
         call = Call(
             write.shard, write.command, deadline, done, identified=write.identified, is_forwarded=True
         )
@@ -333,7 +335,7 @@ class ForwardReceiver:
                     return
                 detail = f"{HELD_READS_MAX} large reads wait for the link from {self._host.me} to {node}"
                 reply = _reply(read.id, _read_reply, None, Overloaded(detail, retry_after=1))
-            self._send(node, reply)
+            self._send(node, reply, deadline)
 
         call = self._read_call(read, read.consistency, deadline, done)
         if call is not None:
@@ -342,7 +344,8 @@ class ForwardReceiver:
 
     def _on_wait(self, node: NodeId, wait: peer.ForwardWait) -> None:
         deadline = self._now() + wait.timeout_ms / 1000
-        call = self._read_call(wait, "linearizable", deadline, self._replier(node, wait.id, _read_reply))
+        done = self._replier(node, wait.id, deadline, _read_reply)
+        call = self._read_call(wait, "linearizable", deadline, done)
         if call is None:
             return
         if isinstance(queries.unpack(call.payload), queries.WaitingQuery):
@@ -362,16 +365,31 @@ class ForwardReceiver:
             return None
         return Call(read.shard, query, deadline, done, consistency=consistency, is_forwarded=True)
 
-    def _replier(self, node: NodeId, number: int, pack: Callable[..., object]) -> Done:
-        return lambda answer, error: self._send(node, _reply(number, pack, answer, error))
+    def _replier(self, node: NodeId, number: int, deadline: float, pack: Callable[..., object]) -> Done:
+        return lambda answer, error: self._send(node, _reply(number, pack, answer, error), deadline)
 
-    def _send(self, node: NodeId, reply: peer.ForwardReply) -> None:
+    def _send(self, node: NodeId, reply: peer.ForwardReply, deadline: float) -> None:
         if node in self._host.lanes.congested and len(reply.payload) < SMALL_REPLY_BYTES:
             self._host.post(node, Lane.CONTROL, reply)
         elif len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
             self._host.post(node, Lane.APPEND, reply)
-        else:
-            self._host.frames.send(node, Lane.APPEND, [reply])
+        elif not self._host.frames.send_reply(node, reply):
+            self._send_later(node, reply, deadline)
+
+    def _send_later(self, node: NodeId, reply: peer.ForwardReply, deadline: float) -> None:
+        """Keep a reply that a full link has dropped, if the budget has room. A write cannot run again, and
+        its reply may have the only copy of a deleted value."""
+        held, size = self._held_reads_of(node), len(reply.payload)
+        if not held.is_backed_up or (reservation := self._budget.take("held replies", size)) is None:
+            return
+
+        def send(on_ended: Callable[[], None]) -> None:
+            on_ended()
+            self._host.frames.send_reply(node, reply)
+            reservation.release()
+
+        if not held.hold(send, size, deadline, reservation.release):
+            reservation.release()
 
 
 def _reply(
@@ -382,6 +400,10 @@ def _reply(
     if isinstance(error, KvError):
         return peer.ForwardReply(number, error.code, {"detail": error.detail, **error.fields}, b"")
     raise error
+
+
+def _write_reply(answer: Answer) -> WriteReply:
+    return WriteReply(answer.result, answer.clock_ms)
 
 
 def _read_reply(answer: ReadAnswer[Any]) -> ReadReply:

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from unittest.mock import patch
 
 from kvstore.node.replication.admission import Admission
+from kvstore.node.replication.routing.forwarding import ForwardReceiver
 from kvstore.node.replication.routing.held_reads import HeldReads
 from kvstore.node.replication.routing.router import Router
 from tests.sim.planted.plant import planted
@@ -32,6 +33,17 @@ def leader_never_probed() -> Iterator[None]:
 )
 def reads_never_held() -> Iterator[None]:
     with patch.object(HeldReads, "is_backed_up", False):
+        yield
+
+
+@planted(
+    0,
+    "the answer to a write is forgotten when a full link drops it",
+    shown_by=STORIES + "test_large_answers_to_writes_outlast_a_full_link",
+    sign="replies are lost",
+)
+def replies_never_held() -> Iterator[None]:
+    with patch.object(ForwardReceiver, "_send_later", lambda *_: None):
         yield
 
 

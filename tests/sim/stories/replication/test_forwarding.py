@@ -87,6 +87,33 @@ def test_large_answers_wait_for_room_on_the_link():
     assert burst(*with_outsider()) == [200] * 50 + [201], "replies are lost"
 
 
+def delete_at_once(script, outsider):
+    for number in range(30):
+        assert script.put(outsider, f"k{number}", VALUE).status == 201
+    script.network.outbox_bytes_max = 10 * len(VALUE)
+    return [script.send(outsider, "DELETE", f"/v1/kv/k{number}?prev=1") for number in range(30)]
+
+
+def test_large_answers_to_writes_outlast_a_full_link():
+    script, outsider = with_outsider()
+    calls = delete_at_once(script, outsider)
+    script.run_until(lambda: all(call.is_done for call in calls), 6.0, "all calls end")
+    assert all(VALUE.encode() in call.response.body for call in calls), "replies are lost"
+    assert script.process(script.leader()).node.router.budget.used_bytes == 0
+
+
+def test_answers_for_a_link_that_stays_full_are_bounded_and_end_at_their_deadline():
+    script, outsider = with_outsider()
+    calls, leader = delete_at_once(script, outsider), script.process(script.leader()).node
+    leader.host.transport.room_bytes = lambda node, lane: 0
+    budget = leader.router.budget
+    budget.bytes_max = 8 * len(VALUE)
+    script.run(1.0)
+    assert 0 < budget.used_bytes <= 6 * len(VALUE)
+    script.run(4.5)
+    assert ({call.status for call in calls}, budget.used_bytes) == ({200, 504}, 0)
+
+
 def test_large_reads_beyond_the_bound_are_refused(monkeypatch):
     monkeypatch.setattr(held_reads, "HELD_READS_MAX", 5)
     assert {*burst(*with_outsider())} == {200, 201, 429}
