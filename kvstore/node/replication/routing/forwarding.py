@@ -32,6 +32,7 @@ from kvstore.errors import (
 from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Stage
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.held_reads import HELD_READS_MAX, HeldReads
+from kvstore.node.replication.routing.held_replies import HeldReplies
 from kvstore.node.replication.routing.leaders import KnownLeaders
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.store import queries
@@ -274,10 +275,10 @@ class ForwardReceiver:
 
     def __init__(self, host: Host, budget: Budget, accept: Callable[[Call], None]) -> None:
         self._host = host
-        self._budget = budget
         self._accept = accept
         self._now = host.runtime.now
         self._held_reads_of = cache(partial(HeldReads, host))
+        self._held_replies_of = cache(lambda node: HeldReplies(host, node, budget, self._held_reads_of(node)))
         self._seen: OrderedDict[tuple[NodeId, int], None] = OrderedDict()
         """The senders and ids of recent writes, oldest first. It is an OrderedDict because removing a plain
         dict's oldest key gets slow."""
@@ -291,7 +292,7 @@ class ForwardReceiver:
         def on_message(node: NodeId, message: Any) -> None:
             if self._is_first(node, message.id):
                 deadline = self._now() + message.timeout_ms / 1000
-                handler(message, deadline, self._replier(node, message.id, deadline, _read_reply))
+                handler(message, deadline, self._replier(node, message.id, _read_reply))
 
         self._host.register({kind: on_message})
 
@@ -301,12 +302,21 @@ class ForwardReceiver:
         if not self._is_first(node, write.id):
             return
         deadline = self._now() + write.timeout_ms / 1000
-        done = self._replier(node, write.id, deadline, _write_reply)
+        done = partial(self._on_written, node, write.id, deadline)
         call = Call(
             write.shard, write.command, deadline, done, identified=write.identified, is_forwarded=True
         )
         call.is_direct = True
         self._accept(call)
+
+    def _on_written(
+        self, node: NodeId, number: int, deadline: float, answer: object, error: BaseException | None
+    ) -> None:
+        reply = _reply(number, _write_reply, answer, error)
+        if len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
+            self._send(node, reply)
+        elif not self._host.frames.send_reply(node, reply):
+            self._held_replies_of(node).hold(reply, deadline)
 
     def _is_first(self, node: NodeId, number: int) -> bool:
         if (node, number) in self._seen:
@@ -335,7 +345,7 @@ class ForwardReceiver:
                     return
                 detail = f"{HELD_READS_MAX} large reads wait for the link from {self._host.me} to {node}"
                 reply = _reply(read.id, _read_reply, None, Overloaded(detail, retry_after=1))
-            self._send(node, reply, deadline)
+            self._send(node, reply)
 
         call = self._read_call(read, read.consistency, deadline, done)
         if call is not None:
@@ -344,8 +354,7 @@ class ForwardReceiver:
 
     def _on_wait(self, node: NodeId, wait: peer.ForwardWait) -> None:
         deadline = self._now() + wait.timeout_ms / 1000
-        done = self._replier(node, wait.id, deadline, _read_reply)
-        call = self._read_call(wait, "linearizable", deadline, done)
+        call = self._read_call(wait, "linearizable", deadline, self._replier(node, wait.id, _read_reply))
         if call is None:
             return
         if isinstance(queries.unpack(call.payload), queries.WaitingQuery):
@@ -365,31 +374,16 @@ class ForwardReceiver:
             return None
         return Call(read.shard, query, deadline, done, consistency=consistency, is_forwarded=True)
 
-    def _replier(self, node: NodeId, number: int, deadline: float, pack: Callable[..., object]) -> Done:
-        return lambda answer, error: self._send(node, _reply(number, pack, answer, error), deadline)
+    def _replier(self, node: NodeId, number: int, pack: Callable[..., object]) -> Done:
+        return lambda answer, error: self._send(node, _reply(number, pack, answer, error))
 
-    def _send(self, node: NodeId, reply: peer.ForwardReply, deadline: float) -> None:
+    def _send(self, node: NodeId, reply: peer.ForwardReply) -> None:
         if node in self._host.lanes.congested and len(reply.payload) < SMALL_REPLY_BYTES:
             self._host.post(node, Lane.CONTROL, reply)
         elif len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
             self._host.post(node, Lane.APPEND, reply)
-        elif not self._host.frames.send_reply(node, reply):
-            self._send_later(node, reply, deadline)
-
-    def _send_later(self, node: NodeId, reply: peer.ForwardReply, deadline: float) -> None:
-        """Keep a reply that a full link has dropped, if the budget has room. A write cannot run again, and
-        its reply may have the only copy of a deleted value."""
-        held, size = self._held_reads_of(node), len(reply.payload)
-        if not held.is_backed_up or (reservation := self._budget.take("held replies", size)) is None:
-            return
-
-        def send(on_ended: Callable[[], None]) -> None:
-            on_ended()
+        else:
             self._host.frames.send_reply(node, reply)
-            reservation.release()
-
-        if not held.hold(send, size, deadline, reservation.release):
-            reservation.release()
 
 
 def _reply(

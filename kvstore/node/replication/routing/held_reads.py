@@ -2,7 +2,7 @@
 
 A full link drops frames, including those of Raft and the replies to writes. Keeping the answers would take
 unbounded memory, so an answer that does not fit on the link is discarded, and its read runs again once there
-is room. The dropped replies to other calls wait in the same line, within the node's budget.
+is room.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ class HeldReads:
     def __init__(self, host: Host, node: NodeId) -> None:
         self._host = host
         self._room_bytes = partial(host.frames.room_bytes, node, Lane.APPEND)
-        self._held: deque[tuple[Rerun, int, float, Callable[[], None]]] = deque()
+        self._held: deque[tuple[Rerun, int, float]] = deque()
         self._running_bytes = 0
         self._is_polling = False
 
@@ -37,14 +37,16 @@ class HeldReads:
     def is_backed_up(self) -> bool:
         return self._room_bytes() <= 0
 
-    def hold(
-        self, rerun: Rerun, answer_bytes: int, deadline: float, on_dropped: Callable[[], None] = lambda: None
-    ) -> bool:
+    @property
+    def is_idle(self) -> bool:
+        return not (self._held or self._running_bytes)
+
+    def hold(self, rerun: Rerun, answer_bytes: int, deadline: float) -> bool:
         """Keep a read to run it again later, or return False if too many are held. It is dropped at its
         deadline, when its sender gives up too."""
         if len(self._held) >= HELD_READS_MAX:
             return False
-        self._held.append((rerun, answer_bytes, deadline, on_dropped))
+        self._held.append((rerun, answer_bytes, deadline))
         if not self._is_polling:
             self._is_polling = True
             self._host.runtime.call_later(POLL_S, self._poll)
@@ -54,13 +56,11 @@ class HeldReads:
         held, now = self._held, self._host.runtime.now()
         room = self._room_bytes() - self._running_bytes
         while held and (room > 0 or held[0][2] <= now) and not self._host.is_stopped:
-            rerun, answer_bytes, deadline, on_dropped = held.popleft()
+            rerun, answer_bytes, deadline = held.popleft()
             if now < deadline:
                 room -= answer_bytes
                 self._running_bytes += answer_bytes
                 rerun(partial(self._on_ended, answer_bytes))
-            else:
-                on_dropped()
         self._is_polling = bool(held) and not self._host.is_stopped
         if self._is_polling:
             self._host.runtime.call_later(POLL_S, self._poll)

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from unittest.mock import patch
 
 from kvstore.node.replication.admission import Admission
-from kvstore.node.replication.routing.forwarding import ForwardReceiver
 from kvstore.node.replication.routing.held_reads import HeldReads
+from kvstore.node.replication.routing.held_replies import HeldReplies
 from kvstore.node.replication.routing.router import Router
 from tests.sim.planted.plant import planted
 
@@ -43,7 +43,7 @@ def reads_never_held() -> Iterator[None]:
     sign="replies are lost",
 )
 def replies_never_held() -> Iterator[None]:
-    with patch.object(ForwardReceiver, "_send_later", lambda *_: None):
+    with patch.object(HeldReplies, "hold", lambda *_: None):
         yield
 
 

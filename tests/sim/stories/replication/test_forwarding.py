@@ -102,6 +102,18 @@ def test_large_answers_to_writes_outlast_a_full_link():
     assert script.process(script.leader()).node.router.budget.used_bytes == 0
 
 
+def test_a_large_read_does_not_wait_behind_the_answers_to_writes():
+    script, outsider = with_outsider()
+    calls, transport = delete_at_once(script, outsider), script.process(script.leader()).node.host.transport
+    transport.room_bytes = lambda node, lane: 0
+    script.run(0.5)
+    read = script.send(outsider, "GET", "/v1/kv/k")
+    script.run(0.5)
+    del transport.room_bytes
+    script.run_until(lambda: sum(call.is_done for call in calls) > 20, 1.0, "most writes end")
+    assert read.is_done
+
+
 def test_answers_for_a_link_that_stays_full_are_bounded_and_end_at_their_deadline():
     script, outsider = with_outsider()
     calls, leader = delete_at_once(script, outsider), script.process(script.leader()).node

@@ -688,7 +688,7 @@ class TestCharges:
 
 
 def test_a_failure_that_is_no_answer_is_not_hidden_from_the_loop(group: HostGroup) -> None:
-    done = group[N1].router._receiver._replier(N2, 1, 5.0, lambda answer: answer)
+    done = group[N1].router._receiver._replier(N2, 1, lambda answer: answer)
     with pytest.raises(ZeroDivisionError):
         done(None, ZeroDivisionError())
 

@@ -1,0 +1,42 @@
+"""Keeps the large replies to another node's writes that a full link has dropped, and sends them again.
+
+A write cannot run again, and its reply may have the only copy of a deleted value. Held reads go first, so
+that a burst of such replies does not make them time out.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+from kvstore.base.budget import Budget, Reservation
+from kvstore.core.wire.peer import ForwardReply
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.routing.held_reads import POLL_S, HeldReads
+from kvstore.types import NodeId
+
+
+class HeldReplies:
+    def __init__(self, host: Host, node: NodeId, budget: Budget, reads: HeldReads) -> None:
+        self._host = host
+        self._node = node
+        self._budget = budget
+        self._reads = reads
+        self._held: deque[tuple[ForwardReply, float, Reservation]] = deque()
+
+    def hold(self, reply: ForwardReply, deadline: float) -> None:
+        """The reply is lost if the link is down, or the budget has no room."""
+        if self._reads.is_backed_up and (reservation := self._budget.take("replies", len(reply.payload))):
+            if not self._held:
+                self._host.runtime.call_later(POLL_S, self._poll)
+            self._held.append((reply, deadline, reservation))
+
+    def _poll(self) -> None:
+        while self._held and not self._host.is_stopped:
+            reply, deadline, reservation = self._held[0]
+            if self._host.runtime.now() < deadline:
+                if self._reads.is_backed_up or not self._reads.is_idle:
+                    self._host.runtime.call_later(POLL_S, self._poll)
+                    return
+                self._host.frames.send_reply(self._node, reply)
+            self._held.popleft()
+            reservation.release()
