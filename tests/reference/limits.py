@@ -203,6 +203,11 @@ GROUPS = {
         ),
         ("the same, if this is not 0", "limits.requests_bytes_max", "the same"),
         (
+            "answers to forwarded writes that wait for a link: 3/4 of that same budget",
+            "base.budget:BYTES_MAX",
+            "they are lost, and their writes get 504 `outcome-unknown`",
+        ),
+        (
             "writes above 16 KiB that a node runs at once; half as much again with many shards",
             "node.replication.admission:RUNNING_BYTES_MAX",
             "the others wait",

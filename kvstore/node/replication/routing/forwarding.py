@@ -313,9 +313,7 @@ class ForwardReceiver:
         self, node: NodeId, number: int, deadline: float, answer: object, error: BaseException | None
     ) -> None:
         reply = _reply(number, _write_reply, answer, error)
-        if len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
-            self._send(node, reply)
-        elif not self._host.frames.send_reply(node, reply):
+        if not self._send(node, reply):
             self._held_replies_of(node).hold(reply, deadline)
 
     def _is_first(self, node: NodeId, number: int) -> bool:
@@ -375,15 +373,20 @@ class ForwardReceiver:
         return Call(read.shard, query, deadline, done, consistency=consistency, is_forwarded=True)
 
     def _replier(self, node: NodeId, number: int, pack: Callable[..., object]) -> Done:
-        return lambda answer, error: self._send(node, _reply(number, pack, answer, error))
+        def done(answer: object, error: BaseException | None) -> None:
+            self._send(node, _reply(number, pack, answer, error))
 
-    def _send(self, node: NodeId, reply: peer.ForwardReply) -> None:
+        return done
+
+    def _send(self, node: NodeId, reply: peer.ForwardReply) -> bool:
+        """False if the link has dropped a large reply."""
         if node in self._host.lanes.congested and len(reply.payload) < SMALL_REPLY_BYTES:
             self._host.post(node, Lane.CONTROL, reply)
         elif len(reply.payload) < LARGE_REPLY_BYTES or self._host.is_stopped:
             self._host.post(node, Lane.APPEND, reply)
         else:
-            self._host.frames.send_reply(node, reply)
+            return self._host.frames.send_reply(node, reply)
+        return True
 
 
 def _reply(

@@ -6,9 +6,11 @@ that a burst of such replies does not make them time out.
 
 from __future__ import annotations
 
-from collections import deque
+from operator import itemgetter
 
-from kvstore.base.budget import Budget, Reservation
+from sortedcontainers import SortedKeyList
+
+from kvstore.base.budget import Budget
 from kvstore.core.wire.peer import ForwardReply
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.held_reads import POLL_S, HeldReads
@@ -21,14 +23,15 @@ class HeldReplies:
         self._node = node
         self._budget = budget
         self._reads = reads
-        self._held: deque[tuple[ForwardReply, float, Reservation]] = deque()
+        self._held = SortedKeyList(key=itemgetter(1))
+        """Each reply with its deadline and reservation, earliest deadline first."""
 
     def hold(self, reply: ForwardReply, deadline: float) -> None:
         """The reply is lost if the link is down, or the budget has no room."""
         if self._reads.is_backed_up and (reservation := self._budget.take("replies", len(reply.payload))):
             if not self._held:
                 self._host.runtime.call_later(POLL_S, self._poll)
-            self._held.append((reply, deadline, reservation))
+            self._held.add((reply, deadline, reservation))
 
     def _poll(self) -> None:
         while self._held and not self._host.is_stopped:
@@ -38,5 +41,5 @@ class HeldReplies:
                     self._host.runtime.call_later(POLL_S, self._poll)
                     return
                 self._host.frames.send_reply(self._node, reply)
-            self._held.popleft()
+            del self._held[0]
             reservation.release()

@@ -126,6 +126,20 @@ def test_answers_for_a_link_that_stays_full_are_bounded_and_end_at_their_deadlin
     assert ({call.status for call in calls}, budget.used_bytes) == ({200, 504}, 0)
 
 
+def test_an_expired_answer_does_not_stay_behind_one_with_a_later_deadline():
+    script, outsider = with_outsider()
+    assert script.put(outsider, "brief", VALUE).status == 201
+    leader = script.process(script.leader()).node
+    script.network.outbox_bytes_max = len(VALUE) // 2
+    leader.host.transport.room_bytes = lambda node, lane: 0
+    for key, timeout in ("k", "60s"), ("brief", "1s"):
+        script.send(outsider, "DELETE", f"/v1/kv/{key}?prev=1", headers={"KV-Timeout": timeout})
+        script.run(0.3)
+    assert leader.router.budget.used_bytes // len(VALUE) == 2
+    script.run(1.0)
+    assert leader.router.budget.used_bytes // len(VALUE) == 1
+
+
 def test_large_reads_beyond_the_bound_are_refused(monkeypatch):
     monkeypatch.setattr(held_reads, "HELD_READS_MAX", 5)
     assert {*burst(*with_outsider())} == {200, 201, 429}
