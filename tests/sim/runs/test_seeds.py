@@ -156,7 +156,7 @@ def test_same_seed_same_trace_in_any_process() -> None:
     assert first[-3:] != other[-3:]
 
 
-@pytest.mark.sim_long
+@pytest.mark.slow
 def test_a_new_replica_that_tiny_slices_held_back_converges() -> None:
     outcome = run_seed(4164009)
     assert not outcome.failures, report(outcome, FAULT_PHASE_S)
