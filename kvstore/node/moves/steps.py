@@ -80,6 +80,7 @@ def next_change(
     if configuration.is_joint:
         return None  # Raft leaves the joint configuration automatically
     taken = _nodes(configuration.voters)
+    # A rebuild wins a tie, because a move to a full disk is refused and would hold it up.
     rebuilds_first = sorted(configuration.learners, key=lambda each: node_of(each) not in taken)
     steps = (_advance_learner(configuration, desired, each, view) for each in rebuilds_first)
     if changes := [each for each in steps if each is not None]:
