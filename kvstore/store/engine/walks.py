@@ -27,17 +27,25 @@ the last key that was read, plus this many bytes."""
 
 def pages(engine: Engine) -> Iterator[list[Pair]]:
     """Yields all records in order, in pages of bounded work. A page is empty if the scan met only deleted
-    records."""
+    records. The engine must not change meanwhile.
+
+    A scan goes on after a full page. A new one would read a block of every level, and a block can hold
+    a value of many MiB."""
     start, ends, width = b"", [END], EXTRA_DIGITS
+    is_paused = False
     while ends:
         page: list[Pair] = []
         byte_count, is_blocked = 0, False
         can_halve = start < _middle(start, ends[-1], width) < ends[-1]
         try:
-            for pair in engine.scan(start, ends[-1], skipped_max=PAGE_DELETED if can_halve else None):
+            if not (is_paused and can_halve):
+                scan = engine.scan(start, ends[-1], skipped_max=PAGE_DELETED if can_halve else None)
+            is_paused = False
+            for pair in scan:
                 page.append(pair)
                 byte_count += len(pair[1])
                 if byte_count >= PAGE_BYTES or len(page) >= PAGE_RECORDS:
+                    is_paused = can_halve
                     break
         except TooManyDeleted:
             is_blocked = True

@@ -3,6 +3,7 @@
 from contextlib import closing
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
@@ -27,6 +28,24 @@ def test_a_long_run_of_deleted_records_takes_many_steps(tmp_path: Path, monkeypa
     assert [pair for page in pages for pair in page] == sorted(kept.items())
     assert max(map(len, pages)) == 7
     assert 1800 / 50 < pages.count([]) < 1000
+
+
+def test_full_pages_share_one_scan(tmp_path: Path) -> None:
+    records = {b"V%d" % number: bytes(walks.PAGE_BYTES) for number in range(10)}
+    with closing(RocksEngines(OsFiles()).open(str(tmp_path))) as engine:
+        engine.write(records)
+        watched = Mock(wraps=engine)
+        assert list(walks.pages(watched)) == [[pair] for pair in records.items()]
+    assert watched.scan.call_count == 1
+
+
+def test_an_interrupted_walk_does_not_keep_a_closed_tablet_locked(tmp_path: Path) -> None:
+    engines = RocksEngines(OsFiles())
+    with closing(engines.open(str(tmp_path))) as engine:
+        engine.write(dict.fromkeys((b"a", b"b"), bytes(walks.PAGE_BYTES)))
+        with closing(walks.pages(engine)) as pages:
+            assert len(next(pages)) == 1
+    engines.open(str(tmp_path)).close()
 
 
 @pytest.mark.parametrize("seed", range(3))
