@@ -53,7 +53,8 @@ class Runtime(Protocol):
 
 
 class Transport(Protocol):
-    """Sends frames to other nodes. Frames may be lost, delayed, duplicated or reordered."""
+    """Sends frames to other nodes. Frames may be lost, delayed, duplicated or reordered. But a frame must
+    never reach two processes of a node: a restart forgets which forwarded writes have arrived."""
 
     def send(self, node: NodeId, lane: Lane, frame: bytes) -> bool:
         """Queue one frame. False if it was dropped because the link is down or its outbox is full."""

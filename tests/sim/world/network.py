@@ -15,6 +15,7 @@ from random import Random
 
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire import peer
+from kvstore.core.wire.link_messages import Relayed
 from kvstore.types import NodeId
 from tests.sim.world.bottleneck import Bottleneck, Connection
 from tests.sim.world.world import SimRuntime, World
@@ -26,6 +27,8 @@ Deliver = Callable[[NodeId, Lane, bytes], None]
 
 Sift = Callable[[NodeId, NodeId, peer.PeerMessage], peer.PeerMessage | None]
 """A filter: maps (source, target, message) to the message that arrives, or None to drop it."""
+
+FORWARDED_WRITES = (peer.ForwardWrite, peer.ForwardCached, peer.ForwardRedis)
 
 
 class NetworkFaults:
@@ -123,7 +126,8 @@ class Network:
             self.counts["repeated"] += 1
             self.in_flight[connection] += len(frame)
             arrival += rng.uniform(0, faults.repeat_within_s)
-            self._world.at(arrival, self._arrive, resets, *connection, frame)
+            listener = self._listeners.get(connection[1])
+            self._world.at(arrival, self._arrive_again, listener, resets, connection, frame)
 
     def throttle(self, links: Iterable[Link], mbit_s: float) -> None:
         """From now on the links share this bandwidth."""
@@ -188,6 +192,18 @@ class Network:
         if resets == self._resets.get((source, target, lane), 0):
             self._deliver(source, target, lane, frame)
 
+    def _arrive_again(
+        self, listener: Deliver | None, resets: int, connection: Connection, frame: bytes
+    ) -> None:
+        """Deliver a duplicate, unless it could bring a forwarded write to a second process of its target.
+        Only the first process remembers the write's id, and real links never repeat a frame."""
+        _, target, _ = connection
+        has_restarted = self._listeners.get(target) is not listener
+        if _may_write_twice(frame, target, may_be_new_process=has_restarted):
+            self.in_flight[connection] -= len(frame)
+        else:
+            self._arrive(resets, *connection, frame)
+
     def _deliver(self, source: NodeId, target: NodeId, lane: Lane, frame: bytes) -> None:
         if self._is_cut(source, target, lane):
             self.counts["cut"] += 1
@@ -195,6 +211,18 @@ class Network:
         listener = self._listeners.get(target)
         if listener is not None:
             listener(source, lane, frame)
+
+
+def _may_write_twice(frame: bytes, target: NodeId, *, may_be_new_process: bool) -> bool:
+    for message in peer.decode(frame):
+        if isinstance(message, Relayed):
+            # A relay passes each copy on to whichever process runs by then.
+            may_be_new = may_be_new_process or message.target != target
+            if _may_write_twice(message.frame, target, may_be_new_process=may_be_new):
+                return True
+        elif may_be_new_process and isinstance(message, FORWARDED_WRITES):
+            return True
+    return False
 
 
 class SimTransport:

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+
 from kvstore.base.runtime.protocols import Lane
-from tests.sim.stages.script import N1, N2, N3
+from kvstore.core.wire import peer
+from kvstore.core.wire.link_messages import Relayed
+from tests.sim.stages.script import N1, N2, N3, SHARD
 from tests.sim.world.network import Network
 from tests.sim.world.world import World
 
 MB = 1_000_000
+WRITE = peer.ForwardWrite(1, SHARD, b"command", False, 1000)
 
 
 def listening() -> tuple[World, Network, list[tuple[float, int]]]:
@@ -57,3 +62,29 @@ def test_a_large_frame_stalls_its_connection_until_it_is_closed() -> None:
     network.send(N1, N2, Lane.APPEND, bytes(3))
     world.run_until(3.0)
     assert (arrivals, network.in_flight.total()) == ([(0.0, 1000), (1.0, 2), (2.0, 3)], 0)
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize(
+    ("message", "count", "count_with_restart"),
+    [
+        (WRITE, 2, 1),
+        (Relayed(N3, N2, Lane.APPEND, peer.encode([WRITE])), 2, 1),
+        (Relayed(N1, N3, Lane.APPEND, peer.encode([WRITE])), 1, 1),
+        (peer.ForwardReply(1, None, {}, b""), 2, 2),
+    ],
+    ids=["write", "write from a relay", "write to a relay", "other message"],
+)
+def test_a_forwarded_write_is_repeated_only_to_the_same_process(
+    message: peer.PeerMessage, count: int, count_with_restart: int, restarts: bool
+) -> None:
+    world, network, arrivals = listening()
+    network.faults.repeat, network.faults.repeat_within_s = 1.0, 3.0
+    network.send(N1, N2, Lane.APPEND, peer.encode([message]))
+    world.run_until(0.01)
+    assert len(arrivals) == 1
+    if restarts:
+        network.leave(N2)
+        network.listen(N2, lambda source, lane, frame: arrivals.append((world.now, len(frame))))
+    world.run_until(4.0)
+    assert (len(arrivals), network.in_flight.total()) == (count_with_restart if restarts else count, 0)
