@@ -7,6 +7,7 @@ reported as compacted.
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import cache
@@ -29,6 +30,8 @@ NOTICE_S = 0.7
 """How long a client takes to notice that its node has died."""
 SILENCE_S = 25.0
 """A watcher switches nodes after this long without a line. Progress lines come every 10 s."""
+CATCH_UP_S = 4.0
+"""How long a slow reader may take for the changes that a lagging replica gets at once, as from a snapshot."""
 DELAY_S = (0.0002, 0.003)
 TARGETS = ("", "", "prefix=k", "key=k0", "key=count-a")
 
@@ -46,6 +49,8 @@ class Truth:
         self.compacted: Counter[ShardId] = Counter()
         self._newest: dict[ShardId, int] = {}
         self.missed: list[str] = []
+        self.lagged_at = -math.inf
+        """When a replica last lacked changes that another had applied."""
         self._is_started = False
 
     def start(self) -> None:
@@ -70,6 +75,8 @@ class Truth:
 
     def _read(self, shard: ShardId, machine: Any) -> None:
         self.compacted[shard] = max(self.compacted[shard], machine.compacted)
+        if machine.seal is None and machine.revision < self._read_up_to(shard):
+            self.lagged_at = self._cluster.world.now
         while machine.seal is None and (known := self._read_up_to(shard)) < machine.revision:
             try:
                 events, following = machine.query(["changes", known + 1, {}])
@@ -299,6 +306,15 @@ class WatchClient(Caller):
         return {shard: _at_in(position, shard_map, shard) for shard in shards}
 
     # ---- the verdict -----------------------------------------------------------------------------
+
+    def is_catching_up(self) -> bool:
+        """Whether the watch lacks changes that a replica may only just have received."""
+        if self._position is None or self.world.now >= self.truth.lagged_at + CATCH_UP_S:
+            return False
+        reached, shard_of = self._located(self._position), cache(self.cluster.shard_of)
+        return any(
+            self._is_wanted(key) and at >= reached[shard_of(key)] for at, _, key, _ in self.truth.changes
+        )
 
     def check(self) -> list[str]:
         """Compare the changes in the range of each final shard. Its ancestors made the earlier ones."""

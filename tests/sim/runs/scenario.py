@@ -49,6 +49,7 @@ from tests.sim.checks.zones import exposed_shards
 from tests.sim.clients.backup_clients import SHORT_PIN_MS
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.crowd import FAVOURITE, Stage, gather
+from tests.sim.clients.watch_clients import WatchClient
 from tests.sim.faults import timing
 from tests.sim.faults.drawn import Faults
 from tests.sim.faults.limp import LIMP_S, MANNERS, SETTLE_S, Limp
@@ -325,7 +326,12 @@ class Scenario:
 
     def _converge(self, look_s: float = LOOK_S) -> None:
         self._is_converging = True
-        self.world.run_while(lambda: not self._has_converged(), HEAL_S, look_s)
+        watches = [each for each in self.clients if isinstance(each, WatchClient)]
+        self.world.run_while(
+            lambda: not self._has_converged() or any(each.is_catching_up() for each in watches),
+            HEAL_S,
+            look_s,
+        )
 
     def _has_converged(self) -> bool:
         hashes = self.cluster.state_hashes().values()

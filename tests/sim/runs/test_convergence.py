@@ -1,0 +1,38 @@
+"""A run is judged only when its watches have had time to read what the last replica received."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from tests.sim.clients.watch_clients import Truth, WatchClient
+from tests.sim.runs.scenario import Scenario
+from tests.sim.stages.script import N1, N3, Script
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_a_watch_at_a_late_replica_fails_only_if_it_is_stuck(is_stuck: bool) -> None:
+    script = Script()
+    script.start()
+    script.lead(N1)
+    watch = WatchClient(script.cluster, 40, Random(1), Truth(script.cluster))
+    watch.home, watch.loyalty, watch.is_stopped = N3, 1.0, True
+    watch.truth.start()
+    watch.ask_next()
+    script.run(1.0)
+    link = watch._link
+    assert link is not None
+    link.room = 1
+    script.fill(N1, 1)
+    script.run(0.5)
+    script.part(N3)
+    script.fill(N1, 3)
+    script.run(5.0)
+    script.mend()
+    script.world.after(6.0 if is_stuck else 2.0, link.read_on, 100)
+
+    scenario = Scenario(2)
+    scenario.world, scenario.cluster, scenario.clients = script.world, script.cluster, [watch]
+    scenario._converge()
+    assert ["the watch reached only" in each for each in watch.check()] == ([True] if is_stuck else [])
