@@ -36,6 +36,12 @@ CORPUS = {
     1737: "a killed process left its identity to the page cache, and the next one's power cut took it",
 }
 """Seeds that once failed. Any change of the product alters a seed's run, so each bug has its own test too."""
+FULL_LENGTH_CORPUS = {
+    754: "the simulated network repeated a forwarded write to its receiver's next process",
+    1657: "the verdict came before a slow watch could read a snapshot that was just installed",
+    4164009: "the simulator's pauses of apply kept a new replica from catching up",
+}
+"""Seeds that once failed with the whole fault phase."""
 RARE = (82, 84, 89, 607, 833)
 """Seeds that reach what 1 to 50 do not: a changed or rebuilt group, a damaged replica, a full disk."""
 RARE_STATES = {"replica rebuilt": "rot", "joint configuration": "members", "disk full": "disk_full"}
@@ -156,9 +162,9 @@ def test_same_seed_same_trace_in_any_process() -> None:
     assert first[-3:] != other[-3:]
 
 
-@pytest.mark.slow
-def test_a_new_replica_that_tiny_slices_held_back_converges() -> None:
-    outcome = run_seed(4164009)
+@pytest.mark.parametrize("seed", [always(each) for each in FULL_LENGTH_CORPUS])
+def test_a_seed_that_once_failed_holds_at_full_length(seed: int) -> None:
+    outcome = run_seed(seed)
     assert not outcome.failures, report(outcome, FAULT_PHASE_S)
 
 
