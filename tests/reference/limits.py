@@ -203,9 +203,9 @@ GROUPS = {
         ),
         ("the same, if this is not 0", "limits.requests_bytes_max", "the same"),
         (
-            "answers to forwarded writes that wait for a link: 3/4 of that same budget",
+            "that default budget, of which unsent answers to forwarded writes may take 3/4",
             "base.budget:BYTES_MAX",
-            "they are lost, and their writes get 504 `outcome-unknown`",
+            "further answers are lost, and their writes get 504 `outcome-unknown`",
         ),
         (
             "writes above 16 KiB that a node runs at once; half as much again with many shards",

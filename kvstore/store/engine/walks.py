@@ -38,6 +38,7 @@ def pages(engine: Engine) -> Iterator[list[Pair]]:
         byte_count, is_blocked = 0, False
         can_halve = start < _middle(start, ends[-1], width) < ends[-1]
         try:
+            # A scan keeps its `skipped_max`, so it goes on only while the range can be halved.
             if not (is_paused and can_halve):
                 scan = engine.scan(start, ends[-1], skipped_max=PAGE_DELETED if can_halve else None)
             is_paused = False
