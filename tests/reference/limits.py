@@ -208,6 +208,11 @@ GROUPS = {
             "further answers are lost, and their writes get 504 `outcome-unknown`",
         ),
         (
+            "committed entries that a node has yet to apply",
+            "node.replication.unapplied:BYTES_MAX",
+            "followers above an equal share take no entries, and may need a snapshot",
+        ),
+        (
             "writes above 16 KiB that a node runs at once; half as much again with many shards",
             "node.replication.admission:RUNNING_BYTES_MAX",
             "the others wait",

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from unittest.mock import patch
 
+from kvstore.node.replication import unapplied
 from kvstore.store.engine.head_cache import HeadCache
 from kvstore.store.txn.intents import Intents
 from kvstore.store.write_batch import WriteBatch
@@ -59,4 +60,15 @@ def heads_written_ahead() -> Iterator[None]:
 def split_misses_writes_ahead() -> Iterator[None]:
     pause = WriteBatch.pause
     with patch.object(WriteBatch, "pause", lambda batch: pause(batch) and {}):
+        yield
+
+
+@planted(
+    0,
+    "a follower takes entries however many it has yet to apply",
+    shown_by="tests/sim/stories/replication/test_unapplied.py::test_it_stops_at_the_bound",
+    sign="the backlog has no bound",
+)
+def unapplied_without_bound() -> Iterator[None]:
+    with patch.object(unapplied, "is_over_bound", lambda *_: False):
         yield

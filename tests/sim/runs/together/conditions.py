@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from unittest.mock import patch
 
 from kvstore.base.runtime.promises import spawn
 from kvstore.errors import DiskFull
+from kvstore.node.replication import unapplied
 from kvstore.node.replication.replica import Replica
 from kvstore.types import NodeId, node_of
 from tests.sim.faults.lasting import BrokenPair, SlowDisk
@@ -101,6 +103,22 @@ class Slow(Condition):
         spawn(SlowDisk(self.cluster, self.rng, name).run())
         self._last_a_while(f"the disk of {name} is slow", name)
         self.cluster.machines[name].disk.recover()
+
+
+class Stalled(Condition):
+    """Again and again, the tablets of a node's followers take no writes, until they refuse entries."""
+
+    share = 0.2
+
+    def run(self) -> None:
+        name = self.site.some_node()
+        while self.site.goes_on(self.rng.uniform(0.5, 6)):
+            with ExitStack() as stall:
+                stall.enter_context(patch.object(unapplied, "BYTES_MAX", self.rng.choice((200, 2_000))))
+                for each in self.site.replicas():
+                    if node_of(each.me) == name and each.led_term is None:
+                        stall.enter_context(patch.object(each.machine.engine, "is_stalled", lambda: True))
+                self._last_a_while(f"the followers on {name} are stalled", name, lasts_s=(1.0, 4.0))
 
 
 class BrokenLink(Condition):

@@ -71,6 +71,7 @@ PARTS: dict[str, type[Part]] = {
     "behind": conditions.Behind,
     "full": conditions.Full,
     "slow": conditions.Slow,
+    "stalled": conditions.Stalled,
     "broken_link": conditions.BrokenLink,
     "damage": conditions.DamagedBlock,
     "wrong_value": conditions.WrongValue,

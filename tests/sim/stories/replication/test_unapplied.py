@@ -1,0 +1,90 @@
+"""A follower whose tablet takes no writes, while its log does."""
+
+from contextlib import contextmanager
+from unittest.mock import patch
+
+import pytest
+
+from kvstore import levels
+from kvstore.core.raft.messages import AppendRequest
+from kvstore.node.replication import unapplied
+from tests.sim.stages.script import N1, N2, N3, Script
+
+VALUE = "v" * 10_000
+BOUND = 10 * len(VALUE)
+
+
+def started(shards=1, level=levels.BOUNDED_FOLLOWERS):
+    script = Script(shards=shards)
+    for machine in script.cluster.machines.values():
+        machine.supported = level
+    script.start()
+    script.lead(N1, *range(shards))
+    return script
+
+
+@contextmanager
+def stalled(script):
+    engine = script.replica(N3).machine.engine
+    with patch.object(engine, "is_stalled", lambda: True), patch.object(unapplied, "BYTES_MAX", BOUND):
+        yield
+
+
+def put_many(script, count=40, shard=0):
+    key = script.cluster.key_in(script.replica(N1, shard).shard, "k")
+    for _ in range(count):
+        assert script.put(N1, key, VALUE).status < 300
+
+
+def test_it_stops_at_the_bound():
+    script = started()
+    with stalled(script):
+        put_many(script)
+    assert BOUND < script.replica(N3).core.log.bytes_held < BOUND + 3 * len(VALUE), "the backlog has no bound"
+
+
+@pytest.mark.parametrize("needs_snapshot", [False, True])
+def test_it_catches_up_later(needs_snapshot):
+    script = started()
+    leader, follower = script.replica(N1), script.replica(N3)
+    machine = follower.machine
+    with stalled(script):
+        put_many(script)
+        if needs_snapshot:
+            leader.core.compact(leader.core.applied_index)
+    script.run_until(lambda: follower.machine.applied == leader.machine.applied, 5.0, "it catches up")
+    assert (follower.machine is not machine) == needs_snapshot
+    script.check()
+
+
+def test_it_keeps_its_leader_and_confirms_reads_while_writes_wait_for_it():
+    script = started()
+    script.put(N1, "a", "1")
+    term, sent = script.replica(N1).core.term, []
+    with stalled(script):
+        put_many(script)
+        script.kill(N2)
+        script.sift(lambda _source, target, message: target != N3 or not sent.append(message))
+        put = script.send(N1, "PUT", "/v1/kv/a", b"2")
+        for _ in range(30):
+            script.run(0.1)
+            assert script.value(N1, "a") == "1"
+        assert not put.is_done
+        assert sum(len(each.entries) for each in sent if isinstance(each, AppendRequest)) <= 1
+    script.run(0.5)
+    assert (put.status, script.replica(N1).core.term) == (200, term)
+
+
+def test_other_shards_of_its_node_go_on():
+    script = started(shards=2)
+    with stalled(script):
+        put_many(script)
+        script.kill(N2)
+        put_many(script, shard=1)
+
+
+def test_it_takes_every_entry_below_the_feature_level():
+    script = started(level=levels.BOUNDED_FOLLOWERS - 1)
+    with stalled(script):
+        script.kill(N2)
+        put_many(script)
