@@ -210,7 +210,7 @@ GROUPS = {
         (
             "committed entries that a node has yet to apply",
             "node.replication.unapplied:BYTES_MAX",
-            "followers above an equal share take no entries, and may need a snapshot",
+            "above an equal share, a leader answers 429, and a follower takes no entries",
         ),
         (
             "writes above 16 KiB that a node runs at once; half as much again with many shards",

@@ -1,8 +1,10 @@
-"""Bounds the committed entries that a node's followers hold in memory until they are applied.
+"""Bounds the committed entries that a node holds in memory until they are applied.
 
 A follower acknowledges an entry once it is in the log, so a slow tablet does not slow the leader down. Beyond
 the bound, the follower stops taking entries. The leader sends them again later, or a snapshot if it has
 compacted them. If it needs this follower for a majority, its writes wait.
+
+A leader's backlog grows by the writes that time out. Beyond the bound, a leader that lags refuses new ones.
 """
 
 from collections.abc import Collection
@@ -18,7 +20,8 @@ BYTES_MAX: Final = 192 << 20
 
 
 def is_over_bound(replica: Replica, replicas: Collection[Replica]) -> bool:
-    """Each replica may always use an equal share, so that one slow tablet does not stop the other shards."""
+    """Each replica may always use an equal share, so that one slow tablet does not stop the other shards.
+    The sum can thus reach twice `BYTES_MAX`."""
     return (
         replica.committed_bytes * len(replicas) > BYTES_MAX
         and sum(each.committed_bytes for each in replicas) > BYTES_MAX

@@ -1,4 +1,4 @@
-"""A follower whose tablet takes no writes, while its log does."""
+"""A replica whose tablet takes no writes, while its log does."""
 
 from contextlib import contextmanager
 from unittest.mock import patch
@@ -14,7 +14,7 @@ VALUE = "v" * 10_000
 BOUND = 10 * len(VALUE)
 
 
-def started(shards=1, level=levels.BOUNDED_FOLLOWERS):
+def started(shards=1, level=levels.BOUNDED_UNAPPLIED):
     script = Script(shards=shards)
     for machine in script.cluster.machines.values():
         machine.supported = level
@@ -75,6 +75,16 @@ def test_it_keeps_its_leader_and_confirms_reads_while_writes_wait_for_it():
     assert (put.status, script.replica(N1).core.term) == (200, term)
 
 
+def test_as_a_leader_it_refuses_writes_beyond_the_bound():
+    script = started()
+    script.lead(N3)
+    with stalled(script):
+        statuses = [script.put(N1, f"k{number}", VALUE).status for number in range(12)]
+    assert statuses == [504] * 10 + [429] * 2
+    assert script.values(N1, ["k9", "k10"]) == {"k9": VALUE, "k10": None}
+    put_many(script, 1)
+
+
 def test_other_shards_of_its_node_go_on():
     script = started(shards=2)
     with stalled(script):
@@ -84,7 +94,7 @@ def test_other_shards_of_its_node_go_on():
 
 
 def test_it_takes_every_entry_below_the_feature_level():
-    script = started(level=levels.BOUNDED_FOLLOWERS - 1)
+    script = started(level=levels.BOUNDED_UNAPPLIED - 1)
     with stalled(script):
         script.kill(N2)
         put_many(script)
