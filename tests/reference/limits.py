@@ -210,7 +210,7 @@ GROUPS = {
         (
             "committed entries that a node has yet to apply",
             "node.replication.unapplied:BYTES_MAX",
-            "above an equal share, a leader answers 429, and a follower takes no entries",
+            "above an equal share, a follower takes no entries, and a leader no writes above 16 KiB (429)",
         ),
         (
             "writes above 16 KiB that a node runs at once; half as much again with many shards",

@@ -4,7 +4,8 @@ A follower acknowledges an entry once it is in the log, so a slow tablet does no
 the bound, the follower stops taking entries. The leader sends them again later, or a snapshot if it has
 compacted them. If it needs this follower for a majority, its writes wait.
 
-A leader's backlog grows by the writes that time out. Beyond the bound, a leader that lags refuses new ones.
+A leader's backlog grows by the writes that time out. Beyond the bound, a leader that lags refuses large ones.
+It takes small ones, because renewals and releases must enter the log even if their answers come too late.
 """
 
 from collections.abc import Collection

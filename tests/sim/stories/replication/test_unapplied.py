@@ -10,7 +10,7 @@ from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.replication import unapplied
 from tests.sim.stages.script import N1, N2, N3, Script
 
-VALUE = "v" * 10_000
+VALUE = "v" * 20_000
 BOUND = 10 * len(VALUE)
 
 
@@ -75,13 +75,14 @@ def test_it_keeps_its_leader_and_confirms_reads_while_writes_wait_for_it():
     assert (put.status, script.replica(N1).core.term) == (200, term)
 
 
-def test_as_a_leader_it_refuses_writes_beyond_the_bound():
+def test_as_a_leader_it_refuses_only_large_writes_beyond_the_bound():
     script = started()
     script.lead(N3)
     with stalled(script):
         statuses = [script.put(N1, f"k{number}", VALUE).status for number in range(12)]
+        script.put(N1, "small", "v")
     assert statuses == [504] * 10 + [429] * 2
-    assert script.values(N1, ["k9", "k10"]) == {"k9": VALUE, "k10": None}
+    assert script.values(N1, ["k9", "k10", "small"]) == {"k9": VALUE, "k10": None, "small": "v"}
     put_many(script, 1)
 
 
