@@ -210,7 +210,8 @@ GROUPS = {
         (
             "committed entries that a node has yet to apply",
             "node.replication.unapplied:BYTES_MAX",
-            "above an equal share, a follower takes no entries, and a leader no writes above 16 KiB (429)",
+            "above an equal share, a follower takes no entries, "
+            "and a leader refuses writes above 16 KiB that store data (429)",
         ),
         (
             "writes above 16 KiB that a node runs at once; half as much again with many shards",
