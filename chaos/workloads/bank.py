@@ -173,6 +173,9 @@ class Bank(Workload):
         most, least = max(led, key=led.__getitem__), min(led, key=led.__getitem__)
         own = [shard for shard, leader in self._leaders.items() if leader == most]
         for shard in own[: (led[most] - led[least]) // 2]:
+            # A leader that moves away hands over first. Handing the shard back would stall the move.
+            if (await self._ask(caller, f"/v1/shards/{shard}")).get("moves"):
+                continue
             body = json.dumps({"to": least}).encode()
             # The transfer is refused if that node has no replica of the shard.
             if "to" in await self._ask(caller, f"/v1/shards/{shard}/transfer", "POST", body):
