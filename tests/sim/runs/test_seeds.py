@@ -40,6 +40,7 @@ FULL_LENGTH_CORPUS = {
     754: "the simulated network repeated a forwarded write to its receiver's next process",
     1657: "the verdict came before a slow watch could read a snapshot that was just installed",
     4164009: "the simulator's pauses of apply kept a new replica from catching up",
+    4164095: "undated appends that arrived after the upgrade to level 6 made a stale read seem younger",
 }
 """Seeds that once failed with the whole fault phase."""
 RARE = (82, 84, 89, 607, 833)

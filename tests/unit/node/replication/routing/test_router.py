@@ -527,6 +527,23 @@ class TestStaleReads:
             group.run(0.05)
         assert 0.5 <= group.read(N2, b"a", "stale").answer.staleness_s < 1.3
 
+    @pytest.mark.parametrize("is_busy", [False, True])
+    def test_undated_messages_that_arrive_after_an_upgrade_do_not_lower_the_age(
+        self, group: HostGroup, is_busy: bool
+    ) -> None:
+        group.network.delays[N1, N2] = 0.5
+        for _ in range(60):
+            if is_busy:
+                group.write(N1, commands.put(b"a", b"1")).wait()
+            group.run(0.05)
+        for name in (N1, N2):
+            group[name].host.features.rise(levels.DATED_MESSAGES)
+        group.write(N1, commands.put(b"a", b"new")).wait()
+        group.run(0.4)
+        answer = group.read(N2, b"a", "stale").answer
+        assert value_of(answer) != b"new"
+        assert answer.staleness_s >= 0.4
+
     def test_what_is_too_old_is_read_from_the_leader(self, group: HostGroup) -> None:
         group.run(0.5)
         group.part(N2)
