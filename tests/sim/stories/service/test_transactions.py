@@ -187,3 +187,25 @@ def test_shards_change_hands_between_prepare_and_decision() -> None:
     assert answer.status == 200
     bank.settle()
     assert bank.balances() == [OPENING - 1, OPENING + 1, OPENING]
+
+
+def test_the_retry_of_a_committed_transaction_gets_no_conflict_if_its_prepares_are_resent() -> None:
+    bank = Bank()
+    script = bank.script
+
+    def transfer(timeout: str) -> int:
+        sent = bank.transfer(N3, KV_Timeout=timeout, **IDENTITY)
+        script.run_until(lambda: sent.is_done, 30, "an answer")
+        return sent.status
+
+    assert transfer("5s") == 200
+    balances = bank.balances()
+    # The round trip grows to 1.1 s, slowly enough to cause no election.
+    for step in range(1, 12):
+        for node in N1, N2:
+            script.network.delays[node, N3] = script.network.delays[N3, node] = 0.05 * step
+        script.run(0.2)
+    assert {transfer(f"{seconds}s") for seconds in range(1, 9)} == {504, 200}
+    script.network.delays.clear()
+    script.run(3)
+    assert bank.balances() == balances
