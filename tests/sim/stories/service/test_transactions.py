@@ -209,3 +209,19 @@ def test_the_retry_of_a_committed_transaction_gets_no_conflict_if_its_prepares_a
     script.network.delays.clear()
     script.run(3)
     assert bank.balances() == balances
+
+
+def test_a_new_transaction_that_yields_to_waiting_writes_gets_a_conflict() -> None:
+    bank = Bank()
+    script = bank.script
+    script.network.sift = lambda _source, _target, message: (
+        None if isinstance(message, peer.ForwardWrite) and message.shard == 2 else message
+    )
+    bank.send(N1, [incr(account, 0) for account in bank.accounts])
+    bank.wait_until_held(0, 1)
+    for account in bank.accounts[:2]:
+        bank.send(N1, [incr(account, 0)])
+    script.run(0.02)
+    sent = bank.transfer(N3, KV_Timeout="200ms", **IDENTITY)
+    script.run(0.5)
+    assert sent.status == 409
