@@ -254,8 +254,6 @@ def test_nor_does_a_worker_with_an_async_client(cluster, worker):
 
 
 def test_a_worker_that_starts_in_an_outage_goes_on_with_its_masters_experiments(cluster, monkeypatch):
-    monkeypatch.setattr(experiments, "FIRST_S", 0.05, raising=False)
-
     def work(flags):
         with pytest.raises(Unavailable):
             flags.ready(0)
@@ -264,6 +262,7 @@ def test_a_worker_that_starts_in_an_outage_goes_on_with_its_masters_experiments(
     with Client(*cluster.endpoints) as kv, Experiments(kv) as flags:
         put_experiment(kv, "old")
         flags.ready()
+        monkeypatch.setattr(experiments, "FIRST_S", 0.05)
         cluster.before = lambda seen: problem(503, "unavailable")
         assert in_child(lambda: work(flags)) == "old"
 
