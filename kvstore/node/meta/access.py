@@ -293,9 +293,16 @@ class Access:
         """Check that authentication may be turned on. Requests between nodes bypass authorization, so all
         nodes must authenticate their peers.
 
-        Raises: AccessRefused, if some node accepts unauthenticated peers."""
+        Raises: AccessRefused, if some node accepts unauthenticated peers; NotReady until the founding nodes
+        have written their records, just after the cluster's first election."""
         cluster_map = self._map
         unguarded = [node for node in cluster_map.running() if not cluster_map.nodes[node].guards_peers]
+        if unguarded and not any(cluster_map.nodes[node].feature_level for node in unguarded):
+            raise NotReady(
+                f"it is not known yet whether the peer port of {', '.join(unguarded)} is protected: "
+                "a new node reports that once it has reached the others",
+                retry_after=1,
+            )
         if unguarded:
             raise AccessRefused(
                 f"{', '.join(unguarded)} would still accept unauthenticated peers from other machines: "

@@ -10,6 +10,7 @@ import pytest
 
 from kvstore.errors import NoLeader
 from kvstore.node.features import ACCESS_KEY
+from kvstore.node.meta.cluster_map import NodeRecord
 from kvstore.rules.access import directory as directories
 from kvstore.rules.access.directory import EMPTY, Directory
 from kvstore.rules.access.grants import RESERVED_PREFIXES
@@ -126,12 +127,25 @@ def test_the_need_for_names_can_be_taken_back() -> None:
 def test_names_are_not_asked_for_while_anybody_passes_for_a_node() -> None:
     node = ApiNode()
     add_user(node, "root", "admin")
-    from kvstore.node.meta.cluster_map import NodeRecord
-
     node.access._map.nodes["n7"] = NodeRecord("aa", "p", "c", "", "", 1.0, "", 1)  # type: ignore[index]
     refused = node.ask_json("PUT", "/v1/auth", {"mode": "on"})
     assert node.problem(refused, 409, "access-refused")["nodes"] == ["n7"]
     assert node.ask_json("PUT", "/v1/auth", {"mode": "observe"}).status == 200
+
+
+@pytest.mark.parametrize(("guards_peers", "status"), [(True, 200), (False, 409)])
+def test_authentication_is_turned_on_by_a_retry_once_a_founding_node_has_written_its_record(
+    guards_peers: bool, status: int
+) -> None:
+    node = ApiNode()
+    add_user(node, "root", "admin")
+    records = node.access._map.nodes
+    records["n7"] = NodeRecord("aa", "p", "c", "", "", 1.0, "", 0)
+    assert "n7" in node.problem(node.ask_json("PUT", "/v1/auth", {"mode": "on"}), 503, "not-ready")["detail"]
+    records["n7"] = NodeRecord("aa", "p", "c", "", "", 1.0, "0.8.0", 7, guards_peers=guards_peers)
+    node.runtime.run(5)
+    assert node.access.is_open, "the refused request takes no effect later"
+    assert node.ask_json("PUT", "/v1/auth", {"mode": "on"}).status == status
 
 
 def test_an_administrator_is_made_with_the_need_for_names_if_there_is_none() -> None:
