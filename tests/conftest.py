@@ -59,7 +59,7 @@ MARKS_OF_A_FILE = re.compile(r"^pytestmark = (.*)", re.MULTILINE)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--sample", metavar="SEED", help="run a sample of each table's rows, as .ci/run does")
+    parser.addoption("--sample", metavar="SEED", help="run a sample of files and rows, as .ci/run does")
     parser.addoption("--part", metavar="K/N", help="run the Kth of N parts of the tests, as .ci/long does")
 
 

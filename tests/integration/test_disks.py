@@ -84,6 +84,7 @@ async def test_acknowledged_writes_survive_a_power_cut_of_all_nodes(disks: Disks
 
 @pytest.mark.slow
 @needs_disks
+@pytest.mark.always
 async def test_a_store_that_forgets_to_sync_is_caught_by_the_power_cut(disks: Disks) -> None:
     cluster = disks.cluster
     plant(cluster, "syncs-do-nothing")

@@ -91,6 +91,7 @@ def wait_for_replicas(cluster: LocalCluster, name: str) -> None:
     cluster.wait_until(has_some, 120, f"{name} has not got its share")
 
 
+@pytest.mark.always
 async def test_a_cluster_is_renewed_taken_back_and_upgraded_under_load(releases: Releases) -> None:
     cluster = releases.cluster
     async with busy(cluster, clients=8) as load:

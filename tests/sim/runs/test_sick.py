@@ -22,16 +22,19 @@ def test_ready_nodes_serve_everything_under_a_lasting_fault(fault):
 
 
 @pytest.mark.slow
+@pytest.mark.always
 def test_three_senders_of_snapshots_share_a_thin_link_without_waste():
     assert not run_seed(1094, kind=partial(Sick, aim=Aim(faults=("lagging_node",)))).failures
 
 
 @pytest.mark.slow
+@pytest.mark.always
 def test_a_decision_arrives_although_the_links_of_its_relay_went_silent_too():
     assert not run_seed(6199, kind=partial(Sick, aim=Aim(faults=("silent_connections",)))).failures
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [4163928, 4163935])
+@pytest.mark.always
 def test_a_transaction_that_admission_refuses_succeeds_when_retried(seed):
     assert not run_seed(seed, kind=Sick).failures

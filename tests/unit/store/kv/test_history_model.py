@@ -155,6 +155,7 @@ def _report_too_little_compacted(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("remove", few([_refuse_nothing, _report_too_little_compacted], 1))
+@pytest.mark.always
 def test_pitfall_24_is_caught_without_its_guard(
     make_tablet: MakeTablet, monkeypatch: pytest.MonkeyPatch, remove: Callable[[pytest.MonkeyPatch], None]
 ) -> None:
