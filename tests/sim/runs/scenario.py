@@ -329,9 +329,15 @@ class Scenario:
         watches = [each for each in self.clients if isinstance(each, WatchClient)]
         self.world.run_while(
             lambda: not self._has_converged() or any(each.is_catching_up() for each in watches),
-            HEAL_S,
+            HEAL_S + self._fetch_s(),
             look_s,
         )
+
+    def _fetch_s(self) -> float:
+        """The time that the rate limit demands for the rest of the snapshots that are being fetched."""
+        receivers = [each.node.replicas.snapshots.receiver for each in self.cluster.processes.values()]
+        left = sum(fetch.total_bytes - fetch.copied_bytes for each in receivers for fetch in each.under_way())
+        return left / self.cluster.config.snapshot.bytes_per_s
 
     def _has_converged(self) -> bool:
         hashes = self.cluster.state_hashes().values()

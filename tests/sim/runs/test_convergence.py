@@ -1,13 +1,14 @@
-"""A run is judged only when its watches have had time to read what the last replica received."""
+"""A run is judged only when its snapshots have had time to arrive, and its watches to read them."""
 
 from __future__ import annotations
 
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from tests.sim.clients.watch_clients import Truth, WatchClient
-from tests.sim.runs.scenario import Scenario
+from tests.sim.runs.scenario import HEAL_S, SHORT_LOGS, Scenario
 from tests.sim.stages.script import N1, N3, Script
 
 
@@ -36,3 +37,26 @@ def test_a_watch_at_a_late_replica_fails_only_if_it_is_stuck(is_stuck: bool) -> 
     scenario.world, scenario.cluster, scenario.clients = script.world, script.cluster, [watch]
     scenario._converge()
     assert ["the watch reached only" in each for each in watch.check()] == ([True] if is_stuck else [])
+
+
+@pytest.mark.parametrize("is_stuck", [False, True])
+def test_a_snapshot_gets_the_time_that_its_rate_limit_demands_and_no_more(is_stuck: bool) -> None:
+    script = Script(
+        edit=lambda old: replace(old, snapshot=replace(old.snapshot, bytes_per_s=1000, chunk_bytes=1024))
+    )
+    script.cluster.maintenance = SHORT_LOGS
+    script.start()
+    script.lead(N1)
+    script.kill(N3)
+    script.fill(N1, 60, value="v" * 1000)
+    script.run(10.0)
+    script.restart(N3)
+    script.run(3.0)
+    if is_stuck:
+        script.part(N3)
+
+    scenario, begun_at = Scenario(2), script.world.now
+    scenario.world, scenario.cluster, scenario.clients = script.world, script.cluster, []
+    scenario._converge()
+    assert scenario._has_converged() != is_stuck
+    assert HEAL_S < script.world.now - begun_at < HEAL_S + 100
