@@ -17,7 +17,7 @@ from tests.support.shares import always
 
 BUGS = {
     "wrong_replica_answers": ("wrong_value scrub", "known to be wrong"),
-    "wrong_replica_gives_snapshots": ("wrong_value scrub down http", "is copied from"),
+    "wrong_replica_gives_snapshots": ("wrong_value scrub stranded", "is copied from"),
     "copy_outvotes_the_right_replica": ("wrong_value behind patrol", "is right, but condemned"),
     "no_periodic_comparison": ("wrong_value patrol", "a replica is wrong"),
     "repair_without_comparison": ("wrong_value damage backup", "no right majority|built from a wrong"),

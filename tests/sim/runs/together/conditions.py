@@ -86,6 +86,22 @@ class Behind(Condition):
         self.cluster.start(name)
 
 
+class Stranded(Down, Behind):
+    """Once a replica is known to be wrong, a voter falls behind, and returns just as the others go down. Then
+    only the wrong replica can lead, and it must give no snapshot."""
+
+    share = 0.15
+
+    def _victims(self) -> list[NodeId]:
+        self.site.wait_for(lambda: any(each.is_wrong for each in self.site.replicas()))
+        for wrong in (each for each in self.site.replicas() if each.is_wrong and self.site.goes_on(0)):
+            others = [node_of(each) for each in wrong.core.configuration.voters if each != wrong.me]
+            if others and others[0] in self.cluster.processes:
+                self._fall_behind(others[0])
+                return others[1:]
+        return []
+
+
 class Full(Condition):
     def run(self) -> None:
         name = self.site.some_node()

@@ -69,6 +69,7 @@ PARTS: dict[str, type[Part]] = {
     "down": conditions.Down,
     "domain_down": conditions.DomainDown,
     "behind": conditions.Behind,
+    "stranded": conditions.Stranded,
     "full": conditions.Full,
     "slow": conditions.Slow,
     "stalled": conditions.Stalled,
