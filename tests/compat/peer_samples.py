@@ -202,6 +202,7 @@ GROWN: list[peer.PeerMessage] = [
         disk_stops_writes=True,
         trouble_codes=(("disk_space", "only-deletes"),),
         confirming=(ShardId(7),),
+        guards_peers=True,
         vitals=Vitals(900, 200, 350, (N1,), (N2,)),
         penalties=(Penalty("bad_link", (N1, N2), 60.0, 1.5),),
         standby=("paris", 1_800_000_000_000),

@@ -119,7 +119,8 @@ def test_a_status_of_the_sixth_or_seventh_release_lacks_the_later_fields() -> No
     [sixth], [seventh], [new] = (
         decode(bytes.fromhex(frame)) for name, frame in lines if name == "StatusReply"
     )
-    assert (sixth, seventh) == (replace(seventh, trouble_codes=None), replace(new, confirming=()))
+    assert sixth == replace(seventh, trouble_codes=None)
+    assert seventh == replace(new, confirming=(), guards_peers=None)
 
 
 def test_a_status_of_the_fourth_release_names_no_damaged_tablets() -> None:

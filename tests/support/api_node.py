@@ -412,6 +412,7 @@ class StubCluster:
         self.measures: dict[NodeId, Measures] = {}
         self.recoveries: list[Recover] = []
         self.records: dict[NodeId, NodeRecord] = {}
+        self.guards: dict[NodeId, bool | None] = {}
         self.activity = Activity(lambda: 0.0)
         self.change_readers = Mock(ChangeReaders, **{"lags_s.return_value": {}})
 
@@ -516,6 +517,9 @@ class StubCluster:
 
     def upgrade(self, deadline: float) -> Promise[int]:
         return _known(1)
+
+    async def peer_guards(self) -> dict[NodeId, bool | None]:
+        return self.guards
 
     async def survey(self) -> ClusterSurvey:
         return ClusterSurvey(

@@ -8,7 +8,7 @@ they are authenticated even while this node is cut off.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from hmac import compare_digest
 from typing import Final
 
@@ -289,26 +289,29 @@ class Access:
         """Wait `IN_FORCE_S`, the time that connected nodes need to learn of the latest change."""
         await sleep(self._runtime, IN_FORCE_S)
 
-    def check_peers(self) -> None:
+    def check_peers(self, reported: Mapping[NodeId, bool | None] | None = None) -> None:
         """Check that authentication may be turned on. Requests between nodes bypass authorization, so all
-        nodes must authenticate their peers.
+        nodes must authenticate their peers. `reported` is what they say now (`StatusReply.guards_peers`).
 
-        Raises: AccessRefused, if some node accepts unauthenticated peers; NotReady until the founding nodes
-        have written their records, just after the cluster's first election."""
-        cluster_map = self._map
-        unguarded = [node for node in cluster_map.running() if not cluster_map.nodes[node].guards_peers]
-        if unguarded and not any(cluster_map.nodes[node].feature_level for node in unguarded):
-            raise NotReady(
-                f"it is not known yet whether the peer port of {', '.join(unguarded)} is protected: "
-                "a new node reports that once it has reached the others",
-                retry_after=1,
-            )
-        if unguarded:
+        Raises: AccessRefused, if some node accepts unauthenticated peers; NotReady, if nodes that have just
+        started have not written their records yet."""
+        records, reported = self._map.nodes, reported or {}
+        unrecorded = [node for node in self._map.running() if not records[node].guards_peers]
+        if not unrecorded:
+            return
+        unguarded = [node for node in unrecorded if not reported.get(node)]
+        # A founder that has not yet written its record has no feature level.
+        if any(reported.get(node) is False or records[node].feature_level for node in unguarded):
             raise AccessRefused(
                 f"{', '.join(unguarded)} would still accept unauthenticated peers from other machines: "
                 "give the cluster `tls: peer` without allow_plain first",
                 nodes=unguarded,
             )
+        raise NotReady(
+            f"it is not recorded yet whether the peer port of {', '.join(unrecorded)} is protected: "
+            "a node that has just started does that once it has reached the others",
+            retry_after=1,
+        )
 
     def check_level(self) -> None:
         """Raises: Unsupported, if the cluster's feature level has no users and roles yet."""

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
-from kvstore.errors import InvalidArgument
+from kvstore.errors import AccessRefused, InvalidArgument, NotReady
 from kvstore.node.meta.refusals import RefusalRow
 from kvstore.node.replication.routing.parts import read_shards
 from kvstore.rules.access.directory import OFF, ON, Directory
@@ -58,7 +58,7 @@ class Accounts:
         self._access = backend.access
         self._guard = backend.guard
         self._router = backend.router
-        self._me = backend.view.me
+        self._view = backend.view
 
     def own_grants(self, context: Context) -> OwnGrants:
         """Return what the caller may do, according to this node's copy of the users and roles. The node
@@ -128,7 +128,11 @@ class Accounts:
         context.caller.use(ADMIN)
         if mode == ON:
             self._access.check_level()
-            self._access.check_peers()
+            try:
+                self._access.check_peers()
+            except (AccessRefused, NotReady):
+                # A node's record lags behind its start, so ask the nodes themselves before refusing.
+                self._access.check_peers(await self._view.peer_guards())
         is_admin_created, is_standby = False, await self._is_standby(context)
 
         def update(old: Directory) -> Directory:
@@ -153,7 +157,7 @@ class Accounts:
         return any(each is not None and not each.is_promoted for each in ledgers)
 
     def _auth(self, directory: Directory) -> Auth:
-        return Auth(directory.mode, directory.admins(), self._me, self._access.refusals.rows())
+        return Auth(directory.mode, directory.admins(), self._view.me, self._access.refusals.rows())
 
     async def _read(self, context: Context) -> Directory:
         """Read from the meta shard, because this node's copy may be out of date."""

@@ -7,9 +7,14 @@ authorized against the newest copy.
 from __future__ import annotations
 
 import json
+from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
+from kvstore import levels
+from kvstore.base.config.settings import PeerTlsFiles, Tls
+from kvstore.node.meta.own_record import OwnRecord
 from kvstore.rules.access import tokens
 from tests.sim.clients.access_clients import bearer, hashes
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -120,3 +125,36 @@ def test_a_waiting_read_is_not_refused_as_unauthenticated_before_the_users_are_l
     access._as_of, access.is_open = -1, False
     script.run_until(lambda: poll.is_done, 1.0, "the wait ends")
     assert poll.status == 503
+
+
+@pytest.mark.parametrize("via", [N1, N3])
+@pytest.mark.parametrize(
+    ("level", "early_status"), [(levels.REPORTED_GUARDS, 503), (levels.REPORTED_GUARDS - 1, 409)]
+)
+def test_authentication_can_be_retried_until_the_last_node_has_recorded_its_switch_to_tls(
+    via, level, early_status
+):
+    script = Script()
+    for machine in script.cluster.machines.values():
+        machine.supported = level
+    script.start()
+    script.run(3.0)
+
+    def restart(name):
+        script.kill(name)
+        script.restart(name)
+        script.run(3.0)
+        del script.process(name).node.access.check_peers  # the simulator's stand-in
+
+    script.cluster.config = replace(script.cluster.config, tls=Tls(peer=PeerTlsFiles("c", "k", "ca")))
+    restart(N1)
+    restart(N2)
+    with patch.object(OwnRecord, "announce"):
+        restart(N3)
+    assert script.process(N3).node.health.is_ready_itself()
+
+    body = json.dumps({"mode": "on", "admin": {"name": "root", "tokens": hashes(ROOT)}}).encode()
+    assert script.ask(via, "PUT", "/v1/auth", body, JSON).status == early_status
+    script.process(N3).node.member._own_record.announce()
+    script.run(1.0)
+    assert script.ask(via, "PUT", "/v1/auth", body, JSON).status == 200

@@ -148,6 +148,30 @@ def test_authentication_is_turned_on_by_a_retry_once_a_founding_node_has_written
     assert node.ask_json("PUT", "/v1/auth", {"mode": "on"}).status == status
 
 
+@pytest.mark.parametrize(
+    ("levels", "reported", "unguarded"),
+    [
+        ((7, 7), {"n7": True, "n8": True}, None),
+        ((7, 0), {"n7": True}, None),
+        ((7, 7), {"n7": True}, ["n8"]),
+        ((7, 6), {"n7": True, "n8": None}, ["n8"]),
+        ((0, 0), {"n7": True, "n8": False}, ["n8"]),
+    ],
+)
+def test_only_nodes_that_do_not_report_a_protected_peer_port_prevent_authentication_for_good(
+    levels, reported, unguarded
+):
+    node = ApiNode()
+    add_user(node, "root", "admin")
+    for name, level in zip(("n7", "n8"), levels, strict=True):
+        node.access._map.nodes[name] = NodeRecord("aa", "p", "c", "", "", 1.0, "", level)
+    node.view.guards = reported
+    answer = node.ask_json("PUT", "/v1/auth", {"mode": "on"})
+    problem = node.problem(answer, *((409, "access-refused") if unguarded else (503, "not-ready")))
+    assert problem.get("nodes") == unguarded
+    assert node.access.is_open
+
+
 def test_an_administrator_is_made_with_the_need_for_names_if_there_is_none() -> None:
     node = ApiNode()
     token = token_of("admin")
