@@ -37,6 +37,18 @@ class Condition(Part):
         self.world.after(FRESH_S, self.harm.remote.subtract, remote)
         self.world.note(f"no longer: {what}")
 
+    def _fall_behind(self, name: NodeId) -> None:
+        self.cluster.kill(name, power_loss=self.rng.random() < 0.5)
+        self._last_a_while(f"{name} falls behind", lasts_s=(2.0,))
+        for _ in range(3):
+            if self.cluster.processes and self.site.goes_on(0.1):
+                key = self.cluster.key_in(self.cluster.shard_of(COLD[0]), "probe")
+                self.site.ask("PUT", f"/v1/kv/{key}")
+        for replica in self.site.replicas():
+            with suppress(DiskFull):
+                replica.core.compact(replica.machine.flush()())
+        self.cluster.start(name)
+
 
 class Down(Condition):
     def run(self) -> None:
@@ -73,28 +85,18 @@ class Behind(Condition):
             if not self.site.goes_on(self.rng.uniform(1, 8)):
                 return
 
-    def _fall_behind(self, name: NodeId) -> None:
-        self.cluster.kill(name, power_loss=self.rng.random() < 0.5)
-        self._last_a_while(f"{name} falls behind", lasts_s=(2.0,))
-        for _ in range(3):
-            if self.cluster.processes and self.site.goes_on(0.1):
-                key = self.cluster.key_in(self.cluster.shard_of(COLD[0]), "probe")
-                self.site.ask("PUT", f"/v1/kv/{key}")
-        for replica in self.site.replicas():
-            with suppress(DiskFull):
-                replica.core.compact(replica.machine.flush()())
-        self.cluster.start(name)
 
-
-class Stranded(Down, Behind):
+class Stranded(Down):
     """Once a replica is known to be wrong, a voter falls behind, and returns just as the others go down. Then
     only the wrong replica can lead, and it must give no snapshot."""
 
     share = 0.15
+    begins = Behind.begins
 
     def _victims(self) -> list[NodeId]:
-        self.site.wait_for(lambda: any(each.is_wrong for each in self.site.replicas()))
-        for wrong in (each for each in self.site.replicas() if each.is_wrong and self.site.goes_on(0)):
+        if not self.site.wait_for(lambda: any(each.is_wrong for each in self.site.replicas())):
+            return []
+        for wrong in (each for each in self.site.replicas() if each.is_wrong):
             others = [node_of(each) for each in wrong.core.configuration.voters if each != wrong.me]
             if others and others[0] in self.cluster.processes:
                 self._fall_behind(others[0])
