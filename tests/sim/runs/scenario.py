@@ -61,7 +61,7 @@ from tests.sim.world.cluster import Machine, Process, SimCluster
 from tests.sim.world.large_values import large_values_of_seed, values_in_heads
 from tests.sim.world.real_tablets import put_on_rocksdb
 from tests.sim.world.shape import Shape
-from tests.sim.world.slices import slices_of_seed
+from tests.sim.world.slices import has_tiny_slices, slices_of_seed
 from tests.sim.world.world import World
 from tests.support.key_index import blocks_of_seed
 from tests.support.sim_files import Crashed
@@ -144,6 +144,7 @@ class Scenario:
             for each in ("late", "bursts")
         )
         self.fault_s = fault_s
+        self._pauses_apply = self.may_apply_slowly and has_tiny_slices(seed)
         self.rng = Random(f"{seed}/scenario")
         self.world = World(seed)
         if trace:
@@ -266,8 +267,7 @@ class Scenario:
     # ---- the run ---------------------------------------------------------------------------------
 
     def run(self) -> Outcome:
-        self._is_converging = False
-        slices = slices_of_seed(self.seed, lambda: self._is_converging)
+        slices = slices_of_seed(self.seed, lambda: self._pauses_apply)
         try:
             with (
                 nullcontext() if self.changes is None else small_splits(Random(f"{self.seed}/slices")),
@@ -325,7 +325,7 @@ class Scenario:
         self.world.run_until(self.world.now + self.fault_s)
 
     def _converge(self, look_s: float = LOOK_S) -> None:
-        self._is_converging = True
+        self._pauses_apply = False
         watches = [each for each in self.clients if isinstance(each, WatchClient)]
         self.world.run_while(
             lambda: not self._has_converged() or any(each.is_catching_up() for each in watches),
@@ -334,7 +334,8 @@ class Scenario:
         )
 
     def _fetch_s(self) -> float:
-        """The time that the rate limit demands for the rest of the snapshots that are being fetched."""
+        """The time that the rate limit demands for the rest of the snapshots that are being fetched. They may
+        all come from one sender, and share its limit."""
         receivers = [each.node.replicas.snapshots.receiver for each in self.cluster.processes.values()]
         left = sum(fetch.total_bytes - fetch.copied_bytes for each in receivers for fetch in each.under_way())
         return left / self.cluster.config.snapshot.bytes_per_s
@@ -412,14 +413,18 @@ class Scenario:
 
     def _wait_for_members(self, is_done: Callable[[], bool]) -> bool:
         """At the slower rate of snapshots, several moves in a row outlast `HEAL_S`. So each period in which
-        a replica has become a voter earns another. A copy that starts over and over earns none."""
+        a replica has become a voter earns another. A copy that starts over and over earns none.
+
+        The simulator's pauses of apply can keep a new replica from ever catching up with the clients. So a
+        wait that fails with them is repeated without them."""
         for _ in range(HEAL_PERIODS_MAX):
             before = self._voters()
             if self.world.run_while(lambda: not is_done(), HEAL_S, LOOK_S):
                 return True
             if self.cluster.config.snapshot.bytes_per_s > SLOW_BYTES_PER_S or self._voters() <= before:
                 break
-        return False
+        had_pauses, self._pauses_apply = self._pauses_apply, False
+        return had_pauses and self._wait_for_members(is_done)
 
     def _voters(self) -> set[tuple[ShardId, str]]:
         replicas = (each for process in self.cluster.processes.values() for each in process.replicas())

@@ -60,3 +60,13 @@ def test_a_snapshot_gets_the_time_that_its_rate_limit_demands_and_no_more(is_stu
     scenario._converge()
     assert scenario._has_converged() != is_stuck
     assert HEAL_S < script.world.now - begun_at < HEAL_S + 100
+
+
+@pytest.mark.parametrize(("seed", "periods"), [(2, 1), (3, 2)])
+def test_a_wait_for_members_is_repeated_once_if_the_simulator_paused_the_apply(
+    seed: int, periods: int
+) -> None:
+    scenario = Scenario(seed)
+    assert not scenario._wait_for_members(lambda: False)
+    assert scenario.world.now == pytest.approx(periods * HEAL_S, abs=0.1)
+    assert not scenario._pauses_apply

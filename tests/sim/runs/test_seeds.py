@@ -37,6 +37,7 @@ CORPUS = {
 }
 """Seeds that once failed. Any change of the product alters a seed's run, so each bug has its own test too."""
 FULL_LENGTH_CORPUS = {
+    297: "the simulator's pauses of apply held a new voter to the pace of the clients, so its move was late",
     754: "the simulated network repeated a forwarded write to its receiver's next process",
     779: "the verdict came while a snapshot of 20 MB was still being fetched at its limit of 100 kB/s",
     1657: "the verdict came before a slow watch could read a snapshot that was just installed",

@@ -61,17 +61,20 @@ def single_steps(wait_s: Callable[[], float]) -> Iterator[None]:
         yield
 
 
+def has_tiny_slices(seed: int) -> bool:
+    return seed % 3 == 0
+
+
 @contextmanager
-def slices_of_seed(seed: int, is_converging: Callable[[], bool]) -> Iterator[None]:
-    """One seed in three has tiny slices. Their pauses can hold a replica to 90 entries a second, so they end
-    when the run waits for the replicas to converge."""
-    if seed % 3:
+def slices_of_seed(seed: int, pauses_apply: Callable[[], bool]) -> Iterator[None]:
+    """The pauses between tiny slices can hold a replica to 50 entries a second, so the run can end them."""
+    if not has_tiny_slices(seed):
         yield
         return
     rng = Random(f"{seed}/tiny slices")
     steps_rng = Random(f"{seed}/single steps")
     with (
-        slices(rng.choice((1, 6, 30)), lambda _: 0 if is_converging() else _wait_s(rng)),
+        slices(rng.choice((1, 6, 30)), lambda _: _wait_s(rng) if pauses_apply() else 0),
         single_steps(lambda: _wait_s(steps_rng)),
     ):
         yield
