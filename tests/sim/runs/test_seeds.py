@@ -40,6 +40,7 @@ FULL_LENGTH_CORPUS = {
     297: "the simulator's pauses of apply held a new voter to the pace of the clients, so its move was late",
     754: "the simulated network repeated a forwarded write to its receiver's next process",
     779: "the verdict came while a snapshot of 20 MB was still being fetched at its limit of 100 kB/s",
+    1017: "the simulator's pauses of apply kept two new replicas from applying their own promotions",
     1657: "the verdict came before a slow watch could read a snapshot that was just installed",
     4164009: "the simulator's pauses of apply kept a new replica from catching up",
     4164095: "undated appends that arrived after the upgrade to level 6 made a stale read seem younger",
