@@ -518,7 +518,7 @@ class StubCluster:
     def upgrade(self, deadline: float) -> Promise[int]:
         return _known(1)
 
-    async def peer_guards(self) -> dict[NodeId, bool | None]:
+    async def peer_guards(self, deadline: float) -> dict[NodeId, bool | None]:
         return self.guards
 
     async def survey(self) -> ClusterSurvey:

@@ -128,11 +128,7 @@ class Accounts:
         context.caller.use(ADMIN)
         if mode == ON:
             self._access.check_level()
-            try:
-                self._access.check_peers()
-            except (AccessRefused, NotReady):
-                # A node's record lags behind its start, so ask the nodes themselves before refusing.
-                self._access.check_peers(await self._view.peer_guards())
+            await self._check_peers(context)
         is_admin_created, is_standby = False, await self._is_standby(context)
 
         def update(old: Directory) -> Directory:
@@ -144,6 +140,15 @@ class Accounts:
 
         directory = await self._access.change(update, context.deadline)
         return msgspec.structs.replace(self._auth(directory), admin_made=is_admin_created)
+
+    async def _check_peers(self, context: Context) -> None:
+        """A node's record lags behind its start, so the nodes themselves are asked before a refusal. After
+        that wait the request always fails: a caller that has given up would never see its new token."""
+        try:
+            self._access.check_peers()
+        except (AccessRefused, NotReady):
+            self._access.check_peers(await self._view.peer_guards(context.deadline))
+            raise NotReady("the nodes have only just reported their peer ports", retry_after=1) from None
 
     async def _is_standby(self, context: Context) -> bool:
         """Whether this cluster is a standby. This node may not have heard of a recent promotion, so it asks

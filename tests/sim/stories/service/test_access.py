@@ -158,3 +158,15 @@ def test_authentication_can_be_retried_until_the_last_node_has_recorded_its_swit
     script.process(N3).node.member._own_record.announce()
     script.run(1.0)
     assert script.ask(via, "PUT", "/v1/auth", body, JSON).status == 200
+
+
+def test_an_open_peer_port_is_named_within_the_timeout_although_a_node_has_just_gone_silent():
+    script = Script()
+    script.start()
+    script.run(3.0)
+    del script.process(N1).node.access.check_peers  # the simulator's stand-in
+    script.cut(N2, N1)
+    begun_at = script.world.now
+    answer = script.ask(N1, "PUT", "/v1/auth", b'{"mode": "on"}', JSON | {"KV-Timeout": "200ms"})
+    assert (answer.status, json.loads(answer.body)["nodes"]) == (409, [N1, N2, N3])
+    assert script.world.now - begun_at < 0.2

@@ -172,6 +172,22 @@ def test_only_nodes_that_do_not_report_a_protected_peer_port_prevent_authenticat
     assert node.access.is_open
 
 
+def test_a_request_that_has_waited_for_the_nodes_never_turns_authentication_on():
+    node = ApiNode()
+    add_user(node, "root", "admin")
+    records = node.access._map.nodes
+    records["n7"] = NodeRecord("aa", "p", "c", "", "", 1.0, "", 7)
+
+    async def record_meanwhile(deadline):
+        records["n7"] = NodeRecord("aa", "p", "c", "", "", 1.0, "", 7, guards_peers=True)
+        return {"n7": True}
+
+    node.view.peer_guards = record_meanwhile
+    node.problem(node.ask_json("PUT", "/v1/auth", {"mode": "on"}), 503, "not-ready")
+    assert node.access.is_open
+    assert node.ask_json("PUT", "/v1/auth", {"mode": "on"}).status == 200
+
+
 def test_an_administrator_is_made_with_the_need_for_names_if_there_is_none() -> None:
     node = ApiNode()
     token = token_of("admin")
