@@ -9,6 +9,7 @@ from kvstore.base.http.messages import Response
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.node.meta.cluster_map import MEMBER, REMOVED
 from kvstore.types import NodeId
+from tests.sim.runs.deadline import wait_while
 from tests.sim.world.cluster import SimCluster
 
 SHARE = 0.3
@@ -84,7 +85,7 @@ class Newcomer:
         """Check the outcome of the commands. Call this after healing and a rest."""
         if not self.is_on:
             return []
-        self._cluster.world.run_while(lambda: bool(self._complaints()), END_S, 0.1)
+        wait_while(self._cluster, lambda: bool(self._complaints()), END_S, 0.1)
         return self._complaints()
 
     def _complaints(self) -> list[str]:

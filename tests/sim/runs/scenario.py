@@ -55,6 +55,7 @@ from tests.sim.faults.drawn import Faults
 from tests.sim.faults.limp import LIMP_S, MANNERS, SETTLE_S, Limp
 from tests.sim.runs.aim import ANYTHING, Aim
 from tests.sim.runs.cluster_changes import ClusterChanges, debris, draw_goals, splits_shards
+from tests.sim.runs.deadline import Deadline, wait_while
 from tests.sim.runs.newcomer import Newcomer, was_removed
 from tests.sim.runs.rolling_upgrade import ReleaseWatch, RollingUpgrade
 from tests.sim.world.cluster import Machine, Process, SimCluster
@@ -71,7 +72,6 @@ SHORT_FAULT_PHASE_S = 5.0
 """For the default suite."""
 START_S = 20.0
 HEAL_S = 40.0
-HEAL_PERIODS_MAX = 3
 BUSY_S = 5.0
 CHANGES_S = 90.0
 """After healing, splits and changes of replication go on under load for `BUSY_S`, and must end within a
@@ -91,7 +91,6 @@ CUT_S = 3 * KEEP_S
 LIMP_SHARE = 0.4
 LARGE_ENTRY_BYTES = 20_000
 SHORT_HISTORY = 40
-SLOW_BYTES_PER_S = 100_000
 SHORT_LOGS = MaintenanceSettings(
     memory_log_bytes_max=4_000, unflushed_bytes_max=1_000, flush_after_s=1.0, segments_max=1
 )
@@ -327,18 +326,12 @@ class Scenario:
     def _converge(self, look_s: float = LOOK_S) -> None:
         self._pauses_apply = False
         watches = [each for each in self.clients if isinstance(each, WatchClient)]
-        self.world.run_while(
+        wait_while(
+            self.cluster,
             lambda: not self._has_converged() or any(each.is_catching_up() for each in watches),
-            HEAL_S + self._fetch_s(),
+            HEAL_S,
             look_s,
         )
-
-    def _fetch_s(self) -> float:
-        """The time that the rate limit demands for the rest of the snapshots that are being fetched. They may
-        all come from one sender, and share its limit."""
-        receivers = [each.node.replicas.snapshots.receiver for each in self.cluster.processes.values()]
-        left = sum(fetch.total_bytes - fetch.copied_bytes for each in receivers for fetch in each.under_way())
-        return left / self.cluster.config.snapshot.bytes_per_s
 
     def _has_converged(self) -> bool:
         hashes = self.cluster.state_hashes().values()
@@ -412,31 +405,21 @@ class Scenario:
             self.failures += unmet_placements(self.cluster)
 
     def _wait_for_members(self, is_done: Callable[[], bool]) -> bool:
-        """At the slower rate of snapshots, several moves in a row outlast `HEAL_S`. So each period in which
-        a replica has become a voter earns another. A copy that starts over and over earns none.
-
-        The simulator's pauses of apply can keep a new replica from ever catching up with the clients. So a
+        """The simulator's pauses of apply can keep a new replica from ever catching up with the clients. So a
         wait that fails with them is repeated without them."""
-        for _ in range(HEAL_PERIODS_MAX):
-            before = self._voters()
-            if self.world.run_while(lambda: not is_done(), HEAL_S, LOOK_S):
-                return True
-            if self.cluster.config.snapshot.bytes_per_s > SLOW_BYTES_PER_S or self._voters() <= before:
-                break
+        if wait_while(self.cluster, lambda: not is_done(), HEAL_S, LOOK_S):
+            return True
         had_pauses, self._pauses_apply = self._pauses_apply, False
         return had_pauses and self._wait_for_members(is_done)
-
-    def _voters(self) -> set[tuple[ShardId, str]]:
-        replicas = (each for process in self.cluster.processes.values() for each in process.replicas())
-        return {(each.shard, voter) for each in replicas for voter in each.core.configuration.voters}
 
     def _wait_for_changes(self) -> list[str]:
         """Describe the changes that do not end. If they take long, the clients pause to save time."""
         changes = self.changes
         if changes is None or self.world.run_while(lambda: bool(changes.unfinished()), BUSY_S, LOOK_S):
             return []
-        until = self.world.now + CHANGES_S
-        while changes.unfinished() and self.world.now < until:
+        deadline = Deadline(self.cluster, CHANGES_S)
+        while changes.unfinished() and deadline.left_s() > 0:
+            deadline.note_fetches()
             self.cluster.lull_until = self.world.now + 1.0
             self.world.run_until(self.world.now + 0.5)
         return changes.unfinished()
@@ -575,7 +558,7 @@ def _config(config: Config, rng: Random, aim: Aim) -> Config:
     """Vary the settings: slow or short-lived snapshots, automatic moves on or off, long or short leases."""
     snapshot = msgspec.structs.replace(
         config.snapshot,
-        bytes_per_s=rng.choice((SLOW_BYTES_PER_S, 64 << 20)),
+        bytes_per_s=rng.choice((100_000, 64 << 20)),
         chunk_bytes=rng.choice((1 << 10, 256 << 10)),
         keep_s=KEEP_S if aim.keeps_little else rng.choice((KEEP_S, 120.0)),
     )

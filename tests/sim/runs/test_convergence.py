@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tests.sim.clients.watch_clients import Truth, WatchClient
 from tests.sim.runs.scenario import HEAL_S, SHORT_LOGS, Scenario
-from tests.sim.stages.script import N1, N3, Script
+from tests.sim.stages.script import N1, N3, SHARD, Script
 
 
 @pytest.mark.parametrize("is_stuck", [False, True])
@@ -39,8 +39,8 @@ def test_a_watch_at_a_late_replica_fails_only_if_it_is_stuck(is_stuck: bool) -> 
     assert ["the watch reached only" in each for each in watch.check()] == ([True] if is_stuck else [])
 
 
-@pytest.mark.parametrize("is_stuck", [False, True])
-def test_a_snapshot_gets_the_time_that_its_rate_limit_demands_and_no_more(is_stuck: bool) -> None:
+@pytest.mark.parametrize("fate", ["arrives", "is stuck", "starts over and over"])
+def test_a_snapshot_gets_the_time_that_its_rate_limit_demands_and_no_more(fate: str) -> None:
     script = Script(
         edit=lambda old: replace(old, snapshot=replace(old.snapshot, bytes_per_s=1000, chunk_bytes=1024))
     )
@@ -50,15 +50,21 @@ def test_a_snapshot_gets_the_time_that_its_rate_limit_demands_and_no_more(is_stu
     script.kill(N3)
     script.fill(N1, 60, value="v" * 1000)
     script.run(10.0)
+
+    def start_over() -> None:
+        script.cluster.processes[N3].node.replicas.snapshots.receiver.cancel(SHARD)
+        script.world.after(20.0, start_over)
+
     script.restart(N3)
-    script.run(3.0)
-    if is_stuck:
-        script.part(N3)
+    if fate == "is stuck":
+        script.world.after(5.0, script.part, N3)
+    elif fate == "starts over and over":
+        script.world.after(20.0, start_over)
 
     scenario, begun_at = Scenario(2), script.world.now
     scenario.world, scenario.cluster, scenario.clients = script.world, script.cluster, []
     scenario._converge()
-    assert scenario._has_converged() != is_stuck
+    assert scenario._has_converged() == (fate == "arrives")
     assert HEAL_S < script.world.now - begun_at < HEAL_S + 100
 
 
