@@ -16,7 +16,6 @@ from kvstore.types import NodeId
 from tests.sim.checks.at_rest import unrest
 from tests.sim.clients.crowd import Stage
 from tests.sim.runs.cluster_changes import ClusterChanges
-from tests.sim.runs.deadline import wait_while
 from tests.sim.runs.scenario import HEAL_S, Scenario
 from tests.sim.world.cluster import SimCluster
 
@@ -68,7 +67,7 @@ class FromOneNode(Scenario):
 
     def _check_outcome(self) -> None:
         super()._check_outcome()
-        wait_while(self.cluster, lambda: bool(unrest(self.cluster)), HEAL_S, 0.1)
+        self.world.run_while(lambda: bool(unrest(self.cluster)), HEAL_S, 0.1)
         self.failures += unrest(self.cluster)
         if len(self.cluster.processes) != 1 + len(NEW_NODES):
             self.failures.append(f"only {sorted(self.cluster.processes)} run in the end")

@@ -9,7 +9,7 @@ from kvstore.base.http.messages import Response
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.node.meta.cluster_map import MEMBER, REMOVED
 from kvstore.types import NodeId
-from tests.sim.runs.deadline import wait_while
+from tests.sim.runs.waits import wait_while
 from tests.sim.world.cluster import SimCluster
 
 SHARE = 0.3

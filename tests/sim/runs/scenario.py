@@ -55,9 +55,9 @@ from tests.sim.faults.drawn import Faults
 from tests.sim.faults.limp import LIMP_S, MANNERS, SETTLE_S, Limp
 from tests.sim.runs.aim import ANYTHING, Aim
 from tests.sim.runs.cluster_changes import ClusterChanges, debris, draw_goals, splits_shards
-from tests.sim.runs.deadline import Deadline, wait_while
 from tests.sim.runs.newcomer import Newcomer, was_removed
 from tests.sim.runs.rolling_upgrade import ReleaseWatch, RollingUpgrade
+from tests.sim.runs.waits import periods, wait_while
 from tests.sim.world.cluster import Machine, Process, SimCluster
 from tests.sim.world.large_values import large_values_of_seed, values_in_heads
 from tests.sim.world.real_tablets import put_on_rocksdb
@@ -417,11 +417,11 @@ class Scenario:
         changes = self.changes
         if changes is None or self.world.run_while(lambda: bool(changes.unfinished()), BUSY_S, LOOK_S):
             return []
-        deadline = Deadline(self.cluster, CHANGES_S)
-        while changes.unfinished() and deadline.left_s() > 0:
-            deadline.note_fetches()
-            self.cluster.lull_until = self.world.now + 1.0
-            self.world.run_until(self.world.now + 0.5)
+        for limit_s in periods(self.cluster, CHANGES_S):
+            until = self.world.now + limit_s
+            while changes.unfinished() and self.world.now < until:
+                self.cluster.lull_until = self.world.now + 1.0
+                self.world.run_until(self.world.now + 0.5)
         return changes.unfinished()
 
     def _limp(self) -> None:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from tests.sim.clients.watch_clients import Truth, WatchClient
 from tests.sim.runs.scenario import HEAL_S, SHORT_LOGS, Scenario
+from tests.sim.runs.waits import FETCH_S_MAX
 from tests.sim.stages.script import N1, N3, SHARD, Script
 
 
@@ -39,8 +40,11 @@ def test_a_watch_at_a_late_replica_fails_only_if_it_is_stuck(is_stuck: bool) -> 
     assert ["the watch reached only" in each for each in watch.check()] == ([True] if is_stuck else [])
 
 
-@pytest.mark.parametrize("fate", ["arrives", "is stuck", "starts over and over"])
-def test_a_snapshot_gets_the_time_that_its_rate_limit_demands_and_no_more(fate: str) -> None:
+@pytest.mark.parametrize(
+    ("fate", "limit_s"),
+    [("arrives", 2 * HEAL_S), ("is stuck", 2 * HEAL_S), ("starts over and over", HEAL_S + FETCH_S_MAX)],
+)
+def test_a_slow_snapshot_gets_more_time_while_it_is_fetched(fate: str, limit_s: float) -> None:
     script = Script(
         edit=lambda old: replace(old, snapshot=replace(old.snapshot, bytes_per_s=1000, chunk_bytes=1024))
     )
@@ -65,7 +69,7 @@ def test_a_snapshot_gets_the_time_that_its_rate_limit_demands_and_no_more(fate: 
     scenario.world, scenario.cluster, scenario.clients = script.world, script.cluster, []
     scenario._converge()
     assert scenario._has_converged() == (fate == "arrives")
-    assert HEAL_S < script.world.now - begun_at < HEAL_S + 100
+    assert HEAL_S < script.world.now - begun_at < limit_s + 0.1
 
 
 @pytest.mark.parametrize(("seed", "periods"), [(2, 1), (3, 2)])

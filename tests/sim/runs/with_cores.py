@@ -24,7 +24,6 @@ from tests.sim.checks.at_rest import unrest
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.crowd import Stage, gather
 from tests.sim.runs.cluster_changes import ClusterChanges
-from tests.sim.runs.deadline import wait_while
 from tests.sim.runs.growth import quick
 from tests.sim.runs.scenario import CHANGES_S, Scenario
 from tests.sim.stages.script import STOP_S
@@ -163,7 +162,7 @@ class WithCores(Scenario):
 
     def _heal(self) -> None:
         self.faults.heal()
-        wait_while(self.cluster, lambda: bool(self._unrest()), CHANGES_S, 0.25)
+        self.world.run_while(lambda: bool(self._unrest()), CHANGES_S, 0.25)
         self.failures += self._unrest()
         if not self.failures:
             super()._heal()
