@@ -8,12 +8,12 @@ from kvstore.node.snapshots.receiver import SnapshotReceiver
 from tests.sim.world.cluster import SimCluster
 
 FETCH_S_MAX = 300.0
-"""The most that fetches add to a wait, so that one fails if it starts over and over."""
+"""The most that fetches add to a wait, so that a fetch that starts over and over fails the run."""
 
 
 def periods(cluster: SimCluster, limit_s: float) -> Iterator[float]:
-    """Yield `limit_s` once, and again after each period in which the nodes fetched what the rate limit allows
-    for a second."""
+    """Yield `limit_s` once, and again after each period that was slowed by fetches: their bytes take at least
+    a second at the rate limit."""
     for _ in range(1 + int(FETCH_S_MAX / limit_s)):
         before = _received(cluster)
         yield limit_s
