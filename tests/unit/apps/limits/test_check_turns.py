@@ -1,6 +1,7 @@
 """How a burst of checks takes turns, in virtual time."""
 
 import asyncio
+import random
 import socket
 from functools import partial
 
@@ -78,7 +79,9 @@ def test_an_outage_ends_the_waiting_checks_with_the_first(answer, turn_s, took_s
     assert burst(answer, turn_s=turn_s) == ([], pytest.approx(took_s, abs=0.11))
 
 
-def test_a_shard_without_a_leader_delays_the_checks_of_others_by_one_turn():
+@pytest.mark.parametrize("jitter", [0.01, 0.99], ids=["retried at once", "retried after a pause"])
+def test_a_shard_without_a_leader_delays_the_checks_of_others_by_one_turn(monkeypatch, jitter):
+    monkeypatch.setattr(random, "random", lambda: jitter)
     failed = {"status": 503, "code": "no-leader", "detail": ""}
     allowed_at, _ = burst(reply(200, {"results": [failed] + [ALLOWED] * (OPS_MAX - 1)}))
     assert (len(allowed_at), max(allowed_at)) == (REQUESTS * (OPS_MAX - 1), pytest.approx(0.8, abs=0.05))
