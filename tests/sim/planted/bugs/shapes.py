@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from kvstore.client.transport.reachability import Reachability
 from kvstore.node.replication.calls import Call
-from kvstore.node.replication.peer_clocks import PeerClocks
+from kvstore.node.replication.host import Host
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
@@ -41,7 +41,7 @@ def any_age_accepted() -> Iterator[None]:
     sign="misses a write",
 )
 def messages_not_dated() -> Iterator[None]:
-    with patch.object(PeerClocks, "date_for", lambda *_: None):
+    with patch.object(Host, "date_of", lambda *_: None):
         yield
 
 
