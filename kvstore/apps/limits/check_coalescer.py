@@ -168,10 +168,6 @@ class CheckCoalescer(Coalescer):
 
         async def perform(effect: Send | Sleep) -> Event:
             nonlocal has_results, offset_s
-            if self._turns and waits_for_shard():
-                # The checks of other shards must not queue behind it.
-                while self._turns:
-                    self._turns.popleft().set_result(True)
             if isinstance(effect, Send):
                 sent_at = clock.time()
                 outcome = await driver.connections.exchange(effect, clock)
@@ -181,6 +177,10 @@ class CheckCoalescer(Coalescer):
                 happened = event(outcome)
                 has_results = happened.reply is not None and happened.reply.status == 200
             else:
+                if self._turns and waits_for_shard():
+                    # The checks of other shards must not queue behind it.
+                    while self._turns:
+                        self._turns.popleft().set_result(True)
                 happened = await driver.perform(effect)
             return happened._replace(now=clock.time() + offset_s)
 

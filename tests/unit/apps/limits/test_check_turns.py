@@ -3,6 +3,7 @@
 import asyncio
 import random
 import socket
+from collections import Counter
 from functools import partial
 
 import pytest
@@ -19,6 +20,7 @@ from tests.support.limit_replies import NO_LEADER, reply
 from tests.support.virtual_client import VirtualLoop
 
 ALLOWED = {"allowed": True}
+FAILED = {"status": 503, "code": "no-leader", "detail": ""}
 ALL_ALLOWED = reply(200, {"results": [ALLOWED] * OPS_MAX})
 REQUESTS = 4 * WINDOW_MIN
 
@@ -79,12 +81,21 @@ def test_an_outage_ends_the_waiting_checks_with_the_first(answer, turn_s, took_s
     assert burst(answer, turn_s=turn_s) == ([], pytest.approx(took_s, abs=0.11))
 
 
-@pytest.mark.parametrize("jitter", [0.01, 0.99], ids=["retried at once", "retried after a pause"])
-def test_a_shard_without_a_leader_delays_the_checks_of_others_by_one_turn(monkeypatch, jitter):
-    monkeypatch.setattr(random, "random", lambda: jitter)
-    failed = {"status": 503, "code": "no-leader", "detail": ""}
-    allowed_at, _ = burst(reply(200, {"results": [failed] + [ALLOWED] * (OPS_MAX - 1)}))
-    assert (len(allowed_at), max(allowed_at)) == (REQUESTS * (OPS_MAX - 1), pytest.approx(0.8, abs=0.05))
+@pytest.mark.parametrize(("jitter", "took_s"), [(0.99, 0.8), (0.01, 1.2)], ids=["paused", "retried at once"])
+def test_a_shard_without_a_leader_delays_other_checks_until_its_retry_pauses(monkeypatch, jitter, took_s):
+    # The jitter applies to the first retries, at 0.4 s. Later ones pause.
+    monkeypatch.setattr(random, "random", lambda: jitter if asyncio.get_running_loop().time() < 0.5 else 0.99)
+    allowed_at, _ = burst(reply(200, {"results": [FAILED] + [ALLOWED] * (OPS_MAX - 1)}))
+    assert (len(allowed_at), max(allowed_at)) == (REQUESTS * (OPS_MAX - 1), pytest.approx(took_s, abs=0.05))
+
+
+def test_a_burst_still_takes_turns_after_a_short_election(monkeypatch):
+    monkeypatch.setattr(random, "random", lambda: 0.99)
+    refusals = iter([reply(200, {"results": [FAILED] * OPS_MAX})] * WINDOW_MIN)
+    # Each retry's pause begins before `SILENCE_S`, and ends after it.
+    allowed_at, _ = burst(lambda send: next(refusals, ALL_ALLOWED), answer_s=lambda send: SILENCE_S - 0.005)
+    turns = Counter(round(at / SILENCE_S) for at in allowed_at)
+    assert [*turns.values()] == [WINDOW_MIN * OPS_MAX] * (REQUESTS // WINDOW_MIN)
 
 
 @pytest.mark.parametrize(
