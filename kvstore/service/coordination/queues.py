@@ -42,6 +42,7 @@ from kvstore.store.queues.queries import (
     FrontAnswer,
     HeldItems,
     HeldPage,
+    Peek,
 )
 from kvstore.store.results import Ok, error_of, foreign_result, require_ok
 from kvstore.store.standby.queries import FindStandby, StandbyAnswer
@@ -221,8 +222,15 @@ class Queue:
 
     async def peek(self) -> FrontAnswer:
         self.backend.guard.check_level(levels.JOB_QUEUES, "peek")
-        await self.until_decided(self.context.deadline)
-        return await self._ask(Front(self.name, await self._clock_ms(), True), self.context.deadline)
+        deadline = self.context.deadline
+        await self.until_decided(deadline)
+        clock_ms = await self._clock_ms()
+        if not self.backend.router.may_ask(Peek):
+            return await self._ask(Front(self.name, clock_ms, True), deadline)
+        found = await self._ask(Peek(self.name, clock_ms, 0, 0), deadline)
+        while found.following:
+            found = await self._ask(Peek(self.name, clock_ms, *found.following), deadline)
+        return found
 
     async def dead_letters(self, after_id: int) -> DeadPage:
         self.backend.guard.check_level(levels.JOB_QUEUES, "a list of dead letters")

@@ -31,7 +31,7 @@ ITEMS_LISTED_MAX: Final = 100
 LISTED_BYTES_MAX: Final = 4 << 20
 """A page of items ends once it has `ITEMS_LISTED_MAX` of them or this many bytes."""
 HOLDS_SEARCHED_MAX: Final = 1000
-"""A page of running or delayed items also ends after looking at this many of either kind."""
+"""The most running or delayed items that one query looks at."""
 
 
 class FrontAnswer(Fields):
@@ -60,8 +60,8 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
     def answer(self, engine: Engine, meta: Meta) -> Packed:
         layout, found = Layout(self.name), FrontAnswer()
         summary = decoded(_read(engine, layout.summary), Summary) or Summary(0, 0)
-        looked_at = islice(self._due(engine, layout, summary), LOOKED_AT_MAX)
-        due = [each for each in looked_at if not each.hold.is_last]
+        looked_at = holds(engine, layout, (summary.floor_ms, 0), self.clock_ms, LOOKED_AT_MAX)
+        due = [*_ready(engine, looked_at, self.clock_ms)] if summary.may_have_due(self.clock_ms) else []
         if due:
             found.due_ms = due[0].hold.due_ms
         if summary.fresh_count > 0:
@@ -74,14 +74,46 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
             found.value = _read(engine, layout.item(found.item_id))
         return found.as_list()
 
-    def _due(self, engine: Engine, layout: Layout, summary: Summary) -> Iterator[Due]:
-        if summary.may_have_due(self.clock_ms):
-            closed_until, outages_ms = engine.get(keys.CLOSED_UNTIL), outages.total_ms(engine)
-            # A peek looks past extended holds, as a take does. For metrics that would cost too much.
-            count = HOLDS_SEARCHED_MAX if outages_ms and self.with_value else LOOKED_AT_MAX
-            for item_id, hold in holds(engine, layout, (summary.floor_ms, 0), self.clock_ms, count):
-                if hold.ends_ms(outages_ms) <= self.clock_ms:
-                    yield Due(item_id, hold.run_out(closed_until))
+
+class PeekAnswer(FrontAnswer):
+    following: list[int] | None = None
+    """The deadline and the id at which the search must go on."""
+
+
+@since_level(7)
+class Peek(Query[PeekAnswer], frozen=True, tag="queue_peek"):
+    """Like `Front`. If that finds no item, it searches the holds from a deadline and an id on, because a take
+    too goes on past holds that an outage has extended, and past items that have used up their deliveries."""
+
+    READS_KEYS = True
+    name: bytes
+    clock_ms: Count
+    first_due_ms: Count
+    first_id: Count
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        layout, clock_ms = Layout(self.name), self.clock_ms
+        found = PeekAnswer(*Front(self.name, clock_ms, True).answer(engine, meta))
+        if found.item_id is not None:
+            return found.as_list()
+        summary = decoded(_read(engine, layout.summary), Summary) or Summary(0, 0)
+        if summary.may_have_due(clock_ms):
+            first = max((summary.floor_ms, 0), (self.first_due_ms, self.first_id))
+            page = [*holds(engine, layout, first, clock_ms, HOLDS_SEARCHED_MAX)]
+            if ready := next(_ready(engine, page, clock_ms), None):
+                found.item_id, found.deliveries = ready.item_id, ready.hold.taken_count
+                found.value = _read(engine, layout.item(ready.item_id))
+            elif len(page) == HOLDS_SEARCHED_MAX:
+                found.following = [page[-1].hold.due_ms, page[-1].item_id + 1]
+        return found.as_list()
+
+
+def _ready(engine: Engine, held: Iterable[Due], clock_ms: int) -> Iterator[Due]:
+    """Yields the items whose hold or delay has ended, and that may be delivered again."""
+    closed_until, outages_ms = engine.get(keys.CLOSED_UNTIL), outages.total_ms(engine)
+    for item_id, hold in held:
+        if hold.ends_ms(outages_ms) <= clock_ms and not (ended := hold.run_out(closed_until)).is_last:
+            yield Due(item_id, ended)
 
 
 @since_level(4)

@@ -4,10 +4,12 @@ import json
 
 import pytest
 
+from kvstore.store.queues.queries import HOLDS_SEARCHED_MAX
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.world.slices import slices
 
 LOCK, WAIT = "/v1/locks/jobs", b'{"ttl": 3, "wait": 8}'
+DUE = {"value": "due", "delay": 12}
 
 
 def started(level=7):
@@ -188,15 +190,35 @@ def test_expiry_waits_for_a_short_backlog_and_the_renewal_behind_it():
     assert script.ask(N1, "GET", "/v1/leases/dead").status == 404
 
 
-def test_a_peek_finds_the_due_item_behind_holds_that_an_outage_has_extended():
+@pytest.mark.parametrize(
+    ("held_count", "others", "expected"),
+    [
+        (30, [DUE], "due"),
+        (HOLDS_SEARCHED_MAX, [DUE], "due"),
+        (2 * HOLDS_SEARCHED_MAX + 100, [DUE], "due"),
+        (HOLDS_SEARCHED_MAX + 100, [], None),
+        (15, [DUE, {"value": "fresh"}], "due"),
+        (16, [DUE, {"value": "fresh"}], "fresh"),
+    ],
+)
+def test_a_peek_shows_what_a_take_gets_behind_holds_that_an_outage_has_extended(held_count, others, expected):
     script = started()
-    items = [{"value": "held"}] * 30 + [{"value": "due", "delay": 12}]
-    script.ask(N1, "POST", "/v1/queues/q/batch", json.dumps({"items": items}).encode())
-    script.ask(N1, "POST", "/v1/queues/q/turn", b'{"take": 30, "ttl": 10}')
+
+    def ask(method, action, body=None):
+        answer = script.ask(N1, method, f"/v1/queues/q/{action}", json.dumps(body).encode() if body else b"")
+        assert answer.status < 300, answer.body
+        return json.loads(answer.body or b"{}")
+
+    for done in range(0, held_count, 100):
+        count = min(100, held_count - done)
+        ask("POST", "batch", {"items": [{"value": "held"}] * count})
+        ask("POST", "turn", {"take": count, "ttl": 10})
+    if others:
+        ask("POST", "batch", {"items": others})
     script.part(N1)
     script.part(N2)
     script.run(12)
     script.mend()
     script.run(5)
-    assert b'"due"' in script.ask(N1, "GET", "/v1/queues/q/peek").body
-    assert b'"due"' in script.ask(N1, "POST", "/v1/queues/q/take").body
+    assert ask("GET", "peek").get("value") == expected
+    assert ask("POST", "take").get("value") == expected
