@@ -58,21 +58,12 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
     with_value: bool
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
-        layout, found = Layout(self.name), FrontAnswer()
-        summary = decoded(_read(engine, layout.summary), Summary) or Summary(0, 0)
-        looked_at = holds(engine, layout, (summary.floor_ms, 0), self.clock_ms, LOOKED_AT_MAX)
-        due = [*_ready(engine, looked_at, self.clock_ms)] if summary.may_have_due(self.clock_ms) else []
-        if due:
-            found.due_ms = due[0].hold.due_ms
-        if summary.fresh_count > 0:
-            found.item_id = summary.first_id
-            if head := engine.get(keys.HEAD + layout.item(summary.first_id)):
-                found.put_at_ms = put_at_ms(records.attributes_of(head))
-        if chosen := next_due(summary, due):
-            found.item_id, found.deliveries = chosen.item_id, chosen.hold.taken_count
-        if self.with_value and found.item_id is not None:
-            found.value = _read(engine, layout.item(found.item_id))
-        return found.as_list()
+        layout = Layout(self.name)
+        summary, ended = _summary(engine, layout), list[Due]()
+        if summary.may_have_due(self.clock_ms):
+            held = holds(engine, layout, (summary.floor_ms, 0), self.clock_ms, LOOKED_AT_MAX)
+            ended += _ended(engine, held, self.clock_ms)
+        return _front(engine, layout, summary, ended, with_value=self.with_value).as_list()
 
 
 class PeekAnswer(FrontAnswer):
@@ -82,8 +73,8 @@ class PeekAnswer(FrontAnswer):
 
 @since_level(7)
 class Peek(Query[PeekAnswer], frozen=True, tag="queue_peek"):
-    """Like `Front`. If that finds no item, it searches the holds from a deadline and an id on, because a take
-    too goes on past holds that an outage has extended, and past items that have used up their deliveries."""
+    """Like `Front`, from a deadline and an id on. Without a fresh item it looks past the holds that outages
+    have extended, as a take does."""
 
     READS_KEYS = True
     name: bytes
@@ -92,28 +83,44 @@ class Peek(Query[PeekAnswer], frozen=True, tag="queue_peek"):
     first_id: Count
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
-        layout, clock_ms = Layout(self.name), self.clock_ms
-        found = PeekAnswer(*Front(self.name, clock_ms, True).answer(engine, meta))
-        if found.item_id is not None:
-            return found.as_list()
-        summary = decoded(_read(engine, layout.summary), Summary) or Summary(0, 0)
-        if summary.may_have_due(clock_ms):
+        layout, following = Layout(self.name), None
+        summary, ended = _summary(engine, layout), list[Due]()
+        if summary.may_have_due(self.clock_ms):
+            count = (
+                HOLDS_SEARCHED_MAX if not summary.fresh_count and outages.total_ms(engine) else LOOKED_AT_MAX
+            )
             first = max((summary.floor_ms, 0), (self.first_due_ms, self.first_id))
-            page = [*holds(engine, layout, first, clock_ms, HOLDS_SEARCHED_MAX)]
-            if ready := next(_ready(engine, page, clock_ms), None):
-                found.item_id, found.deliveries = ready.item_id, ready.hold.taken_count
-                found.value = _read(engine, layout.item(ready.item_id))
-            elif len(page) == HOLDS_SEARCHED_MAX:
-                found.following = [page[-1].hold.due_ms, page[-1].item_id + 1]
-        return found.as_list()
+            deadlines = _deadlines(engine, layout, first, self.clock_ms, count + 1)
+            held = _holds_of(engine, layout, deadlines[:count])
+            ended += islice(_ended(engine, held, self.clock_ms), LOOKED_AT_MAX)
+            if len(ended) < LOOKED_AT_MAX and len(deadlines) > count:
+                following = [*deadlines[count]]
+        found = _front(engine, layout, summary, ended, with_value=True)
+        return [*found.as_list(), following if found.item_id is None else None]
 
 
-def _ready(engine: Engine, held: Iterable[Due], clock_ms: int) -> Iterator[Due]:
-    """Yields the items whose hold or delay has ended, and that may be delivered again."""
+def _ended(engine: Engine, held: Iterable[Due], clock_ms: int) -> Iterator[Due]:
     closed_until, outages_ms = engine.get(keys.CLOSED_UNTIL), outages.total_ms(engine)
     for item_id, hold in held:
-        if hold.ends_ms(outages_ms) <= clock_ms and not (ended := hold.run_out(closed_until)).is_last:
-            yield Due(item_id, ended)
+        if hold.ends_ms(outages_ms) <= clock_ms:
+            yield Due(item_id, hold.run_out(closed_until))
+
+
+def _front(
+    engine: Engine, layout: Layout, summary: Summary, ended: list[Due], *, with_value: bool
+) -> FrontAnswer:
+    found, due = FrontAnswer(), [each for each in ended if not each.hold.is_last]
+    if due:
+        found.due_ms = due[0].hold.due_ms
+    if summary.fresh_count > 0:
+        found.item_id = summary.first_id
+        if head := engine.get(keys.HEAD + layout.item(summary.first_id)):
+            found.put_at_ms = put_at_ms(records.attributes_of(head))
+    if chosen := next_due(summary, due):
+        found.item_id, found.deliveries = chosen.item_id, chosen.hold.taken_count
+    if with_value and found.item_id is not None:
+        found.value = _read(engine, layout.item(found.item_id))
+    return found
 
 
 @since_level(4)
@@ -231,8 +238,7 @@ def extended_holds(engine: Engine, layout: Layout, clock_ms: int, count: int) ->
 
 def _extended_from_ms(engine: Engine, layout: Layout, clock_ms: int) -> int:
     """Returns the lowest stored deadline of a hold that may still last."""
-    summary = decoded(_read(engine, layout.summary), Summary) or Summary(0, 0)
-    return max(min(summary.floor_ms, clock_ms + 1), clock_ms + 1 - outages.total_ms(engine))
+    return max(min(_summary(engine, layout).floor_ms, clock_ms + 1), clock_ms + 1 - outages.total_ms(engine))
 
 
 def running_until_ms(clock_ms: int) -> int:
@@ -242,14 +248,28 @@ def running_until_ms(clock_ms: int) -> int:
 
 def holds(engine: Engine, layout: Layout, first: tuple[int, int], last_ms: int, count: int) -> Iterator[Due]:
     """Yields up to `count` holds, from the deadline and id `first` to the deadline `last_ms`."""
+    return _holds_of(engine, layout, _deadlines(engine, layout, first, last_ms, count))
+
+
+def _deadlines(
+    engine: Engine, layout: Layout, first: tuple[int, int], last_ms: int, count: int
+) -> list[tuple[int, int]]:
     start, end = keys.HEAD + layout.due(*first), keys.HEAD + layout.due(last_ms + 1)
-    for _, item_id in [due_parts(key) for key, _ in islice(engine.scan(start, end), count)]:
+    return [due_parts(key) for key, _ in islice(engine.scan(start, end), count)]
+
+
+def _holds_of(engine: Engine, layout: Layout, deadlines: list[tuple[int, int]]) -> Iterator[Due]:
+    for _, item_id in deadlines:
         if hold := decoded(_read(engine, layout.hold(item_id)), Hold):
             yield Due(item_id, hold)
 
 
 def has_queues(engine: Engine) -> bool:
     return any(engine.scan(keys.HEAD + SUMMARIES, keys.HEAD + SUMMARIES + b"\xff"))
+
+
+def _summary(engine: Engine, layout: Layout) -> Summary:
+    return decoded(_read(engine, layout.summary), Summary) or Summary(0, 0)
 
 
 def _read(engine: Engine, key: bytes) -> bytes | None:
