@@ -36,8 +36,8 @@ LAPSE: Final = 125
 NAME_BYTES_MAX: Final = 200
 SECRET_BYTES: Final = 12
 TAKE_AGAIN: Final = [REFUSED, False, True]
-"""The result of a take that should be sent again at once. All items that it looked at became dead letters,
-but more items are ready."""
+"""The result of a take that should be sent again at once. All items that it looked at became dead letters
+or are still held because of an outage, and more items may be ready."""
 TAKE_PINNED: Final = [REFUSED, True]
 """The result of a take that has found no item, while a prepared transaction is about to change the queue."""
 TTL_MS_MIN: Final = 1_000

@@ -9,7 +9,7 @@ from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.world.slices import slices
 
 LOCK, WAIT = "/v1/locks/jobs", b'{"ttl": 3, "wait": 8}'
-DUE = {"value": "due", "delay": 12}
+DUE, FRESH = {"value": "due", "delay": 12}, {"value": "fresh"}
 
 
 def started(level=7):
@@ -190,6 +190,29 @@ def test_expiry_waits_for_a_short_backlog_and_the_renewal_behind_it():
     assert script.ask(N1, "GET", "/v1/leases/dead").status == 404
 
 
+def on_queue(script, method, action, body=None):
+    answer = script.ask(N1, method, f"/v1/queues/q/{action}", json.dumps(body).encode() if body else b"")
+    assert answer.status < 300, answer.body
+    return json.loads(answer.body or b"{}")
+
+
+def after_an_outage(held_count, others):
+    """Return the script, and a job among the held ones."""
+    script = started()
+    for done in range(0, held_count, 100):
+        count = min(100, held_count - done)
+        on_queue(script, "POST", "batch", {"items": [{"value": "held"}] * count})
+        jobs = on_queue(script, "POST", "turn", {"take": count, "ttl": 10})["jobs"]
+    if others:
+        on_queue(script, "POST", "batch", {"items": others})
+    script.part(N1)
+    script.part(N2)
+    script.run(12)
+    script.mend()
+    script.run(5)
+    return script, jobs[0]
+
+
 @pytest.mark.parametrize(
     ("held_count", "others", "expected"),
     [
@@ -197,28 +220,28 @@ def test_expiry_waits_for_a_short_backlog_and_the_renewal_behind_it():
         (HOLDS_SEARCHED_MAX, [DUE], "due"),
         (2 * HOLDS_SEARCHED_MAX + 100, [DUE], "due"),
         (HOLDS_SEARCHED_MAX + 100, [], None),
-        (15, [DUE, {"value": "fresh"}], "due"),
-        (16, [DUE, {"value": "fresh"}], "fresh"),
+        (15, [DUE, FRESH], "due"),
+        (16, [DUE, FRESH], "fresh"),
     ],
 )
 def test_a_peek_shows_what_a_take_gets_behind_holds_that_an_outage_has_extended(held_count, others, expected):
-    script = started()
+    script, _ = after_an_outage(held_count, others)
+    assert on_queue(script, "GET", "peek").get("value") == expected
+    assert on_queue(script, "POST", "take").get("value") == expected
 
-    def ask(method, action, body=None):
-        answer = script.ask(N1, method, f"/v1/queues/q/{action}", json.dumps(body).encode() if body else b"")
-        assert answer.status < 300, answer.body
-        return json.loads(answer.body or b"{}")
 
-    for done in range(0, held_count, 100):
-        count = min(100, held_count - done)
-        ask("POST", "batch", {"items": [{"value": "held"}] * count})
-        ask("POST", "turn", {"take": count, "ttl": 10})
-    if others:
-        ask("POST", "batch", {"items": others})
-    script.part(N1)
-    script.part(N2)
-    script.run(12)
-    script.mend()
-    script.run(5)
-    assert ask("GET", "peek").get("value") == expected
-    assert ask("POST", "take").get("value") == expected
+@pytest.mark.parametrize("held_count", [1, 16, 2100])
+def test_an_ordered_take_gets_the_due_item_behind_extended_holds_first(held_count):
+    script, _ = after_an_outage(held_count, [DUE, FRESH])
+    values = [on_queue(script, "POST", "take?ordered=1").get("value") for _ in range(3)]
+    assert values == ["due", "fresh", None]
+
+
+@pytest.mark.parametrize(
+    ("ordered", "others", "expected"),
+    [(False, [DUE], ["due"]), (True, [DUE, FRESH], ["due", "fresh"]), (True, [FRESH], ["fresh"])],
+)
+def test_a_turn_that_acknowledges_gets_the_items_behind_extended_holds(ordered, others, expected):
+    script, job = after_an_outage(100, others)
+    turn = on_queue(script, "POST", "turn", {"ack": [job["token"]], "take": 2, "ordered": ordered})
+    assert (turn["acked"], [each["value"] for each in turn["jobs"]]) == ([True], expected)
