@@ -209,7 +209,7 @@ store.leases.ops: OWNER_BYTES_MAX
 store.leases.queries: LIST_MAX SEEKS_MAX
 store.locks.ops: CLAIM_BYTES_MIN CLAIM_BYTES_MAX
 store.locks.queue: AHEAD_MS_MAX ATTEMPTS_MAX
-store.queues.apply: PURGED_MAX EXTENDED_MAX
+store.queues.apply: PURGED_MAX
 store.queues.order: LOOKED_AT_MAX
 store.majority_loss.queries: ROWS_MAX
 store.ops: INT64_MIN INT64_MAX

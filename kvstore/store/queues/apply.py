@@ -41,13 +41,11 @@ from kvstore.store.queues.ops import (
 from kvstore.store.queues.order import LOOKED_AT_MAX, Due, next_due
 from kvstore.store.queues.stored import StoredQueue
 from kvstore.store.results import ITEM_LOST, OK, REFUSED, Result
-from kvstore.store.slices import RECORD_WORK, Steps
+from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
 PURGED_MAX: Final = 1000
 """The most items that one op deletes. It also stops at `mvcc.RANGE_BYTES_MAX`."""
-EXTENDED_MAX: Final = 1000
-"""A `TakeMany` stops searching for an item once it has met this many holds that outages have extended."""
 
 
 @applies(Enqueue)
@@ -82,19 +80,17 @@ def _take_in_turn(batch: WriteBatch, op: TakeInTurn) -> Result:
 @applies(TakeMany)
 def _take_many(batch: WriteBatch, op: TakeMany) -> Steps[Result]:
     with StoredQueue(batch, op.name) as queue:
-        rows, byte_count, dead_count = list[Result](), 0, queue.summary.dead_count
-        while len(rows) < len(op.ttls_ms):
-            ttl_ms, extended_count = op.ttls_ms[len(rows)], queue.extended_count
+        rows, byte_count, dead_count = [], 0, queue.summary.dead_count
+        for ttl_ms in op.ttls_ms:
             hold = _new_hold(batch, op.secret, ttl_ms, op.deliveries_max)
             hold.span_ms = ttl_ms
-            if taken := _deliver_next(queue, hold, is_ordered=op.is_ordered):
-                rows.append(taken.as_list())
-                byte_count += len(taken.item[0] or b"")
-            elif not extended_count < queue.extended_count < EXTENDED_MAX:
+            if (taken := _deliver_next(queue, hold, is_ordered=op.is_ordered)) is None:
                 break
+            rows.append(taken.as_list())
+            byte_count += len(taken.item[0] or b"")
             if byte_count >= TAKEN_BYTES_MAX or queue.summary.dead_count - dead_count >= LOOKED_AT_MAX:
                 break
-            if batch.spend(RECORD_WORK * (1 + queue.extended_count - extended_count)):
+            if batch.spend():
                 yield
         return [OK, len(rows), rows, op.secret] if rows or not op.ttls_ms else _no_item(queue)
 
@@ -105,18 +101,18 @@ def _new_hold(batch: WriteBatch, secret: bytes, ttl_ms: int, deliveries_max: int
 
 
 def _no_item(queue: StoredQueue) -> Result:
-    if any(queue.due(1)) or queue.extended_count:
+    if any(queue.due(1)) or queue.has_extended:
         return [*TAKE_AGAIN]
     return [REFUSED, bool(queue.batch.intents.written_under(queue.keys.pins))]
 
 
 def _deliver_next(queue: StoredQueue, hold: Hold, *, is_ordered: bool = False) -> TakenRow | None:
-    summary, extended_count = queue.summary, queue.extended_count
+    summary = queue.summary
     summary.is_fresh_turn &= not is_ordered
     chosen = next_due(summary, _living(queue, hold.deliveries_max))
-    if is_ordered and chosen is None and queue.extended_count > extended_count:
+    if is_ordered and chosen is None and queue.has_extended and queue.has_overdue():
         queue.batch.has_refused = True
-        return None  # An item that must go ahead of the fresh ones may be due behind those holds.
+        return None  # An item that must go ahead of the fresh ones may be due behind the extended holds.
     if chosen is None or chosen.hold.takes_turns:
         summary.is_fresh_turn = chosen is not None and not is_ordered
     return _deliver(queue, chosen, hold)

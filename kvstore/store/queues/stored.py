@@ -73,8 +73,8 @@ class StoredQueue:
         # A new queue's ids start above the shard's revision. Each put raises the revision, so an earlier
         # queue of this name cannot have used them.
         self.summary = decoded(self._stored, Summary) or Summary(batch.revision + 1, batch.revision + 1)
-        self.extended_count = 0
-        """The extended holds that `due` has met. More items may be due behind them."""
+        self.has_extended = False
+        """Whether `due` has met extended holds, behind which more items may be due."""
 
     def __enter__(self) -> StoredQueue:
         self.batch.share_revision(True)
@@ -138,6 +138,10 @@ class StoredQueue:
             summary.hold_count = len(found)
         return found
 
+    def has_overdue(self) -> bool:
+        """Whether a hold is past its stored deadline, which an outage may have extended."""
+        return any(due_ms <= self.batch.clock_ms for due_ms, _ in self.first_holds(1))
+
     def due(self, count: int) -> Iterator[Due]:
         """Yields about `count` items whose hold or delay has ended, except those that a prepared transaction
         acknowledges. Holds that outages have extended get their new deadline instead."""
@@ -151,7 +155,7 @@ class StoredQueue:
                 if hold.secret and hold.due_ms == due_ms and self._lasts(hold):
                     outages_ms = outages.total_ms(self.batch)
                     self.write_hold(item_id, hold.until(hold.ends_ms(outages_ms), outages_ms), due_ms)
-                    self.extended_count += 1
+                    self.has_extended = True
                     continue
                 hold = hold.run_out(self.batch.get(keys.CLOSED_UNTIL)) if hold.secret else hold
                 yield Due(item_id, msgspec.structs.replace(hold, due_ms=due_ms))

@@ -238,10 +238,12 @@ def test_an_ordered_take_gets_the_due_item_behind_extended_holds_first(held_coun
 
 
 @pytest.mark.parametrize(
-    ("ordered", "others", "expected"),
-    [(False, [DUE], ["due"]), (True, [DUE, FRESH], ["due", "fresh"]), (True, [FRESH], ["fresh"])],
+    ("held_count", "others", "expected"),
+    [(15, [DUE, FRESH], ["due", "fresh"]), (16, [FRESH], ["fresh"]), (40, [DUE, FRESH], [])],
 )
-def test_a_turn_that_acknowledges_gets_the_items_behind_extended_holds(ordered, others, expected):
-    script, job = after_an_outage(100, others)
-    turn = on_queue(script, "POST", "turn", {"ack": [job["token"]], "take": 2, "ordered": ordered})
+def test_an_ordered_turn_that_acknowledges_gets_nothing_rather_than_the_wrong_item(
+    held_count, others, expected
+):
+    script, job = after_an_outage(held_count, others)
+    turn = on_queue(script, "POST", "turn", {"ack": [job["token"]], "take": 2, "ordered": True})
     assert (turn["acked"], [each["value"] for each in turn["jobs"]]) == ([True], expected)
