@@ -210,6 +210,11 @@ LEVELS: Final = (
         queries=queries.names_of_level(7),
         meta_keys=MILESTONE_KEYS,
     ),
+    Level(
+        release="0.9.0",
+        ops=commands.parts_of_level(8),
+        queries=queries.names_of_level(8),
+    ),
 )
 SUPPORTED: Final = len(LEVELS) - 1
 """The highest level that this release supports."""

@@ -20,6 +20,7 @@ RELEASES = {
     "0.5": "da47dc07",
     "0.6": "7fd086c3",
     "0.7": "923bcb6d",
+    "0.8": "084be0b9",
 }
 """The commit of each release, oldest first."""
 FIRST_RELEASE, SECOND_RELEASE = RELEASES["0.1"], RELEASES["0.2"]

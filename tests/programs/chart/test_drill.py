@@ -3,7 +3,7 @@
     DRILL_KUBECONFIG=FILE .ci/long kubernetes
 
 It uses only that Kubernetes, in a new namespace that it deletes. It needs helm, kubectl, a default storage
-class, and the images kvstore:0.7.0 and kvstore:drill, as .github/workflows/long.yml builds them. With
+class, and the images kvstore:0.8.0 and kvstore:drill, as .github/workflows/long.yml builds them. With
 DRILL_NAMESPACE it works in that existing namespace and leaves it, so `-k` can resume after a failure.
 """
 
@@ -46,7 +46,7 @@ def test_the_released_chart_installs(drill, tmp_path):
         "settings": {"limits": {"txn_ops_max": 500}, "storage": {"wal_segment_bytes": 1 << 20}},
     }
     drill.deploy(
-        {"store": store}, chart=check_out(RELEASES["0.7"], tmp_path, "deploy/chart") / "deploy/chart"
+        {"store": store}, chart=check_out(RELEASES["0.8"], tmp_path, "deploy/chart") / "deploy/chart"
     )
     assert len(drill.nodes()) == 3
 
