@@ -116,6 +116,7 @@ class WriteBatch:
         "slice_work",
         "state_hash",
         "term",
+        "wants_hold_index",
         "wants_separation",
         "work",
         "writes",
@@ -199,6 +200,8 @@ class WriteBatch:
         """The size of the old versions and values in `others`."""
         self.wants_separation = False
         """Set if a `SeparateValues` may have work to do after this batch."""
+        self.wants_hold_index = False
+        """The same for `IndexHolds`."""
         self._first_revision = meta.revision + 1
         self._shared: bool | None = None
         """None if each change gets its own revision. While changes share a revision: whether that revision

@@ -111,6 +111,20 @@ OUTAGE_OPS: dict[str, commands.Op] = {
     "poll-again": Poll(b"_locks/l", b"b" * 16, 3, 9_000, 3_000, 21_000, b"v", 1, 2),
     "lapse": queues.Lapse(b"q", 1, SECRET),
 }
+HOLD_INDEX_OPS: dict[str, commands.Op] = {
+    "indexed-outage": Outage(700),
+    "indexed-put": queues.Enqueue(b"q", b"v"),
+    "indexed-put-delayed": queues.Append(b"q", b"later", 9_000, 1_800_000_000_000, b""),
+    "indexed-take": queues.TakeMany(b"q", SECRET, [1_000], 0, False),
+    "indexed-begin": queues.IndexHolds(1),
+    "indexed-end": queues.IndexHolds(1),
+    "indexed-give-back": queues.GiveBack(b"q", 1, SECRET, 5_000, False),
+    "indexed-purge": queues.Purge(b"q"),
+    "renewing-begin": standby.BeginStandby(b"id", "paris"),
+    "renewing-stage": standby.Stage(b"id", MARK, [(0, standby.KeyRow(HOLD.key, HOLD.value))]),
+    "renewing-drain": standby.DrainGrouped(b"id", MARK, FACTS),
+    "renewing-end": standby.EndRenewingHolds(b"id", 900, [(0, 9_000)]),
+}
 STRICT_OPS: dict[str, commands.Op] = {
     "strict-charge": StrictCharge(1, 300, (op_samples.ANN,), strict=(b"p",)),
     "strict-no-room": StrictCharge(
@@ -151,6 +165,7 @@ def current() -> dict[str, str]:
         SWITCHOVER_OPS,
         ADVANCE_OPS,
         INDEX_OPS,
+        HOLD_INDEX_OPS,
         STRICT_OPS,
         LEFTOVER_OPS,
         OUTAGE_OPS,

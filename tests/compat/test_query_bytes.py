@@ -38,7 +38,16 @@ from kvstore.store.locks.queries import FindClaim, FindHolder, LastHold
 from kvstore.store.majority_loss.queries import Txns, Written
 from kvstore.store.ops import type_argument
 from kvstore.store.queries import QUERIES, decode
-from kvstore.store.queues.queries import CountExtended, DeadLetters, Decided, Front, HeldItems, Peek
+from kvstore.store.queues.queries import (
+    CountEnded,
+    CountExtended,
+    DeadLetters,
+    Decided,
+    FirstEnd,
+    Front,
+    HeldItems,
+    Peek,
+)
 from kvstore.store.quotas.queries import QuotaUse, Sizes
 from kvstore.store.redis.queries import AnswerPiece, CountRedisKeys
 from kvstore.store.request_identity import RequestIdentity
@@ -100,6 +109,8 @@ SENT = [
     (Commits(None), ("commits", None)),
     (FindTimeline(7), ("timeline", 7)),
     (CountExtended(b"q", 5), ("queue_extended", b"q", 5)),
+    (CountEnded(b"q", 5, 9), ("queue_ended", b"q", 5, 9)),
+    (FirstEnd(b"q"), ("queue_first_end", b"q")),
     (Peek(b"q", 7, 8, 9), ("queue_peek", b"q", 7, 8, 9)),
     (LastHold(b"a"), ("last_hold", b"a")),
     (FindSwitchover(), ("switchover",)),

@@ -19,7 +19,7 @@ from kvstore.store.kv.queries import CountKeys, Row, Scan
 from kvstore.store.queries import A, Query
 from kvstore.store.queues.layout import SUMMARIES, Layout, Summary, decoded, name_in
 from kvstore.store.queues.order import Due
-from kvstore.store.queues.queries import Front, extended_holds, holds, running_until_ms
+from kvstore.store.queues.queries import CountEnded, Front, extended_holds, holds, running_until_ms
 
 SEEN_MAX: Final = 2000
 """One scrape looks at this many queues at most. Each shard gets an equal share of what the earlier shards
@@ -72,7 +72,7 @@ def fill_queues(metrics: NodeMetrics, replicas: Iterable[Replica], unix_ms: int)
     for at, queue in enumerate(sorted(reported, key=lambda each: each.summary.hold_count)):
         with _if_readable(queue.replica):
             limit = room // (len(reported) - at)
-            extended = queue.extended(min(limit, returned_max))
+            extended = queue.extended(limit)
             held_count = _report(metrics, queue, len(extended), returned_max, unix_ms)
             room -= _report_held(metrics, queue, extended, held_count, limit)
 
@@ -96,10 +96,12 @@ def _queues_in(replica: Replica, rows: Iterable[Row]) -> Iterator[_Queue]:
 def _report(metrics: NodeMetrics, queue: _Queue, extended_count: int, returned_max: int, unix_ms: int) -> int:
     """Returns the number of held items."""
     name, summary, replica = queue
-    clock_ms, returned = replica.known_clock_ms, 0
-    if queue.may_have_due():
+    clock_ms = replica.known_clock_ms
+    returned = _ask(replica, CountEnded(name, clock_ms, returned_max)) if queue.may_have_due() else 0
+    if returned is None:
         start, end = map(Layout(name).due, (summary.floor_ms, clock_ms + 1))
-        returned = _ask(replica, CountKeys(start, end, {"limit": returned_max})).count - extended_count
+        overdue_count = _ask(replica, CountKeys(start, end, {"limit": returned_max})).count
+        returned = max(0, overdue_count - extended_count)
     waited_ms = _ask(replica, Front(name, clock_ms, False)).waited_ms(clock_ms, unix_ms)
     label = name.decode("utf-8", "replace")
     metrics.queue_items.of(label, "waiting").value = summary.fresh_count + returned

@@ -26,7 +26,8 @@ from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import Wait
 from kvstore.store.ops import INT64_MAX
 from kvstore.store.queues import ops
-from kvstore.store.queues.layout import Summary, decoded
+from kvstore.store.queues.layout import Summary, decoded, name_in
+from kvstore.store.queues.queries import FirstEnd
 from kvstore.store.results import ITEM_LOST, OK, REFUSED, foreign_result
 
 WAIT_MS_MAX: Final = 60_000
@@ -121,6 +122,11 @@ class Lines:
             item = answer.value
             summary = decoded(item.value if item else None, Summary) or Summary(0, 0)
             clock_ms = max(answer.clock_ms, router.clock_of(answer.shard) or 0)
+            if not summary.fresh_count and summary.may_have_due(clock_ms) and router.may_ask(FirstEnd):
+                # The summary does not know that an outage has extended the holds.
+                first_end, deadline = FirstEnd(name_in(key)), now() + ANSWER_S
+                found = await router.read(router.shard_of(key), first_end, "linearizable", deadline, key=key)
+                summary.floor_ms = found.value
             if count := max(0, summary.fresh_count) + summary.may_have_due(clock_ms):
                 return count
             known_revision = item.revision if item else 0

@@ -34,6 +34,7 @@ from kvstore.store.queries import A, Query
 from kvstore.store.queues import layout, ops
 from kvstore.store.queues.layout import Layout, Summary
 from kvstore.store.queues.queries import (
+    CountEnded,
     CountExtended,
     DeadLetters,
     DeadPage,
@@ -284,17 +285,26 @@ class Queue:
         deadline, returned = self.context.deadline, 0
         clock_ms = await self._clock_ms() if summary.hold_count else 0
         if summary.may_have_due(clock_ms):
-            due = (self.keys.due(summary.floor_ms), self.keys.due(clock_ms + 1))
-            page = await self._ask(CountKeys(*due, {"limit": RETURNED_COUNTED_MAX}), deadline)
-            returned = min(page.count, summary.hold_count)
-            if returned and router.may_ask(CountExtended):
-                returned -= min(returned, await self._ask(CountExtended(self.name, clock_ms), deadline))
+            returned = await self._returned_count(summary, clock_ms)
         waiting, oldest_ms = summary.fresh_count + returned, None
         if router.may_ask(Front):
             front = await self._ask(Front(self.name, clock_ms, False), deadline) if waiting else FrontAnswer()
             oldest_ms = front.waited_ms(clock_ms, self._unix_ms())
         name = self.name.decode("utf-8", "replace")
         return Counts(name, waiting, summary.hold_count - returned, summary.dead_count, oldest_ms)
+
+    async def _returned_count(self, summary: Summary, clock_ms: int) -> int:
+        router, deadline = self.backend.router, self.context.deadline
+        if router.may_ask(CountEnded):
+            count = await self._ask(CountEnded(self.name, clock_ms, RETURNED_COUNTED_MAX), deadline)
+            if count is not None:
+                return min(count, summary.hold_count)
+        due = (self.keys.due(summary.floor_ms), self.keys.due(clock_ms + 1))
+        page = await self._ask(CountKeys(*due, {"limit": RETURNED_COUNTED_MAX}), deadline)
+        count = min(page.count, summary.hold_count)
+        if count and router.may_ask(CountExtended):
+            count -= min(count, await self._ask(CountExtended(self.name, clock_ms), deadline))
+        return count
 
     async def _clock_ms(self) -> int:
         """Return the time with which the deadlines of held items must be compared. That is normally the

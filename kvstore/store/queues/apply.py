@@ -8,6 +8,7 @@ op's changes share one revision, and it writes no key twice.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
 from kvstore.phrases import HOLD_RAN_OUT
@@ -15,7 +16,8 @@ from kvstore.store import outages
 from kvstore.store.format import keys
 from kvstore.store.kv import mvcc
 from kvstore.store.ops import INT64_MAX, applies
-from kvstore.store.queues.layout import Hold
+from kvstore.store.queues import hold_index
+from kvstore.store.queues.layout import DUES, Hold
 from kvstore.store.queues.ops import (
     TAKE_AGAIN,
     TAKEN_BYTES_MAX,
@@ -30,6 +32,7 @@ from kvstore.store.queues.ops import (
     Extend,
     Fail,
     GiveBack,
+    IndexHolds,
     Lapse,
     Purge,
     Take,
@@ -39,7 +42,7 @@ from kvstore.store.queues.ops import (
     Undeliver,
 )
 from kvstore.store.queues.order import LOOKED_AT_MAX, Due, next_due
-from kvstore.store.queues.stored import StoredQueue
+from kvstore.store.queues.stored import StoredQueue, index_hold
 from kvstore.store.results import ITEM_LOST, OK, REFUSED, Result
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
@@ -222,6 +225,18 @@ def _lapse(batch: WriteBatch, op: Lapse) -> Result:
 def _excuse_holds(batch: WriteBatch, op: ExcuseHolds) -> Result:
     if batch.restoring.is_standby or batch.restoring.has_barrier:
         batch.writes[keys.CLOSED_UNTIL] = keys.number(batch.clock_ms)
+    return [OK]
+
+
+@applies(IndexHolds)
+def _index_holds(batch: WriteBatch, op: IndexHolds) -> Steps[Result]:
+    start = batch.get(keys.HOLD_INDEX_CURSOR) or keys.HEAD + DUES
+    found = [key for key, _ in islice(batch.scan(start, hold_index.WHOLE), op.count + 1)]
+    batch.writes[keys.HOLD_INDEX_CURSOR] = found.pop() if len(found) > op.count else hold_index.WHOLE
+    for record_key in found:
+        index_hold(batch, record_key[1:])
+        if batch.spend():
+            yield
     return [OK]
 
 

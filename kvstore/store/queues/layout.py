@@ -137,6 +137,11 @@ class Hold(msgspec.Struct, array_like=True):
         """Whether the item becomes a dead letter if this hold ends without an acknowledgement."""
         return 0 < self.deliveries_max <= self.deliveries
 
+    def copied_at_ms(self, clock_ms: int) -> int:
+        """Returns the old clock to give to `moved` for a copy that was made at `clock_ms`. A copy lacks its
+        source's outages, which may have extended a worker's hold. So that always counts as running."""
+        return min(clock_ms, max(0, self.due_ms - 1)) if self.secret else clock_ms
+
     def moved(self, old_clock_ms: int, new_clock_ms: int) -> Hold:
         """Returns the hold with its deadline converted to another shard clock, which must not be behind the
         old one. A worker gets its whole TTL again, because it must reconnect and its last renewals may be
@@ -196,7 +201,11 @@ def name_in(summary_key: bytes) -> bytes:
 
 def summary_of(queue_key: bytes) -> bytes:
     """Returns the key of a queue's summary, given any other key of that queue."""
-    return SUMMARIES + queue_key[queue_key.index(b"{") + 1 : queue_key.index(b"}") + 1]
+    return SUMMARIES + tag_in(queue_key)[1:]
+
+
+def tag_in(queue_key: bytes) -> bytes:
+    return queue_key[queue_key.index(b"{") : queue_key.index(b"}") + 1]
 
 
 def hold_in(key: bytes, value: bytes | None) -> Hold | None:
@@ -206,6 +215,10 @@ def hold_in(key: bytes, value: bytes | None) -> Hold | None:
 
 def due_key_of(hold_key: bytes, hold: Hold) -> bytes:
     return b"%b%b%016x/%b" % (DUES, hold_key[len(HOLDS) : -16], hold.due_ms, hold_key[-16:])
+
+
+def hold_key_of(due_key: bytes) -> bytes:
+    return HOLDS + due_key[len(DUES) : -33] + due_key[-16:]
 
 
 def due_parts(due_key: bytes) -> tuple[int, int]:

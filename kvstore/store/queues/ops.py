@@ -32,6 +32,7 @@ CANCEL: Final = 67
 EXCUSE: Final = 68
 EXCUSE_HOLDS: Final = 126
 LAPSE: Final = 125
+INDEX_HOLDS: Final = 87
 
 NAME_BYTES_MAX: Final = 200
 SECRET_BYTES: Final = 12
@@ -235,6 +236,14 @@ class ExcuseHolds(BaseOp[Ok], frozen=True, tag=EXCUSE_HOLDS):
     has a write barrier. It precedes the op that opens the shard, in the same command."""
 
     SPEC = Spec(level=5, runs=Runs.ALWAYS | Runs.ON_STANDBY)
+
+
+class IndexHolds(BaseOp[Ok], frozen=True, tag=INDEX_HOLDS):
+    """Adds up to `count` more of the shard's holds to their index (`hold_index.py`). From the first such op
+    on, every change of a hold updates the index."""
+
+    SPEC = Spec(level=8)
+    count: Annotated[int, Meta(ge=1, le=10_000)]
 
 
 class CancelResult(Ok):

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 from itertools import islice
-from typing import Final
+from typing import Annotated, Final
+
+import msgspec
 
 from kvstore.store import outages
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import Meta
+from kvstore.store.kv.queries import COUNT_KEYS_MAX
 from kvstore.store.ops import INT64_MAX, Count, Packed
 from kvstore.store.queries import Query, since_level
+from kvstore.store.queues import hold_index
+from kvstore.store.queues.hold_index import HoldIndex
 from kvstore.store.queues.layout import (
     SUMMARIES,
     Death,
@@ -61,8 +66,11 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
         layout = Layout(self.name)
         summary, ended = _summary(engine, layout), list[Due]()
         if summary.may_have_due(self.clock_ms):
-            held = holds(engine, layout, (summary.floor_ms, 0), self.clock_ms, LOOKED_AT_MAX)
-            ended += _ended(engine, held, self.clock_ms)
+            if index := _index(engine, layout):
+                deadlines = index.ended(self.clock_ms, LOOKED_AT_MAX)
+            else:
+                deadlines = _deadlines(engine, layout, (summary.floor_ms, 0), self.clock_ms, LOOKED_AT_MAX)
+            ended += _ended(engine, _holds_of(engine, layout, deadlines), self.clock_ms)
         return _front(engine, layout, summary, ended, with_value=self.with_value).as_list()
 
 
@@ -73,8 +81,8 @@ class PeekAnswer(FrontAnswer):
 
 @since_level(7)
 class Peek(Query[PeekAnswer], frozen=True, tag="queue_peek"):
-    """Like `Front`, from a deadline and an id on. Without a fresh item it looks past the holds that outages
-    have extended, as a take does."""
+    """Like `Front`. In a shard without an index of holds, it pages past those that outages have extended,
+    unless there is a fresh item. A take does the same."""
 
     READS_KEYS = True
     name: bytes
@@ -83,6 +91,8 @@ class Peek(Query[PeekAnswer], frozen=True, tag="queue_peek"):
     first_id: Count
 
     def answer(self, engine: Engine, meta: Meta) -> Packed:
+        if hold_index.is_whole(engine):
+            return [*Front(self.name, self.clock_ms, True).answer(engine, meta), None]
         layout, following = Layout(self.name), None
         summary, ended = _summary(engine, layout), list[Due]()
         if summary.may_have_due(self.clock_ms):
@@ -111,7 +121,7 @@ def _front(
 ) -> FrontAnswer:
     found, due = FrontAnswer(), [each for each in ended if not each.hold.is_last]
     if due:
-        found.due_ms = due[0].hold.due_ms
+        found.due_ms = due[0].hold.ends_ms(outages.total_ms(engine))
     if summary.fresh_count > 0:
         found.item_id = summary.first_id
         if head := engine.get(keys.HEAD + layout.item(summary.first_id)):
@@ -218,6 +228,32 @@ class HeldItems(Query[HeldPage], frozen=True, tag="queue_held"):
         return HeldPage(rows, None).as_list()
 
 
+@since_level(8)
+class FirstEnd(Query[int], frozen=True, tag="queue_first_end"):
+    """Returns a time before which no hold or delay of the queue ends. With an index of holds it is exact."""
+
+    READS_KEYS = True
+    name: bytes
+
+    def answer(self, engine: Engine, meta: Meta) -> int:
+        index = _index(engine, Layout(self.name))
+        return index.first_end_ms() if index else 0
+
+
+@since_level(8)
+class CountEnded(Query[int | None], frozen=True, tag="queue_ended"):
+    """Counts up to `limit` holds and delays that have ended. Returns None without an index of holds."""
+
+    READS_KEYS = True
+    name: bytes
+    clock_ms: Count
+    limit: Annotated[int, msgspec.Meta(ge=0, le=COUNT_KEYS_MAX)]
+
+    def answer(self, engine: Engine, meta: Meta) -> int | None:
+        index = _index(engine, Layout(self.name))
+        return len(index.ended(self.clock_ms, self.limit)) if index else None
+
+
 @since_level(7)
 class CountExtended(Query[int], frozen=True, tag="queue_extended"):
     """Counts the holds that last only because of outages, among the first `HOLDS_SEARCHED_MAX` that may."""
@@ -231,6 +267,9 @@ class CountExtended(Query[int], frozen=True, tag="queue_extended"):
 
 
 def extended_holds(engine: Engine, layout: Layout, clock_ms: int, count: int) -> list[Due]:
+    if index := _index(engine, layout):
+        running = _holds_of(engine, layout, index.running(clock_ms, count))
+        return [each for each in running if each.hold.due_ms <= clock_ms]
     outages_ms = outages.total_ms(engine)
     found = holds(engine, layout, (_extended_from_ms(engine, layout, clock_ms), 0), clock_ms, count)
     return [each for each in found if each.hold.ends_ms(outages_ms) > clock_ms]
@@ -266,6 +305,12 @@ def _holds_of(engine: Engine, layout: Layout, deadlines: list[tuple[int, int]]) 
 
 def has_queues(engine: Engine) -> bool:
     return any(engine.scan(keys.HEAD + SUMMARIES, keys.HEAD + SUMMARIES + b"\xff"))
+
+
+def _index(engine: Engine, layout: Layout) -> HoldIndex | None:
+    if not hold_index.is_whole(engine):
+        return None
+    return HoldIndex(engine, layout.tag, _summary(engine, layout).floor_ms)
 
 
 def _summary(engine: Engine, layout: Layout) -> Summary:

@@ -8,11 +8,14 @@ from itertools import islice
 
 import msgspec
 
+from kvstore.reserved import is_queue_key
 from kvstore.store import outages
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes
 from kvstore.store.kv import mvcc
 from kvstore.store.ops import INT64_MAX
+from kvstore.store.queues import hold_index
+from kvstore.store.queues.hold_index import HoldIndex
 from kvstore.store.queues.layout import (
     DELAYED_IDS,
     Death,
@@ -24,8 +27,10 @@ from kvstore.store.queues.layout import (
     due_parts,
     encoded,
     hold_in,
+    hold_key_of,
     id_in,
     item_attributes,
+    tag_in,
 )
 from kvstore.store.queues.ops import Append, HolderOp
 from kvstore.store.queues.order import Due
@@ -54,12 +59,19 @@ def adopt_hold(batch: WriteBatch, key: bytes, value: bytes, clock_ms: int) -> No
     of the copy. The conversion never lowers a deadline, so `Summary.floor_ms` remains a lower bound."""
     if (copied := hold_in(key, value)) is None:
         return
+    hold_index.reset(batch)
     if (old := hold_in(key, _read(batch, key))) is not None:
         _write(batch, due_key_of(key, old), None)
     hold = copied.moved(clock_ms, batch.clock_ms)
     hold.outages_ms = outages.total_ms(batch)
     _write(batch, key, encoded(hold))
     _write(batch, due_key_of(key, hold), b"")
+
+
+def index_hold(batch: WriteBatch, due_key: bytes) -> None:
+    if is_queue_key(due_key):
+        (due_ms, item_id), hold = due_parts(due_key), decoded(_read(batch, hold_key_of(due_key)), Hold)
+        batch.writes[hold_index.record_key(tag_in(due_key), due_ms, item_id, hold)] = keys.number(due_ms)
 
 
 class StoredQueue:
@@ -73,6 +85,8 @@ class StoredQueue:
         # A new queue's ids start above the shard's revision. Each put raises the revision, so an earlier
         # queue of this name cannot have used them.
         self.summary = decoded(self._stored, Summary) or Summary(batch.revision + 1, batch.revision + 1)
+        self._wakes_takes = False
+        """Whether to write the summary even if it is unchanged, because waiting takes watch it."""
         self.has_extended = False
         """Whether `due` has met extended holds, behind which more items may be due."""
 
@@ -90,7 +104,7 @@ class StoredQueue:
         if summary.serial <= self.batch.revision:
             summary.serial = 0
         value = encoded(summary) if summary.has_items or summary.serial else None
-        if value != self._stored:
+        if value != self._stored or self._wakes_takes:
             self.write(self.keys.summary, value)
 
     def read(self, key: bytes) -> bytes | None:
@@ -124,7 +138,22 @@ class StoredQueue:
             if old_due_ms is not None:
                 self.write(self.keys.due(old_due_ms, item_id), None)
             self.write(self.keys.due(hold.due_ms, item_id), b"")
+        self._update_index(item_id, hold, old_due_ms)
         self.write(self.keys.hold(item_id), encoded(hold))
+
+    def _update_index(self, item_id: int, hold: Hold | None, old_due_ms: int | None) -> None:
+        """Call this while the old hold is still stored."""
+        batch, tag = self.batch, self.keys.tag
+        cursor = batch.get(keys.HOLD_INDEX_CURSOR)
+        batch.wants_hold_index |= cursor != hold_index.WHOLE
+        if cursor is None:
+            return
+        if old_due_ms is not None:
+            batch.writes[hold_index.record_key(tag, old_due_ms, item_id, self.hold(item_id))] = None
+        if hold is not None:
+            batch.writes[hold_index.record_key(tag, hold.due_ms, item_id, hold)] = keys.number(hold.due_ms)
+            # An extended hold keeps `floor_ms` in the past, so an item that comes back may not lower it.
+            self._wakes_takes |= not hold.secret
 
     def first_holds(self, count: int) -> list[tuple[int, int]]:
         """Returns (deadline, item id) of the `count` holds that end first, and raises `Summary.floor_ms` to
@@ -144,12 +173,12 @@ class StoredQueue:
 
     def due(self, count: int) -> Iterator[Due]:
         """Yields about `count` items whose hold or delay has ended, except those that a prepared transaction
-        acknowledges. Holds that outages have extended get their new deadline instead."""
+        acknowledges. Without a whole index it also meets extended holds, and stores their new deadlines."""
         clock_ms = self.batch.clock_ms
         if not self.summary.may_have_due(clock_ms):
             return
         pinned = {*self.batch.intents.written_under(self.keys.item_pins)}
-        for due_ms, item_id in self.first_holds(count + len(pinned)):
+        for due_ms, item_id in self._candidates(count + len(pinned)):
             if due_ms <= clock_ms and self.keys.item_pin(item_id) not in pinned:
                 hold = self.hold(item_id) or Hold(b"", 0, 0, due_ms)
                 if hold.secret and hold.due_ms == due_ms and self._lasts(hold):
@@ -159,6 +188,13 @@ class StoredQueue:
                     continue
                 hold = hold.run_out(self.batch.get(keys.CLOSED_UNTIL)) if hold.secret else hold
                 yield Due(item_id, msgspec.structs.replace(hold, due_ms=due_ms))
+
+    def _candidates(self, count: int) -> list[tuple[int, int]]:
+        if not hold_index.is_whole(self.batch):
+            return self.first_holds(count)
+        if not self.has_overdue():
+            return []
+        return HoldIndex(self.batch, self.keys.tag, self.summary.floor_ms).ended(self.batch.clock_ms, count)
 
     def append(self, op: Append) -> int:
         summary = self.summary
@@ -184,6 +220,7 @@ class StoredQueue:
             self._delete_hold(item_id, due_ms)
 
     def _delete_hold(self, item_id: int, due_ms: int) -> None:
+        self._update_index(item_id, None, due_ms)
         self.write(self.keys.hold(item_id), None)
         self.write(self.keys.due(due_ms, item_id), None)
         self.summary.hold_count -= 1

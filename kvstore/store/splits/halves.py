@@ -73,6 +73,8 @@ RULES: Final[dict[bytes, Rule]] = {
     keys.BARRIER: BOTH,
     keys.CLOSED_UNTIL: BOTH,
     keys.OUTAGES: BOTH,
+    keys.HOLD_INDEX: _key,  # It begins with the hash tag of its queue.
+    keys.HOLD_INDEX_CURSOR: BOTH,
     # Either child may get the retry of a request, or a late put with an ended lease.
     **dict.fromkeys((keys.SESSION, keys.RESULT, keys.EXPIRY, keys.LEASE_TOMBSTONE), BOTH),
     **dict.fromkeys((keys.LEASE_GENERATION, keys.LIMITS, keys.RESTORE), BOTH),

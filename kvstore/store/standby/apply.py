@@ -29,7 +29,8 @@ from kvstore.store.leases import apply as leases
 from kvstore.store.leases.ops import ATTACH, PLACEHOLDER_TTL_MS
 from kvstore.store.leftovers import has_visible_keys
 from kvstore.store.ops import applies, apply_op
-from kvstore.store.queues.layout import HOLDS
+from kvstore.store.queues import hold_index
+from kvstore.store.queues.layout import HOLDS, hold_in
 from kvstore.store.queues.stored import adopt_hold
 from kvstore.store.results import OK, Result
 from kvstore.store.slices import BYTES_PER_WORK, Steps
@@ -43,6 +44,7 @@ from kvstore.store.standby.ops import (
     CutFacts,
     Drain,
     DrainGrouped,
+    EndRenewingHolds,
     EndStandby,
     KeyRow,
     LeaseRow,
@@ -142,6 +144,7 @@ def _begin(batch: WriteBatch, op: BeginStandby | ClaimEpoch) -> bool:
     is_used = has_keys or batch.intents.locks or batch.restoring.has_barrier
     if own.phase == state.OFF and own.id != op.id and not is_used:
         batch.restoring.write_standby(batch, Standby(op.id, FOLLOWING, op.source))
+        hold_index.reset(batch)
     return batch.restoring.standby.phase == FOLLOWING
 
 
@@ -371,6 +374,7 @@ def _apply_adopt(batch: WriteBatch, op: Adopt) -> Steps[Result]:
     return [OK]
 
 
+@applies(EndRenewingHolds)
 @applies(EndStandby)
 def _apply_end(batch: WriteBatch, op: EndStandby) -> Steps[Result]:
     if not _follows(batch, op.id):
@@ -381,7 +385,7 @@ def _apply_end(batch: WriteBatch, op: EndStandby) -> Steps[Result]:
         batch.restoring.write_standby(batch, Standby(own.id))
         return _result(batch)
     start = own.sweep_from or keys.HEAD + HOLDS
-    if start < keys.LEASE and (following := (yield from _start_holds(batch, start, op.clocks))):
+    if start < keys.LEASE and (following := (yield from _start_holds(batch, start, op))):
         batch.restoring.write_standby(batch, replace(own, sweep_from=following))
         return _result(batch, True)
     found, following = yield from _page(batch, max(start, keys.LEASE), keys.LEASE_END)
@@ -397,15 +401,17 @@ def _apply_end(batch: WriteBatch, op: EndStandby) -> Steps[Result]:
     return _result(batch, following is not None)
 
 
-def _start_holds(batch: WriteBatch, start: bytes, clocks: list[tuple[int, int]]) -> Steps[bytes | None]:
+def _start_holds(batch: WriteBatch, start: bytes, op: EndStandby) -> Steps[bytes | None]:
     """Converts the deadlines of one page of held queue items from the source's clocks to this shard's.
     Returns the record key at which to continue, or None at the end."""
     found, following = yield from _page(batch, start, keys.HEAD + HOLDS + b"\xff")
-    clock_of = clocks_by_key(clocks)
+    clock_of = clocks_by_key(op.clocks)
     for record_key, head in found:
-        adopt_hold(
-            batch, record_key[1:], records.value_and_attributes(head, batch)[0], clock_of(record_key[1:])
-        )
+        key, value = record_key[1:], records.value_and_attributes(head, batch)[0]
+        clock_ms = clock_of(key)
+        if isinstance(op, EndRenewingHolds) and (hold := hold_in(key, value)):
+            clock_ms = hold.copied_at_ms(clock_ms)
+        adopt_hold(batch, key, value, clock_ms)
         if batch.spend():
             yield
     return following

@@ -47,7 +47,7 @@ OUTSIDE_OF_QUOTAS = {
     "counters leases locks": "they have limits of their own",
     "redis": "the leader measures what a command has written",
     "restore standby EtcdRestore": "a copy must be whole",
-    "SeparateValues SetLimits Seal EtcdAdvance Refuse IndexKeys": "they store no new value",
+    "SeparateValues SetLimits Seal EtcdAdvance Refuse IndexKeys IndexHolds": "they store no new value",
 }
 """By the name of an op or of its package."""
 

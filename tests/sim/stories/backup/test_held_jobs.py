@@ -1,11 +1,15 @@
-"""A hold that runs out because a switchover has closed the store does not use up a delivery."""
+"""Held jobs stay held in a copy. A hold that runs out because a switchover has closed the store does not use
+up a delivery."""
 
 import json
 
+import msgspec
 import pytest
 
 from kvstore.backup.errors import CheckFailed
+from kvstore.store.queues.layout import Hold, Layout, Summary, encoded
 from tests.sim.stages.script import N1
+from tests.sim.stages.standby import PACKED, Standby, content_of
 from tests.sim.stages.two_sites import TwoSites
 
 
@@ -71,3 +75,35 @@ def test_a_worker_that_gives_up_need_not_know_of_the_switchover():
     sites.switchover().cancel()
     assert give_up(taken) == 0
     assert give_up(take(site, "q", 3)) == 1
+
+
+def assert_held_for(site, seconds):
+    site.run(seconds - 1)
+    assert site.ask(N1, "POST", "/v1/queues/q/take").status == 204
+    site.run(2)
+    assert site.ask(N1, "POST", "/v1/queues/q/take").status == 200
+
+
+def test_a_job_that_only_an_outage_has_kept_gets_a_whole_ttl_at_a_switchover():
+    sites = TwoSites()
+    sites.source.json("POST", "/v1/queues/q/items")
+    sites.source.json("POST", "/v1/queues/q/take?ttl=5")
+    sites.source.process(N1).runtime.paused_until = sites.monotonic() + 6
+    sites.sleep(7)
+    assert sites.source.json("GET", "/v1/queues/q")["held"] == 1
+    sites.switchover().run(30.0)
+    assert_held_for(sites.standby, 5)
+
+
+def test_a_restore_gives_a_whole_ttl_to_a_hold_past_its_stored_deadline():
+    site, keys, hold = Standby(nodes=1, shards=1), Layout(b"q"), Hold(bytes(12), 1, 5_000, 6_000)
+    values = {keys.summary: encoded(Summary(2, 2, 1, hold.due_ms)), keys.item(1): b"job"}
+
+    def send(**step):
+        return content_of(site.ask(N1, "POST", "/v1/restore", msgspec.msgpack.encode(step), PACKED))
+
+    own = send(step="begin", id=b"b", revision=1 << 30, clock_ms=20_000)["id"]
+    send(step="keys", id=own, rows=[[key, value, None, None, None] for key, value in values.items()])
+    send(step="holds", id=own, rows=[[keys.hold(1), encoded(hold), 9_000]])
+    send(step="end", id=own)
+    assert_held_for(site, 5)

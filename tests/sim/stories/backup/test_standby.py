@@ -385,7 +385,8 @@ def test_a_standby_that_is_promoted_at_a_random_moment_has_exactly_its_cut(seed:
 
 
 def queue_rows(name: bytes, clock_ms: int) -> list[list]:
-    """Item 1 has 1 s left of a hold of 4 s, item 2 is delayed for 2 s, and the hold of item 3 has run out."""
+    """Item 1 has 1 s left of a hold of 4 s, item 2 is delayed for 2 s, and the hold of item 3 is past its
+    stored deadline, which an outage may have extended."""
     queue = Layout(name)
     rows = {queue.summary: msgspec.json.encode(Summary(4, 4, 3, clock_ms - 1))}
     for item_id, secret, left_ms in ((1, bytes(12), 1000), (2, b"", 2000), (3, bytes(12), -1)):
@@ -414,14 +415,14 @@ def test_holds_and_delays_of_queues_stand_still_until_the_promotion_whatever_the
         standby.promote()
     standby.promote()
     standby.run(1.5)
-    assert held() == [2, 2], "a hold ends early"
+    assert held() == [3, 3], "a hold ends early"
     standby.run(1.5)
-    assert held() == [1, 1]
-    for item_id, status in ((1, 200), (3, 404)):
+    assert held() == [2, 2]
+    for item_id, status in ((1, 200), (2, 404), (3, 200)):
         assert standby.ask(N1, "POST", f"/v1/queues/{names[0]}/{item_id}-{'0' * 24}/ack").status == status
     standby.run(1.5)
     taken = [standby.json("POST", f"/v1/queues/{names[1]}/take?wait=0s")["id"] for _ in range(3)]
-    assert (taken, held()) == ([3, 2, 1], [0, 3])
+    assert (taken, held()) == ([2, 1, 3], [0, 3])
     standby.check()
 
 

@@ -196,9 +196,9 @@ def on_queue(script, method, action, body=None):
     return json.loads(answer.body or b"{}")
 
 
-def after_an_outage(held_count, others):
+def after_an_outage(held_count, others, level=7):
     """Return the script, and a job among the held ones."""
-    script = started()
+    script = started(level)
     for done in range(0, held_count, 100):
         count = min(100, held_count - done)
         on_queue(script, "POST", "batch", {"items": [{"value": "held"}] * count})
@@ -247,3 +247,28 @@ def test_an_ordered_turn_that_acknowledges_gets_nothing_rather_than_the_wrong_it
     script, job = after_an_outage(held_count, others)
     turn = on_queue(script, "POST", "turn", {"ack": [job["token"]], "take": 2, "ordered": True})
     assert (turn["acked"], [each["value"] for each in turn["jobs"]]) == ([True], expected)
+
+
+def test_at_level_8_extended_holds_hide_nothing():
+    script, job = after_an_outage(2100, [DUE, FRESH], level=8)
+    counts = json.loads(script.ask(N1, "GET", "/v1/queues/q").body)
+    assert (counts["waiting"], counts["held"]) == (2, 2100)
+    assert on_queue(script, "GET", "peek")["value"] == "due"
+    turn = on_queue(script, "POST", "turn", {"ack": [job["token"]], "take": 3, "ordered": True})
+    assert (turn["acked"], [each["value"] for each in turn["jobs"]]) == ([True], ["due", "fresh"])
+
+
+def test_a_take_that_waits_behind_extended_holds_writes_nothing_until_a_job_comes_back():
+    script, job = after_an_outage(40, [], level=8)
+    replicas = script.process(N1).node.host.replicas.values()
+    first, second = (script.send(N2, "POST", "/v1/queues/q/take?wait=30s") for _ in range(2))
+    script.run(0.5)
+    before = [each.core.last_index for each in replicas]
+    script.run(1)
+    assert [each.core.last_index for each in replicas] == before
+    on_queue(script, "POST", f"{job['token']}/release?delay=100ms")
+    script.run(0.5)
+    assert first.is_done != second.is_done
+    script.run(5)
+    assert first.is_done
+    assert second.is_done

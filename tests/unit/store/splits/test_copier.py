@@ -152,6 +152,7 @@ def test_the_random_load_writes_every_kind_of_record_that_an_open_shard_writes()
     rare |= {keys.CHANGE_READER_PINS, keys.TIMELINES, keys.LEDGER, keys.STAGED, keys.STANDBY}
     rare |= {keys.BARRIER, keys.SWITCHOVER, keys.CLOSED_UNTIL, keys.OUTAGES}
     rare |= {keys.STAGING, keys.STAGED_WRITES, keys.PIECE_LISTS, keys.ANSWER_PIECE}  # Large Redis commands.
+    rare |= {keys.HOLD_INDEX, keys.HOLD_INDEX_CURSOR}  # See tests/unit/store/queues/test_hold_index.py.
     rare |= {keys.KEY_INDEX}  # See tests/unit/store/test_key_index.py.
     rare |= {keys.VALUE, keys.SEPARATION, keys.HISTORY_SIZE}  # See tests/unit/store/kv/test_large_values.py.
     assert set(map(keys.kind_of, written)) == {*RULES, keys.DEADLINE} - rare
