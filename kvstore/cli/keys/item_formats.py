@@ -67,16 +67,18 @@ class _Guess:
             self._judged.add(is_flagged)
             own = {number: each for number, each in objects.items() if has_flags(each) == is_flagged}
             plain = [number for number, each in own.items() if _decoded(each) is None]
-            looks_encoded = any(map(_looks_encoded, own.values()))
+            encoded_count = sum(map(_looks_encoded, own.values()))
             if not is_flagged:
-                if looks_encoded and not plain:
+                if encoded_count and not plain:
                     output.warn(f"values without `flags` look like base64, but are stored as text: {_CHOICE}")
+            elif encoded_count > len(plain):
+                continue  # This is plainly Consul's export, so each bad value is refused alone.
             elif plain := [number for number in plain if number >= self._from_line]:
                 self.obstacle = (
                     f"the input has `flags`, like Consul's export, but {self._unit} {plain[0]} does not look "
                     "like a key with a base64 value"
                 )
-            elif not looks_encoded and any(each["value"] for each in own.values()):
+            elif not encoded_count and any(each["value"] for each in own.values()):
                 output.warn(f"the values may be text, but are decoded because of `flags`: {_CHOICE}")
         return taken
 

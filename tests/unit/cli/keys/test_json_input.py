@@ -95,7 +95,7 @@ def test_so_are_first_lines_that_look_like_the_start_of_another_layout(run, clus
 
 def test_the_items_of_an_array_are_numbered_and_lost_flags_are_reported(run, cluster):
     items = [CONSUL[0], CONSUL[1] | {"flags": 42}, CONSUL[2] | {"value": None}, CONSUL[3] | {"value": "?"}, 7]
-    done = run("import", "--format", "consul", "--from-line", "2", stdin=text_of(items).encode())
+    done = run("import", "--from-line", "2", stdin=text_of(items).encode())
     assert (done.exit_code, stored(cluster)) == (1, {key: VALUES[key] for key in ("Łódź", "c/")})
     for said in ("item 4: value: not base64", "item 5: expected an object", "flags of 1 key(s)"):
         assert said in done.stderr
@@ -113,6 +113,8 @@ def items_of(*values, **more):
         (items_of("YQ=="), "kvctl", 0, {"YQ=="}, ""),
         (items_of("true", "5432"), None, 0, {"true", "5432"}, ""),
         (items_of("5432", "db.lan", flags=0), None, 1, set(), " 2 does not look like"),
+        (items_of("<redacted>", "YQ==", "YWJj", flags=0), None, 1, {"a", "abc"}, " 1: value: not base64"),
+        (items_of("YQ==", "true", "db.lan", flags=0), None, 1, set(), " 3 does not look like"),
         (items_of("5432", "db.lan", flags=7), "kvctl", 0, {"5432", "db.lan"}, "flags of 2 key(s)"),
         (items_of("AAAA", flags=0), None, 0, {"\0\0\0"}, "may be text"),
         (items_of("YWJj") + items_of("YQ==", flags=0), None, 0, {"YWJj", "a"}, "look like base64"),
@@ -143,7 +145,7 @@ def test_only_a_beginning_is_read_before_the_first_line_is_stored(first, more):
 
 @pytest.mark.parametrize(("from_line", "exit_code", "count"), [("2", 1, 0), ("3", 0, 1)])
 def test_a_skipped_value_that_is_not_base64_stops_no_import(run, cluster, from_line, exit_code, count):
-    items = items_of("Yg==", "a b", "YQ==", flags=0)
+    items = items_of("true", "a b", "YQ==", flags=0)
     for text in (text_of(*items), text_of(items, indent=1)):
         done = run("import", "--from-line", from_line, stdin=text.encode())
         assert (done.exit_code, len(stored(cluster))) == (exit_code, count)
