@@ -3,10 +3,14 @@
 Subscribers that keep reading, and callers that wait for a response, never do. Newcomers do only beyond half
 of all connections, or else a flood of silent ones would lock every other caller out.
 Long polls and watches whose peer has closed its end go last, because it may still be reading.
+
+Among long-idle connections, HTTP's go first: their callers expect an idle timeout, and reconnect unharmed.
+The *sessions* of the other ports have no such timeout, and their next command may fail.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final
@@ -17,7 +21,7 @@ LONG_IDLE_S: Final = 10.0
 NEWCOMER_S: Final = 2.0
 """A peer counts as slow once it has taken this long over its handshake, a request, or reading a response."""
 
-_LONG_IDLE, _SLOW, _IDLE, _NEWCOMER, _IN_TRANSACTION, _ABANDONED, _IN_USE = range(7)
+_LONG_IDLE, _LONG_IDLE_SESSION, _SLOW, _IDLE, _NEWCOMER, _IN_TRANSACTION, _ABANDONED, _IN_USE = range(8)
 
 
 class EvictionOrder:
@@ -35,13 +39,18 @@ class EvictionOrder:
         for ranked in self._ranks:
             ranked.sort(key=attrgetter("since_s"), reverse=True)
         del self._ranks[_NEWCOMER][: len(connections) // 2]
+        others = (each for ranked in self._ranks[_SLOW:] for each in ranked if not _is_session(each))
+        self._next_long_idle_s = min((each.since_s for each in others), default=now_s) + LONG_IDLE_S
+        """From this time on, another HTTP connection may have to go before the sessions."""
 
     def end_turn(self) -> None:
         """Keep only the long-idle connections, whose order still holds in later turns of the event loop."""
         self.is_stale = True
         del self._ranks[_SLOW:]
 
-    def pop(self) -> Connection | None:
+    def pop(self, now_s: float) -> Connection | None:
+        if self.is_stale and now_s >= self._next_long_idle_s:
+            del self._ranks[_LONG_IDLE_SESSION:]
         for rank, ranked in enumerate(self._ranks):
             while ranked:
                 if self._rank_of(connection := ranked.pop()) == rank and not connection.has_waiting_input:
@@ -59,7 +68,11 @@ class EvictionOrder:
             if connection.is_in_transaction:
                 return _IN_TRANSACTION
             if waited_s >= LONG_IDLE_S:
-                return _LONG_IDLE
+                return _LONG_IDLE_SESSION if _is_session(connection) else _LONG_IDLE
             if not connection.awaits_first_request:
                 return _IDLE
         return _SLOW if waited_s >= NEWCOMER_S else _NEWCOMER
+
+
+def _is_session(connection: Connection) -> bool:
+    return connection.listener.limits.idle_s == math.inf

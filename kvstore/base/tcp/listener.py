@@ -279,12 +279,12 @@ class Listener:
             for each in listener._lingering:
                 if address in (None, each.address):
                     return each
-        order = self._eviction_orders.get(address)
-        victim = None if order is None else order.pop()
+        order, now_s = self._eviction_orders.get(address), self.loop.time()
+        victim = None if order is None else order.pop(now_s)
         if victim is None and (order is None or order.is_stale):
-            order = self._eviction_orders[address] = EvictionOrder(self._shared(address), self.loop.time())
+            order = self._eviction_orders[address] = EvictionOrder(self._shared(address), now_s)
             self.loop.call_soon(order.end_turn)
-            victim = order.pop()
+            victim = order.pop(now_s)
         return victim
 
     def _shared(self, address: str | None) -> list[Connection]:

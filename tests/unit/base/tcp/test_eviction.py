@@ -1,6 +1,7 @@
 """Which connection gives way at a cap that several ports share."""
 
 import asyncio
+import math
 import os
 import socket
 from contextlib import ExitStack
@@ -87,6 +88,18 @@ def test_the_order_holds_across_ports_and_spares_newcomers_and_those_in_use(cap,
             ports.turn()
     assert ports.dropped == ["refused", "idle 30", "idle 20", "slow 25", "unused 5", "slow 3", "idle 9"]
     assert names == ["busy"] * 7 + ["refused"]
+
+
+def test_long_idle_sessions_go_after_the_http_connections_that_are_long_idle_by_then():
+    ports = Ports(connections_max=6)
+    ports.second.limits = ListenerLimits(idle_s=math.inf)
+    for http_s, session_s in ((20, 90), (8, 80), (1, 70)):
+        ports.connect(f"idle http {http_s}", http_s)
+        ports.connect(f"idle session {session_s}", session_s)
+    for later_s in (0, 1, 3, 4):
+        ports.connect("busy", -later_s)
+        ports.turn()
+    assert ports.dropped == ["idle http 20", "idle session 90", "idle http 8", "idle session 80"]
 
 
 def test_half_closed_reads_go_last_and_only_after_a_while():
