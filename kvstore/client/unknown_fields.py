@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
@@ -103,8 +104,10 @@ class Merge:
         if stored.startswith(b"[") and new.items and len(given := items_of(stored)) == len(old.items):
             given = _in_order_of([each.text for each in old.items], given)
             texts = [each.text for each in new.items]
+            ambiguous = _ambiguous(given, old.items, new.items)
             for at, origin in _origins(old.items, new.items).items():
-                texts[at] = self._merged(given[origin], old.items[origin], new.items[at])
+                if origin not in ambiguous or _is_same_object(old.items[origin], new.items[at]):
+                    texts[at] = self._merged(given[origin], old.items[origin], new.items[at])
             return b"[%b]" % b",".join(texts)
         return new.text
 
@@ -157,6 +160,27 @@ def _origins(old: list[Node], new: list[Node]) -> dict[int, int]:
         if is_unchanged or not one.is_object or (is_edit and not is_renamed):
             origins[at] = at
     return origins
+
+
+def _ambiguous(stored: list[bytes], old: list[Node], new: list[Node]) -> set[int]:
+    """Return the indexes of the old items that are equal but stored differently, unless they have all kept
+    their places. A copy of one could as well be a copy of another."""
+    equals: dict[Hashable, list[int]] = {}
+    for at, each in enumerate(old):
+        equals.setdefault(each.content(), []).append(at)
+
+    def are_in_place(places: list[int]) -> bool:
+        mark = Node.content if len({old[at].text for at in places}) == 1 else attrgetter("text")
+        return places[-1] < len(new) and all(
+            _is_same_object(old[at], new[at]) or mark(old[at]) == mark(new[at]) for at in places
+        )
+
+    differing = (places for places in equals.values() if len({stored[at] for at in places}) > 1)
+    return {at for places in differing if not are_in_place(places) for at in places}
+
+
+def _is_same_object(old: Node, new: Node) -> bool:
+    return old.address() is not None and old.value is new.value
 
 
 def _unique(items: list[Node], mark: Callable[[Node], Hashable], matched: set[int]) -> dict[Hashable, int]:

@@ -157,3 +157,19 @@ def test_equal_content_counts_for_more_than_an_empty_id():
     server = make_dataclass("Server", [("id", str, ""), ("host", str, "")])
     stored = [{"host": "a", "since": 1}, {"id": "", "host": "b", "since": 2}]
     assert updated(list[server], stored, lambda old: [replace(old[0])])[0]["since"] == 1
+
+
+@pytest.mark.parametrize(
+    ("change", "kept"),
+    [
+        (copy.deepcopy, [0, 1, 2]),
+        (lambda old: old[::-1], [2, 1, 0]),
+        (lambda old: copy.deepcopy([old[1], old[0], old[2]]), [None, None, 2]),
+        (lambda old: [replace(old[1]), replace(old[0]), old[2]], [None, None, 2]),
+        (lambda old: [old[1], replace(old[1])], [1, None]),
+        (lambda old: [replace(old[0]), old[0]], [None, 0]),
+    ],
+)
+def test_a_copy_never_inherits_from_an_equal_item_that_is_stored_differently(change, kept):
+    stored = [{"number": 1, "since": 0}, {"number": 1, "land": "de", "since": 1}, {"number": 2, "since": 2}]
+    assert [each.get("since") for each in updated(list[Phone], stored, change)] == kept
