@@ -88,6 +88,18 @@ def test_a_stale_read_leaves_a_replica_that_has_just_hung():
     assert script.value(outsider, "k", "stale") == "v"
 
 
+def test_an_idle_leader_dates_its_stale_reads_by_its_last_quorum():
+    script, leader, *_ = with_outsider()
+    script.put(leader, "k", "v")
+    script.run(10)
+    target = "/v1/kv/k?consistency=stale&max_staleness=1s"
+    script.part(leader)
+    script.run(0.3)
+    assert script.ask(leader, "GET", target).status == 200
+    script.run(0.8)
+    assert script.ask(leader, "GET", target).status != 200
+
+
 @pytest.mark.slow
 def test_the_late_report_of_a_deposed_leader_is_ignored():
     script, leader, follower, _, outsider = with_outsider()
