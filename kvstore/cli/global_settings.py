@@ -145,21 +145,23 @@ class Settings:
         timeout in contexts.toml is ignored, because it is meant for single requests."""
         return self._given("timeout", self.timeout_s)
 
-    def client(self, *, is_long: bool = False) -> Client:
+    def client(self, *, is_long: bool = False, token: str | None = None) -> Client:
         """Returns a client. By default the client suits a few calls: it sends them to any endpoint, without
         first fetching the routing table.
 
         `is_long` is for long-running commands: the client discovers all nodes and keeps retrying while they
-        fail."""
-        return self._client(self.endpoint_list(), is_long=is_long)
+        fail. `token` replaces the user's own."""
+        return self._client(self.endpoint_list(), is_long=is_long, token=token)
 
     def client_of(self, address: str) -> Client:
         """Returns a client for one specific node, at the address that `/v1/routes` lists."""
         is_tls = self.endpoint_list()[0].startswith("https://")
         return self._client([f"https://{address}" if is_tls else address], is_long=False)
 
-    def _client(self, endpoints: list[str], *, is_long: bool) -> Client:
+    def _client(self, endpoints: list[str], *, is_long: bool, token: str | None = None) -> Client:
         from kvstore.client.blocking.client import Client
+
+        token = token or self.token()
 
         def make(kind: type[Client]) -> Client:
             return kind(
@@ -168,14 +170,14 @@ class Settings:
                 direct=is_long,
                 patient=is_long,
                 tls=self._client_tls(endpoints),
-                token=self.token(),
+                token=token,
             )
 
         if self.kept is None or is_long:
             return make(Client)
         from kvstore.cli.kept_client import KeptClient
 
-        key = (*endpoints, self.timeout(), self.token(), *map(self._file, ("ca", "cert", "key")))
+        key = (*endpoints, self.timeout(), token, *map(self._file, ("ca", "cert", "key")))
         if key not in self.kept:
             self.kept[key] = make(KeptClient)
         return self.kept[key]

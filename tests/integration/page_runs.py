@@ -89,8 +89,9 @@ def environment(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
     }
 
 
-def follow(page: str, demo: Demo, tmp_path: Path, runner: str | None = None) -> None:
-    """Run the page's blocks that are not exempt, and those that it leaves to the test file `runner`."""
+def follow(page: str, demo: Demo, tmp_path: Path, runner: str | None = None, times: int = 1) -> None:
+    """Run the page's blocks that are not exempt, and those that it leaves to the test file `runner`.
+    Each runs `times` times in a row."""
     sessions = {
         language: Session(command, tmp_path, demo.environment, demo.within)
         for language, command in LANGUAGES.items()
@@ -105,7 +106,8 @@ def follow(page: str, demo: Demo, tmp_path: Path, runner: str | None = None) -> 
             if "file" in block.notes:
                 (tmp_path / block.notes["file"]).write_text(demo.localized(block.text))
             elif block.is_runnable:
-                run(block, sessions[block.language], demo, f"{page}:{block.line}")
+                for _ in range(times):
+                    run(block, sessions[block.language], demo, f"{page}:{block.line}")
     finally:
         for session in sessions.values():
             session.close()

@@ -69,3 +69,11 @@ def test_the_task_goes_as_its_page_says(environment: dict[str, str], page: str, 
     with private_network() as within:
         follow(page, Demo((), within, variables), tmp_path)
     assert "has no effect" not in "".join(each.read_text() for each in tmp_path.glob("n?.log"))
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root, for a network in which the page's ports are free")
+def test_the_set_up_of_users_can_run_twice(environment: dict[str, str], tmp_path: Path) -> None:  # noqa: F811
+    variables = environment | {"KVSTORE_TIMEOUTS_FOUNDING_S": "0.5", "KVCTL_TIMEOUT": "30s"}
+    with private_network() as within:
+        follow("docs/operations/users.md", Demo((), within, variables), tmp_path, times=2)

@@ -12,7 +12,7 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.command import LazyGroup, require_unix, warn_unused
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.errors import KvError, NotFound
+from kvstore.errors import Denied, KvError, NotApplied, NotFound, OutcomeUnknown, Unauthenticated, Unavailable
 
 if TYPE_CHECKING:
     from kvstore.client import Client
@@ -88,20 +88,63 @@ def enable(settings: Settings, is_observed: bool) -> None:
     Examples:
       kvctl auth enable --observe
       export KVCTL_TOKEN=$(kvctl auth enable)"""
-    body: dict[str, Any] = {"mode": "observe" if is_observed else "on"}
-    with settings.client() as client:
-        token = None
-        if not is_observed and not client.fetch("GET", "/v1/auth")["admins"]:
-            token, hashes = new_token(FIRST_ADMIN)
-            body["admin"] = {"name": FIRST_ADMIN, "tokens": hashes}
-        found = client.fetch("PUT", "/v1/auth", body)
-    if token is not None and found["admin_made"]:
-        print_secret(settings, token)
-        settings.hint("this token of the user 'admin' is not shown again")
+    mode, before = "observe" if is_observed else "on", settings.fetch("GET", "/v1/auth")
+    if is_observed or before["admins"]:
+        found = settings.fetch("PUT", "/v1/auth", {"mode": mode})
+    else:
+        found = _enable_with_first_admin(settings)
+    if (before["mode"], found["mode"]) == ("on", "observe"):
+        output.warn(
+            "authentication was on, and the store is now open to everybody: `kvctl auth enable` closes it"
+        )
     settings.hint(f"administrators: {', '.join(found['admins']) or 'none'}")
-    _warn_if_stricter(body["mode"], found["mode"])
+    _warn_if_stricter(mode, found["mode"])
     if found["mode"] == "observe":
         settings.hint("nothing is refused yet: see kvctl auth status")
+
+
+def _enable_with_first_admin(settings: Settings) -> Any:
+    """Prints the new token, unless it is certain that the cluster has not stored it."""
+    from kvstore.cli.processes.child import graceful_termination
+
+    token, hashes = new_token(FIRST_ADMIN)
+    body = {"mode": "on", "admin": {"name": FIRST_ADMIN, "tokens": hashes}}
+    is_stored: bool | None = None
+    with graceful_termination(), settings.client(token=token) as admin:
+        try:
+            # If the first answer is lost, the retry finds an administrator already, or is refused.
+            found = settings.fetch("PUT", "/v1/auth", body)
+            is_stored = found["admin_made"] or _is_known(admin, *hashes)
+        except (Unauthenticated, Denied, Unavailable, OutcomeUnknown) as error:
+            is_stored = _is_known(admin, *hashes)
+            if not is_stored:
+                is_stored = (
+                    None if isinstance(error, OutcomeUnknown) else is_stored
+                )  # It may still be applied.
+                raise
+            found = admin.fetch("GET", "/v1/auth")
+        except NotApplied:
+            is_stored = False
+            raise
+        finally:
+            if is_stored is not False:
+                print_secret(settings, token)
+                settings.hint("this token of the user 'admin' is not shown again")
+            if is_stored is None:
+                output.warn(
+                    "authentication may be on: keep the token, and repeat the command with it in KVCTL_TOKEN"
+                )
+    return found
+
+
+def _is_known(client: Client, token_id: str) -> bool | None:
+    """Whether the cluster has the client's token, or None if it does not say."""
+    try:
+        return any(token_id in each["tokens"] for each in client.fetch("GET", "/v1/users")["users"])
+    except Unauthenticated:
+        return False
+    except KvError:
+        return None
 
 
 @auth.command("disable", is_write=True, short_help="Turn authentication off.")

@@ -1,0 +1,79 @@
+"""`kvctl auth enable` prints the token that it has made whenever the cluster may have stored it."""
+
+import pytest
+
+from kvstore.cli.security.access import new_token
+from kvstore.client import Client
+from tests.support.interception import Answer, Drop, problem
+
+
+def drop(seen):
+    raise Drop
+
+
+def on_puts(hook):
+    return lambda seen: hook(seen) if seen.method == "PUT" else None
+
+
+def is_admin(cluster, printed):
+    with Client(*cluster.endpoints, token=printed.strip()) as kv:
+        return kv.fetch("GET", "/v1/auth")["mode"] == "on"
+
+
+@pytest.mark.parametrize(
+    "in_place_of_the_answer",
+    [
+        drop,
+        lambda _: problem(504, "outcome-unknown"),
+        lambda _: Answer(200, {"mode": "on", "admins": ["admin"], "admin_made": False}),
+    ],
+    ids=["nothing", "timeout", "that of a retry"],
+)
+def test_a_lost_answer_does_not_lose_the_token(run, cluster, in_place_of_the_answer):
+    cluster.after = on_puts(
+        lambda seen: in_place_of_the_answer(seen) if seen.response.status == 200 else None
+    )
+    done = run("auth", "enable")
+    assert (done.exit_code, is_admin(cluster, done.stdout)) == (0, True)
+
+
+@pytest.mark.slow
+def test_the_token_is_printed_if_the_outcome_stays_unknown(run, cluster):
+    cluster.after = lambda seen: drop(seen) if cluster.requests("PUT", "/v1/auth") else None
+    done = run("auth", "enable")
+    cluster.after = None
+    assert done.exit_code != 0
+    assert "keep the token" in done.stderr
+    assert is_admin(cluster, done.stdout)
+
+
+def test_the_token_is_printed_after_an_interruption(run, cluster, monkeypatch):
+    def fetch(client, method, *more, fetch=Client.fetch):
+        found = fetch(client, method, *more)
+        if method == "PUT":
+            raise KeyboardInterrupt
+        return found
+
+    monkeypatch.setattr(Client, "fetch", fetch)
+    done = run("auth", "enable")
+    assert (done.exit_code, is_admin(cluster, done.stdout)) == (130, True)
+
+
+def test_no_token_is_printed_after_a_refusal_or_if_another_caller_was_first(run, cluster):
+    def enable_first(_):
+        cluster.before = None
+        cluster.ask(
+            "PUT", "/v1/auth", {"mode": "on", "admin": {"name": "admin", "tokens": new_token("admin")[1]}}
+        )
+
+    for hook in (lambda _: problem(409, "access-refused"), enable_first):
+        cluster.before = on_puts(hook)
+        done = run("auth", "enable")
+        assert (done.exit_code != 0, done.stdout) == (True, "")
+
+
+def test_observe_warns_only_if_it_opens_the_store(run, monkeypatch):
+    assert run("auth", "enable", "--observe").stderr == ""
+    monkeypatch.setenv("KVCTL_TOKEN", run("auth", "enable").stdout)
+    done = run("auth", "enable", "--observe")
+    assert (done.exit_code, "open to everybody" in done.stderr) == (0, True)
