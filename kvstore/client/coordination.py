@@ -492,11 +492,13 @@ class HeldClaim:
         claim."""
         return self.failure is not None and not self.is_gone and self._clock() >= self._until
 
-    def release(self, core: ClientCore, call: Release, timeout_s: float, start: Event) -> Plan[None]:
-        """Release the claim. A lease that may have expired is not revoked, because another client may have
-        reused its id."""
-        if self._has_token or self._clock() < self._until:
-            yield from execute(core, call, min(RELEASE_S_MAX, timeout_s), start)
+    def release(
+        self, core: ClientCore, call: Release, timeout_s: float, start: Event, late: Release | None = None
+    ) -> Plan[None]:
+        """Release the claim. Another client may have reused the id of a lease that may have expired. So such
+        a lease is revoked only by `late`, which must name its generation."""
+        if safe := call if self._has_token or self._clock() < self._until else late:
+            yield from execute(core, safe, min(RELEASE_S_MAX, timeout_s), start)
 
     def give_up(
         self,

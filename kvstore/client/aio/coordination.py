@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine, Generator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from kvstore.client import coordination as claim_plans
@@ -44,8 +45,14 @@ class Renewer(BaseRenewer[asyncio.Event]):
             self._claim.end(error)
         if self._claim.why_lost is not None:
             self._report_loss()
-        if not self.may_finish_late:
-            self._give_up_if_lapsed()
+        if not self._claim.has_lapsed:
+            self._driver.open_claims.discard(self)
+
+    def stop(self) -> None:
+        """A finalizer may call this from any thread, even after the loop has closed."""
+        if not self._is_inherited and self._driver.loop is not None:
+            with suppress(RuntimeError):
+                self._driver.loop.call_soon_threadsafe(self._start_release)
 
     async def leave(self) -> bool:
         """Release the claim at the end of the block, and return whether it was held until now. The release
@@ -58,16 +65,15 @@ class Renewer(BaseRenewer[asyncio.Event]):
     def _start_release(self) -> asyncio.Task[None]:
         """Start the release, unless it has already started, and return its task."""
         if self._releasing is None:
+            self._driver.open_claims.discard(self)
             if self._renewals is not None:
                 self._renewals.cancel()
             self._releasing = self._driver.in_task(self._release_or_give_up())
         return self._releasing
 
     async def _release_or_give_up(self) -> None:
-        driver = self._driver
-        self._give_up_if_lapsed()
         try:
-            await driver.drive(self._claim.release(driver.core, self._release, driver.timeout_s, event()))
+            await self._driver.drive(self._release_now())
         except KvError:
             self._give_up()
 
@@ -76,6 +82,7 @@ class Renewer(BaseRenewer[asyncio.Event]):
         if not self.claim.is_over:
             self._claim.end(LockLost("its client was closed"))
             self._report_loss()
+        if self._claim.is_lost:
             self._start_release()
 
 

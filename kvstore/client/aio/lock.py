@@ -63,12 +63,12 @@ class Lock(BaseLock[Held]):
     async def _acquire_for(self, caller: object, blocking: bool, wait: Duration | None) -> Held | None:
         caller = caller or _task()
         try:
-            held = await self._acquire(self._before_acquire(caller, blocking, wait))
+            held = await self._acquire(self._before_acquire(caller, blocking, wait), caller)
         except Locked:
             if blocking:
                 raise
             return None
-        self._owners[held] = caller
+        self._own(held, caller)
         return held
 
     async def _release_for(self, caller: object) -> None:
@@ -98,7 +98,9 @@ class Lock(BaseLock[Held]):
 
         return cast("F", call)
 
-    async def _acquire(self, options: ClaimOptions) -> Held:
+    async def _acquire(self, options: ClaimOptions, caller: object = None) -> Held:
+        if lapsed := self._lapsed(caller or _task()):
+            await lapsed.leave()
         return await acquire(self._driver, self._named_queue(), options, self._name)
 
     async def _lead(self, job: Callable[[Held], Awaitable[T]]) -> T:

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast, overload
 
@@ -24,23 +23,14 @@ if TYPE_CHECKING:
     from kvstore.client.arguments import Duration
 
 
-class JobRenewer(Renewer):
-    def stop(self) -> None:
-        """Give the item back in the background. A finalizer may call this from any thread, even after the
-        loop has closed."""
-        if not self._is_inherited and self._driver.loop is not None:
-            with suppress(RuntimeError):
-                self._driver.loop.call_soon_threadsafe(self._start_release)
-
-
 @with_spans(object, ack="job.ack", release="job.release")
 class Job(BaseJob[asyncio.Event]):
     """An item of a queue that this worker holds. The client renews the hold until `ack` or `release`.
 
     A block of `async with job:` acknowledges the item at its end, and gives it back after an exception."""
 
-    _renewer: JobRenewer
-    _renewer_type = JobRenewer
+    _renewer: Renewer
+    _renewer_type = Renewer
 
     ack = awaited(JobCommands.ack)
     release = awaited(JobCommands.release)

@@ -36,7 +36,10 @@ Flag = TypeVar("Flag", bound=_Flag)
 
 
 class BaseRenewer(forks.PerProcess, Generic[Flag]):
-    """Renews one claim in the background, and releases it in the end."""
+    """Renews one claim in the background, and releases it in the end.
+
+    A loss only stops the renewals. An outage may have kept the claim in the store, where it still protects
+    the work of a holder that has yet to notice the loss."""
 
     _flag_type: type[Flag]
 
@@ -51,8 +54,8 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         self.late_release: Callable[[], ApiCall[Any]] | None = None
         """Builds the call for `HeldClaim.give_up`."""
         self.is_given_up = False
-        self.may_finish_late = False
-        """Set for a job: after an outage, the store may still accept the ack of a lapsed hold."""
+        self.owner: object = None
+        """The thread or task that got this lock from `acquire`."""
 
     @property
     def claim(self) -> HeldClaim:
@@ -67,14 +70,22 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
     def lost_error(self) -> KvError:
         return coordination.lost(self.claim, self._name, self._what)
 
+    def stop(self) -> None:
+        """Have the claim released in the background."""
+        raise NotImplementedError
+
     def _report_loss(self) -> None:
         if not self._lost.is_set():
             self._lost.set()
             log.warning("%s", self.lost_error().detail)
 
-    def _give_up_if_lapsed(self) -> None:
-        if self._claim.has_lapsed:
+    def _release_now(self) -> Plan[None]:
+        """Return the first try of the release. If it fails, `_give_up` must follow."""
+        driver, claim = self._driver, self._claim
+        if claim.has_lapsed:
             self._give_up()
+        late = self.late_release() if self.late_release and claim.has_lapsed else None
+        return claim.release(driver.core, self._release, driver.timeout_s, driver.event(), late)
 
     def _give_up(self) -> None:
         driver, claim = self._driver, self.claim
@@ -133,8 +144,8 @@ class BaseLease(Generic[Flag]):
 
 
 def owed_revoke(driver: BaseDriver, lease: str | None) -> Release | None:
-    """Return the call that must precede a grant with this id, if the client is still giving up a lease that
-    has it."""
+    """Return the call that must precede a grant with this id, if the store may still have a lease of this
+    client with it."""
     earlier = driver.attached.get(BaseLease, {}).get(lease) if isinstance(lease, str) else None
     if earlier is None or not (earlier.claim.has_lapsed or earlier.is_given_up) or earlier._is_inherited:
         return None

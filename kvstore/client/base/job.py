@@ -36,7 +36,6 @@ class _Renewer(Protocol[Lost]):
     _release: Release
     _claim: HeldClaim
     late_release: Callable[[], ApiCall[Any]] | None
-    may_finish_late: bool
 
     @property
     def claim(self) -> HeldClaim: ...
@@ -76,7 +75,6 @@ class BaseJob(Generic[Flag]):
             queue._driver, claim, release, queue.name, f"job {self.id} of queue"
         )
         self._renewer.late_release = partial(_release_lapsed, queue, taken.token, claim)
-        self._renewer.may_finish_late = True
         self._renewer.start()
 
     def __repr__(self) -> str:

@@ -8,10 +8,11 @@ import sys
 import warnings
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from weakref import WeakValueDictionary
 
 from kvstore.client import arguments
 from kvstore.client.base.blocks import Blocks
-from kvstore.client.base.coordination import BaseHeld, log
+from kvstore.client.base.coordination import BaseHeld, BaseRenewer, log
 from kvstore.client.base.driver import BaseDriver
 from kvstore.client.base.supervisor import Supervisor
 from kvstore.client.coordination import ClaimOptions, ClaimQueue
@@ -34,6 +35,9 @@ class BaseLock(Generic[Held]):
         self._blocks: Blocks[Held] = Blocks()
         self._owners: dict[Held, object] = {}
         """For each result of `acquire`: the thread or task that called it."""
+        self._acquired: WeakValueDictionary[bytes, BaseRenewer[Any]]
+        self._acquired = driver.attached.setdefault(BaseLock, WeakValueDictionary())
+        """The latest result of `acquire` for each lock, from any lock object of the client."""
 
     def __bool__(self) -> bool:
         advice = "use `with`, acquire(blocking=False) or locked()"
@@ -66,6 +70,20 @@ class BaseLock(Generic[Held]):
             return self._options if blocking else self._options._replace(wait_s=0.0)
         wait_s = arguments.seconds(wait, "wait", may_be_zero=True, may_be_endless=True)
         return self._options._replace(wait_s=wait_s)
+
+    def _own(self, held: Held, caller: object) -> None:
+        """Record a result of `acquire`. It shows that the client's earlier hold of this lock has ended."""
+        self._owners[held] = caller
+        if self._queue.permits == 1:
+            if (earlier := self._acquired.get(self._queue.key)) and earlier.claim.is_lost:
+                earlier.stop()
+            held._renewer.owner = caller
+            self._acquired[self._queue.key] = held._renewer
+
+    def _lapsed(self, caller: object) -> Any:
+        """Return the renewer of the caller's lost hold, behind which it would otherwise queue, or None."""
+        earlier = self._acquired.get(self._queue.key)
+        return earlier if earlier and earlier.owner is caller and earlier.claim.has_lapsed else None
 
     def _latest(self, caller: object) -> list[Held]:
         """Return the caller's latest hold, or none."""

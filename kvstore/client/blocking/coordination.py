@@ -38,6 +38,7 @@ class Renewer(BaseRenewer[threading.Event]):
         """Keeps the result of `Lock.acquire` alive. The caller may drop that `Held` object, whose finalizer
         would then free the lock."""
         self._end = Latch()
+        self._is_left_to_expire = False
         self._thread: threading.Thread | None = None
 
     def start(self) -> None:
@@ -54,13 +55,12 @@ class Renewer(BaseRenewer[threading.Event]):
                 claim.end(error)
         if claim.why_lost is not None:
             self._report_loss()
-        self.holder = None
-        if self.may_finish_late:
-            self._end.wait()
-        self._give_up_if_lapsed()
+        if not claim.has_lapsed:
+            self.holder = None
         self._end.wait()
+        self.holder = None
         self._notice_fork()  # under gevent, this thread is a greenlet and survives a fork
-        if self._is_inherited:
+        if self._is_inherited or self._is_left_to_expire:
             return
         if not claim.is_over:
             claim.end(
@@ -68,13 +68,16 @@ class Renewer(BaseRenewer[threading.Event]):
             )
             self._report_loss()
         try:
-            driver = self._driver
-            driver.drive(claim.release(driver.core, self._release, driver.timeout_s, event()))
+            self._driver.drive(self._release_now())
         except KvError:
             self._give_up()
 
     def stop(self) -> None:
-        """Have the thread release the claim, without waiting for it."""
+        self._end.set()
+
+    def drop(self) -> None:
+        """For a finalizer. A lost claim is left to expire, because the loss may be why it was dropped."""
+        self._is_left_to_expire = self._claim.is_lost and not self._end.is_set()
         self._end.set()
 
     def leave(self) -> bool:
@@ -104,7 +107,7 @@ class Lease(LeaseCommands[threading.Event]):
 
     def __del__(self) -> None:
         if hasattr(self, "_renewer"):  # `__init__` may have been interrupted
-            self._renewer.stop()
+            self._renewer.drop()
 
     def __enter__(self) -> Lease:
         self._renewer.start()
@@ -127,7 +130,7 @@ class Held(BaseHeld[threading.Event]):
 
     def __del__(self) -> None:
         if hasattr(self, "_renewer"):  # `__init__` may have been interrupted
-            self._renewer.stop()
+            self._renewer.drop()
 
     def release(self) -> None:
         """Release the lock, from any thread or task. Raises LockLost if it was not held throughout."""

@@ -56,7 +56,7 @@ class Lock(BaseLock[Held]):
                 raise
             return None
         held._renewer.holder = held
-        self._owners[held] = caller
+        self._own(held, caller)
         return held
 
     def release(self) -> None:
@@ -128,6 +128,8 @@ class Lock(BaseLock[Held]):
         return cast("F", generator if inspect.isgeneratorfunction(function) else call)
 
     def _acquire(self, options: ClaimOptions) -> Held:
+        if lapsed := self._lapsed(threading.current_thread()):
+            lapsed.leave()
         return acquire(self._driver, self._named_queue(), options, self._name)
 
     def _lead(self, job: Callable[[Held], T]) -> T:

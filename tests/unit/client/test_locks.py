@@ -8,6 +8,7 @@ import inspect
 import os
 import socket
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from unittest.mock import create_autospec
@@ -26,6 +27,7 @@ from kvstore.client import (
     Unavailable,
 )
 from kvstore.client.base.coordination import BaseRenewer
+from kvstore.client.coordination import AGAIN_S
 from tests.support.either_client import cluster, kv  # noqa: F401
 from tests.support.live_cluster import problem
 from tests.support.processes import until
@@ -510,14 +512,27 @@ def test_a_leader_repeats_its_job_only_after_an_outage_of_its_own_cluster(kv, cl
     assert len(runs) == 1 + is_own
 
 
+def refuse_renewals(seen):
+    return problem(503, "no-leader") if "keepalive" in seen.target else None
+
+
+def was_released(cluster):
+    return any(seen.method == "DELETE" and "/sessions" not in seen.target for seen in cluster.seen)
+
+
+@pytest.fixture
+def quick_lapse(cluster, monkeypatch):
+    """Renewals fail, and the store keeps all holds. On a busy machine, a TTL may pass before any renewal."""
+    has_lapsed = property(lambda own: own.is_lost and not own.is_gone)
+    monkeypatch.setattr("kvstore.client.coordination.HeldClaim.has_lapsed", has_lapsed)
+    monkeypatch.setattr("kvstore.client.coordination.Acquisition._confirm", lambda *_: iter(()))
+    cluster.stop_clock()
+    cluster.before = refuse_renewals
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("kind", "ends_block"),
-    [("lock", False), ("lock", True), ("lease", False), ("lease", True), ("job", True)],
-)
-def test_a_hold_that_an_outage_has_kept_is_given_up_when_the_store_is_back(
-    kv, blocking, cluster, kind, ends_block
-):
+@pytest.mark.parametrize("kind", ["lock", "lease", "job"])
+def test_a_hold_that_an_outage_has_kept_is_given_up_when_the_store_is_back(kv, blocking, cluster, kind):
     cluster.stop_clock()
     blocking.queue("q").put("v")
     take, is_free = {
@@ -525,22 +540,69 @@ def test_a_hold_that_an_outage_has_kept_is_given_up_when_the_store_is_back(
         "lease": (lambda: kv.grant(3), lambda: not blocking.leases()),
         "job": (lambda: kv.queue("q", ttl=3).take(), lambda: blocking.queue("q").peek()),
     }[kind]
-    with suppress(ZeroDivisionError), ExitStack() as block:
-        held = block.enter_context(take())
+    with suppress(ZeroDivisionError), take() as held:
         cluster.before = lambda seen: problem(503, "no-leader")
         until(held.lost.is_set)
-        if ends_block:
-            block.__exit__(ZeroDivisionError, ZeroDivisionError(), None)
-        cluster.before = lambda seen: problem(503, "no-leader") if "keepalive" in seen.target else None
-        until(is_free)
-        assert held.lost.is_set()
         raise ZeroDivisionError
+    cluster.before = refuse_renewals
+    until(is_free)
+
+
+@pytest.mark.parametrize("kind", ["lock", pytest.param("lease", marks=pytest.mark.slow)])
+def test_a_lost_hold_is_released_only_at_the_end_of_its_block(kv, blocking, cluster, quick_lapse, kind):
+    with suppress(KvError), kv.lock("jobs", ttl=1) if kind == "lock" else kv.grant(1) as held:
+        until(held.lost.is_set)
+        time.sleep(3 * AGAIN_S)
+        is_early = was_released(cluster)
+    assert not is_early
+    until(lambda: not is_taken(blocking) and not blocking.leases())
+
+
+@pytest.mark.slow
+def test_a_lost_lock_is_released_when_its_owner_acquires_it_again(kv, blocking, quick_lapse, one_task):
+    lost = kv.lock("jobs", ttl=1).acquire().lost
+    until(lost.is_set)
+    gc.collect()
+    with ThreadPoolExecutor(1) as other:
+        assert other.submit(lambda: blocking.lock("jobs").acquire(blocking=False)).result() is None
+    assert kv.lock("jobs", ttl=600).acquire(blocking=False)
+
+
+@pytest.mark.slow
+def test_another_thread_of_the_client_waits_behind_a_lost_lock(blocking, quick_lapse):
+    lock = blocking.lock("jobs", ttl=1)
+    until(lock.acquire().lost.is_set)
+    with ThreadPoolExecutor(1) as other:
+        assert other.submit(lock.acquire, blocking=False).result() is None
+
+
+@pytest.mark.slow
+def test_closing_releases_lost_holds_but_their_finalizers_do_not(cluster, blocking, quick_lapse):
+    with Client(*cluster.endpoints) as kv:
+        kept, dropped = (kv.grant(1, name).__enter__() for name in ("kept", "dropped"))
+        for lost in (kv.lock("jobs", ttl=1).acquire().lost, kept.lost, dropped.lost):
+            until(lost.is_set)
+        del dropped
+        gc.collect()
+        assert not was_released(cluster)
+    assert (is_taken(blocking), [each.id for each in blocking.leases()]) == (False, ["dropped"])
+
+
+@pytest.mark.slow
+async def test_closing_an_async_client_releases_its_lost_holds(cluster, blocking, quick_lapse):
+    async with AsyncClient(*cluster.endpoints) as kv:
+        lease = await kv.grant(1).__aenter__()
+        await (await kv.lock("jobs", ttl=1).acquire()).lost.wait()
+        await lease.lost.wait()
+        gc.collect()
+        assert not was_released(cluster)
+    assert (is_taken(blocking), blocking.leases()) == (False, [])
 
 
 def test_the_id_of_a_lost_lease_can_be_granted_again_at_once(kv, cluster, monkeypatch):
     monkeypatch.setattr("kvstore.client.coordination.HeldClaim.give_up", lambda *_: (each for each in ()))
     cluster.stop_clock()
-    cluster.before = lambda seen: problem(503, "no-leader") if "keepalive" in seen.target else None
+    cluster.before = refuse_renewals
     with pytest.raises(LeaseNotFound), kv.grant(3, id="service") as lease:
         until(lease.lost.is_set)
     assert kv.grant(3, id="service").id == "service"
@@ -569,7 +631,7 @@ def test_a_lapsed_job_is_left_to_its_handler(kv, blocking, cluster, monkeypatch,
     monkeypatch.setattr("kvstore.client.coordination.HeldClaim.has_lapsed", property(lambda own: own.is_lost))
     cluster.stop_clock()
     blocking.queue("q").put("v")
-    cluster.before = lambda seen: problem(503, "no-leader") if "keepalive" in seen.target else None
+    cluster.before = refuse_renewals
     outcome = pytest.raises(ItemLost) if is_checked else nullcontext()
     with outcome, kv.queue("q", ttl=1, max_deliveries=1).take() as job:
         until(job.lost.is_set)
