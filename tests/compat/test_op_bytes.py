@@ -14,7 +14,7 @@ from kvstore.store.etcd.ops import EtcdAdvance, EtcdCountingShrink, EtcdCounting
 from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import PutOptions, RangeOptions
 from kvstore.store.leases.ops import Grant
-from kvstore.store.locks.ops import Poll
+from kvstore.store.locks.ops import Poll, Wait
 from kvstore.store.outages import Outage
 from kvstore.store.queues import ops as queues
 from kvstore.store.redis.ops import ExpireAndNotify, Write
@@ -111,6 +111,12 @@ OUTAGE_OPS: dict[str, commands.Op] = {
     "poll-again": Poll(b"_locks/l", b"b" * 16, 3, 9_000, 3_000, 21_000, b"v", 1, 2),
     "lapse": queues.Lapse(b"q", 1, SECRET),
 }
+WAIT_OPS: dict[str, commands.Op] = {
+    "wait-holds": Wait(b"_locks/l", b"a" * 16, 1, 9_000, 3_000, 20_000, b"v", 1),
+    "wait-waits": Wait(b"_locks/l", b"b" * 16, 2, 9_000, 8_000, 20_000, b"v", 1),
+    "wait-outage": Outage(700),
+    "wait-shorter": Wait(b"_locks/l", b"b" * 16, 2, 9_000, 3_000, 20_000, b"v", 1),
+}
 HOLD_INDEX_OPS: dict[str, commands.Op] = {
     "indexed-outage": Outage(700),
     "indexed-put": queues.Enqueue(b"q", b"v"),
@@ -169,6 +175,7 @@ def current() -> dict[str, str]:
         STRICT_OPS,
         LEFTOVER_OPS,
         OUTAGE_OPS,
+        WAIT_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

@@ -221,6 +221,8 @@ class Taking:
             self._keeps_place = poll_until + step_s < self._wait_until
             if self._keeps_place:
                 self._wait_until = poll_until
+        is_long_request = terms.poll is None and self._wait_ms > 0
+        self._is_timed = is_long_request and backend.router.level >= levels.TIMED_WAITS
         self._is_abandoned = False
         self._waiting: Promise[ReadAnswer[ClaimAnswer | None] | None] | None = None
 
@@ -232,6 +234,7 @@ class Taking:
         try:
             result = await self._enter()
             has_entered = True
+            result = await self._trim_wait(result)
             if not result.holds and result.left_ms > 0:
                 if (waited := await self._wait()) is None:
                     return StillWaiting(self._attempt, poll_ms(self._terms.ttl_ms))
@@ -273,6 +276,21 @@ class Taking:
             self._wait_ms = max(self._wait_ms, min(floor_ms + 1 - clock_ms - AHEAD_MS_MAX, ops.WAIT_MS_MAX))
         raise Unavailable("the shard's clock is not known well enough to enter the queue", retry_after=1)
 
+    async def _trim_wait(self, entered: LockResult) -> LockResult:
+        """Shorten an entry that would outlast this request, for example because entering took long. An outage
+        may keep the request from withdrawing it."""
+        left_ms = max(1, int((self._wait_until - self._backend.runtime.now()) * 1000))
+        if entered.holds or not self._is_timed or entered.left_ms <= left_ms + WITHDRAWAL_S * 1000:
+            return entered
+        self._wait_ms = left_ms
+        return await self._enter_again()
+
+    async def _enter_again(self) -> LockResult:
+        answer = await self._send_enter()
+        if answer.code == REFUSED:
+            raise Locked(_ENTRY_EXPIRED)
+        return answer.result_of(ops.Enter)
+
     async def _wait(self) -> LockResult | None:
         """Wait in the queue. If the lock is granted, confirm it with a second `Enter` op. If the wait ends
         first, leave the queue. Return None if only the poll has ended."""
@@ -288,10 +306,7 @@ class Taking:
         if fence is None:
             raise Locked(_ENTRY_EXPIRED)
         if fence:
-            answer = await self._send_enter()
-            if answer.code == REFUSED:
-                raise Locked(_ENTRY_EXPIRED)
-            return answer.result_of(ops.Enter)
+            return await self._enter_again()
         if self._keeps_place:
             if failure is not None:
                 raise failure
@@ -338,6 +353,8 @@ class Taking:
         )
         if self._terms.poll is not None:
             op = ops.Poll(**asdict(op), permits=self._terms.permits, answered=self._terms.poll)
+        elif self._is_timed:
+            op = ops.Wait(**asdict(op), permits=self._terms.permits)
         elif self._terms.permits > 1:
             op = ops.EnterSemaphore(**asdict(op), permits=self._terms.permits)
         return self._queue.write(op, self._deadline)

@@ -23,6 +23,7 @@ LEAVE: Final = 25
 RENEW: Final = 26
 ENTER_SEMAPHORE: Final = 64
 POLL: Final = 118
+WAIT: Final = 119
 
 CLAIM_BYTES_MIN: Final = 16
 CLAIM_BYTES_MAX: Final = 64
@@ -94,6 +95,15 @@ class Poll(Enter, frozen=True, tag=POLL):
 
     def adds_data(self) -> bool:
         return not self.answered
+
+
+class Wait(Enter, frozen=True, tag=WAIT):
+    """Like `EnterSemaphore`, for a caller that waits in one long request. That request ends on time also in
+    an outage, so no outage extends its place in the queue. If the latest attempt is sent again with a shorter
+    wait, its place ends sooner."""
+
+    SPEC = Spec(level=levels.TIMED_WAITS)
+    permits: Annotated[int, Meta(ge=1, le=PERMITS_MAX)]
 
 
 class LeaveResult(LockResult):

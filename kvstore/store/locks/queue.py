@@ -28,7 +28,7 @@ empty queue sets that number. The key is written for each new holder, and delete
 
 **Deadlines.** A waiting entry expires shortly after its wait. When it becomes the holder, the caller's node
 has `PICKUP_MS` to confirm by sending its `Enter` again. That op and each `Renew` start the entry's TTL. The
-shard's outages extend all these (`store/outages.py`).
+shard's outages extend all these (`store/outages.py`), except for the wait of a `Wait`.
 
 **Silent waiters.** An open connection does not show that its caller lives. So a waiter may *poll*: it sends a
 new attempt several times in each *span*, which is its TTL up to `SPAN_MS_MAX`. After a span of silence it is
@@ -55,6 +55,7 @@ from kvstore.store.locks.ops import (
     LockResult,
     Poll,
     Renew,
+    Wait,
 )
 from kvstore.store.ops import applies
 from kvstore.store.results import IDENTITY_MISMATCH, LOCK_LOST, OK, OTHER_PERMITS, QUEUE_FULL, REFUSED, Result
@@ -110,13 +111,19 @@ class QueueEntry(msgspec.Struct, array_like=True):
     """The total of the shard's outages when `due_ms` was set."""
     polls: bool = False
     """The latest attempt was a `Poll`."""
+    is_timed: bool = False
+    """The latest attempt was a `Wait`."""
 
     def pack(self) -> bytes:
-        """Leaves out the fields of feature level 7 while they are unused."""
-        return _encode(self if self.outages_ms or self.polls else msgspec.structs.astuple(self)[:-2])
+        """Leaves out the fields of feature levels 7 and 8 while they are unused."""
+        if self.is_timed:
+            return _encode(self)
+        return _encode(msgspec.structs.astuple(self)[: -1 if self.outages_ms or self.polls else -3])
 
     def ends_ms(self, outages_ms: int) -> int:
         """`due_ms`, extended by the outages since it was set. `outages_ms` is their present total."""
+        if self.is_timed and not self.fence:
+            return self.due_ms
         return self.due_ms + outages_ms - self.outages_ms
 
     def stay_ms(self, wait_ms: int) -> int:
@@ -325,13 +332,14 @@ class Queue:
         return 0 if holder is None else holder.fence
 
 
+@applies(Wait)
 @applies(Poll)
 @applies(EnterSemaphore)
 @applies(Enter)
 def _enter(batch: WriteBatch, op: Enter) -> Result:
     claim, attempt, wait_ms, not_after_ms = op.claim, op.attempt, op.wait_ms, op.not_after_ms
     queue = Queue(batch, op.name)
-    permits = op.permits if isinstance(op, EnterSemaphore | Poll) else 1
+    permits = op.permits if isinstance(op, EnterSemaphore | Poll | Wait) else 1
     if not queue.count:
         queue.permits = permits
     known, entry = queue.claimed(claim)
@@ -345,9 +353,12 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
             if isinstance(op, Poll):
                 entry.drop_up_to(op.answered)
             entry.join(attempt)
-            entry.not_after_ms, entry.is_taken, entry.polls = not_after_ms, False, isinstance(op, Poll)
+            entry.not_after_ms, entry.is_taken = not_after_ms, False
+            entry.polls, entry.is_timed = isinstance(op, Poll), isinstance(op, Wait)
             due_ms = entry.due_ms if entry.fence else batch.clock_ms + entry.stay_ms(wait_ms)
             queue.set_due(known.order, entry, due_ms)
+        elif entry.is_timed and attempt == entry.attempts[-1] and not entry.fence:
+            queue.set_due(known.order, entry, min(entry.due_ms, batch.clock_ms + entry.stay_ms(wait_ms)))
         return queue.result_of(known.order, entry)
     if known is not None and known.over:
         return [LOCK_LOST]
@@ -364,7 +375,7 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
     if known is not None:
         queue.write_claim(claim, known, None)
     entry = QueueEntry(claim, not_after_ms, [attempt], op.ttl_ms, 0, 0, False, op.value)
-    entry.polls = isinstance(op, Poll)
+    entry.polls, entry.is_timed = isinstance(op, Poll), isinstance(op, Wait)
     return queue.result_of(queue.add(entry, wait_ms), entry)
 
 

@@ -37,6 +37,7 @@ NOT_BY_CLIENTS = {
     "redis.DropStaged": "it deletes only hidden records, after a refusal",
     "etcd.EtcdShrink": "from feature level 3 on, EtcdLargeShrink takes its place",
     "outages.": "leaders propose it after the faults",
+    "locks.Wait": "it differs from Enter only for waiters, which no copy has",
     "locks.Poll": "it differs from Enter only for waiters, which no copy has",
     "queues.Lapse": "it writes what Fail or Excuse would",
     "queues.ExcuseHolds": "promotions and cancelled switchovers propose it",

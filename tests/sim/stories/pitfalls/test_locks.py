@@ -90,7 +90,7 @@ def a_late_copy_of_a_waiter_s_request_arrives() -> None:
     copies: list[peer.PeerMessage] = []
 
     def copy(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage:
-        if _op_of(message)[0] == lock_commands.ENTER:
+        if _op_of(message)[0] == lock_commands.WAIT:
             copies.append(message)
         return message
 
@@ -122,12 +122,12 @@ def _keep_no_tombstones(patch: pytest.MonkeyPatch) -> None:
 
 def _forget_not_after(patch: pytest.MonkeyPatch) -> None:
     """Keep tombstones for the normal time, but accept an ENTER after its `not_after` as new."""
-    enter = OPS[lock_commands.ENTER]
+    enter = OPS[lock_commands.WAIT]
 
     def late_is_fine(batch: WriteBatch, op: lock_commands.Enter) -> Any:
         return enter.apply(batch, replace(op, not_after_ms=max(op.not_after_ms, batch.clock_ms)))
 
-    patch.setitem(OPS, lock_commands.ENTER, enter._replace(apply=late_is_fine))
+    patch.setitem(OPS, lock_commands.WAIT, enter._replace(apply=late_is_fine))
 
 
 # --- 44: the caller hangs up

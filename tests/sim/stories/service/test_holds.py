@@ -69,6 +69,36 @@ def test_a_poll_that_cannot_work_is_refused_by_name(headers):
     assert (answer.status, b"KV-Poll" in answer.body) == (400, True)
 
 
+@pytest.mark.parametrize(("level", "waiting_count"), [(7, 1), (8, 0)])
+def test_from_level_8_an_outage_does_not_extend_the_wait_of_one_request(level, waiting_count):
+    script = started(level)
+    hold(script)
+    waiter = script.send(N1, "POST", LOCK, b'{"ttl": 3, "wait": 20}')
+    script.run(1)
+    lose_majority(script, 40)
+    assert (waiter.status >= 500, waiting(script)) == (True, waiting_count)
+
+
+def test_a_request_that_entered_late_keeps_no_place_beyond_its_wait():
+    script = started(8)
+    hold(script)
+    script.part(N1, N2, N3)
+    script.run(3)
+    waiter = script.send(N1, "POST", LOCK, b'{"ttl": 3, "wait": 60}')
+    lose_majority(script, 40)
+    assert waiting(script) == 1
+    lose_majority(script, 35)
+    assert (waiter.status >= 500, waiting(script)) == (True, 0)
+
+
+def lose_majority(script, seconds):
+    script.part(N1, N2, N3)
+    script.part(N2, N3)
+    script.run(seconds)
+    script.mend()
+    script.run(3)
+
+
 def test_a_revoke_of_one_generation_spares_the_next():
     script = started()
 
