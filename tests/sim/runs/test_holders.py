@@ -16,9 +16,11 @@ from tests.support.shares import few
     [
         ("living", "holds kept"),
         ("python", "holds reported as lost"),
+        ("block", "looks into a block after its loss"),
         ("dead", "dead holders"),
         ("hung", "hung programs"),
         ("patient", "queues served in order"),
+        ("impatient", "queues of callers that gave up"),
         pytest.param("very_patient", "queues served in order", marks=pytest.mark.slow),
     ],
 )

@@ -1,9 +1,10 @@
-"""The real `kvctl` on virtual time, for the commands that copy a cluster. Its connections, threads, clocks
-and random numbers are replaced. Its files are real."""
+"""The real `kvctl` on virtual time, for the commands that copy a cluster, and the real blocking client. Their
+connections, threads, clocks and random numbers are replaced. Their files are real."""
 
 from __future__ import annotations
 
 import importlib
+import logging
 import os
 import pkgutil
 import random
@@ -26,12 +27,15 @@ from kvstore.cli import global_settings, output, progress
 from kvstore.cli.cluster import promote, switchover
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.main import cli
-from kvstore.client.blocking import driver
+from kvstore.client.base import driver as base_driver
+from kvstore.client.base import job, supervisor
+from kvstore.client.blocking import coordination, driver
 from kvstore.client.transport.exchange import CLOSED, QUIET, REJECTED, Failure, Fault, Reply, Send
 from tests.sim.world import threads
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.threads import Event, Future, Program, this_program
 from tests.sim.world.world import EPOCH_S, World
+from tests.support.virtual_client import claims_timed_by
 
 PACKAGES = ("kvstore.backup", "kvstore.cli.backup")
 Link = Callable[[Send], Reply | Failure]
@@ -141,13 +145,10 @@ class _Pool:
 
 @contextmanager
 def virtual_kvctl(world: World) -> Iterator[None]:
-    stand_ins = _stand_ins(world)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("KVCTL_")}
-    with ExitStack() as stack:
-        for module in (driver, global_settings, output, progress, promote, switchover, *_modules()):
-            for name, value in list(vars(module).items()):
-                if id(value) in stand_ins:
-                    stack.enter_context(patch.object(module, name, stand_ins[id(value)]))
+    with _virtual(
+        world, driver, global_settings, output, progress, promote, switchover, *_modules()
+    ) as stack:
         for each in (
             patch.dict(os.environ, environment, clear=True),
             patch.object(signal, "signal", lambda *_: None),
@@ -158,6 +159,29 @@ def virtual_kvctl(world: World) -> Iterator[None]:
         ):
             stack.enter_context(each)
         yield
+
+
+@contextmanager
+def virtual_clients(world: World) -> Iterator[None]:
+    """Lets a `Client` hold locks, leases and jobs, in a `Program` that has a `link`."""
+    with (
+        _virtual(world, driver, base_driver, coordination, job, supervisor),
+        claims_timed_by(lambda: world.now),
+        patch.object(coordination.Renewer, "_flag_type", Event),
+        patch.object(logging.getLogger("kvstore.client.locks"), "disabled", True),
+    ):
+        yield
+
+
+@contextmanager
+def _virtual(world: World, *modules: ModuleType) -> Iterator[ExitStack]:
+    stand_ins = _stand_ins(world)
+    with ExitStack() as stack:
+        for module in modules:
+            for name, value in list(vars(module).items()):
+                if id(value) in stand_ins:
+                    stack.enter_context(patch.object(module, name, stand_ins[id(value)]))
+        yield stack
 
 
 def _modules() -> Iterator[ModuleType]:
@@ -183,7 +207,7 @@ def _stand_ins(world: World) -> dict[int, object]:
         like(threading, Thread=threads.Thread, Event=Event),
         like(secrets, token_hex=lambda count: rng.randbytes(count).hex()),
         like(socket, gethostname=lambda: "operator"),
-        like(os, getpid=lambda: 1),
+        like(os, getpid=lambda: 1, urandom=rng.randbytes),
         (output.say, lambda text, *_: this_program().say(text)),
         (random, rng),
         (datetime, Datetime),

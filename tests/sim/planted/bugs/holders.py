@@ -6,8 +6,11 @@ from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
+from kvstore import levels
 from kvstore.client import coordination
+from kvstore.client.base.coordination import BaseRenewer
 from kvstore.client.transport.exchange import Sleep
+from kvstore.node.features import SUPPORTED
 from kvstore.node.replication import outage_meter
 from kvstore.node.replication.outage_meter import OutageMeter
 from kvstore.store import outages
@@ -76,6 +79,24 @@ def lost_hold_is_not_given_up() -> Iterator[None]:
         yield Sleep(0.0)
 
     with patch.object(coordination.HeldClaim, "give_up", give_up):
+        yield
+
+
+@planted(0, "a loss releases the hold", aim=_aim("block", "lost_majority"), sign="inside the block")
+def loss_releases_the_hold() -> Iterator[None]:
+    report_loss = BaseRenewer._report_loss
+
+    def report_and_give_up(renewer: BaseRenewer[Any]) -> None:
+        report_loss(renewer)
+        renewer._give_up()
+
+    with patch.object(BaseRenewer, "_report_loss", report_and_give_up):
+        yield
+
+
+@planted(0, "an outage extends a request's wait", aim=_aim("impatient", "long_outage"), sign="had given up")
+def outage_extends_a_wait() -> Iterator[None]:
+    with patch.object(levels, "TIMED_WAITS", SUPPORTED + 1):
         yield
 
 

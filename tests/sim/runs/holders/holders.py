@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
+from functools import partial
 
-from tests.sim.runs.holders.holds import HOLDS, Job, keep_trying
+from kvstore.client import Client, LeaseNotFound, LockLost
+from kvstore.client.blocking.lock import Lock
+from kvstore.client.coordination import ClaimOptions
+from kvstore.store.leases.ops import HOME_PREFIX
+from tests.sim.runs.holders.holds import HOLDS, QUEUES, Job, has_lease, keep_trying
 from tests.sim.runs.holders.role import LATE_S, Role
 from tests.sim.runs.holders.uptime import EDGES_S, LOOK_S, QUEUE_EDGES_S
+from tests.sim.world.kvctl import endpoints
+from tests.sim.world.plans import TIMEOUT_S
 from tests.sim.world.threads import sleep
 
 SEARCH_S = 3.0
@@ -25,7 +33,7 @@ def living(role: Role) -> None:
 
 
 def python(role: Role) -> None:
-    """The Python client reports a loss only after a long outage, and then gives the hold up."""
+    """The Python client reports a loss only after a long outage, and can then give the hold up."""
     client, uptime = role.client(), role.uptime
     hold = HOLDS[role.kind](client, role.name, role.ttl_s)
     claim = hold.claim
@@ -44,6 +52,37 @@ def python(role: Role) -> None:
         sleep(0.2)
     if hold.is_held():
         role.fail(f"the hold that was reported as lost at {lost_at:.2f} is not given up")
+
+
+def block(role: Role) -> None:
+    """A program goes on with its block after a loss. Its hold lasts as long as the store would keep it, and
+    is released at the end of the block."""
+    uptime, reader, name, ttl_s = role.uptime, role.client(), role.name, role.ttl_s
+    with Client(*endpoints(role.site.cluster).split(","), timeout=TIMEOUT_S) as kv:
+        if role.kind == "lease":
+            holding, key = kv.grant(ttl_s, name), HOME_PREFIX + name.encode()
+            is_held = partial(has_lease, reader, name)
+        else:
+            queue = QUEUES[role.kind](name, "holder")
+            holding, key = Lock(kv._driver, queue, ClaimOptions(ttl_s, 0, TIMEOUT_S), name), queue.key
+            is_held = partial(reader.call, queue.leader())
+        renewed_at = role.now
+        with suppress(LockLost, LeaseNotFound), holding as held:
+            while (left_s := held.remaining) > 0 and role.site.goes_on(0.0):
+                renewed_at = role.now + left_s - ttl_s
+                sleep(LOOK_S)
+            while held.remaining <= 0 and uptime.served_s(key, renewed_at + ttl_s) < SEARCH_S:
+                if not is_held() and uptime.counted_s_max(key, renewed_at) < ttl_s:
+                    role.fail("the client has released its hold inside the block")
+                    return
+                role.count("looks into a block after its loss")
+                sleep(0.2)
+        ended_at = role.now
+        while is_held():
+            if uptime.served_s(key, ended_at) > SEARCH_S and is_held():
+                role.fail(f"the hold of the block that ended at {ended_at:.2f} is not released")
+                return
+            sleep(0.2)
 
 
 def dead(role: Role) -> None:

@@ -70,11 +70,15 @@ class Lease(HttpHold):
         )
 
     def is_held(self) -> bool:
-        try:
-            self.client.call(coordination.lease_info(self._name))
-        except LeaseNotFound:
-            return False
-        return True
+        return has_lease(self.client, self._name)
+
+
+def has_lease(client: PlanClient, name: str) -> bool:
+    try:
+        client.call(coordination.lease_info(name))
+    except LeaseNotFound:
+        return False
+    return True
 
 
 class Lock(HttpHold):

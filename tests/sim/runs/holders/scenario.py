@@ -12,6 +12,7 @@ An `Aim` names troubles as its faults, and roles as its clients.
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from itertools import count
 from random import Random
 from typing import Any
@@ -31,18 +32,21 @@ from tests.sim.runs.holders.uptime import Uptime
 from tests.sim.runs.scenario import Scenario
 from tests.sim.runs.together.site import Site
 from tests.sim.world.cluster import SimCluster
+from tests.sim.world.kvctl import exchange, virtual_clients
 from tests.sim.world.threads import Thread, sleep
 
 ROLES = {
     "living": (holders.living, [*HOLDS]),
     "python": (holders.python, [each for each in HOLDS if each != "etcd"]),
+    "block": (holders.block, ["lease", *QUEUES]),
     "dead": (holders.dead, [*HOLDS]),
     "hung": (waiters.hung, [*QUEUES]),
     "patient": (waiters.patient, [*QUEUES]),
+    "impatient": (waiters.impatient, [*QUEUES]),
     "very_patient": (waiters.very_patient, [*QUEUES]),
 }
 """With the kinds of holds that each can have."""
-CROWD = {"living": 4, "python": 2, "dead": 3, "hung": 1, "patient": 1}
+CROWD = {"living": 4, "python": 2, "block": 2, "dead": 3, "hung": 1, "patient": 1, "impatient": 1}
 TTLS_S = (6.0, 6.0, 9.0)
 """Two thirds of a TTL must cover what is not made up for of three outages in a row, and the search for a node
 that serves."""
@@ -81,7 +85,8 @@ class Holders(Scenario):
         return []
 
     def _run(self) -> None:
-        with self.site.cleanup:
+        self.site.program.link = partial(exchange, [self.cluster])
+        with virtual_clients(self.world), self.site.cleanup:
             self.cluster.start_all()
             self.site.program.spawn(self._direct)
             limit_s = 1.5 * self.fault_s + RUN_S_MAX

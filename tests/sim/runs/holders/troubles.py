@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from random import Random
 
 from kvstore.core.raft.quorum import majority
+from kvstore.service.coordination.locks import ANSWER_S, WITHDRAWAL_S
 from kvstore.types import NodeId, ShardId, node_of
 from tests.sim.runs.together.site import Site
 from tests.sim.world.threads import sleep
@@ -21,6 +22,7 @@ NODES_MIN = {
     "split": 1,
     "cut_off_leader": 3,
     "lost_majority": 3,
+    "long_outage": 3,
     "transfers": 3,
 }
 """Each trouble is a method of `Troubles`, and needs this many nodes. `move` needs one without a replica."""
@@ -65,6 +67,10 @@ class Troubles:
 
     def lost_majority(self) -> None:
         self._some_way()(self._some_majority(), self._ttl_s * self._rng.uniform(1.0, 2.0))
+
+    def long_outage(self) -> None:
+        """It outlasts a node's attempts to withdraw a waiter."""
+        self._some_way()(self._some_majority(), self._ttl_s + ANSWER_S + WITHDRAWAL_S)
 
     def restart_of_all(self) -> None:
         self._kill(self._cluster.node_ids(), self._length_s())

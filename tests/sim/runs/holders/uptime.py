@@ -58,6 +58,11 @@ class Uptime:
         drift_s = (self._world.now - since) * DRIFT_MAX
         return self.served_s(key, since, edges_s) - restart_count * RESTART_S - drift_s
 
+    def clock_s_min(self, key: bytes, since: float) -> float:
+        """The least time by which the clock of the key's shard has advanced. It runs through outages."""
+        stopped_s = sum(each + RESTART_S for each in self._spells_s(key, since, OFF))
+        return (self._world.now - since) * (1 - DRIFT_MAX) - stopped_s
+
     def counted_s_max(self, key: bytes, since: float) -> float:
         made_up_s = sum(max(0.0, each - UNNOTICED_S) for each in self._spells_s(key, since, DOWN))
         return (self._world.now - since - made_up_s) * (1 + DRIFT_MAX)

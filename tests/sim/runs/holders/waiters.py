@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from kvstore.base.http.messages import Response
 from kvstore.client.transport import codec
 from tests.sim.checks.pace import DRIFT_MAX
 from tests.sim.clients.caller import parse
@@ -69,13 +70,7 @@ def patient(role: Role, wait_s: float = 0.0) -> None:
     them hangs until it is dropped, and joins again. One waits in a single plain request."""
     line, began_at, is_over = Line(role), role.now, Event()
 
-    def keep(hold: Lock) -> None:
-        if not keep_trying(hold, role.ttl_s, lambda seconds: not is_over.wait(seconds)):
-            role.fail("a living holder has lost its hold")
-        line.release(hold, hold.client)
-
-    for _ in range(line.permits):
-        role.start(keep, line.acquire(role.client(), "holder"))
+    line.keep_permits(is_over)
     sleeper = role.client()
     threads = {name: line.join(line.take_turn, role.client(), name) for name in ("first", "second")}
     threads["sleeper"] = line.join(line.take_turn, sleeper, "sleeper")
@@ -105,6 +100,30 @@ def very_patient(role: Role) -> None:
     patient(role, REQUEST_S_MAX + 5.0)
 
 
+def impatient(role: Role) -> None:
+    """Callers come until a trouble begins, and wait in one request each. It may keep them from leaving the
+    queue, but it does not extend their waits: none of them gets the lock afterwards."""
+    line, is_over, wait_s = Line(role), Event(), role.rng.randint(2, 8)
+
+    def ask() -> None:
+        if (response := line.ask_plainly(wait_s)) and response.status < 500 and response.status != 409:
+            role.fail(f"a caller behind a living holder gets {response.status}: {response.body}")
+
+    line.keep_permits(is_over)
+    entered_at = role.now
+    while role.site.goes_on(role.rng.uniform(0, 1.0)) and role.troubles.calm_since <= entered_at:
+        line.join(ask)
+        entered_at = role.troubles.wait_for_calm()  # A trouble that begins now may hold the request up.
+    while role.uptime.clock_s_min(line.key, entered_at) < wait_s + DROP_S + LATE_S:
+        sleep(0.2)
+    is_over.set()
+    role.count("queues of callers that gave up")
+    while "holder" in (holders := line.holders()) and "plain" not in holders:
+        sleep(0.1)
+    if "plain" in holders:
+        role.fail("the lock has gone to a caller that had given up")
+
+
 class Line:
     """One queue. It checks that no more clients believe to hold than there are permits."""
 
@@ -129,6 +148,18 @@ class Line:
         hold.claim.end()
         client.call(hold.release)
 
+    def keep_permits(self, is_over: Event) -> None:
+        """Living holders take all permits, and release them at the event."""
+        role = self._role
+
+        def keep(hold: Lock) -> None:
+            if not keep_trying(hold, role.ttl_s, lambda seconds: not is_over.wait(seconds)):
+                role.fail("a living holder has lost its hold")
+            self.release(hold, hold.client)
+
+        for _ in range(self.permits):
+            role.start(keep, self.acquire(role.client(), "holder"))
+
     def take_turn(self, client: PlanClient, value: str) -> None:
         hold = self.acquire(client, value)
         sleep(0.1)
@@ -136,9 +167,22 @@ class Line:
 
     def wait_plainly(self) -> None:
         """The request may fail with its node or its shard, but must not be told that its place is gone."""
+        role = self._role
+        if (response := self.ask_plainly(REQUEST_S_MAX)) is None:
+            return
+        if response.status == 200:
+            role.count("plain waiters served")
+            self.fences["plain"] = (granted := parse(response.body))["fence"]
+            self._reader.call(self._queue.release(granted["token"]))
+        elif response.status < 500:
+            role.fail(f"a plain request has lost its place: {response.body}")
+
+    def ask_plainly(self, wait_s: float) -> Response | None:
+        """Waits in one request. None if its node dies."""
         role, cluster, answer = self._role, self._role.site.cluster, Future()
-        process = cluster.processes[role.site.some_node()]
-        fields = {"ttl": role.ttl_s, "wait": REQUEST_S_MAX, "value": "plain"}
+        if (process := cluster.processes.get(role.site.some_node())) is None:
+            return None
+        fields = {"ttl": role.ttl_s, "wait": wait_s, "value": "plain"}
         if self.permits > 1:
             fields["permits"] = self.permits
         headers = {"Content-Type": "application/json"}
@@ -147,14 +191,8 @@ class Line:
         )
         while not answer.ended.wait(1.0):
             if not process.runtime.is_alive:
-                return
-        response = answer.result()
-        if response.status == 200:
-            role.count("plain waiters served")
-            self.fences["plain"] = (granted := parse(response.body))["fence"]
-            self._reader.call(self._queue.release(granted["token"]))
-        elif response.status < 500:
-            role.fail(f"a plain request has lost its place: {response.body}")
+                return None
+        return answer.result()
 
     def join(self, *work: Any) -> Thread:
         """Starts a waiter, and gives it the time to enter the queue. No trouble may be near."""
