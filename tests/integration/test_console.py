@@ -381,6 +381,16 @@ def test_queues_show_their_counts_and_their_names_as_text(page, api):
     expect(cells).to_have_text([f"é{MARKUP}", "2", re.compile(r"\d s"), "1", "1"])
 
 
+def test_dead_letters_are_listed_with_their_errors_as_text(page, api):
+    api("POST", "/v1/queues/mail/items", b"to ann")
+    token = api("POST", "/v1/queues/mail/take?max_deliveries=1")["token"]
+    api("POST", f"/v1/queues/mail/{token}/release?error={quote(MARKUP, safe='')}")
+    page.goto("#/queues")
+    page.get_by_role("row").filter(has_text="mail").get_by_role("link", name="1").click()
+    cells = page.get_by_role("row").filter(has_text="to ann").get_by_role("cell")
+    expect(cells).to_have_text([re.compile(r"\d+"), "to ann", "1", MARKUP])
+
+
 def test_running_and_delayed_jobs_are_listed_and_cancelled(page, api):
     for query in ("", "?delay=2h"):
         api("POST", f"/v1/queues/hooks/items{query}", MARKUP.encode())
