@@ -184,7 +184,8 @@ class Command(click.Command):
         except click.NoSuchOption as error:
             from kvstore.cli import habits
 
-            if meant := habits.OPTIONS.get((top_name, error.option_name)):
+            name = error.option_name
+            if meant := habits.OPTIONS.get((top_name, name)) or habits.FORM_OPTIONS.get(name):
                 raise click.UsageError(f"{error.message} Did you mean {meant!r}?", context) from None
             dashes = "A key or value that begins with a dash must come after --"
             raise click.UsageError(f"{error.format_message()} {dashes}.", context) from None

@@ -51,6 +51,9 @@ OPTIONS = {
 }
 """For a top-level command and an option that it lacks, the command line to suggest."""
 
+FORM_OPTIONS = {"--json": "-o json", "--jsonl": "-o jsonl", "--raw": "-o raw"}
+"""For an option that any command may lack, the option to suggest."""
+
 SET_WORDS = {
     "EX": "put KEY VALUE --ttl DURATION",
     "PX": "put KEY VALUE --ttl DURATION",

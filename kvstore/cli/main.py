@@ -40,6 +40,8 @@ _SECTIONS = {
         "shell": ("kvstore.cli.shell.command:shell", "Type commands, with history and completion of keys."),
         "bench": ("kvstore.cli.bench.command:bench", "Measure throughput and latency."),
         "completion": ("kvstore.cli.completion:completion", "Print the shell completion script."),
+        "help": ("kvstore.cli.about:help_", "Print the help of kvctl, or of COMMAND."),
+        "version": ("kvstore.cli.about:version", "Print the version of kvctl."),
     },
     "Running a cluster": {
         "init": ("kvstore.cli.cluster.init:init", "Write a commented cluster.yaml."),

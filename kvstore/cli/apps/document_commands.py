@@ -16,7 +16,7 @@ import click
 from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DEFAULT_TIMEOUT_S, Settings
-from kvstore.cli.keys.kv import value_of
+from kvstore.cli.keys.kv import content_of
 from kvstore.errors import Conflict, InvalidArgument, KvError, NotFound
 
 if TYPE_CHECKING:
@@ -105,7 +105,7 @@ class Documents(NamedTuple):
         from kvstore.base.config.errors import ConfigError
         from kvstore.base.config.yaml_text import read_yaml
 
-        content = value_of(file if file == "-" else f"@{file}")
+        content = content_of(file)
         try:
             schema = {"*": self.schema()}
             wanted = self.parse(tree := read_yaml(content, file, schema, output.warn))

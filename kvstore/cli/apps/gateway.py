@@ -19,7 +19,7 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-from kvstore.cli.keys.kv import value_of
+from kvstore.cli.keys.kv import content_of
 from kvstore.cli.security.access import print_secret
 from kvstore.errors import InvalidArgument, KvError
 
@@ -216,7 +216,7 @@ def import_(settings: Settings, file: str) -> None:
       kvctl gateway token ls -o json | kvctl gateway token import -
     """
     try:
-        found = json.loads(value_of(file if file == "-" else f"@{file}"), object_pairs_hook=_object)
+        found = json.loads(content_of(file), object_pairs_hook=_object)
     except (ValueError, RecursionError) as error:
         raise Failure(
             f"{file}: expected JSON, a list of tokens: {_describe_error(error)}", exit_codes.USAGE

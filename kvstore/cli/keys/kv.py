@@ -34,12 +34,19 @@ def value_of(argument: str) -> bytes:
             raise click.UsageError(f"stdin: {error.strerror or error}") from error
     if argument.startswith("@@"):
         return key_of(argument[1:])
-    if argument.startswith("@"):
-        try:
-            return Path(argument[1:]).read_bytes()
-        except OSError as error:
-            raise click.UsageError(f"VALUE {argument}: {error.strerror}") from error
-    return key_of(argument)
+    return _read(argument[1:], f"VALUE {argument}") if argument.startswith("@") else key_of(argument)
+
+
+def content_of(file: str) -> bytes:
+    """Returns the bytes of a FILE argument, or stdin for "-"."""
+    return value_of(file) if file == "-" else _read(file, file)
+
+
+def _read(path: str, shown: str) -> bytes:
+    try:
+        return Path(path).read_bytes()
+    except OSError as error:
+        raise click.UsageError(f"{shown}: {error.strerror}") from error
 
 
 def key_of(argument: str) -> bytes:
@@ -249,13 +256,15 @@ def ls(
             return
         form = settings.form()
         is_bare = keys_only or form == "raw"
-        _list(form, client.scan(**bounds, limit=limit, keys_only=is_bare, reverse=reverse), keys_only)
+        items = client.scan(**bounds, limit=limit, keys_only=is_bare, reverse=reverse)
+        # Fetch the first page before printing anything, so that a failure leaves no partial output.
+        first = next(items, None)
+        _list(form, chain([] if first is None else [first], items), keys_only)
+    if first is None and prefix.endswith("*"):
+        settings.hint("PREFIX is no pattern, so leave out the *")
 
 
-def _list(form: str, items: Iterator[Item], keys_only: bool) -> None:
-    # Fetch the first page before printing anything, so that a failure leaves no partial output.
-    first = next(items, None)
-    found = chain([] if first is None else [first], items)
+def _list(form: str, found: Iterator[Item], keys_only: bool) -> None:
     if form == "raw":
         for item in found:
             click.echo(item.key)

@@ -86,7 +86,8 @@ def lock(
     its child processes get SIGTERM, and SIGKILL after --grace. kvctl forwards signals to them, and releases
     the lock when they have exited.
 
-    Without CMD, kvctl prints the fence and holds the lock until it is interrupted.
+    Without CMD, kvctl prints the fence and holds the lock until it is interrupted. To list the locks that are
+    held, run `kvctl ls _locks/`.
 
     \b
     Exit codes: CMD's own; 4 if the lock was not acquired; 1 if it was lost; 3 if --show finds it free.
@@ -107,6 +108,8 @@ def lock(
         return
     if command:
         require_unix("kvctl lock with a command")
+    elif name in ("ls", "list"):
+        settings.tell(f"this acquires a lock named {name}; `kvctl ls _locks/` lists the locks that are held")
     holder = None if value is None else key_of(value)
     with graceful_termination(), settings.client(is_long=True) as client, ExitStack() as holding:
         with _showing_queue(settings, client, ClaimQueue.lock(_as_utf8(name)), name):

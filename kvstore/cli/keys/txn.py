@@ -14,7 +14,7 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Quiet
 from kvstore.cli.global_settings import DURATION, Settings, text_of
-from kvstore.cli.keys.kv import item_fields, key_of, value_of
+from kvstore.cli.keys.kv import content_of, item_fields, key_of, value_of
 from kvstore.client import op
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
@@ -87,7 +87,7 @@ def txn(
     if source is not None:
         if compares or then or otherwise:
             raise click.UsageError("give either a document, or --if, --then and --else")
-        parts = _of_document(value_of(source if source == "-" or source.startswith("@") else f"@{source}"))
+        parts = _of_document(value_of(source) if source.startswith("@") else content_of(source))
     else:
         if not compares and not then:
             raise click.UsageError("give --if and --then, or a document: -, @FILE")

@@ -112,6 +112,22 @@ def test_a_wrong_variable_is_named(
     assert "expected" in refused.stderr or "is not one of" in refused.stderr
 
 
+@pytest.mark.parametrize("words", [(), ("get",), ("lease",), ("lease", "grant")])
+def test_help_prints_the_same_as_the_option(words: tuple[str, ...]) -> None:
+    assert run_kvctl("help", *words).stdout == run_kvctl(*words, "--help").stdout != ""
+
+
+def test_version_prints_the_same_as_the_option() -> None:
+    assert run_kvctl("version").stdout == run_kvctl("--version").stdout != ""
+
+
+def test_a_lock_named_ls_is_acquired_with_a_hint(run: Run, cluster: LiveCluster) -> None:
+    cluster.ask("POST", "/v1/locks/ls", {"ttl": "1h"})
+    done = run("lock", "ls", "--wait", "0")
+    assert (done.exit_code, "kvctl ls _locks/" in done.stderr) == (4, True)
+    assert run("ls", "_locks/", "-o", "raw").stdout == "_locks/ls\n"
+
+
 def test_a_misspelt_command_is_guessed(run: Run) -> None:
     assert "Did you mean 'explain'?" in run("expalin").stderr
 
@@ -273,6 +289,10 @@ def test_a_word_of_another_tool_suggests_the_closest_command(run, typed, meant):
         ("get f/ --prefix", "Did you mean 'ls PREFIX'?"),
         ("list --prefix=f/", "Did you mean 'ls PREFIX'?"),
         ("get a -w json", "Did you mean 'get KEY -o json'?"),
+        ("get a --json", "Did you mean '-o json'?"),
+        ("limit apply nope.yaml", "Error: nope.yaml: No such file or directory"),
+        ("help expalin", "Did you mean 'explain'?"),
+        ("help get more", "get has no further commands."),
         ("TTL a", "Did you mean 'get -o json'?"),
         ("lease timetolive 7", "Did you mean 'get -o json'?"),
         ("set a 1 ex 60", "Did you mean 'put KEY VALUE --ttl DURATION'?"),
