@@ -50,9 +50,11 @@ def test_the_last_administrator_stays(change: object) -> None:
     change(WITH_ADMIN)
     with pytest.raises(AccessRefused, match="no user with a token"):
         change(WITH_ADMIN.with_mode(ON))
-    change(
-        WITH_ADMIN.with_admin("eve", hashes(token_of("eve"))).with_mode(ON) if change is None else WITH_ADMIN
-    )
+
+
+def test_an_administrator_can_go_while_another_stays() -> None:
+    both = WITH_ADMIN.with_admin("eve", hashes(token_of("eve"))).with_mode(ON)
+    assert both.without_user("root").admins() == ["eve"]
 
 
 def test_names_are_needed_only_once_somebody_could_take_that_back() -> None:
