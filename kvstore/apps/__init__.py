@@ -28,11 +28,14 @@ from kvstore.apps.limits.limiter import Limiter
 
 if TYPE_CHECKING:
     from kvstore.apps.caches.local import Cache
+    from kvstore.apps.caches.local import CacheStats as CacheStats
     from kvstore.apps.caches.near import AsyncNearCache, NearCache
     from kvstore.apps.caches.shared import AsyncSharedCache, SharedCache
     from kvstore.apps.flags.experiments import AsyncExperiments, Experiments
+    from kvstore.apps.flags.exposures import Exposure as Exposure
     from kvstore.apps.flags.overrides import override_flags
     from kvstore.apps.limits.async_limiter import AsyncLimiter
+    from kvstore.apps.limits.blocking_limiter import BlockingLimiter as BlockingLimiter
     from kvstore.apps.verdict import Verdict
     from kvstore.apps.web.aiohttp_middleware import limit_aiohttp
     from kvstore.apps.web.asgi import LimitASGI
@@ -41,7 +44,9 @@ if TYPE_CHECKING:
     from kvstore.apps.web.fastapi_limits import LimitExceeded as LimitExceeded
     from kvstore.apps.web.fastapi_limits import limit_fastapi as limit_fastapi
     from kvstore.apps.web.flask_limits import limit_flask as limit_flask
+    from kvstore.apps.web.request_limiter import RequestLimiter as RequestLimiter
     from kvstore.apps.web.wsgi import LimitWSGI
+    from kvstore.rules.experiments.experiment import Variant as Variant
 
 __all__ = [
     "AsyncExperiments",
@@ -74,6 +79,12 @@ _FIRST_USED = {
     "Verdict": "verdict",
     "limit_aiohttp": "web.aiohttp_middleware",
     "override_flags": "flags.overrides",
+    # For annotations. Not in `__all__`, so that `import *` replaces no name of a program.
+    "BlockingLimiter": "limits.blocking_limiter",
+    "CacheStats": "caches.local",
+    "Exposure": "flags.exposures",
+    "RequestLimiter": "web.request_limiter",
+    "Variant": "flags.experiments",
     # Not in `__all__`, so that `import *` needs no framework.
     "LimitDjango": "web.django_limits",
     "LimitExceeded": "web.fastapi_limits",

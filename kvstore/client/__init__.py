@@ -96,6 +96,7 @@ if TYPE_CHECKING:
     from kvstore.client.aio.txn import Transaction as AsyncTransaction
     from kvstore.client.aio.watch import Watch as AsyncWatch
     from kvstore.client.batch import Batch
+    from kvstore.client.blocking.client import Scan as Scan
     from kvstore.client.blocking.coordination import Held, Lease
     from kvstore.client.blocking.lock import Lock
     from kvstore.client.blocking.queue import Job, Queue
@@ -106,6 +107,7 @@ if TYPE_CHECKING:
     from kvstore.client.queues import HeldItem, QueueInfo, QueueItem
     from kvstore.client.results import DeleteResult, IncrResult, Leader, LeaseInfo, PutResult, TouchResult
     from kvstore.client.transactions import Committed, Compare, when
+    from kvstore.client.transactions import When as When
     from kvstore.client.typed import AsyncTyped, Typed
     from kvstore.client.typed_json import InvalidValue
 
@@ -206,6 +208,7 @@ _LAZY = {
     "aio.txn": ("AsyncTransaction",),
     "aio.watch": ("AsyncWatch",),
     "batch": ("Batch",),
+    "blocking.client": ("Scan",),
     "blocking.coordination": ("Held", "Lease"),
     "blocking.lock": ("Lock",),
     "blocking.queue": ("Job", "Queue"),
@@ -215,7 +218,7 @@ _LAZY = {
     "live": ("AsyncLive", "Live"),
     "queues": ("HeldItem", "QueueInfo", "QueueItem"),
     "results": ("DeleteResult", "IncrResult", "Leader", "LeaseInfo", "PutResult", "TouchResult"),
-    "transactions": ("Committed", "Compare", "when"),
+    "transactions": ("Committed", "Compare", "When", "when"),
     "typed": ("AsyncTyped", "Typed"),
     "typed_json": ("InvalidValue",),
 }

@@ -7,6 +7,7 @@ import socket
 import sys
 import tempfile
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
 from itertools import count
 from pathlib import Path
@@ -27,6 +28,7 @@ SHARDS: Final = 4
 READY_S_MAX: Final = 60.0
 POLL_S: Final = 0.01
 LOG_TAIL_CHARS: Final = 2000
+PORT_SETTINGS: Final = {"redis": "resp", "etcd": "etcd"}
 STORAGE: Final = "storage: {wal_segment_bytes: 4194304, reserve_bytes: 1048576, free_bytes_min: 0}\n"
 TIMEOUTS_ALONE: Final = (
     "tick_ms: 10, heartbeat_ms: 20, election_ms_min: 60, election_ms_max: 80, lease_ms: 50"
@@ -39,11 +41,15 @@ TIMEOUTS: Final = "election_ms_min: 500, election_ms_max: 1000, lease_ms: 350"
 class Cluster:
     """Runs during a `with` block. The nodes are called n1, n2, …, and each holds all data."""
 
-    def __init__(self, server: ForkServer, node_count: int) -> None:
+    def __init__(self, server: ForkServer, node_count: int, ports: Sequence[str] = ()) -> None:
+        if unknown := [each for each in ports if each not in PORT_SETTINGS]:
+            raise ValueError(f'kv_ports takes "redis" and "etcd", got {unknown[0]!r}')
         self.nodes = [f"n{number + 1}" for number in range(node_count)]
         """The ids of the nodes."""
         self._server = server
         self._addresses: dict[str, str] = {}
+        self._ports: dict[str, list[str]] = {each: [] for each in ports}
+        """The addresses of each further port, in the order of `nodes`."""
         self._pids: dict[str, int] = {}
         """The pid of each node that has not been killed."""
 
@@ -51,6 +57,16 @@ class Cluster:
     def endpoints(self) -> list[str]:
         """The address of each node, in the order of `nodes`. A restart does not change it."""
         return list(self._addresses.values())
+
+    @property
+    def redis_urls(self) -> list[str]:
+        """The URL of each node's Redis port. Needs `@pytest.mark.kv_ports("redis")`."""
+        return [f"redis://{each}/0" for each in self._addresses_of("redis")]
+
+    @property
+    def etcd_endpoints(self) -> list[str]:
+        """The address of each node's etcd port. Needs `@pytest.mark.kv_ports("etcd")`."""
+        return self._addresses_of("etcd").copy()
 
     def client(self, *, timeout: float | str = 5.0) -> Client:
         """Return a new client, which is closed before the nodes end."""
@@ -114,6 +130,10 @@ class Cluster:
                 {"id": node, "client": _free_address(cleanup), "peer": _free_address(cleanup), "host": node}
                 for node in self.nodes
             ]
+            for port, addresses in self._ports.items():
+                for each in plan:
+                    each[PORT_SETTINGS[port]] = _free_address(cleanup)
+                    addresses.append(each[PORT_SETTINGS[port]])
             self._addresses = {each["id"]: each["client"] for each in plan}
             timeouts = f"timeouts: {{founding_s: 0, {TIMEOUTS if len(plan) > 1 else TIMEOUTS_ALONE}}}\n"
             top = {"cluster": "test", "replication": len(plan), "shards": SHARDS, "nodes": plan}
@@ -127,6 +147,14 @@ class Cluster:
 
     def __exit__(self, *exception: object) -> None:
         self._cleanup.close()
+
+    def _addresses_of(self, port: str) -> list[str]:
+        if port not in self._ports:
+            raise RuntimeError(
+                f'these nodes have no {port} port: add @pytest.mark.kv_ports("{port}") to the test, or to '
+                "`pytestmark` if the module shares the nodes"
+            )
+        return self._ports[port]
 
     @staticmethod
     def _chosen(nodes: tuple[str, ...], possible: list[str], state: str) -> list[str]:

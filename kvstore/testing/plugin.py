@@ -24,6 +24,7 @@ _ranks: dict[str, int] = {}
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.import_plugin("kvstore.testing.async_plugin")
+    config.addinivalue_line("markers", 'kv_ports("redis", "etcd"): kvstore\'s nodes also open these ports')
 
 
 @pytest.fixture
@@ -33,15 +34,19 @@ def kv(kv_node: Cluster) -> Client:
 
 
 @pytest.fixture
-def kv_node(_kv_fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+def kv_node(
+    _kv_fork_server: ForkServer, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Cluster]:
     """The node behind `kv`, as a cluster of one. KVCTL_ENDPOINTS has its address."""
-    yield from _run(_kv_fork_server, 1, monkeypatch, rank=3)
+    yield from _run(_kv_fork_server, request, 1, monkeypatch, rank=3)
 
 
 @pytest.fixture
-def kv_cluster(_kv_fork_server: ForkServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+def kv_cluster(
+    _kv_fork_server: ForkServer, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[Cluster]:
     """Three new kvstore nodes, which the test can kill and restart. KVCTL_ENDPOINTS has their addresses."""
-    yield from _run(_kv_fork_server, 3, monkeypatch, rank=2)
+    yield from _run(_kv_fork_server, request, 3, monkeypatch, rank=2)
 
 
 @pytest.fixture(scope="module")
@@ -51,17 +56,17 @@ def kv_module(kv_module_node: Cluster) -> Client:
 
 
 @pytest.fixture(scope="module")
-def kv_module_node(_kv_fork_server: ForkServer) -> Iterator[Cluster]:
+def kv_module_node(_kv_fork_server: ForkServer, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """The node behind `kv_module`, as a cluster of one."""
     with pytest.MonkeyPatch.context() as patch:
-        yield from _run(_kv_fork_server, 1, patch, rank=1)
+        yield from _run(_kv_fork_server, request, 1, patch, rank=1)
 
 
 @pytest.fixture(scope="module")
-def kv_module_cluster(_kv_fork_server: ForkServer) -> Iterator[Cluster]:
+def kv_module_cluster(_kv_fork_server: ForkServer, request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """Like `kv_cluster`, but the tests of a module share the nodes and their data."""
     with pytest.MonkeyPatch.context() as patch:
-        yield from _run(_kv_fork_server, 3, patch, rank=0)
+        yield from _run(_kv_fork_server, request, 3, patch, rank=0)
 
 
 @pytest.fixture
@@ -89,13 +94,21 @@ def _kv_fork_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ForkSe
     server.close()
 
 
-def _run(server: ForkServer, node_count: int, patch: pytest.MonkeyPatch, *, rank: int) -> Iterator[Cluster]:
+def _run(
+    server: ForkServer,
+    request: pytest.FixtureRequest,
+    node_count: int,
+    patch: pytest.MonkeyPatch,
+    *,
+    rank: int,
+) -> Iterator[Cluster]:
     """Run a cluster, and point the environment variables at it instead of at the developer's own cluster. If
     several clusters run, the variables point at the one with the highest rank, in whichever order they
     start."""
     from kvstore.testing.cluster import Cluster
 
-    with Cluster(server, node_count) as cluster:
+    ports = [port for mark in request.node.iter_markers("kv_ports") for port in mark.args]
+    with Cluster(server, node_count, ports) as cluster:
         endpoints = ",".join(cluster.endpoints)
         if rank >= _ranks.get(os.environ.get("KVCTL_ENDPOINTS", ""), rank):
             patch.setenv("KVCTL_ENDPOINTS", endpoints)

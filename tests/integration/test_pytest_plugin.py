@@ -74,6 +74,35 @@ def test_each_test_has_an_empty_node(tmp_path):
     assert " 3 passed in " in output, output
 
 
+PORTS = """
+import json, urllib.request
+import pytest, redis
+from kvstore.testing import Cluster
+
+pytestmark = pytest.mark.kv_ports("etcd")
+
+def etcd_put(address):
+    request = urllib.request.Request(f"http://{address}/v3/kv/put", b'{"key": "YQ==", "value": "MQ=="}')
+    return json.load(urllib.request.urlopen(request))["header"]["revision"]
+
+@pytest.mark.kv_ports("redis")
+def test_both(kv_cluster: Cluster):
+    assert [redis.Redis.from_url(each).incr("a") for each in kv_cluster.redis_urls] == [1, 2, 3]
+    assert len({etcd_put(each) for each in kv_cluster.etcd_endpoints}) == 3
+
+def test_the_module(kv_module_node):
+    assert etcd_put(kv_module_node.etcd_endpoints[0])
+    with pytest.raises(RuntimeError, match="no redis port: add @pytest.mark.kv_ports"):
+        kv_module_node.redis_urls
+"""
+
+
+@pytest.mark.slow
+def test_a_mark_opens_the_ports_of_redis_and_etcd(tmp_path):
+    output, _ = start_pytest(tmp_path, PORTS, "--strict-markers").communicate()
+    assert " 2 passed in " in output, output
+
+
 ENVIRONMENT = """
 import asyncio, os, pytest
 from kvstore import AsyncClient, Client
@@ -130,7 +159,7 @@ def test_the_example_of_the_page_passes(tmp_path):
     (example,) = blocks_of((ROOT / "docs/guides/pytest.md").read_text())
     options = ("-p", "pytest_asyncio.plugin", "-o", "asyncio_default_fixture_loop_scope=function")
     output, _ = start_pytest(tmp_path, example.text, *options, "-W", "error").communicate()
-    assert " 9 passed in " in output, output
+    assert " 10 passed in " in output, output
 
 
 @pytest.mark.slow

@@ -5,18 +5,10 @@ import inspect
 import re
 
 from kvstore import apps, client
-from kvstore.apps.caches.local import CacheStats
-from kvstore.apps.flags.exposures import Exposure
-from kvstore.apps.limits.blocking_limiter import BlockingLimiter
 from kvstore.apps.limits.limiter import BYTES_MAX
-from kvstore.apps.web.request_limiter import RequestLimiter
 from kvstore.client import op
 from kvstore.client.base.client import TTL_S_DEFAULT
-from kvstore.client.blocking.client import Scan
-from kvstore.client.transactions import When
-from kvstore.rules.experiments.experiment import Variant
-from kvstore.testing import async_plugin, plugin
-from kvstore.testing.cluster import Cluster
+from kvstore.testing import Cluster, async_plugin, plugin
 from tests.reference.markdown import WIDTH, bullets, codes, link, page, paragraph, prose, table
 from tests.reference.source import attribute_texts, definition_of
 
@@ -59,16 +51,6 @@ GROUPS = {
     "Caches": (apps, "Cache CacheStats NearCache AsyncNearCache SharedCache AsyncSharedCache"),
     "Flags and experiments": (apps, "Experiments AsyncExperiments Variant Exposure override_flags"),
 }
-RETURNED = {
-    "Scan": Scan,
-    "When": When,
-    "BlockingLimiter": BlockingLimiter,
-    "RequestLimiter": RequestLimiter,
-    "CacheStats": CacheStats,
-    "Variant": Variant,
-    "Exposure": Exposure,
-}
-"""Classes that are not exported, but that callers meet."""
 PLAINER = {
     "Observed": "Iterator[Leader | None]",
     "_Block": "ContextManager[None]",
@@ -96,7 +78,7 @@ def write():
             blocks += [f"### `{name}`", *describe(module, name)]
     index += [
         (link("Errors"), "`kvstore.client`", ""),
-        (link("Fixtures for pytest"), "`kvstore.testing`", ""),
+        (link("Fixtures for pytest"), "`kvstore.testing`", link("`Cluster`")),
     ]
     return page(
         "The Python interface",
@@ -113,7 +95,7 @@ def write():
 
 
 def describe(module, name):
-    thing = RETURNED.get(name) or getattr(module, name)
+    thing = getattr(module, name)
     if thing is op:
         yield paragraph(OPERATIONS)
     elif thing is client.Expire:
@@ -121,7 +103,7 @@ def describe(module, name):
         yield f"It has the attributes of {link('`Delete`')}."
     elif inspect.isfunction(thing):
         yield from describe_function(name, definition_of(thing))
-    elif thing is RequestLimiter:
+    elif thing is apps.RequestLimiter:
         yield "The arguments that all the following middlewares and decorators share."
         yield list(docstring_of(definition_of(thing)))[-1]
     elif inspect.isclass(thing):
