@@ -25,7 +25,7 @@ class State(Enum):
 
 class Rights(NamedTuple):
     serve: bool
-    """Answer reads as a follower."""
+    """Answer reads as a follower. In a dispute, only stale ones (`Replica.leaves_reads_to_leader`)."""
     vote: bool
     """Stay a voter. Its log is intact, so without this right it still votes until the shard can do without
     it, and is then rebuilt (`scrub/repair.py`)."""

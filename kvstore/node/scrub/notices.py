@@ -1,7 +1,8 @@
 """Tells a shard's other members that the replica here is damaged, wrong or disputed, although it still votes.
 
 Whichever of them leads then holds back its background work, and keeps the leadership away from a damaged
-replica. A voter drops a snapshot that it has fetched from here, unless it knew of the dispute.
+replica. A voter drops a snapshot that it has fetched from here, unless it knew of the dispute. The
+followers of a disputed leader send it their linearizable reads.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from kvstore.types import NodeId, ShardId, node_of
 
 EVERY_TICKS: Final = 5
 KEPT_TICKS: Final = 100
-"""A peer counts as damaged for this long after its latest notice."""
+"""A peer counts as damaged or disputed for this long after its latest notice."""
 
 
 class TabletNotices:
@@ -31,8 +32,8 @@ class TabletNotices:
         if host.ticks.count % EVERY_TICKS:
             return
         for shard, replica in host.replicas.items():
-            if replica.damaged_peers:
-                replica.forget_damaged_peers(host.ticks.count - KEPT_TICKS)
+            if replica.damaged_peers or replica.disputed_peers:
+                replica.forget_notices(host.ticks.count - KEPT_TICKS)
             if (replica.damage or replica.is_disputed) and host.features.has(levels.TABLET_NOTICES):
                 for node in sorted({*map(node_of, replica.core.configuration.members())} - {host.me}):
                     host.send_control(node, TabletNotice(shard, replica.me, replica.damage is not None))
@@ -44,9 +45,6 @@ class TabletNotices:
             self._cancel_fetch(
                 notice.shard, node, not notice.is_damaged and self._host.features.has(levels.WITNESSES)
             )
-        if (
-            replica is not None
-            and notice.is_damaged
-            and notice.replica in replica.core.configuration.members()
-        ):
-            replica.note_damaged_peer(notice.replica, self._host.ticks.count)
+        if replica is not None and notice.replica in replica.core.configuration.members():
+            note = replica.note_damaged_peer if notice.is_damaged else replica.note_disputed_peer
+            note(notice.replica, self._host.ticks.count)

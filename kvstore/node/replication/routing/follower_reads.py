@@ -3,7 +3,7 @@
 | read | the follower must be |
 |---|---|
 | stale, or of a watch | *fit*: a sound voter that is neither cut off nor held up by its disk |
-| linearizable | *current*: also keeping up with its leader, as the read waits for the newest entry |
+| linearizable | *current*: also keeping up with its leader, and neither of the two is disputed |
 """
 
 from __future__ import annotations
@@ -27,7 +27,10 @@ class FollowerReads:
 
     def is_current(self, follower: Replica) -> bool:
         return (
-            self.is_fit(follower) and self.keeps_up(follower) and not self._leaders.has_stale_leader(follower)
+            self.is_fit(follower)
+            and self.keeps_up(follower)
+            and not self._leaders.has_stale_leader(follower)
+            and not follower.leaves_reads_to_leader
         )
 
     def is_fit(self, follower: Replica) -> bool:

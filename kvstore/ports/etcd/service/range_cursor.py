@@ -17,7 +17,14 @@ from kvstore.store.ops import Packed
 
 
 class RangeCursor:
-    def __init__(self, ranges: Ranges, request: Range, newest: int, authorize: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        ranges: Ranges,
+        request: Range,
+        newest: int,
+        authorize: Callable[[], None],
+        is_serializable: bool,
+    ) -> None:
         """`authorize` raises if the caller may no longer read the range."""
         self.newest = newest
         """The key space's revision when the read began."""
@@ -27,6 +34,7 @@ class RangeCursor:
         self._ranges = ranges
         self._request = request
         self._authorize = authorize
+        self._is_serializable = is_serializable
         self._revision = request.revision if request.revision > 0 else newest
         self._rest: bytes | None = request.key
         self._last = b""
@@ -39,12 +47,13 @@ class RangeCursor:
 
     def again(self) -> RangeCursor:
         """Returns a cursor that reads the same rows from the beginning."""
-        return RangeCursor(self._ranges, self._request, self.newest, self._authorize)
+        return RangeCursor(self._ranges, self._request, self.newest, self._authorize, self._is_serializable)
 
     async def next(self, reading: Reading) -> list[Packed]:
         """Returns the next rows, which may be none. Pass a new `reading` each time."""
         assert self._rest is not None, "the cursor is done"
         request, ranges = self._request, self._ranges
+        reading.is_serializable = self._is_serializable
         await reading.enter()
         self._authorize()
         only_counts = request.count_only or self.has_more
@@ -58,7 +67,7 @@ class RangeCursor:
         # A page includes one row more than its limit, if there is one. That row shows that the range goes on.
         limit = max(room, 1) if request.limit > 0 else 0
         wanted = replace(request, key=self._rest, limit=limit, count_only=only_counts)
-        page = await ranges.page(wanted, self._revision, reading.deadline)
+        page = await ranges.page(wanted, self._revision, reading)
         rows = list(page.rows)
         if request.limit > 0 and len(rows) > room:
             self.has_more = True

@@ -107,6 +107,8 @@ class Reading:
         self.may_wait = True
         """False for a request that writes. A request that waits in line must start over afterwards, which a
         write cannot do."""
+        self.is_serializable = False
+        """Whether any replica may answer, also one that differs from its leader."""
         self.byte_count = 0
         """The bytes of the keys and values read so far."""
         self.held = AnswerBytes(backend.answers)

@@ -179,3 +179,14 @@ def copy_outvotes_the_right_replica() -> Iterator[None]:
 def snapshots_end_a_dispute() -> Iterator[None]:
     with patch.object(safety, "spares", list):
         yield
+
+
+@_shown(
+    "a disputed follower may answer linearizable reads",
+    "a_disputed_follower_answers_no_linearizable_read_on_any_port",
+    "two answers",
+    "reads_in_dispute",
+)
+def both_sides_of_a_dispute_answer() -> Iterator[None]:
+    with patch.object(Replica, "leaves_reads_to_leader", False):
+        yield
