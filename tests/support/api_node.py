@@ -466,7 +466,7 @@ class StubCluster:
     def round_trips_s(self) -> dict[NodeId, float]:
         return {}
 
-    def is_leader_silent(self, shard: ShardId) -> bool:
+    def is_leader_silent(self, shard: ShardId, for_s: float) -> bool:
         return self.leaderless_s(shard) > 0
 
     def leaderless_s(self, shard: ShardId) -> float:

@@ -5,6 +5,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 from kvstore.core.raft.messages import AppendRequest
+from kvstore.core.wire.peer import IndexReply
 from kvstore.errors import TooLarge
 from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.call import EtcdCall
@@ -150,11 +151,41 @@ def test_a_read_with_a_short_timeout_is_answered_during_an_election(after_s, tim
 
 
 @pytest.mark.slow
-def test_a_read_times_out_and_does_not_go_back_while_its_node_hears_a_leader():
+@pytest.mark.parametrize("timeout_s", [0.01, 0.03, 0.1, 0.14])
+def test_a_read_is_answered_although_no_heartbeat_is_overdue_yet(timeout_s):
+    stage = Stage()
+    stage.call(N2, "Put", value=b"new")
+    stage.part(N2)
+    request, calls = pb.RangeRequest(key=b"a", serializable=True), []
+    for _ in range(40):
+        calls.append(LocalCall(stage.ports[N2], "Range", request, timeout_s=timeout_s))
+        stage.run(0.005)
+    stage.run(timeout_s)
+    assert [call.result().kvs[0].value for call in calls] == [b""] * 40
+
+
+@pytest.mark.slow
+def test_a_short_read_is_answered_if_the_leaders_last_message_let_the_replica_catch_up():
+    stage = Stage()
+    stage.call(N2, "Put", value=b"new")
+    stage.network.sift = lambda _, __, message: None if isinstance(message, IndexReply) else message
+    call = LocalCall(stage.ports[N2], "Range", pb.RangeRequest(key=b"a", serializable=True), timeout_s=0.1)
+    stage.run(0.01)
+    stage.part(N2)
+    stage.run(0.08)
+    assert call.result().kvs[0].value == b"new"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("timeout_s", [0.01, 0.03, 0.1, 0.3])
+def test_a_read_times_out_and_does_not_go_back_while_its_node_hears_a_leader(timeout_s):
     stage = Stage()
     stage.sift(lambda _, target, message: not (target == N2 and isinstance(message, AppendRequest)))
     stage.call(N2, "Put", value=b"new")
-    call = LocalCall(stage.ports[N2], "Range", pb.RangeRequest(key=b"a", serializable=True), timeout_s=0.3)
+    stage.run(0.15)  # With appends lost, the next heartbeat is the first that n2 hears of its leader.
+    call = LocalCall(
+        stage.ports[N2], "Range", pb.RangeRequest(key=b"a", serializable=True), timeout_s=timeout_s
+    )
     stage.run(0.5)
     assert "timed out" in call.failure.text
 
