@@ -8,6 +8,7 @@ from pathlib import Path
 
 from kvstore.base.config import Config
 from kvstore.files import OsFiles
+from kvstore.node.boot import refusal
 from kvstore.node.boot.founding import in_force
 from kvstore.node.boot.identity import DirectoryRefused, peek
 from kvstore.node.disk.tablets import check_kind
@@ -22,6 +23,7 @@ def warnings_for(config: Config, me: NodeId, data: str) -> list[str]:
     present = next(each for each in (path, *path.parents) if each.exists())
     if not present.is_dir():
         raise DirectoryRefused(f"data directory {data}: {present} is not a directory")
+    refusal.check(files, data, me)
     identity = peek(files, data, config.cluster, me, config.file)
     if identity is not None:
         found += in_force(config, identity)[1]

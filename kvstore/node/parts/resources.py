@@ -12,6 +12,7 @@ from kvstore.base.runtime.usage import Usage
 from kvstore.core.wal import Recovered, Wal
 from kvstore.core.wire import peer
 from kvstore.files import Files
+from kvstore.node.boot import refusal
 from kvstore.node.boot.first_start import effective_config
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.disk.tablets import Tablets, explaining_disk_errors
@@ -86,6 +87,7 @@ def open_resources(
 ) -> tuple[Resources, Recovered]:
     """Lock and open the data directory `data`. Also return what its log holds."""
     with explaining_disk_errors(data):
+        refusal.check(files, data, me)
         directory = DataDirectory.open(
             files, data, file_config.cluster, me, features.supported, file_config.file
         )

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvstore import phrases
+from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import Hello
 from kvstore.types import NodeId
 
@@ -53,12 +54,22 @@ class InLinks:
 
     def refusal(self, theirs: Hello, now: float) -> str | None:
         """The reason for refusing `theirs` if another process of the same node is running, or else None."""
-        for in_link in self._by_node.get(theirs.node, ()):
-            if in_link.hello.epoch != theirs.epoch and now - in_link.heard_at < self._silence_s:
-                first, second = in_link.hello.address.peer, theirs.address.peer
-                twice = phrases.RUNS_TWICE.format(theirs.node)
-                return f"{twice}: at {first}, and as a second process at {second}"
-        return None
+        if not (heard := self._heard_of_another(theirs, now)):
+            return None
+        first, second = heard[0].hello.address.peer, theirs.address.peer
+        return f"{phrases.RUNS_TWICE.format(theirs.node)}: at {first}, and as a second process at {second}"
+
+    def runs_twice(self, theirs: Hello, now: float) -> bool:
+        """Whether the other process is heard on the control lane, which carries its heartbeats. On a thin
+        link, the other lanes can deliver their backlog long after a process has ended."""
+        return any(each.hello.lane == Lane.CONTROL for each in self._heard_of_another(theirs, now))
+
+    def _heard_of_another(self, theirs: Hello, now: float) -> list[InLink]:
+        return [
+            each
+            for each in self._by_node.get(theirs.node, ())
+            if each.hello.epoch != theirs.epoch and now - each.heard_at < self._silence_s
+        ]
 
     def add(self, in_link: InLink) -> None:
         """Add a socket whose Hello was accepted, and close the sockets of the node's earlier process."""

@@ -11,12 +11,14 @@ import uvloop
 
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import AddressBook, Hello, Refusal, decode, encode
+from kvstore.node.peers import links
 from kvstore.node.peers.links import PATH, STRANGERS_MAX, LinkSettings
 from kvstore.types import NodeId
 from tests.support.http_socket import until
 from tests.unit.node.peers.linked_nodes import N1, N2, N3, QUICK, Node, running
 
 PATIENT = LinkSettings(retry_min_s=0.01, retry_max_s=0.05, silence_s=3600)
+HASTY = LinkSettings(retry_min_s=0.01, retry_max_s=0.02, silence_s=0.05)
 
 
 async def test_a_peer_is_looked_for_where_the_seed_list_says_too_and_the_problem_is_reported() -> None:
@@ -318,7 +320,7 @@ async def test_a_node_that_finds_itself_at_an_old_address_suspects_no_other_proc
 
 async def test_a_second_process_of_a_running_node_is_refused_and_stops() -> None:
     original, b = Node(N1), Node(N2, settings=PATIENT)
-    clone = Node(N1, settings=LinkSettings(retry_min_s=0.01, retry_max_s=0.02, silence_s=0.05), epoch=8)
+    clone = Node(N1, settings=HASTY, epoch=8)
     async with running(original, b), running(clone):
         await until(lambda: original.links.counters.connects == len(Lane))
         clone.knows(b)
@@ -326,6 +328,60 @@ async def test_a_second_process_of_a_running_node_is_refused_and_stops() -> None
         assert (original.changes, original.failures, clone.changes) == ([(N2, True)], [], [])
         assert {hello.epoch for hello in b.hellos} == {7}
         assert str(clone.failures[0]).startswith("refused by node n2: node n1 runs twice: at 127.0.0.1:0")
+        assert not clone.failures[0].was_accepted
+
+
+@pytest.mark.parametrize("is_dialled", [False, True])
+@pytest.mark.parametrize(("other", "counts"), [(N3, True), (NodeId("n1+2"), False)])
+async def test_a_refused_process_knows_whether_another_machine_has_accepted_it(other, counts, is_dialled):
+    original, b, c = Node(N1), Node(N2, settings=PATIENT), Node(other)
+    second = Node(N1, settings=HASTY, epoch=8)
+    second.known.add(other)
+    async with running(original, b), running(second), running(c):
+        await until(lambda: original.links.counters.connects == len(Lane))
+        if is_dialled:
+            c.knows(second)
+            await until(lambda: c.links.send(N1, Lane.CONTROL, b"beat") and second.frames)
+        else:
+            second.knows(c)
+            await until(lambda: second.changes)
+        second.knows(b)
+        await until(lambda: second.failures)
+    assert second.failures[0].was_accepted == counts
+
+
+async def test_the_backlog_of_an_ended_process_keeps_its_successor_out_but_does_not_stop_it() -> None:
+    ended, b = Node(N1), Node(N2, settings=PATIENT)
+    restarted = Node(N1, settings=HASTY, epoch=8)
+    async with running(b), running(restarted):
+        async with running(ended):
+            ended.knows(b)
+            await until(lambda: len(b.hellos) == len(Lane))
+            ended.links._stop_dialling(ended.links._out[N2][Lane.CONTROL])
+            await until(lambda: len([*b.links._in_links]) < len(Lane))
+            restarted.knows(b)
+            await until(lambda: b.links.counters.refusals >= 30 * len(Lane))  # For 0.15 s or more.
+            assert (restarted.changes, restarted.failures) == ([], [])
+        await until(lambda: restarted.links.is_connected(N2))
+
+
+async def test_a_refusal_that_is_read_after_a_pause_does_not_stop_the_process(monkeypatch) -> None:
+    original, b = Node(N1), Node(N2, settings=PATIENT)
+    paused = Node(N1, settings=LinkSettings(retry_min_s=3600, retry_max_s=3600, silence_s=600), epoch=8)
+    pauses_s, note_problem = [], paused.links._note_problem
+
+    def after_a_pause(*problem) -> None:
+        pauses_s.append(1300 if pauses_s else 0)
+        note_problem(*problem)
+
+    monkeypatch.setattr(links, "boottime", lambda: max(pauses_s, default=0))
+    monkeypatch.setattr(paused.links, "_note_problem", after_a_pause)
+    async with running(original, b), running(paused):
+        await until(lambda: original.links.counters.connects == len(Lane))
+        paused.knows(b)
+        await until(lambda: len(pauses_s) == len(Lane))
+    assert paused.links._second_since
+    assert not paused.failures
 
 
 async def test_a_restarted_node_is_taken_at_once() -> None:

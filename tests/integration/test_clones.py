@@ -1,0 +1,96 @@
+"""Real processes that run as the same node: which of them stays refused."""
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from chaos.targets.local import LocalCluster
+from kvstore.node.boot import refusal
+from tests.support.processes import patch_new_processes, until
+
+pytestmark = pytest.mark.slow
+
+LIMIT_S = 120.0
+
+
+@contextmanager
+def cloned(directory: Path, cores: int | None = None) -> Iterator[tuple[LocalCluster, LocalCluster]]:
+    """A running cluster, and a stopped copy of n3 that has addresses of its own."""
+    with (
+        LocalCluster(directory / "original", shards=1, cores=cores) as cluster,
+        LocalCluster(directory / "copy", shards=1, cores=cores) as copy,
+    ):
+        cluster.start()
+        cluster.wait_until_served()
+        if cores:
+            cluster.wait_for_cores(rest_s=0)
+        cluster.pause("n3")
+        shutil.copytree(cluster.data["n3"], copy.data["n3"])
+        cluster.resume("n3")
+        text = cluster.config.read_text()
+        for old, new in ((cluster.client, copy.client), (cluster.peer, copy.peer)):
+            text = text.replace(old["n3"], new["n3"])
+        if cores:
+            text = text.replace(*(f"core_ports: {each.core_ports['n3']}" for each in (cluster, copy)))
+        copy.config.write_text(text)
+        yield cluster, copy
+
+
+def end_of(cluster: LocalCluster) -> int:
+    until(lambda: cluster._processes["n3"].poll() is not None, LIMIT_S)
+    return cluster._processes.pop("n3").returncode
+
+
+def marks(cluster: LocalCluster) -> list[Path]:
+    return sorted(cluster.data["n3"].rglob("refused"))
+
+
+@pytest.mark.parametrize("cores", [None, 2])
+def test_a_refused_copy_stays_out_while_the_original_restarts(tmp_path: Path, cores: int | None) -> None:
+    with cloned(tmp_path, cores) as (cluster, copy):
+        copy.start("n3")
+        assert end_of(copy) == 1
+        assert "node n3 runs twice" in copy.log("n3")
+        assert len(marks(copy)) == (cores or 1)
+        cluster.kill("n3")
+        copy.start("n3")
+        assert end_of(copy) == 1
+        assert "n3 cannot start: the cluster has refused" in copy.log("n3").splitlines()[-1]
+        checked = subprocess.run(
+            [*copy.command("n3"), "--check"], capture_output=True, text=True, check=False
+        )
+        assert (checked.returncode, "the cluster has refused" in checked.stderr) == (1, True)
+        cluster.start("n3")
+        cluster.wait_until_served()
+        assert not marks(cluster)
+
+
+def test_a_paused_original_whose_place_was_taken_exits_without_a_mark(tmp_path: Path) -> None:
+    with cloned(tmp_path) as (cluster, copy):
+        cluster.pause("n3")
+        copy.start("n3")
+        until(lambda: all(f"link up: node={each}" in copy.log("n3") for each in ("n1", "n2")), LIMIT_S)
+        cluster.resume("n3")
+        assert end_of(cluster) == 1
+        assert "Keep the process that the cluster has accepted" in cluster.log("n3").splitlines()[-1]
+        assert (marks(cluster), marks(copy)) == ([], [])
+
+
+def test_a_process_with_an_empty_directory_leaves_no_mark(tmp_path: Path) -> None:
+    with cloned(tmp_path) as (_, copy):
+        shutil.rmtree(copy.data["n3"])
+        copy.start("n3")
+        assert end_of(copy) == 1
+        assert not marks(copy)
+
+
+def test_a_copy_that_cannot_write_its_mark_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with cloned(tmp_path) as (_, copy):
+        patch_new_processes(monkeypatch, tmp_path, refusal, FILE="absent/refused")
+        copy.start("n3")
+        assert end_of(copy) == 1
+        assert "The refusal could not be recorded" in copy.log("n3").splitlines()[-1]
