@@ -142,7 +142,9 @@ class Connections:
         with suppress(OSError):  # the host is a name, not an IP address
             return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
         # Not in the loop's executor, because `asyncio.run` waits for its threads on exit.
-        return await asyncio.wrap_future(self._resolver.look_up(host, port, is_fresh=is_fresh))
+        found = self._resolver.current(host, is_fresh)
+        await found.ended.wait_async()
+        return found.poll(port)
 
     def _take(self, address: str) -> _Connection | None:
         idle = self._idle.get(address)

@@ -120,8 +120,8 @@ class Pool:
         host, failure = host.strip("[]"), REJECTED
         try:
             if not (addresses := _numeric(host, int(port))):
-                look_up = self._names().current(host, int(port), is_fresh=True)
-                addresses = yield from self._retry(look_up.poll, CONNECT_S_MAX)
+                look_up = self._names().current(host, is_fresh=True)
+                addresses = yield from self._retry(lambda: look_up.poll(int(port)), CONNECT_S_MAX)
         except OSError as error:
             return _probe_failure(error)
         for each in addresses:

@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.client import AsyncClient, Client, Unavailable
 from kvstore.client.blocking import http as sync_http
-from kvstore.client.transport.resolver import Resolver
+from kvstore.client.transport.resolver import FRESH_S, Resolver
 from tests.support.live_cluster import LiveCluster
 
 
@@ -79,19 +79,31 @@ def test_an_answer_is_used_again_and_a_failure_is_not(names: SlowNames) -> None:
     names.may_answer.set()
     found = Resolver()
     for _ in range(2):
-        assert found.look_up("node.test", 1).result(5.0)[0][4] == ("127.0.0.1", 1)
+        assert found.addresses("node.test", 1, 60, is_fresh=False)[0][4] == ("127.0.0.1", 1)
         with pytest.raises(socket.gaierror, match="no such name"):
-            found.look_up("other.test", 1).result(5.0)
+            found.addresses("other.test", 1, 60, is_fresh=False)
     assert names.asked == ["node.test", "other.test", "other.test"]
 
 
 def test_a_fresh_look_up_delays_no_other_and_then_replaces_its_answer(names: SlowNames) -> None:
     names.may_answer.set()
     found = Resolver()
-    (old := found.look_up("node.test", 1)).result()
+    (old := found.current("node.test", False)).ended.wait()
+    old.done_at -= FRESH_S + 1
     names.may_answer.clear()
-    fresh = found.look_up("node.test", 1, is_fresh=True)
-    assert found.look_up("node.test", 1) is old
+    fresh = found.current("node.test", True)
+    assert found.current("node.test", False) is old
     names.may_answer.set()
-    fresh.result()
-    assert found.look_up("node.test", 1) is fresh is not old
+    fresh.ended.wait()
+    assert found.current("node.test", False) is fresh is not old
+
+
+def test_all_ports_of_a_name_and_its_probes_share_one_look_up(names: SlowNames) -> None:
+    found, callers = Resolver(), [(1, False), (2, False), (3, True)]
+    for port, is_fresh in callers:
+        with pytest.raises(OSError, match="takes too long"):
+            found.addresses("node.test", port, 0, is_fresh=is_fresh)
+    names.may_answer.set()
+    for port in 1, 2:
+        assert found.addresses("node.test", port, 60, is_fresh=False)[0][4] == ("127.0.0.1", port)
+    assert names.asked == ["node.test"]
