@@ -6,6 +6,7 @@ from contextlib import contextmanager
 import pytest
 
 from kvstore.base.http.single_request import request_once
+from tests.support.names import Dns
 
 
 @contextmanager
@@ -39,3 +40,18 @@ def test_document_and_token_are_sent_and_any_status_is_returned() -> None:
 def test_a_response_that_is_not_http_raises_oserror() -> None:
     with answering(b"SSH-2.0\r\n", b"\r\n\r\n") as (address, _), pytest.raises(OSError, match="SSH"):
         request_once(address, "/x", 10.0)
+
+
+def test_a_dead_address_takes_only_its_share_of_the_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    Dns(monkeypatch).records["node.test"] = ["127.0.0.2", "127.0.0.1"]
+    connect, waited = socket.socket.connect, []
+
+    def time_out_at_once(made: socket.socket, place: tuple[str, int]) -> None:
+        if place[0] == "127.0.0.2":
+            waited.append(made.gettimeout())
+            raise TimeoutError
+        connect(made, place)
+
+    monkeypatch.setattr(socket.socket, "connect", time_out_at_once)
+    with answering(b"HTTP/1.1 204 No\r\n\r\n", b"\r\n\r\n") as (address, _):
+        assert (request_once(("node.test", address[1]), "/x", 10.0).status, waited) == (204, [5.0])
