@@ -26,6 +26,8 @@ from kvstore.errors import Fatal
 from kvstore.gateway.assembly import Parts, assemble
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.files import FileBudget
+from kvstore.gateway.backends.names import Names
+from kvstore.gateway.backends.resources import Resources
 from kvstore.gateway.backends.target import Target
 from kvstore.gateway.certificates import GatewayCertificates
 from kvstore.gateway.chain import Chain
@@ -110,7 +112,7 @@ class Server:
             idempotency=None if self._store is None else Idempotency(self._store, wall_s, random.getrandbits),
             scheme="http" if loaded.certificate is None else "https",
         )
-        self._keys = _token_keys(loop)
+        self._keys = _token_keys(loop, self._parts.registry.resources.names)
         self._metrics = GatewayMetrics()
         self._access_log = AccessLog(STDOUT, is_shared=is_worker)
         self._journal = Journal(self._publish, wall_s, loop.call_later)
@@ -251,7 +253,8 @@ class Server:
         with as_config_error(self._source):
             loaded = load(self._source)
             if loaded.settings != self._loaded.settings:
-                verifiers = _token_keys(self._loop).configure(loaded.settings.jwt_sections, loaded.jwks)
+                keys = _token_keys(self._loop, Names(self._loop))
+                verifiers = keys.configure(loaded.settings.jwt_sections, loaded.jwks)
                 assemble(loaded.settings, self._parts._replace(registry=Registry(self._loop)), verifiers)
         return loaded
 
@@ -318,9 +321,10 @@ class Server:
         return metrics
 
 
-def _token_keys(loop: asyncio.AbstractEventLoop) -> KeyRing:
+def _token_keys(loop: asyncio.AbstractEventLoop, names: Names) -> KeyRing:
     def target_of(url: str) -> Target:
-        return Target(loop, origin_of(url), Breaker(failures_max=sys.maxsize, open_s=0, probe_s=0))
+        breaker = Breaker(failures_max=sys.maxsize, open_s=0, probe_s=0)
+        return Target(loop, origin_of(url), breaker, resources=Resources(loop, names=names))
 
     return KeyRing(lambda: JwtKeys(target_of, time.monotonic, loop.call_later))
 

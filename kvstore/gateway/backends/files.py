@@ -13,8 +13,6 @@ STORE_FILES: Final = 32
 """Kept for the store, if there is one."""
 BACKEND_FILES_MAX: Final = 1000 - OWN_FILES
 """A quarter of the sockets, up to this, is kept from callers, so that their requests can be forwarded."""
-SHORTAGES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
-"""The errors by which the system says that this process or machine has run out of something."""
 
 
 class FileBudget:

@@ -11,9 +11,11 @@ from kvstore.gateway.backends.names import Names
 
 
 class Resources:
-    def __init__(self, loop: asyncio.AbstractEventLoop, files: FileBudget | None = None) -> None:
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, files: FileBudget | None = None, names: Names | None = None
+    ) -> None:
         self.stages = Stages(loop)
         self.files = files or FileBudget()
-        self.names = Names(loop)
+        self.names = names or Names(loop)
         self.clock = ListeningClock(loop)
         """Measures the backends' timeouts. A burst can keep the loop from its sockets for longer than one."""

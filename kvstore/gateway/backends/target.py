@@ -5,27 +5,19 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import ssl
 from collections.abc import Callable
-from ipaddress import ip_address
-from typing import Final
 from weakref import WeakSet
 
 from kvstore.base.failure_log import FailureLog
+from kvstore.base.names import SHORTAGES, is_address
 from kvstore.base.tcp.stages import StagedTransport
 from kvstore.client.aio.listening import time_limit
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.connection import BackendConnection
+from kvstore.gateway.backends.dial import Dial
 from kvstore.gateway.backends.failures import BackendFailure, BackendTimeout, OwnShortage
-from kvstore.gateway.backends.files import SHORTAGES
 from kvstore.gateway.backends.resources import Resources
 from kvstore.gateway.backends.tls import BackendTls
-
-NAME_S: Final = 5.0
-"""A connection to a host name is reused only for this long. Each new connection resolves the name again, so
-even a busy gateway follows DNS changes."""
-UNCONFIRMED_S: Final = 1.0
-"""The same for a connection to a last good address, which the running look-up may replace."""
 
 log = logging.getLogger(__name__)
 
@@ -61,7 +53,7 @@ class Target:
         self._resources = resources = resources or Resources(loop)
         self.clock, self._files = resources.clock, resources.files
         self._host, self._port = host.strip("[]"), int(port)
-        self._name = None if _is_address(self._host) else resources.names.of(self._host)
+        self._name = None if is_address(self._host) else resources.names.of(self._host)
         self._failures = FailureLog(log)
         self._tls = (tls or BackendTls(None, None, None)) if scheme == "https" else None
         self._idle: list[BackendConnection] = []
@@ -166,25 +158,8 @@ class Target:
         """Connect to the first of the host's addresses that accepts. Raises: OSError."""
         if self._name is None:
             return await self._open_at(self._host, math.inf)
-        addresses = await self._name.addresses(timeout_s)
-        if self._name.is_pending:
-            try:
-                return await self._open_first(addresses, UNCONFIRMED_S)
-            except OSError:  # The backend may have moved.
-                tried, addresses = addresses, await self._name.result(timeout_s / 2)
-                if set(addresses) <= set(tried):
-                    raise
-        return await self._open_first(addresses, NAME_S)
-
-    async def _open_first(self, addresses: list[str], age_s_max: float) -> BackendConnection:
-        *others, last = addresses
-        for address in others:
-            try:
-                return await self._open_at(address, age_s_max)
-            except OSError as error:
-                if isinstance(error, ssl.SSLError) or error.errno in SHORTAGES:
-                    raise
-        return await self._open_at(last, age_s_max)
+        dial = Dial(self._name, self._port, self._open_at, self.clock, has_tls=self._tls is not None)
+        return await dial.run(timeout_s)
 
     async def _open_at(self, address: str, age_s_max: float) -> BackendConnection:
         connection = BackendConnection(self.loop, self._free, self._forget, age_s_max, self._resources)
@@ -222,11 +197,3 @@ class Target:
             self._files.give_back()
         if connection in self._idle:
             self._idle.remove(connection)
-
-
-def _is_address(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True

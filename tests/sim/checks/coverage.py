@@ -21,7 +21,12 @@ if TYPE_CHECKING:
 
 FAKES: dict[str, tuple[str, ...]] = {
     "tests.sim.world.world (time, random numbers, threads)": ("kvstore.base.runtime.aio",),
-    "tests.sim.world.network (transport)": ("kvstore.node.peers.in_links", "kvstore.node.peers.links"),
+    "tests.sim.world.network (transport)": (
+        "kvstore.base.names",
+        "kvstore.node.peers.in_links",
+        "kvstore.node.peers.links",
+        "kvstore.node.peers.names",
+    ),
     "tests.sim.world.cluster (join)": ("kvstore.server.join",),
     "tests.sim.world.supervisor (the processes of a machine)": (
         "kvstore.base.runtime.linux",

@@ -5,14 +5,19 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import ssl
 import threading
 from collections import Counter
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvstore.gateway.backends.names import SAMPLES, Name
+from kvstore.gateway.backends.dial import Dial
+from kvstore.gateway.backends.names import ABANDONED_S, SAMPLES, BackendName
+from tests.support.certificates import Certificates
 from tests.support.gateway import OK, backend, gateway, to
 from tests.support.http_socket import get, problem_of, status_of, until
+from tests.support.names import dead_address
 
 LAST = get(more=b"Connection: close\r\n")
 CLOSING = OK.replace(b"OK\r\n", b"OK\r\nConnection: close\r\n")
@@ -40,6 +45,7 @@ def dns(monkeypatch):
     monkeypatch.setattr("kvstore.gateway.backends.connection.IDLE_S", 3600)
     monkeypatch.setattr("kvstore.gateway.backends.names.PATIENCE_S", 3600)
     monkeypatch.setattr("kvstore.gateway.backends.names.FRESH_S", 3600)
+    monkeypatch.setattr("kvstore.base.names.STUCK_S", 3600)
     yield mock
     mock.is_back.set()
 
@@ -54,10 +60,14 @@ def named(behind, more=""):
     return to(f"http://shop.test:{behind.port}", more=f"timeout: 1h, {more}")
 
 
+async def ordered(name, timeout_s):
+    return name.addresses(await name.first_address(timeout_s))
+
+
 async def test_silent_names_have_one_look_up_each_and_delay_no_other(dns):
     dns.silent = {f"{number}.test" for number in range(40)}
-    names = [Name(asyncio.get_running_loop(), host) for host in dns.silent]
-    waiting = asyncio.gather(*(name.addresses(1) for name in names * 3))
+    names = [BackendName(asyncio.get_running_loop(), host) for host in dns.silent]
+    waiting = asyncio.gather(*(ordered(name, 1) for name in names * 3))
     await until(lambda: len(dns.asked) == 40)
     async with backend() as behind, gateway(named(behind)) as running:
         assert status_of(await running.exchange(LAST)) == 200
@@ -130,10 +140,10 @@ async def test_lack_of_files_fails_no_health_check(dns):
 
 
 async def test_burst_is_spread_over_the_addresses_that_dns_puts_first(dns):
-    name = Name(asyncio.get_running_loop(), "shop.test")
+    name = BackendName(asyncio.get_running_loop(), "shop.test")
     for answer, firsts in ("abc", "aaaa"), ("abc", "aaaa"), ("bac", "baba"), ("cb", "cbcb"):
         dns.answer = list(answer)
-        found = await asyncio.gather(*(name.addresses(3600) for _ in firsts))
+        found = await asyncio.gather(*(ordered(name, 3600) for _ in firsts))
         assert "".join(each[0] for each in found) == firsts
         assert all(sorted(each) == sorted(answer) for each in found)
 
@@ -144,19 +154,19 @@ async def test_first_burst_is_spread_over_new_addresses_of_round_robin_dns(dns, 
         return dns(*arguments, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", rotating)
-    name = Name(asyncio.get_running_loop(), "shop.test")
+    name = BackendName(asyncio.get_running_loop(), "shop.test")
     for answer in "abc", "abcde", "fgh":
         dns.answer = list(answer)
-        found = await asyncio.gather(*(name.addresses(3600) for _ in answer * 20))
+        found = await asyncio.gather(*(ordered(name, 3600) for _ in answer * 20))
         assert Counter(each[0] for each in found) == pytest.approx(dict.fromkeys(answer, 20), abs=1)
     assert dns.asked["shop.test"] <= 11
 
 
 async def test_bursts_share_one_look_up_once_the_order_is_known_to_be_fixed(dns):
     dns.answer = ["a", "b"]
-    name = Name(asyncio.get_running_loop(), "shop.test")
+    name = BackendName(asyncio.get_running_loop(), "shop.test")
     for more in range(3):
-        assert await asyncio.gather(*(name.addresses(3600) for _ in range(50))) == [["a", "b"]] * 50
+        assert await asyncio.gather(*(ordered(name, 3600) for _ in range(50))) == [["a", "b"]] * 50
         assert dns.asked["shop.test"] == 2 * SAMPLES + more
 
 
@@ -183,11 +193,11 @@ async def test_slow_look_up_is_awaited_after_a_pause_unless_dns_is_down(
     loop = asyncio.get_running_loop()
     monkeypatch.setattr(loop, "time", lambda: 0.0)
     monkeypatch.setattr("kvstore.gateway.backends.names.PATIENCE_S", 0.25)
-    name = Name(loop, "shop.test")
+    name = BackendName(loop, "shop.test")
     for dns.answer in ["old"], last_answer:
-        await name.addresses(2)
+        await ordered(name, 2)
     dns.silent, dns.answer = {"shop.test"}, ["new"]
-    found = asyncio.create_task(name.addresses(2))
+    found = asyncio.create_task(ordered(name, 2))
     for seconds in pause_s, 0.5:
         skip(monkeypatch, seconds)
         for _ in range(10):
@@ -197,23 +207,126 @@ async def test_slow_look_up_is_awaited_after_a_pause_unless_dns_is_down(
 
 
 async def test_address_that_dns_no_longer_puts_first_loses_its_turn(dns):
-    name = Name(asyncio.get_running_loop(), "shop.test")
+    name = BackendName(asyncio.get_running_loop(), "shop.test")
     for dns.answer in ["ab"] + ["ba"] * 2 * SAMPLES:
-        await name.addresses(3600)
-    assert await asyncio.gather(*(name.addresses(3600) for _ in range(4))) == [["b", "a"]] * 4
+        await ordered(name, 3600)
+    assert await asyncio.gather(*(ordered(name, 3600) for _ in range(4))) == [["b", "a"]] * 4
 
 
 @pytest.mark.parametrize("is_lost_once", [True, False])
 async def test_a_stuck_first_look_up_gets_one_more_beside_it(dns, monkeypatch, is_lost_once):
-    monkeypatch.setattr("kvstore.gateway.backends.names.PATIENCE_S", -1)
+    monkeypatch.setattr("kvstore.base.names.STUCK_S", -1)
     dns.silent = {"shop.test"}
-    name = Name(asyncio.get_running_loop(), "shop.test")
-    first = asyncio.create_task(name.addresses(1))
+    name = BackendName(asyncio.get_running_loop(), "shop.test")
+    first = asyncio.create_task(ordered(name, 1))
     await until(lambda: dns.asked)
     if is_lost_once:
         dns.silent = set()
-    waiting = asyncio.gather(first, *(name.addresses(1) for _ in range(9)))
+    waiting = asyncio.gather(first, *(ordered(name, 1) for _ in range(9)))
     await until(lambda: dns.asked["shop.test"] > 1)
     if not is_lost_once:
         dns.is_back.set()
     assert (await waiting, dns.asked["shop.test"]) == ([["127.0.0.1"]] * 10, 2)
+
+
+async def test_dead_address_keeps_no_file_once_another_has_accepted(dns):
+    dns.answer = ["127.0.0.2", "127.0.0.1"]
+    async with backend() as behind, gateway(named(behind)) as running:
+        with dead_address("127.0.0.2", behind.port):
+            assert status_of(await running.exchange(LAST)) == 200
+            await until(lambda: running.parts.registry.resources.files.backend_count == 1)
+
+
+async def test_slow_answer_overtakes_a_last_address_that_is_dead(dns, monkeypatch):
+    monkeypatch.setattr("kvstore.gateway.backends.names.PATIENCE_S", 0)
+    async with backend() as behind, gateway(named(behind)) as running:
+        dns.answer = ["127.0.0.2"]
+        assert status_of(await running.exchange(LAST)) == 502
+        dns.silent, dns.answer = {"shop.test"}, ["127.0.0.1"]
+        with dead_address("127.0.0.2", behind.port):
+            answer = asyncio.create_task(running.exchange(LAST))
+            await until(lambda: running.parts.registry.resources.files.backend_count)
+            dns.is_back.set()
+            assert status_of(await answer) == 200
+
+
+@pytest.mark.parametrize(
+    ("story", "status"),
+    [
+        ("fail refuse pause refuse", 502),
+        ("fail refuse pause refuse reload", 502),
+        ("hang refuse pause refuse", 502),
+        ("fail refuse pause refuse answer", 200),
+        ("fail refuse refuse", 200),
+        ("fail refuse accept pause refuse", 200),
+        ("fail refuse pause answer refuse fail refuse", 200),
+        ("refuse pause fail refuse", 200),
+        ("tls fail refuse pause refuse", 200),
+    ],
+)
+async def test_address_is_given_up_once_it_has_only_refused_while_dns_was_down(
+    dns, monkeypatch, tmp_path, story, status
+):
+    tls, more = None, "breaker: {failures: 99}"
+    if "tls" in story:
+        files = Certificates(tmp_path).node("shop", hosts=("shop.test",))
+        tls, more = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), f"{more}, tls: {{ca: '{files.ca}'}}"
+        tls.load_cert_chain(files.certificate, files.key)
+    async with backend() as holder:  # It only finds a free port.
+        url = f"{'https' if tls else 'http'}://shop.test:{holder.port}"
+        async with gateway(to(url, more=f"timeout: 1h, {more}")) as running:
+
+            async def status_with_a_listener():
+                async with backend(CLOSING, tls=tls, at=("127.0.0.2", holder.port)):
+                    return status_of(await running.exchange(LAST))
+
+            dns.answer = ["127.0.0.2"]
+            assert await status_with_a_listener() == 200
+            for step in story.split():
+                match step:
+                    case "fail":
+                        dns.answer = socket.gaierror(socket.EAI_AGAIN, "no luck")
+                    case "hang":
+                        dns.silent = {"shop.test"}
+                        running.parts.registry.targets[0]._name._name.join_or_begin()
+                        skip(monkeypatch, 1801)  # No request waits for that look-up any more.
+                    case "answer":
+                        dns.answer = ["127.0.0.2"]
+                    case "refuse":
+                        assert status_of(await running.exchange(LAST)) == 502
+                    case "accept":
+                        assert await status_with_a_listener() == 200
+                    case "pause":
+                        skip(monkeypatch, ABANDONED_S)
+                    case "reload":
+                        running.reconfigure(to(url, more="timeout: 1h"))
+            assert await status_with_a_listener() == status
+
+
+@pytest.mark.parametrize(
+    ("code", "count"), [(errno.ECONNREFUSED, 3), (errno.EHOSTUNREACH, 3), (errno.ENETUNREACH, 4)]
+)
+async def test_only_refusals_give_up_an_address_and_only_at_their_port(dns, monkeypatch, code, count):
+    loop = asyncio.get_running_loop()
+    name, open_at = BackendName(loop, "shop.test"), AsyncMock(side_effect=OSError(code, "no luck"))
+    await name.first_address(3600)
+    dns.answer = socket.gaierror(socket.EAI_AGAIN, "no luck")
+    for port in 1, 1, 1, 2:
+        with pytest.raises(OSError, match=r"no luck|refused connections for 30 s"):
+            await Dial(name, port, open_at, loop, has_tls=False).run(3600)
+        skip(monkeypatch, ABANDONED_S)
+    assert open_at.await_count == count
+
+
+async def test_of_two_connections_that_open_together_one_is_closed(dns):
+    loop, opened, both = asyncio.get_running_loop(), [], asyncio.Barrier(2)
+
+    async def open_at(*_):
+        opened.append(connection := Mock())
+        await both.wait()
+        return connection
+
+    dns.answer = ["a", "b"]
+    used = await Dial(BackendName(loop, "shop.test"), 1, open_at, loop, has_tls=False).run(0.01)
+    await until(lambda: any(each.close.called for each in opened))
+    assert not used.close.called
