@@ -14,6 +14,8 @@ from kvstore.base.interruptions import Latch, ignoring, start
 AGE_S_MAX = 10.0
 """How long a result is cached."""
 FRESH_S = 1.0
+SLOW_S = 1.0
+"""A look-up takes longer if a name server is down, since the system asks the next one only after seconds."""
 
 
 class Resolver:
@@ -45,16 +47,21 @@ class Resolver:
         return waited_s
 
     def current(self, host: str, is_fresh: bool) -> _LookUp:
-        """Return a look-up that has succeeded lately, or else the running one, or else a new one."""
+        """Return a look-up that has succeeded lately, or else the running one, or else a new one. While the
+        running one is slow, an older answer will do, unless a look-up has failed since it grew old."""
         with self._lock:
-            latest = self._latest.get(host)
+            latest, has_failed = self._latest.get(host), False
             if latest is not None and latest.ended.is_set():
-                if not isinstance(latest.outcome, OSError):
+                if not (has_failed := isinstance(latest.outcome, OSError)):
                     self._good[host] = latest
                 latest = None
-            good = self._good.get(host)
-            if good is not None and now_s() - good.done_at <= (FRESH_S if is_fresh else AGE_S_MAX):
-                return good
+            if (good := self._good.get(host)) is not None:
+                age_s = now_s() - good.done_at
+                is_slow = latest is not None and now_s() - latest.began_at >= SLOW_S
+                if age_s <= FRESH_S or (not is_fresh and (age_s <= AGE_S_MAX or is_slow)):
+                    return good
+                if has_failed and age_s > AGE_S_MAX:
+                    del self._good[host]
             if latest is None:
                 latest = self._latest[host] = _LookUp(host)
                 if is_fresh:
@@ -64,7 +71,7 @@ class Resolver:
 
 class _LookUp:
     def __init__(self, host: str) -> None:
-        self.done_at = -math.inf
+        self.began_at, self.done_at = now_s(), -math.inf
         self.ended = Latch()
         self.outcome: list[Any] | OSError = []
         self.thread: threading.Thread | None = None

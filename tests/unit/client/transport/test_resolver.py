@@ -12,7 +12,7 @@ import pytest
 
 from kvstore.client import AsyncClient, Client, Unavailable
 from kvstore.client.blocking import http as sync_http
-from kvstore.client.transport.resolver import FRESH_S, Resolver
+from kvstore.client.transport.resolver import AGE_S_MAX, FRESH_S, SLOW_S, Resolver
 from tests.support.live_cluster import LiveCluster
 
 
@@ -96,6 +96,22 @@ def test_a_fresh_look_up_delays_no_other_and_then_replaces_its_answer(names: Slo
     names.may_answer.set()
     fresh.ended.wait()
     assert found.current("node.test", False) is fresh is not old
+
+
+@pytest.mark.parametrize("has_failed", [False, True])
+def test_a_slow_look_up_gives_way_to_the_last_answer_until_one_fails(names: SlowNames, has_failed) -> None:
+    names.may_answer.set()
+    found = Resolver()
+    (old := found.current("node.test", False)).ended.wait()
+    old.done_at -= AGE_S_MAX + 1
+    if has_failed:
+        (failed := found.current("node.test", False)).ended.wait()
+        failed.outcome = OSError()
+    names.may_answer.clear()
+    assert (slow := found.current("node.test", False)) is not old
+    slow.began_at -= SLOW_S
+    assert found.current("node.test", False) is (slow if has_failed else old)
+    assert found.current("node.test", True) is slow
 
 
 def test_all_ports_of_a_name_and_its_probes_share_one_look_up(names: SlowNames) -> None:
