@@ -24,8 +24,8 @@ HELD_BYTES: Final = 4096
 SETTLED_READS: Final = 16
 """A connection is settled after this many reads."""
 FEW_CONNECTIONS: Final = 2048
-"""A connection that settles while its port has only this many leaves the slices for good, because they cost
-its callers up to a third of their rate. So at most this many are outside."""
+"""While a port has at most this many connections, a settled one is read directly from then on, because
+reading in slices costs its callers up to a third of their rate."""
 
 
 class SlicedInput:

@@ -45,8 +45,8 @@ class LeaseRecord(NamedTuple):
         return self.deadline_ms + outages_ms - self.outages_ms
 
     def has_seen_outage(self, outages_ms: int) -> bool:
-        """Whether there was one since the last renewal that was written. The next must then be written too,
-        because it promises its time, while an extension gives way to a grant."""
+        """Whether there was an outage since the last renewal that was written. The next renewal must then be
+        written too. Otherwise a new grant of the id could replace the lease, although its holder lives."""
         return self.is_extended or self.outages_ms < outages_ms
 
     def pack(self) -> bytes:
