@@ -15,6 +15,7 @@ until they have taken their events, which they do in slices. The cursor reads on
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Hashable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -56,6 +57,8 @@ class LogCursor:
     """The options of the read in progress, or None if there is none."""
     is_delivering: bool = False
     page: dict[Topic, Events] = field(default_factory=dict)
+    lines: defaultdict[Hashable, dict[Event, bytes]] = field(default_factory=lambda: defaultdict(dict))
+    """The page's encoded events, by all else that a line depends on. They are dropped with the page."""
     page_start: At = 0
     due: dict[Subscription, None] = field(default_factory=dict)
     was_slow: bool = False
@@ -296,6 +299,7 @@ class Feed:
     def _delivered(self, cursor: LogCursor, began_s: float) -> None:
         assert not cursor.due, "a listener takes its events when it is notified"
         cursor.is_delivering, cursor.page = False, {}
+        cursor.lines.clear()
         cursor.was_slow = self._watches.runtime.now() - began_s > SLOW_S
         if cursor is self.live:
             for subscription in [each for each in self._ahead if each.at <= cursor.at]:

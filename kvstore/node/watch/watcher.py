@@ -8,11 +8,12 @@ reads, and misses nothing unless the log is compacted in the meantime.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Protocol
 
 from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError
-from kvstore.node.watch.events import Encoding, Events, Stream
+from kvstore.node.watch.events import Encoding, Event, Events, Stream
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.lineage import spread
 from kvstore.node.watch.positions import At, before, seal_all, seal_some
@@ -145,18 +146,17 @@ class Watcher:
                 events = each.feed.take(each)
                 # Each line has the position in all shards, so only watches at the same positions share it.
                 name = self.encoding, self.hidden, self.shard_map, *ats, *ats.values()
-                pieces.append(events.shared(name, self._lines, events, ats))
+                pieces.append(events.shared(name, self._lines, events, ats, each.cursor.lines[name]))
                 ats[shard] = each.position
         if lines := b"".join(pieces):
             self._write(lines)
 
-    def _lines(self, events: Events, ats: dict[ShardId, At]) -> bytes:
-        lines = [
-            self.encoding.change(each, self._sealed(ats | {each.shard: each.after}))
-            for each in events
-            if not each.key.startswith(self.hidden)
-        ]
-        return b"".join(lines)
+    def _lines(self, events: Events, ats: dict[ShardId, At], known: dict[Event, bytes]) -> bytes:
+        """`known` has the lines that watches of other keys have encoded, and gets the new ones."""
+        for each in filterfalse(known.__contains__, events):
+            position = self._sealed(ats | {each.shard: each.after})
+            known[each] = b"" if each.key.startswith(self.hidden) else self.encoding.change(each, position)
+        return b"".join(map(known.__getitem__, events))
 
     def position(self) -> str:
         return self._sealed(self._ats())

@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from itertools import combinations
+from unittest.mock import patch
+
 import pytest
 
 from kvstore.errors import Overloaded, Unavailable
 from kvstore.node.watch.hub import BUCKETS, PROGRESS_S
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.source import FULL_BYTES
+from kvstore.ports.http.watch_lines import Style
 from tests.sim.world.slices import single_steps
 from tests.support.host_group import N1, HostGroup
 from tests.unit.node.watch.watching import SHARD, Watching, put, put_all
@@ -80,6 +84,24 @@ def test_watches_of_fewer_and_of_more_keys_than_a_page_has_share_their_events(gr
     group.run(0.1)
     assert [key for _, key, _ in few.events] == ["c", "a", "c"]
     assert few.pieces[1] is many.pieces[1]
+
+
+def test_watches_of_differing_keys_encode_each_event_once_and_keep_no_line(group: HostGroup) -> None:
+    watching = Watching(group, N1)
+    put_all(group, "abcd")
+    chosen = list(combinations("abcd", 2))
+    with patch.object(Style, "change", autospec=True, side_effect=Style.change) as change:
+        watching.open(revision=0, room=2)
+        readers = [
+            watching.open(Interest(None, keys={SHARD: [key.encode() for key in keys]}), revision=0)[1]
+            for keys in chosen
+        ]
+        watcher, _ = watching.open()
+        group.run(0.1)
+        put_all(group, "a")
+    assert change.call_count == 5
+    assert [tuple(key for _, key, _ in each.events[:2]) for each in readers] == chosen
+    assert not watcher.subscriptions[SHARD].feed.live.lines
 
 
 def test_a_slow_delivery_is_followed_by_a_page_of_several_reads(group: HostGroup, monkeypatch) -> None:
