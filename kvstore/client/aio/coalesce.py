@@ -101,22 +101,24 @@ class Coalescer(forks.PerProcess):
         return core.is_routing and core.routes.shard_of(call.key) is None
 
     async def _call_unrouted(self, call: Operation[T], limit_s: float) -> T:
-        """Wait for a slot for at most a quarter of the time that the first attempt does not need. The routes
-        usually come in that time."""
+        """Wait for a slot for less than a quarter of the timeout. The routes usually come in that time."""
         slots, loop = self._unrouted, asyncio.get_running_loop()
         if not slots.locked():
             async with slots:
                 return await self._driver.call_within(call.as_call(), limit_s)
-        deadline = loop.time() + limit_s
+        began_at = loop.time()
+
+        def send_alone() -> Awaitable[T]:
+            # The timeout begins now, unless an earlier attempt would have reached no node either.
+            lost_s = loop.time() - began_at if self._driver.core.refused_at >= began_at else 0.0
+            return self._driver.call_within(call.as_call(), limit_s - lost_s)
+
         with suppress(TimeoutError):
             async with asyncio.timeout((limit_s - ATTEMPT_S_MIN) / 4) as waiting, slots:
                 waiting.reschedule(None)
                 if self._lacks_route(call):
-                    return await self._driver.call_within(call.as_call(), deadline - loop.time())
-        left_s = round(deadline - loop.time() - 0.05, 1)  # only equal timeouts share a batch
-        if self._lacks_route(call) or left_s < ATTEMPT_S_MIN:
-            return await self._driver.call_within(call.as_call(), deadline - loop.time())
-        return await self.call(call, left_s)
+                    return await send_alone()
+        return await (send_alone() if self._lacks_route(call) else self.call(call, limit_s))
 
     async def _go_first(
         self,

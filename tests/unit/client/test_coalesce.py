@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from kvstore.client import AsyncClient, Client, Conflict, InvalidArgument, KvError, op
+from kvstore.client.aio.coalesce import UNROUTED_MAX
 from kvstore.client.blocking.http import Pool
 from kvstore.client.coalesce import (
     HOLD_S,
@@ -26,7 +27,8 @@ from kvstore.client.coalesce import (
     send_part,
 )
 from kvstore.client.results import IncrResult
-from kvstore.client.transport.exchange import Event, Failure, Reply, Send
+from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Send
+from kvstore.errors import Unavailable
 from tests.support.client_script import Script, known_core
 from tests.support.first_release import omit_ttls
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
@@ -439,8 +441,8 @@ def test_queues_that_nobody_uses_are_forgotten() -> None:
     assert queues.at(PLACE) is not queue
 
 
-@pytest.mark.parametrize(("timeout_s", "answer_s"), [(0.75, 0.7), (1.2, 0.95), (5, 3.9)])
-def test_a_burst_without_routes_keeps_the_time_for_its_answers(monkeypatch, timeout_s, answer_s):
+@pytest.mark.parametrize(("timeout_s", "answer_s"), [(0.75, 0.7), (1.2, 1.19), (5, 4.99)])
+def test_a_burst_without_routes_has_its_whole_timeout(monkeypatch, timeout_s, answer_s):
     async def answer(call, limit_s):
         await asyncio.sleep(min(answer_s, limit_s))
         return answer_s < limit_s <= timeout_s
@@ -452,3 +454,19 @@ def test_a_burst_without_routes_keeps_the_time_for_its_answers(monkeypatch, time
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         assert all(runner.run(burst()))
+
+
+def test_a_burst_without_routes_ends_within_its_timeout_if_no_node_accepts_connections():
+    async def refuse(send):
+        await asyncio.sleep(0.001)
+        return Failure(Fault.NOT_SENT, "refused")
+
+    async def burst():
+        async with AsyncClient("127.0.0.1:1", timeout=5) as kv:
+            kv._driver.connections.exchange = refuse
+            puts = (kv.put(str(each), "v") for each in range(2 * UNROUTED_MAX))
+            errors = await asyncio.gather(*puts, return_exceptions=True)
+            return set(map(type, errors)), asyncio.get_running_loop().time()
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(burst()) == ({Unavailable}, pytest.approx(4.9, abs=0.11))
