@@ -23,14 +23,23 @@ def ask(
 ) -> Plan[None]:
     """Send checks in one request, and retry while nodes respond at all, as they do during an election.
     Records in `breaker` whether a verdict came. Raises if the entire request fails."""
-    is_answered = False
+    is_answered = lacks_shard = False
 
     def note_outcome(number: int, outcome: Outcome) -> None:
         nonlocal is_answered
-        is_answered = is_answered or not isinstance(outcome, NotApplied) or breaker.is_refusal(outcome)
+        if not is_answered and _is_verdict(outcome, breaker):
+            is_answered = True
+            breaker.answered()
         on_outcome(number, outcome)
 
-    call = limit_requests.check(checks, note_outcome, attempt_s_max=SILENCE_S)
+    def note_leaderless(shards: set[int]) -> set[int]:
+        nonlocal lacks_shard
+        assert isinstance(effect, Send)
+        lacks_shard, routes = True, core.routes
+        asked = {each for each in routes.preferred if not routes.has_failed(each)}
+        return {shard for shard in shards if breaker.note_leaderless(shard, effect.address, asked, now)}
+
+    call = limit_requests.check(checks, note_outcome, SILENCE_S, note_leaderless)
     # A new limiter's shorter timeout is enforced below, because it ends with the first verdict on any check.
     timeout_s = ELECTION_S if breaker.is_starting else breaker.timeout_s(start.now)
     plan = execute(core, call, min(limit_s, timeout_s), start)
@@ -68,14 +77,22 @@ def ask(
     except StopIteration:
         pass
     except KvError as error:
-        is_answered = is_answered or breaker.is_refusal(error)
+        if breaker.is_refusal(error):
+            is_answered = True
+            breaker.answered()
         raise
     finally:
         plan.close()
-        if is_answered:
-            breaker.answered()
-        else:
-            breaker.failed(start.now, now)
+        if not is_answered:
+            breaker.has_verdict = False
+            if not lacks_shard:
+                breaker.failed(start.now, now)
+
+
+def _is_verdict(outcome: Outcome, breaker: CircuitBreaker) -> bool:
+    if isinstance(outcome, NotApplied):
+        return breaker.is_refusal(outcome)
+    return limit_requests.leaderless_shard(outcome) is None
 
 
 def _within(effect: Send | Sleep, left_s: float) -> Send | Sleep:

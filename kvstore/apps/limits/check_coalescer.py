@@ -1,7 +1,8 @@
 """Lets the checks of an `AsyncLimiter` share requests, at little cost for each.
 
 A burst must not look like an outage. So its requests take turns, their timeouts begin when they are sent, and
-a busy event loop causes no timeout.
+a busy event loop causes no timeout. A request that waits for a shard's leader gives up its turn, and takes
+a new one for each retry.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 from functools import cached_property
-from typing import Any, Final, cast
+from typing import Any, Final, Literal, cast
 
 from kvstore.apps.breaker import SILENCE_S, CircuitBreaker
 from kvstore.client.aio.coalesce import Coalescer
@@ -35,7 +36,7 @@ WINDOW_MIN: Final = 2
 WINDOW_MAX: Final = 64
 """The window grows up to this while requests spend their time on the network, and not at the node."""
 TURN_S_MAX: Final = 10.0
-"""A request that has waited this long for its turn is sent anyway."""
+"""A request that has waited this long for its turn is sent anyway. A retry that goes last fails."""
 _ROUNDING_S: Final = 1e-6
 
 
@@ -48,12 +49,14 @@ class CheckCoalescer(Coalescer):
         super().__init__(driver)
         self._breaker = breaker
         self._queue: CoalescingQueue[Any] | None = None
-        self._full_count = 0
+        self._full = set[ShardCalls]()
         """The full requests that are in flight or wait for their turn."""
         self._turns: deque[asyncio.Future[bool]] = deque()
         """Each tells a waiting request whether it may be sent."""
+        self._last_turns: deque[asyncio.Future[bool]] = deque()
+        """Those of retries, while the cluster gives other verdicts. New checks go ahead of them."""
         self._held: dict[ShardCalls, asyncio.Future[bool]] = {}
-        """The unfinished requests that wait or have waited, with their turns."""
+        """The unfinished requests that wait or have waited for their first turn, with that turn."""
         self._window = WINDOW_MIN
         self._quickest_s = math.inf
         self._round_trip_s = math.inf
@@ -108,26 +111,27 @@ class CheckCoalescer(Coalescer):
             if len(part.calls) < OPS_MAX:
                 await self._ask(queue_key, part, on_answer)
                 return
-            if not self._full_count:
+            if not self._full:
                 self._window, self._round_trip_s = WINDOW_MIN, self._quickest_s
-            self._full_count += 1
             try:
-                if self._full_count - len(self._turns) > self._window:
-                    await self._wait_for_turn(part)
+                await self._take_turn(part, "new")
                 await self._ask(queue_key, part, on_answer)
             finally:
-                self._full_count -= 1
                 self._held.pop(part, None)
-                self._pass_turns()
+                self._end_turn(part)
 
-    def _pass_turns(self) -> None:
+    @property
+    def _in_flight_count(self) -> int:
+        return len(self._full) - len(self._turns) - len(self._last_turns)
+
+    def _end_turn(self, part: ShardCalls) -> None:
         """After a failure, the requests that are still in flight decide whether it is an outage."""
-        turns = self._turns
+        self._full.discard(part)
         if self._breaker.is_healthy:
-            while turns and self._full_count - len(turns) < self._window:
+            while self._in_flight_count < self._window and (turns := self._turns or self._last_turns):
                 turns.popleft().set_result(True)
-        elif self._full_count == len(turns):
-            while turns:
+        elif not self._in_flight_count:
+            while turns := self._turns or self._last_turns:
                 turns.popleft().set_result(False)
 
     def _adjust_window(self, took_s: float) -> None:
@@ -140,9 +144,14 @@ class CheckCoalescer(Coalescer):
         elif self._turns:
             self._window = min(WINDOW_MAX, self._window + 1)
 
-    async def _wait_for_turn(self, part: ShardCalls) -> None:
-        turn = self._held[part] = self.clock.loop.create_future()
-        self._turns.append(turn)
+    async def _take_turn(self, part: ShardCalls, place: Literal["first", "new", "last"]) -> None:
+        self._full.add(part)
+        if self._in_flight_count <= self._window:
+            return
+        turns, turn = self._last_turns if place == "last" else self._turns, self.clock.loop.create_future()
+        turns.insert(0 if place == "first" else len(turns), turn)
+        if place == "new":
+            self._held[part] = turn
         try:
             async with time_limit(self.clock, self.clock.time() + TURN_S_MAX):
                 if not await asyncio.shield(turn):
@@ -150,17 +159,18 @@ class CheckCoalescer(Coalescer):
                     self._breaker.failed(now, now)
                     raise Unavailable("the checks before this one got no verdict")
         except TimeoutError:
-            pass
+            if place == "last":
+                raise Unavailable(f"the retry of a check got no turn within {TURN_S_MAX:g} s") from None
         finally:
             if turn.cancel():
-                self._turns.remove(turn)
+                turns.remove(turn)
 
     async def _ask(self, queue_key: QueueKey, part: ShardCalls, on_answer: Callable[[int], None]) -> None:
         driver, clock, start = self._driver, self.clock, event()
         # The plan's time begins at the loop's, because the routes and the circuit breaker go by that.
         offset_s = start.now - clock.time()
         waiters = cast("dict[asyncio.Future[Any], bytes]", part.calls)
-        has_results = False
+        has_results, is_full, answer_count = False, part in self._full, self._breaker.answer_count
 
         def waits_for_shard() -> bool:
             is_late = has_results and clock.time() + offset_s - start.now >= SILENCE_S
@@ -168,7 +178,13 @@ class CheckCoalescer(Coalescer):
 
         async def perform(effect: Send | Sleep) -> Event:
             nonlocal has_results, offset_s
+            if part in self._full and waits_for_shard():
+                self._end_turn(part)
             if isinstance(effect, Send):
+                if is_full and part not in self._full:
+                    # Without any verdict it may be an outage, which ends all waits once this request fails.
+                    is_served = self._breaker.answer_count > answer_count
+                    await self._take_turn(part, "last" if is_served else "first")
                 sent_at = clock.time()
                 outcome = await driver.connections.exchange(effect, clock)
                 if isinstance(outcome, Failure) and outcome.fault is Fault.TIMED_OUT:
@@ -177,10 +193,6 @@ class CheckCoalescer(Coalescer):
                 happened = event(outcome)
                 has_results = happened.reply is not None and happened.reply.status == 200
             else:
-                if self._turns and waits_for_shard():
-                    # The checks of other shards must not queue behind it.
-                    while self._turns:
-                        self._turns.popleft().set_result(True)
                 happened = await driver.perform(effect)
             return happened._replace(now=clock.time() + offset_s)
 

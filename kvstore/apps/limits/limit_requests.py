@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 from kvstore.client.api_calls import ACCEPT_MSGPACK
@@ -19,13 +19,21 @@ Outcome = Mapping[str, Any] | KvError
 _CHECKS: Final = codec.pack("checks").join((b"\x81", b"\xdd"))
 """The MessagePack prefix of `{"checks": [...]}`, which is followed by the 4-byte length of the list."""
 _MSGPACK: Final = (("Content-Type", codec.MSGPACK), ACCEPT_MSGPACK)
+_PARTIAL: Final = (*_MSGPACK, ("KV-Partial", "1"))
+"""Asks the node to go on without a shard that has no leader."""
 
 
 def check(
-    checks: Sequence[bytes], on_outcome: OnOutcome, attempt_s_max: float | None = None
+    checks: Sequence[bytes],
+    on_outcome: OnOutcome,
+    attempt_s_max: float | None = None,
+    on_leaderless: Callable[[set[int]], set[int]] | None = None,
 ) -> ApiCall[list[Outcome]]:
     """Build a call that charges each of the encoded checks independently. All attempts have the same sequence
-    number, so a retry does not charge a check twice."""
+    number, so a retry does not charge a check twice.
+
+    With `on_leaderless`, the node does not wait for shards without a leader. The function gets those that an
+    answer names, and returns those whose checks are not worth a retry."""
 
     def decode(reply: Reply) -> list[Outcome]:
         results = codec.document(reply).get("results")
@@ -39,8 +47,8 @@ def check(
         "/v1/limits/check",
         decode,
         body=_CHECKS + len(checks).to_bytes(4, "big") + b"".join(checks),
-        headers=_MSGPACK,
-        parts=_Checks(on_outcome),
+        headers=_PARTIAL if on_leaderless else _MSGPACK,
+        parts=_Checks(on_outcome, on_leaderless or (lambda shards: set())),
         attempt_s_max=attempt_s_max,
     )
 
@@ -61,7 +69,13 @@ def take(
     """Request an allowance: charge one policy for up to `wanted` requests of this caller in advance. Also
     refund the `unused` part of the allowance that was charged at `at_ms`."""
     body = {**caller, "policy": policy, "wanted": wanted, "unused": unused, "at_ms": at_ms}
-    return _request(Kind.WRITE, "allowances", body)
+    return _request(Kind.WRITE, "allowances", body)._replace(headers=_PARTIAL)
+
+
+def leaderless_shard(outcome: Outcome) -> int | None:
+    """Return the shard for whose leader a check has failed, if the node says that other shards have one."""
+    shard = outcome.fields.get("leaderless_shard") if isinstance(outcome, KvError) else None
+    return shard if isinstance(shard, int) else None
 
 
 def _request(kind: Kind, route: str, body: Mapping[str, Any]) -> ApiCall[Mapping[str, Any]]:
@@ -82,19 +96,27 @@ def _outcome(found: Any) -> Outcome:
 class _Checks:
     """Tracks which checks of a request are settled across its attempts. Implements `plan.Parts`."""
 
-    def __init__(self, on_outcome: OnOutcome) -> None:
+    def __init__(self, on_outcome: OnOutcome, on_leaderless: Callable[[set[int]], set[int]]) -> None:
         self._on_outcome = on_outcome
+        self._on_leaderless = on_leaderless
+        self._lost = set[int]()
 
     def merge(self, earlier: list[Outcome] | None, later: list[Outcome]) -> list[Outcome]:
         if earlier is not None:
             later = [new if is_unsettled(old) else old for old, new in zip(earlier, later, strict=True)]
+        named = (leaderless_shard(each) for each in later if type(each) is not dict)
+        shards = {shard for shard in named if shard is not None}
+        self._lost = shards and self._on_leaderless(shards)
         for number, outcome in enumerate(later):
-            if type(outcome) is dict or not is_unsettled(outcome):
+            if type(outcome) is dict or not self._needs_retry(outcome):
                 self._on_outcome(number, outcome)
         return later
 
     def unsettled(self, result: list[Outcome]) -> KvError | None:
-        return next((each for each in result if isinstance(each, KvError) and is_unsettled(each)), None)
+        return next((each for each in result if isinstance(each, KvError) and self._needs_retry(each)), None)
+
+    def _needs_retry(self, outcome: Outcome) -> bool:
+        return is_unsettled(outcome) and leaderless_shard(outcome) not in self._lost
 
     def is_refused(self, result: list[Outcome]) -> bool:
         return all(is_session_unknown(each) for each in result)

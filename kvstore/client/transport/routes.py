@@ -167,6 +167,11 @@ class Routes:
         return self._reachability.preferred + self._reachability.fallbacks
 
     @property
+    def preferred(self) -> tuple[str, ...]:
+        """The addresses that take turns at calls without a key."""
+        return self._reachability.preferred
+
+    @property
     def node_addresses(self) -> set[str]:
         return set(self._nodes.values())
 

@@ -77,6 +77,7 @@ class CheckResult(VerdictFields, total=False):
     code: str
     detail: str
     retryable: bool
+    leaderless_shard: int
 
 
 class Checked(VerdictFields, total=False):
@@ -97,7 +98,7 @@ class Allowed(TypedDict):
 @_post(
     "/v1/limits/check",
     parameters=(Parameter("enforce", "boolean", "Answer a refusal with 429."),),
-    headers=(*IDENTITY, "KV-Attempt"),
+    headers=(*IDENTITY, "KV-Attempt", "KV-Partial"),
     body=Check,
     answers={200: ("The verdict, or one result for each check.", Checked)},
     errors=(413, 422, 429, 507, *_ERRORS),
@@ -114,7 +115,7 @@ async def limit_check(limits: RateLimits, exchange: Exchange) -> None:
         return
     if enforces:
         raise InvalidArgument("enforce is for a single check", parameter="enforce")
-    outcomes = await limits.check_many(exchange, body.checks, is_retry)
+    outcomes = await limits.check_many(exchange, body.checks, is_retry, _may_be_partial(exchange))
     slices, results = Slices(limits.documents.copy.turns), []
     for each in outcomes:
         await slices.pause()
@@ -154,7 +155,7 @@ async def limit_reset(limits: RateLimits, exchange: Exchange) -> None:
 
 @_post(
     "/v1/limits/allowances",
-    headers=IDENTITY,
+    headers=(*IDENTITY, "KV-Partial"),
     body=Allowance,
     answers={200: ("The process may spend `granted` admissions within `ttl_ms`.", Allowed)},
     errors=(404, 422, 429, 507, *_ERRORS),
@@ -163,11 +164,17 @@ async def limit_allowance(limits: RateLimits, exchange: Exchange) -> None:
     """Take an allowance: quota that is charged now and spent later by the client. Also refund unused
     quota."""
     body = _body(exchange, Allowance, 'an object with "policy", "wanted" and the fields of a caller')
-    taken = await limits.take_allowance(exchange, body)
+    taken = await limits.take_allowance(exchange, body, _may_be_partial(exchange))
     if taken is None:
         exchange.reply(Allowed(granted=0, ttl_ms=0, at_ms=None))
     else:
         exchange.reply(Allowed(granted=taken.granted, ttl_ms=taken.life_ms, at_ms=taken.clock_ms))
+
+
+def _may_be_partial(exchange: Exchange) -> bool:
+    if (asked := exchange.request.headers.get("KV-Partial")) not in (None, "1"):
+        raise InvalidArgument(f"KV-Partial: expected 1, got {asked!r:.80}")
+    return asked is not None
 
 
 def _body(exchange: Exchange, kind: type[T], expected: str) -> T:

@@ -24,7 +24,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -56,6 +56,7 @@ ROUND_S: Final = 0.1
 """The longest wait for the previous round, so that a failed shard does not delay the other shards."""
 _ONE_VERDICT_LENGTH: Final = 3 + len(CounterVerdict.__struct_fields__)
 
+T = TypeVar("T")
 Ask = Callable[[Part], Coroutine[Any, Any, None]]
 
 
@@ -143,7 +144,8 @@ class Outcome:
 class Run:
     """The checks of one request. Each is charged independently, and is known by its position in the request.
 
-    `has_copies`: another copy of the request may arrive, even much later, and must get the same verdicts."""
+    `has_copies`: another copy of the request may arrive, even much later, and must get the same verdicts.
+    `may_be_partial`: the caller retries, and wants the other verdicts at once if a shard has no leader."""
 
     def __init__(
         self,
@@ -153,12 +155,14 @@ class Run:
         deadline: float,
         identity: RequestIdentity | None = None,
         has_copies: bool = False,
+        may_be_partial: bool = False,
     ) -> None:
         self._backend = backend
         self._turns = turns
         self._deadline = deadline
         self._identity = identity
         self._has_copies = has_copies
+        self._may_be_partial = may_be_partial
         self._outcomes = [Outcome(check, backend.router.shard_map) for check in checks]
         self._was_tried = False
         """True if an earlier attempt of this request may have charged some counters."""
@@ -220,6 +224,16 @@ class Run:
             answered = gather([answered, _ask_all(ask, chunks[first:end])])
         await answered
 
+    def _unless_leaderless(self, shard: ShardId, answered: Promise[T]) -> Promise[T]:
+        """Stop waiting for a shard without a leader while others have one. The call itself goes on, because
+        it may be how this node learns of the leader."""
+        if self._may_be_partial and not answered.is_done:
+            router = self._backend.router
+            if not router.hears_leader(shard) and any(map(router.hears_leader, router.shards())):
+                detail = f"shard {shard} has no reachable leader"
+                answered.fail(OutcomeUnknown(detail, leaderless_shard=shard))
+        return answered
+
     # ---- reading ---------------------------------------------------------------------------------
 
     async def _read(self, outcomes: list[Outcome]) -> None:
@@ -235,7 +249,8 @@ class Run:
         counters = (outcome.check.counters[number] for outcome, number in own)
         query = Counters([(each.group, each.subject) for each in counters], self._identity)
         try:
-            answer = await router.read(part.shard, query, "lease", self._deadline)
+            answered = router.read(part.shard, query, "lease", self._deadline)
+            answer = await self._unless_leaderless(part.shard, answered)
         except ShardSealed:
             homes = [outcome.check.counters[number].home for outcome, number in items]
             await _ask_all(
@@ -303,7 +318,7 @@ class Run:
         call.is_doubtful = part.is_doubtful
         router.dispatch(call)
         try:
-            answer = await answered
+            answer = await self._unless_leaderless(shard, answered)
         except ShardSealed as sealed:
             await _ask_all(partial(self._charge_in, room_bytes), self._cut(part, sealed.is_doubtful))
         except KvError as error:

@@ -70,14 +70,19 @@ class RateLimits:
         return outcome
 
     async def check_many(
-        self, context: Context, checks: Sequence[OneCheck], is_retry: bool = False
+        self,
+        context: Context,
+        checks: Sequence[OneCheck],
+        is_retry: bool = False,
+        may_be_partial: bool = False,
     ) -> list[Outcome]:
         """Charge each check independently. An invalid check fails alone, in its `Outcome.error`, because the
-        checks may come from unrelated callers."""
+        checks may come from unrelated callers. `Run` explains `may_be_partial`."""
         context.caller.use(GRANT)
         self._guard.check_count("the request", "checks_max", len(checks), "checks")
         deadline = context.deadline
-        await self.documents.until_ready(deadline)
+        if not self._uses_last_policies(may_be_partial):
+            await self.documents.until_ready(deadline)
         errors: dict[int, KvError] = {}
         comparisons: dict[int, int] = {}
         for position, check in enumerate(checks):
@@ -102,7 +107,7 @@ class RateLimits:
                 self._guard.check_count(
                     "the request", "check_counters_max", counter_count, "counters or more"
                 )
-        outcomes = await self._charge(context, matched, is_retry, deadline)
+        outcomes = await self._charge(context, matched, is_retry, deadline, may_be_partial)
         for position, refusal in errors.items():
             outcomes[position].error = refusal
         return outcomes
@@ -147,14 +152,17 @@ class RateLimits:
             raise InvalidArgument("subject must be the text that the checks gave", field="subject")
         return await self._write(context, home, ops.Reset(group, subject))
 
-    async def take_allowance(self, context: Context, asked: Allowance) -> ops.TakeResult | None:
+    async def take_allowance(
+        self, context: Context, asked: Allowance, may_be_partial: bool = False
+    ) -> ops.TakeResult | None:
         """Refund unused quota, and charge new quota that the client will spend locally. Returns None if none
         is wanted, or if the policy does not allow prefetching."""
         context.caller.use(GRANT)
         for name, count in (("wanted", asked.wanted), ("unused", asked.unused), ("at_ms", asked.at_ms)):
             if not 0 <= count <= INT64_MAX:
                 raise InvalidArgument(f"{name} must be a whole number from 0 on, got {count}", field=name)
-        await self.documents.until_ready(context.deadline)
+        if not self._uses_last_policies(may_be_partial):
+            await self.documents.until_ready(context.deadline)
         rule = self._policies.rule(asked.policy)
         match = await self._match(asked, lambda: rule.match(caller_of(asked)), context.deadline)
         if match is None:
@@ -179,6 +187,11 @@ class RateLimits:
         take = ops.Take(min(asked.wanted, RATE_MAX), prefetch, room_bytes, counter.packed)
         return await self._write(context, counter.home, take)
 
+    def _uses_last_policies(self, may_be_partial: bool) -> bool:
+        """Whether the caller accepts the last known policies of a shard that has had no leader for long."""
+        copy = self.documents.copy
+        return may_be_partial and not copy.is_complete and copy.lacks_only_leaders
+
     async def _match(self, sender: CallerFields, match: Callable[[], T], deadline: float) -> T:
         """Call `match`, in a thread if it could block the event loop."""
         if self._comparisons(sender) <= COMPARISONS_ON_LOOP:
@@ -199,7 +212,12 @@ class RateLimits:
         self._guard.check_count("the request", "check_patterns_max", count, "comparisons with patterns")
 
     async def _charge(
-        self, context: Context, checks: list[MatchedCheck], has_copies: bool, deadline: float
+        self,
+        context: Context,
+        checks: list[MatchedCheck],
+        has_copies: bool,
+        deadline: float,
+        may_be_partial: bool = False,
     ) -> list[Outcome]:
         identity = context.identity
         if identity is not None and identity.body_hash is not None:
@@ -207,7 +225,7 @@ class RateLimits:
             # A request with an Idempotency-Key is not marked when it is retried, so assume that duplicates
             # exist.
             has_copies = True
-        charging = Run(self._backend, self._turns, checks, deadline, identity, has_copies)
+        charging = Run(self._backend, self._turns, checks, deadline, identity, has_copies, may_be_partial)
         outcomes = await charging.charge(self._room_bytes)
         for outcome in outcomes:
             for counter, verdict in zip(outcome.check.counters, outcome.verdicts, strict=True):
@@ -220,7 +238,7 @@ class RateLimits:
             # got at most one real op per check.
             identity = identity and identity.numbered([len(checks)])
             charge = partial(Run.charge, room_bytes=self._room_bytes)
-            await self._try_shadows(outcomes, charge, deadline, identity)
+            await self._try_shadows(outcomes, charge, deadline, identity, may_be_partial)
             for outcome in outcomes:
                 for name, _, tried in outcome.shadows:
                     self.verdict_counts[name, "allowed" if tried.allowed else "would_refuse"] += 1
@@ -232,6 +250,7 @@ class RateLimits:
         evaluate: Callable[[Run], Awaitable[list[Outcome]]],
         deadline: float,
         identity: RequestIdentity | None = None,
+        may_be_partial: bool = False,
     ) -> None:
         """Fill in `Outcome.shadows` of the admitted checks. A shadow policy must not fail a request, so a
         counter whose shard fails or is late is left out, as are those beyond `check_counters_max`."""
@@ -241,7 +260,8 @@ class RateLimits:
         checks = [alone(counter, outcome.check.cost) for outcome, counter in tried]
         now = self._backend.runtime.now()
         deadline = now + min(SHADOW_S, (deadline - now) / 2)
-        results = await evaluate(Run(self._backend, self._turns, checks, deadline, identity))
+        trial = Run(self._backend, self._turns, checks, deadline, identity, may_be_partial=may_be_partial)
+        results = await evaluate(trial)
         for (outcome, _), result in zip(tried, results, strict=True):
             if result.error is None:
                 outcome.shadows = [*outcome.shadows, *result.policy_verdicts]

@@ -34,6 +34,7 @@ _HEADERS: Final[dict[str, Schema]] = {
     "If-Match": {"type": "string", "pattern": r'^(\*|"[0-9]+")$'},
     "KV-Attempt": {"type": "integer", "minimum": 1, "maximum": api.INT64_MAX},
     "KV-Fill": {"type": "string", "pattern": "^1$"},
+    "KV-Partial": {"type": "string", "pattern": "^1$"},
     "KV-Request-Id": _matching(api.REQUEST_ID),
     "KV-Session": _matching(api.SESSION),
     "KV-Timeout": _PARAMETERS["duration"],

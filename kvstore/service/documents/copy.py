@@ -98,6 +98,15 @@ class DocumentCopy(Generic[T]):
             self._fresh_until = now + FRESH_FOR_S
         return now < self._fresh_until
 
+    @property
+    def lacks_only_leaders(self) -> bool:
+        """Whether all documents are loaded, and only shards without a leader may have newer ones. False on a
+        node that hears no leader at all, because it may be cut off."""
+        router, feeds = self._router, self._watches.feeds
+        if self._incomplete or not self._is_started or not any(map(router.hears_leader, router.shards())):
+            return False
+        return all(feed.is_fresh or not router.hears_leader(shard) for shard, feed in feeds.items())
+
     async def until_complete(self, deadline: float) -> None:
         """Start the copy if necessary, and wait until `is_complete`. Raises: NotReady, at the deadline."""
         await self._start_and_wait(lambda: self.is_complete, deadline)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -11,6 +12,7 @@ from chaos.checkers.limits import ADMITTED_SHARE
 from kvstore.core.wire import peer
 from kvstore.extensions.limits.run import Run
 from kvstore.node.replication.routing.parts import Part
+from kvstore.node.watch.source import FRESH_S
 from kvstore.types import META_SHARD, NodeId
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 
@@ -104,6 +106,57 @@ def test_a_shadow_policy_whose_shard_is_down_fails_no_check_and_a_retry_counts_o
         for number in (1, 2, 3):
             check(number, attempt)
     assert check(4) == (5, [5])
+    script.check()
+
+
+def test_a_partial_answer_does_not_wait_for_a_shard_without_a_leader_and_its_retry_counts_once() -> None:
+    script = Script(shards=2, replication=1)
+    script.start()
+    script.run(5.0)
+    holders = [script.leader(shard) for shard in (0, 1)]
+    [asked] = {N1, N2, N3}.difference(holders)
+    for by in ("user", "ip"):
+        document = json.dumps({"by": by, "rate": "9/hour"}).encode()
+        assert script.ask(N1, "PUT", f"/v1/limits/policies/{by}", document, JSON).status == 200
+    script.run(1.0)
+    shard_of = script.process(N1).node.router.shard_of
+    healthy, lost = (next(f"u{n}" for n in range(99) if shard_of(b"user:u%d" % n) == each) for each in (0, 1))
+    ip = next(f"10.0.0.{n}" for n in range(99) if shard_of(b"ip:10.0.0.%d" % n) == 0)
+    body = json.dumps({"checks": [{"user": healthy}, {"user": lost}, {"user": lost, "ip": ip}]}).encode()
+
+    def check(attempt: int, partial: str | None = "1") -> tuple[list[Any], bool]:
+        """For each check what remains or the shard that it lacks, and whether the node has waited."""
+        headers = {"KV-Session": "s", "KV-Sequence": "1", "KV-Attempt": str(attempt), "KV-Timeout": "2s"}
+        headers |= {"KV-Partial": partial} if partial else {}
+        began_at = script.process(asked).runtime.now()
+        reply = script.ask(asked, "POST", "/v1/limits/check", body, JSON | headers)
+        results = json.loads(reply.body)["results"]
+        found = [
+            sorted(limit["remaining"] for limit in each["limits"])
+            if "limits" in each
+            else each.get("leaderless_shard")
+            for each in results
+        ]
+        return found, script.process(asked).runtime.now() - began_at > 1
+
+    assert script.ask(asked, "POST", "/v1/limits/peek", b"{}", JSON).status == 200  # reads the policies
+    script.kill(holders[1])
+    script.run(3.0)
+    assert check(1) == ([[8], 1, 1], False)
+    assert check(2, partial=None) == ([[8], None, None], True)
+    script.kill(holders[0])
+    script.run(3.0)
+    assert check(3) == ([None] * 3, True)
+    script.restart(holders[0])
+    script.run(2 * FRESH_S)
+    assert check(4) == ([[8], 1, 1], False)
+    allowance = json.dumps({"policy": "user", "user": healthy, "wanted": 0}).encode()
+    for headers, status in (({"KV-Partial": "1"}, 200), ({}, 503)):
+        assert script.ask(asked, "POST", "/v1/limits/allowances", allowance, JSON | headers).status == status
+    script.restart(holders[1])
+    script.run(10.0)
+    assert check(5) == ([[8], [8], [7, 8]], False)
+    assert script.ask(asked, "POST", "/v1/limits/check", body, JSON | {"KV-Partial": "yes"}).status == 400
     script.check()
 
 

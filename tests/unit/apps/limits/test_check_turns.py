@@ -22,11 +22,19 @@ from tests.support.virtual_client import VirtualLoop
 ALLOWED = {"allowed": True}
 FAILED = {"status": 503, "code": "no-leader", "detail": ""}
 ALL_ALLOWED = reply(200, {"results": [ALLOWED] * OPS_MAX})
+ONE_FAILED = reply(200, {"results": [FAILED] + [ALLOWED] * (OPS_MAX - 1)})
 REQUESTS = 4 * WINDOW_MIN
 
 
 def burst(
-    answer, *, turn_s=0.0, answer_s=lambda send: 0.4, earlier_s=None, is_starting=False, timeout_s=None
+    answer,
+    *,
+    turn_s=0.0,
+    answer_s=lambda send: 0.4,
+    earlier_s=None,
+    is_starting=False,
+    timeout_s=None,
+    count=REQUESTS,
 ):
     """Return when each check was allowed, and when all had ended. The node is silent without an `answer`.
     `turn_s` is the program's own work in each turn of the loop. A check before the burst took `earlier_s`."""
@@ -55,7 +63,7 @@ def burst(
             coalescer, send = CheckCoalescer(kv._driver, breaker), partial(ask, kv._driver.core, breaker)
             if earlier:
                 await coalescer.combine(send, b"\x80", ELECTION_S)
-            checks = [coalescer.combine(send, b"\x80", ELECTION_S) for _ in range(REQUESTS * OPS_MAX)]
+            checks = [coalescer.combine(send, b"\x80", ELECTION_S) for _ in range(count * OPS_MAX)]
             if timeout_s:
                 checks = [asyncio.create_task(coalescer.within(each, timeout_s)) for each in checks]
             for each in checks:
@@ -81,12 +89,33 @@ def test_an_outage_ends_the_waiting_checks_with_the_first(answer, turn_s, took_s
     assert burst(answer, turn_s=turn_s) == ([], pytest.approx(took_s, abs=0.11))
 
 
-@pytest.mark.parametrize(("jitter", "took_s"), [(0.99, 0.8), (0.01, 1.2)], ids=["paused", "retried at once"])
-def test_a_shard_without_a_leader_delays_other_checks_until_its_retry_pauses(monkeypatch, jitter, took_s):
-    # The jitter applies to the first retries, at 0.4 s. Later ones pause.
-    monkeypatch.setattr(random, "random", lambda: jitter if asyncio.get_running_loop().time() < 0.5 else 0.99)
-    allowed_at, _ = burst(reply(200, {"results": [FAILED] + [ALLOWED] * (OPS_MAX - 1)}))
-    assert (len(allowed_at), max(allowed_at)) == (REQUESTS * (OPS_MAX - 1), pytest.approx(took_s, abs=0.05))
+@pytest.mark.parametrize("jitter", [0.99, 0.01], ids=["paused", "retried at once"])
+def test_a_shard_without_a_leader_neither_delays_a_burst_nor_ends_its_turns(monkeypatch, jitter):
+    monkeypatch.setattr(random, "random", lambda: jitter)
+    ends_at = []
+
+    def answer_s(send):
+        """The node is too slow for more than the window."""
+        now = asyncio.get_running_loop().time()
+        assert sum(each > now + 0.01 for each in ends_at) < WINDOW_MIN
+        ends_at.append(now + 0.4)
+        return 0.4
+
+    allowed_at, _ = burst(ONE_FAILED, answer_s=answer_s)
+    assert (len(allowed_at), max(allowed_at)) == (REQUESTS * (OPS_MAX - 1), pytest.approx(1.6, abs=0.05))
+
+
+def test_retries_that_wait_behind_a_long_burst_still_get_their_verdicts():
+    refusals = iter([ONE_FAILED] * WINDOW_MIN)
+    allowed_at, ended_at = burst(lambda send: next(refusals, ALL_ALLOWED), count=3 * REQUESTS)
+    assert len(allowed_at) == 3 * REQUESTS * OPS_MAX
+    assert ended_at > ELECTION_S + SILENCE_S
+
+
+def test_a_long_burst_ends_with_its_first_requests_if_no_shard_has_a_leader():
+    allowed_at, ended_at = burst(reply(200, {"results": [FAILED] * OPS_MAX}), count=3 * REQUESTS)
+    assert not allowed_at
+    assert ended_at < 2 * ELECTION_S
 
 
 def test_a_burst_still_takes_turns_after_a_short_election(monkeypatch):
