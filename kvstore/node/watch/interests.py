@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain, repeat
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
@@ -117,8 +118,8 @@ class Interests:
             keys = [
                 key for key, is_prefix in page if not is_prefix and subscription in self._exact.get(key, ())
             ]
-        topics = tuple((key, False) for key in sorted(keys) if (key, False) in page)
-        events = (event for each in topics for event in page[each])
+        topics = tuple(filter(page.__contains__, zip(sorted(keys), repeat(False))))
+        events = chain.from_iterable(map(page.__getitem__, topics))
         return page[topics[0]].shared(topics, lambda: Events(sorted(events, key=attrgetter("at"))))
 
     def options(self) -> ChangeOptions:
