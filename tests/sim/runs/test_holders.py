@@ -34,7 +34,7 @@ def test_a_role_goes_through_a_lost_majority(role, counted):
 
 @pytest.mark.always
 @pytest.mark.parametrize(
-    "seed", few([1, 2, 3, 4, 5, 1067, 1186, 1187, 870109, 870145, 880166, 9200010, 9300036], 1)
+    "seed", few([1, 2, 3, 4, 5, 1067, 1186, 1187, 870109, 870145, 880166, 9100180, 9200010, 9300036], 1)
 )
 def test_the_living_keep_their_holds_and_the_dead_lose_them(seed):
     outcome = run_seed(seed, kind=Holders)

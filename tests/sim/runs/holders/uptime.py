@@ -22,8 +22,9 @@ UP, DOUBTFUL, DOWN, OFF = range(4)
 have restarted since it last served, because these know only the time that they had saved."""
 LOOK_S = 0.05
 SLOW_SYNC_S = 0.1
-UNNOTICED_S = 0.5 + 2 * LOOK_S
-"""Of each outage, this much may count against the holds."""
+UNNOTICED_S = 0.8 + LOOK_S
+"""Of each outage, this much may count against the holds, as the manual says: three heartbeats until a leader
+misses its quorum, and one for which its successor assumes that it served."""
 EDGES_S = 0.3
 """To the nodes an outage looks this much longer, because it lies between two heartbeats."""
 QUEUE_EDGES_S = EDGES_S + 1.0
