@@ -8,9 +8,9 @@ from typing import Final
 
 from kvstore.core.wire.peer import Measures
 from kvstore.node.telemetry.metrics import NodeMetrics
-from kvstore.service.diagnosis import checks, load
+from kvstore.service.diagnosis import checks, disks, load
 
-_NAMES: Final = frozenset((*checks.METRICS, *load.METRICS, "kv_storage_size_bytes"))
+_NAMES: Final = frozenset((*checks.METRICS, *disks.METRICS, *load.METRICS, "kv_storage_size_bytes"))
 _OBSERVING: Final = frozenset(
     (
         "overview",

@@ -405,7 +405,7 @@ class WriteBatch:
         self.writes[record_key] = record
         if size is not None:
             added = len(record) + sum(map(len, others)) + self.others_bytes
-            self.set_history_size(HistorySize(size.bytes_max, offset + added))
+            self.set_history_size(HistorySize(size.bytes_max, offset + added, size.lowered_bytes_max))
         self.others_bytes = 0
         return offset
 

@@ -12,7 +12,7 @@ from kvstore.store.counters.ops import StrictCharge
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdAdvance, EtcdCountingShrink, EtcdCountingTxn
 from kvstore.store.key_index.ops import IndexKeys
-from kvstore.store.kv.ops import PutOptions, RangeOptions
+from kvstore.store.kv.ops import LowerHistoryBound, PutOptions, RangeOptions
 from kvstore.store.leases.ops import Grant
 from kvstore.store.locks.ops import Poll, Wait
 from kvstore.store.outages import Outage
@@ -131,6 +131,12 @@ HOLD_INDEX_OPS: dict[str, commands.Op] = {
     "renewing-drain": standby.DrainGrouped(b"id", MARK, FACTS),
     "renewing-end": standby.EndRenewingHolds(b"id", 900, [(0, 9_000)]),
 }
+LOWERED_OPS: dict[str, commands.Op] = {
+    "lowered-count": LowerHistoryBound(0),
+    "lowered-put": commands.put(b"k", b"v"),
+    "lowered-bound": LowerHistoryBound(9_000),
+    "lowered-replace": commands.put(b"k", b"w"),
+}
 STRICT_OPS: dict[str, commands.Op] = {
     "strict-charge": StrictCharge(1, 300, (op_samples.ANN,), strict=(b"p",)),
     "strict-no-room": StrictCharge(
@@ -176,6 +182,7 @@ def current() -> dict[str, str]:
         LEFTOVER_OPS,
         OUTAGE_OPS,
         WAIT_OPS,
+        LOWERED_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

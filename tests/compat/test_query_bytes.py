@@ -53,7 +53,7 @@ from kvstore.store.redis.queries import AnswerPiece, CountRedisKeys
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.restore.queries import FindRestore, HasVisibleKeys
 from kvstore.store.standby.queries import FindStandby, UsedLeases
-from kvstore.store.stream.queries import ChangedLeases, Commits, LeasesAt
+from kvstore.store.stream.queries import ChangedLeases, Commits, HistoryWritten, LeasesAt
 from kvstore.store.stream.rows import ChangedRows, VersionedRows
 from kvstore.store.stream.timelines import FindTimeline
 from kvstore.store.switchover.ops import FindSwitchover
@@ -107,6 +107,7 @@ SENT = [
     (Txns(b"", 5), ("txns", b"", 5)),
     (Written(1), ("written", 1)),
     (Commits(None), ("commits", None)),
+    (HistoryWritten(), ("history_written",)),
     (FindTimeline(7), ("timeline", 7)),
     (CountExtended(b"q", 5), ("queue_extended", b"q", 5)),
     (CountEnded(b"q", 5, 9), ("queue_ended", b"q", 5, 9)),

@@ -142,6 +142,16 @@ def test_the_overview_has_the_checks_of_doctor_and_the_load_of_other_nodes(page,
     cluster.wait_until(lambda: put(api, b"load", b"") and rate.inner_text() != "0", 60, "a rate above 0")
 
 
+def test_the_overview_and_the_usage_say_what_takes_each_disk(page, api, cluster):
+    for route in ("/v1/overview", "/v1/usage"):
+        disks = api("GET", route)["disks"]
+        assert disks.keys() == {*cluster.names}
+        assert all(each["live_bytes"] and each["log_bytes"] for each in disks.values())
+    page.goto("#/overview")
+    rows = page.locator("table", has_text="Live data").locator("tbody tr")
+    expect(rows).to_contain_text([re.compile(f"{name}.*B.*B.*B") for name in cluster.names])
+
+
 def test_the_links_are_shown_as_a_matrix(page, api):
     overview = api("GET", "/v1/overview")
     assert overview["links"]["n2"].keys() == {"n1", "n3"}

@@ -40,6 +40,7 @@ def agreed_facts(config: Config) -> dict[str, Any]:
     for section in ("history", "sessions"):
         for name, value in msgspec.structs.asdict(getattr(config, section)).items():
             facts[f"{section}.{name}"] = value
+    del facts["history.yields"]  # Each leader decides by its own value.
     if not config.history.bytes:
         # Releases before 0.5 lack this setting, and must get the same hash.
         del facts["history.bytes"]

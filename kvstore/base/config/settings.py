@@ -193,6 +193,9 @@ class History(SettingsGroup, frozen=True):
     bytes: Annotated[
         int, Meta(ge=0, le=1 << 50), Since(4), "bytes of old versions per shard, etcd's too; 0 means no bound"
     ] = 0
+    yields: Annotated[
+        bool, Since(8), "whether old versions are dropped early, before filling disks refuse writes"
+    ] = True
 
 
 class Sessions(SettingsGroup, frozen=True):

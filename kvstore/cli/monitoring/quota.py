@@ -121,6 +121,8 @@ def rm(settings: Settings, name: str) -> None:
 def usage(settings: Settings, prefix: str, is_etcd: bool, delimiter: str) -> None:
     """Show the largest prefixes one level below PREFIX, with or without quotas. This reads all their keys.
 
+    On a terminal and in JSON, it also shows what takes each node's disk: live data, history and log.
+
     \b
     Examples:
       kvctl quota usage
@@ -135,6 +137,9 @@ def usage(settings: Settings, prefix: str, is_etcd: bool, delimiter: str) -> Non
         rows = ([_group(each), _bytes(each["bytes"]), each["keys"]] for each in found["groups"])
         output.table(["PREFIX", "BYTES", "KEYS"], rows)
         settings.hint(f"in all {_bytes(found['bytes'])} in {found['keys']} keys")
+        for node, disk in found.get("disks", {}).items():
+            live, history, log = (_bytes(disk[f"{kind}_bytes"]) for kind in ("live", "history", "log"))
+            settings.hint(f"disk of {node}: live data {live}, history {history}, log {log}")
     else:
         settings.show(found)
     if not found["complete"]:

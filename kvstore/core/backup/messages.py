@@ -34,6 +34,8 @@ class ShardCut(msgspec.Struct, frozen=True):
     timeline: int = 0
     """An id for the history that the revisions belong to, by which a reader notices if the shard was set back
     to an earlier state. It is 0 below feature level 4."""
+    history_bytes: int = 0
+    """A running total of the history that the shard has written. It is 0 below feature level 8."""
 
 
 class CutAnswer(msgspec.Struct, frozen=True):

@@ -51,6 +51,8 @@ times as long."""
 RENEW_REVISIONS: Final = 10_000
 """A pin is moved forward without waiting for `RENEW_S` once it is this many revisions behind what the
 consumer has stored. Otherwise the pin would make a busy shard keep more history than usual."""
+RENEW_BYTES: Final = 1 << 20
+"""The same in bytes of history, of which a few revisions with large values can fill a disk."""
 COPY_S_MAX: Final = 86_400.0
 """The longest time for which pins are renewed before the first cut, while the full backup is copied."""
 PAGES_AT_ONCE: Final = 8
@@ -91,6 +93,7 @@ class _Pin(NamedTuple):
     revision: int
     at_s: float
     page_count: int
+    history_bytes: int
 
 
 class Reader:
@@ -104,6 +107,9 @@ class Reader:
         self._position = position
         """The position of the latest cut that was passed to the consumer."""
         self._stored = position
+        self._history_bytes: dict[int, int] = {}
+        self._stored_history_bytes: dict[int, int] = {}
+        """Each shard's `ShardCut.history_bytes` at `_position`, and at `_stored`."""
         self._restorable_ms: int | None = None
         self._newest: dict[int, int] | None = None
         """Each shard's revision in the latest cut that the cluster returned, which may not be read yet."""
@@ -146,6 +152,7 @@ class Reader:
                 for each in cut.shards
             )
             self._position = Position(request.cluster_id, tuple(shards), digest)
+            self._history_bytes = {each.id: each.history_bytes for each in cut.shards}
             if self._page_count != page_count:
                 # The cluster may have been set back to an older state while the pages were read.
                 yield from self._check_history(self._position)
@@ -241,7 +248,7 @@ class Reader:
     def confirm(self, cut: Cut, *, is_restorable: bool = True) -> None:
         """Notes that the consumer has stored everything up to this cut, and will not resume from an earlier
         one. The lag counts from the last cut that can be restored."""
-        self._stored = cut.position
+        self._stored, self._stored_history_bytes = cut.position, self._history_bytes
         if is_restorable:
             self._restorable_ms = cut.begun_ms
 
@@ -249,13 +256,14 @@ class Reader:
         """Tells the cluster the reader's lag, and renews the pins that are due. The first report must be
         complete before the full backup releases its own pins, or unread changes could be compacted. After
         that, report after each `confirm` and every few seconds. Raises the same errors as `steps`."""
+        history_bytes = self._stored_history_bytes
         now_s, stored, restorable_ms, page_count = (
             self._now_s(),
             self._stored,
             self._restorable_ms,
             self._page_count,
         )
-        due = [each for each in stored.shards if self._is_due(each, now_s)]
+        due = [each for each in stored.shards if self._is_due(each, history_bytes.get(each.shard, 0), now_s)]
         lag_ms = None if restorable_ms is None else max(0, int(now_s * 1000) - restorable_ms)
         report = Report(stored.cluster_id, lag_ms, [(each.shard, each.revision) for each in due])
         request = _request("PUT", f"/v1/followers/{quote(self._name, '')}", report)
@@ -267,16 +275,19 @@ class Reader:
             # Do not resend this report, since its lag would be out of date. The caller makes a new one.
             yield Wait(RETRY_S, error)
             return
-        self._pins.update({each.shard: _Pin(each.revision, now_s, page_count) for each in due})
+        for each in due:
+            self._pins[each.shard] = _Pin(each.revision, now_s, page_count, history_bytes.get(each.shard, 0))
 
     @property
     def has_pinned(self) -> bool:
         """Whether a report has reached the cluster, so that the unread changes are pinned."""
         return bool(self._pins)
 
-    def _is_due(self, stored: ShardPosition, now_s: float) -> bool:
+    def _is_due(self, stored: ShardPosition, history_bytes: int, now_s: float) -> bool:
         pin = self._pins.get(stored.shard)
         if pin is None or stored.revision - pin.revision >= RENEW_REVISIONS:
+            return True
+        if history_bytes - pin.history_bytes >= RENEW_BYTES:
             return True
         if abs(now_s - pin.at_s) < RENEW_S:
             return False

@@ -47,6 +47,13 @@ class SegmentFiles:
         self.segments: list[tuple[int, int]] = []
         """(number, capacity) of each segment, oldest first. The last segment is being written."""
 
+    @property
+    def byte_count(self) -> int:
+        """The approximate size of all files. Any thread may read it."""
+        spare_bytes = 0 if self._spare is None else self._settings.segment_bytes
+        reserve_bytes = self._settings.reserve_bytes if self.has_reserve else 0
+        return sum(capacity for _, capacity in self.segments[:]) + spare_bytes + reserve_bytes
+
     def path(self, number: int) -> str:
         return join(self._directory, name_of(number))
 

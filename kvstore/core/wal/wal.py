@@ -86,6 +86,10 @@ class Wal:
         return len(self._segments.segments)
 
     @property
+    def byte_count(self) -> int:
+        return self._segments.byte_count
+
+    @property
     def oldest_segment(self) -> int:
         return self._segments.segments[0][0]
 

@@ -72,7 +72,8 @@ class Changes:
 
     async def _named_cut(self, deadline: float) -> list[ShardCut]:
         while True:
-            shards = await running_cut(self._router, self._backend.runtime, deadline)
+            level = self._backend.view.feature_level()
+            shards = await running_cut(self._router, self._backend.runtime, level, deadline)
             with suppress(ShardSealed):
                 ids = await timelines.current(self._backend, (each.id for each in shards), deadline)
                 return [replace(each, timeline=own) for each, own in zip(shards, ids, strict=True)]

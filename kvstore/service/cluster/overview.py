@@ -12,6 +12,7 @@ from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.diagnosis import checks, links
+from kvstore.service.diagnosis.disks import DiskUse, disk_uses
 from kvstore.service.diagnosis.load import ClusterLoad, cluster_load
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, RelayedMetrics
 from kvstore.service.view.node_view import ClusterSurvey
@@ -44,6 +45,7 @@ class Overview(msgspec.Struct, frozen=True):
     load: ClusterLoad
     findings: list[FindingRow]
     links: links.Matrix
+    disks: dict[str, DiskUse]
 
 
 class Overviews:
@@ -89,6 +91,7 @@ class Overviews:
             cluster_load(before, now),
             findings,
             links.matrix(now),
+            disk_uses(survey.measures),
         )
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final, Required, TypedDict
 import msgspec
 
 from kvstore import levels
-from kvstore.base.runtime.promises import sleep
+from kvstore.base.runtime.promises import sleep, spawn
 from kvstore.errors import InvalidArgument, KvError, NotFound, Overloaded, ReadTimeout, ShardSealed
 from kvstore.node.features import QUOTAS_KEY
 from kvstore.node.meta.records import MetaRecords
@@ -20,6 +20,7 @@ from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.cluster.key_spaces import InSpace, fields_of
 from kvstore.service.context import Context
+from kvstore.service.diagnosis.disks import DiskUse, disk_uses
 from kvstore.store.quotas.queries import QuotaUse, Sizes
 from kvstore.store.quotas.use import NOTHING, Use
 
@@ -58,12 +59,13 @@ class GroupRow(InSpace, total=False):
 
 class Usage(TypedDict):
     """The space under a prefix, and its largest `groups`. If `complete` is false, time has run out and all
-    numbers are too low."""
+    numbers are too low. `disks` has the nodes that answer, whatever the prefix."""
 
     complete: bool
     bytes: int
     keys: int
     groups: list[GroupRow]
+    disks: dict[str, DiskUse]
 
 
 class Quotas:
@@ -140,6 +142,7 @@ class Quotas:
 
     async def _walk(self, prefix: bytes, delimiter: bytes, until_s: float) -> Usage:
         router, total = self._router, NOTHING
+        survey = spawn(self._backend.view.survey())
         groups: dict[bytes, Use] = {}
         todo = [(shard, b"") for shard in router.shards()]
         while todo and self._runtime.now() < until_s:
@@ -165,7 +168,8 @@ class Quotas:
             fields_of(group, "prefix") | {"bytes": use.bytes, "keys": use.keys}
             for group, use in _largest(groups, GROUPS_MAX)
         ]
-        return Usage(complete=not todo, bytes=total.bytes, keys=total.keys, groups=rows)
+        disks = disk_uses((await survey).measures)
+        return Usage(complete=not todo, bytes=total.bytes, keys=total.keys, groups=rows, disks=disks)
 
 
 def _largest(groups: dict[bytes, Use], count: int) -> list[tuple[bytes, Use]]:

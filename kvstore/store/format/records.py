@@ -193,6 +193,8 @@ def pack_change(
 
 
 CHANGE_FIELDS: Final = 4
+SPARED_HISTORY_MS: Final = 5000
+"""A lowered bound spares this much history, for watches and transactions. It is part of the log's format."""
 
 
 class ChangeHead(msgspec.Struct, frozen=True, gc=False):
@@ -205,18 +207,23 @@ class ChangeHead(msgspec.Struct, frozen=True, gc=False):
 
 
 class HistorySize(msgspec.Struct, frozen=True, array_like=True):
-    """The record `keys.HISTORY_SIZE`. A shard has none until its history is first bounded in bytes."""
+    """The record `keys.HISTORY_SIZE`. A shard has none until it begins to count its history."""
 
     bytes_max: int
     """The most bytes of history that the shard keeps. 0 means no bound."""
     logged_bytes: int
     """The size of all history written since this record was created. Compaction does not lower it."""
+    lowered_bytes_max: int = 0
+    """The bound while disks are short of space. 0 means none, and is not stored."""
 
     def pack(self) -> bytes:
-        return _encode(self)
+        return _encode(self if self.lowered_bytes_max else (self.bytes_max, self.logged_bytes))
 
-    def is_exceeded_from(self, oldest: ChangeHead) -> bool:
-        return 0 < self.bytes_max < self.logged_bytes - oldest.offset
+    def is_exceeded_from(self, oldest: ChangeHead, age_ms: int) -> bool:
+        kept_bytes = self.logged_bytes - oldest.offset
+        if 0 < self.bytes_max < kept_bytes:
+            return True
+        return 0 < self.lowered_bytes_max < kept_bytes and age_ms > SPARED_HISTORY_MS
 
 
 def history_size_of(record: bytes | None) -> HistorySize | None:

@@ -8,7 +8,8 @@ A change record is deleted when the next one is older than `history_ms` or more 
 `compacted` becomes the first revision of the oldest remaining record. The newest record is never deleted, so
 `CompactHistory` puts a blank change behind it if it is large. In the shard of etcd's key space, a record must
 also be below the floor that etcd's clients have set, or be beyond the limits of that key space. While the
-history is larger than `BoundHistory` allows, only pins keep its oldest record.
+history is larger than `BoundHistory` allows, only pins keep its oldest record. `LowerHistoryBound` does
+the same for records that are older than a few seconds.
 
 If a revision is logged in parts, its first part decides when all of them expire. The others are deleted
 before it, a few with each entry, and the revision counts as compacted as soon as one is gone.
@@ -28,6 +29,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
@@ -42,7 +44,7 @@ from kvstore.store.format.records import (
     Meta,
     key_space_of,
 )
-from kvstore.store.kv.ops import BoundHistory, CompactHistory, CompactResult
+from kvstore.store.kv.ops import BoundHistory, CompactHistory, CompactResult, LowerHistoryBound
 from kvstore.store.ops import applies
 from kvstore.store.results import OK, Result
 from kvstore.store.write_batch import WriteBatch
@@ -117,7 +119,7 @@ class _Holds(NamedTuple):
         last, since_ms, etcd = record.head.last_revision, following.head.clock_ms, self.etcd
         before = last + 1 if following is record else following.first_revision
         if last > through:
-            if size is None or not size.is_exceeded_from(record.head):
+            if size is None or not size.is_exceeded_from(record.head, now.clock_ms - since_ms):
                 since = _aged_from(before, etcd)
                 if not _is_beyond(since, since_ms, now, limits):
                     return False
@@ -195,6 +197,11 @@ class Compaction:
         size = records.history_size_of(engine.get(keys.HISTORY_SIZE))
         return _Holds.read(engine.get, now.clock_ms).is_due(known[0], known[-1], now, limits, size, 0)
 
+    def oldest_offset(self, engine: Engine) -> int | None:
+        """The `ChangeHead.offset` of the oldest change record, if there is one. Changes nothing."""
+        oldest = self._oldest[0] if self._oldest else next(_records(engine.scan, keys.CHANGE), None)
+        return None if oldest is None else oldest.head.offset
+
     def _delete(self, batch: WriteBatch, budget: int, through: int) -> bool:
         """Deletes about `budget` changes at most. Returns whether the budget has run out."""
         writes = batch.writes
@@ -243,8 +250,13 @@ def _apply_compact(batch: WriteBatch, op: CompactHistory) -> Result:
 
 @applies(BoundHistory)
 def _apply_bound(batch: WriteBatch, op: BoundHistory) -> Result:
-    size = batch.history_size
-    batch.set_history_size(HistorySize(op.bytes_max, 0 if size is None else size.logged_bytes))
+    batch.set_history_size(replace(batch.history_size or HistorySize(0, 0), bytes_max=op.bytes_max))
+    return [OK]
+
+
+@applies(LowerHistoryBound)
+def _apply_lower_bound(batch: WriteBatch, op: LowerHistoryBound) -> Result:
+    batch.set_history_size(replace(batch.history_size or HistorySize(0, 0), lowered_bytes_max=op.bytes_max))
     return [OK]
 
 

@@ -27,6 +27,7 @@ LIMITS: Final = 5
 COMPACT_HISTORY: Final = 60
 SEPARATE_VALUES: Final = 104
 BOUND_HISTORY: Final = 105
+LOWER_HISTORY_BOUND: Final = 135
 EXPIRE: Final = 6
 TOUCH: Final = 62
 EXPIRING_INCR: Final = 63
@@ -227,6 +228,13 @@ class BoundHistory(BaseOp[Ok], frozen=True, tag=BOUND_HISTORY):
 
     SPEC = Spec(level=4, runs=Runs.ALWAYS | Runs.ON_STANDBY)
     bytes_max: Count
+
+
+class LowerHistoryBound(BoundHistory, frozen=True, tag=LOWER_HISTORY_BOUND):
+    """Sets a second bound, for as long as disks are short of space. It spares the last few seconds of the
+    history. 0 lifts it. With either op, the shard begins to count its history."""
+
+    SPEC = BoundHistory.SPEC._replace(level=8)
 
 
 class SeparateValues(BaseOp[Ok], frozen=True, tag=SEPARATE_VALUES):

@@ -1,5 +1,5 @@
-"""The change stream's queries that use the journal: a replica's memory of its latest commits and lease
-changes."""
+"""The change stream's queries that take cuts and read leases. Most use the journal: a replica's memory of its
+latest commits and lease changes."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Any, Final
 from kvstore.core.backup.rows import LeaseRow
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
-from kvstore.store.format.records import Meta
+from kvstore.store.format.records import Meta, history_size_of
 from kvstore.store.journal import Journal
 from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.ops import Packed
@@ -50,6 +50,23 @@ class Commits(JournalQuery[CommitsAnswer], frozen=True, tag="commits"):
         txids = [txid for txid, each in intents.pending.items() if each.is_committed == (self.after is None)]
         commits = None if self.after is None else journal.commits_after(self.after)
         return CommitsAnswer(meta.revision, meta.applied, journal.leases_changed_at, txids, commits).as_list()
+
+
+class WrittenAnswer(Fields):
+    newest: int
+    history_bytes: int
+    """`HistorySize.logged_bytes`, or 0 if the shard does not count its history."""
+
+
+@since_level(8)
+class HistoryWritten(Query[WrittenAnswer], frozen=True, tag="history_written"):
+    """Answers with the newest revision, and the size of all history that the shard has written."""
+
+    READS_KEYS = True
+
+    def answer(self, engine: Engine, meta: Meta) -> Packed:
+        size = history_size_of(engine.get(keys.HISTORY_SIZE))
+        return WrittenAnswer(meta.revision, 0 if size is None else size.logged_bytes).as_list()
 
 
 class LeaseChanges(Fields):

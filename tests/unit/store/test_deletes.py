@@ -23,7 +23,7 @@ BoundHistory ClaimOverLeftovers EndStandby EndRenewingHolds Excuse ExcuseHolds L
 Adopt Ask BeginRecovery BeginTimeline ClaimEpoch Commit CompactHistory Decide EndRecovery EndRestore
 EtcdCompact EtcdOpen EtcdRenew EtcdRenewGeneration Extend Finish GiveBack Leave Own Pause PinChanges
 DropStaged PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartPlaceholders
-Take Fail TakeInTurn TakeMany Undeliver SetBarrier LiftBarrier DecideSwitchover
+Take Fail TakeInTurn TakeMany Undeliver LowerHistoryBound SetBarrier LiftBarrier DecideSwitchover
 """
 
 

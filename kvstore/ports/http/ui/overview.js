@@ -36,7 +36,8 @@ export function overview(page) {
       latest.findings.filter((each) => each.state === state),
     );
     const failures = h("div", failed.length > 0 && card("Failed checks", problems(failed)));
-    patch(top, health(latest, grouped(warnings).length), failures, plots(), card("Nodes", nodeTable(latest)));
+    const nodes = [card("Nodes", nodeTable(latest)), card("What takes the disks", diskTable(latest))];
+    patch(top, health(latest, grouped(warnings).length), failures, plots(), ...nodes);
     patch(map, shardMap(latest, map.clientWidth));
     patch(shards, allShards.open && shardTable(latest));
     patch(links, allLinks.open && linkTable(latest));
@@ -128,6 +129,14 @@ function nodeTable({ nodes, load }) {
   });
   const columns = ["Node", "State", "#Leads", "#Ops/s", "#p99", "#Sync p99", "#CPU", "#Memory", "#Disk free"];
   return h("div.unbroken", table(columns, rows));
+}
+
+function diskTable({ disks = {} }) {
+  const rows = Object.entries(disks).map(([node, own]) => [
+    h("b", node),
+    ...[own.live_bytes, own.history_bytes, own.log_bytes].map((bytes) => size(bytes)),
+  ]);
+  return table(["Node", "#Live data", "#History", "#Log"], rows, "No node reports its disk.");
 }
 
 function linkTable({ links }) {

@@ -7,9 +7,11 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from kvstore.core.backup.reader import Reader
 from kvstore.node.backup.change_readers import ChangeReaders
 from kvstore.node.disk import maintenance, manual_compaction
 from kvstore.node.disk.full_nodes import FullNodes
+from kvstore.node.disk.history_room import HistoryRoom
 from kvstore.node.disk.manual_compaction import ManualCompaction
 from kvstore.node.disk.overdue import Overdue
 from kvstore.node.meta import balancer
@@ -21,6 +23,7 @@ from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
 STAGED = "tests/sim/stories/repair/test_full_disks.py::"
+YIELDING = "tests/sim/stories/repair/test_yielding_history.py::"
 PACED = "tests/sim/stories/repair/test_paced_deletes.py::"
 
 
@@ -31,6 +34,29 @@ def _day(kind: str) -> Aim:
 @planted(13, "only writes compact the history", aim=_day("full disks"), sign="disks stay full")
 def history_waits_for_writes() -> Iterator[None]:
     with patch.object(Overdue, "sweep", lambda overdue: None):
+        yield
+
+
+@planted(
+    13,
+    "old versions never give way",
+    aim=Aim("together", ("overwriting",), fault_s=15.0, nodes=3),
+    sign="history has filled",
+)
+def history_never_yields() -> Iterator[None]:
+    with patch.object(HistoryRoom, "_majority_bytes", return_value=0):
+        yield
+
+
+@planted(
+    13,
+    "a change reader's pin advances only with time and revisions",
+    shown_by=YIELDING + "test_the_pin_of_a_change_reader_advances_by_bytes",
+    sign="writes are refused",
+)
+def pin_ignores_bytes() -> Iterator[None]:
+    is_due = Reader._is_due
+    with patch.object(Reader, "_is_due", lambda self, stored, _, now_s: is_due(self, stored, 0, now_s)):
         yield
 
 

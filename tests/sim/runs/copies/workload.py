@@ -31,6 +31,7 @@ NOT_BY_CLIENTS = {
     "kv.SetLimits": "it holds settings, of which each cluster has its own",
     "kv.CompactHistory": "it deletes only history",
     "key_index.": "each cluster builds its own",
+    "kv.LowerHistoryBound": "it depends on the disks, of which each cluster has its own",
     "kv.BoundHistory": "it holds a setting, of which each cluster has its own",
     "kv.SeparateValues": "leaders propose it after the first large value",
     "redis.ShrinkAndTouch": "it takes the place of WriteAndTouch only on a full disk",

@@ -42,6 +42,7 @@ from tests.sim.runs.together.harm import COLD, NoHarm
 from tests.sim.runs.together.holding import Holding
 from tests.sim.runs.together.large_commands import LargeCommands
 from tests.sim.runs.together.mending import MEND_S, Mending
+from tests.sim.runs.together.overwriting import Overwriting
 from tests.sim.runs.together.part import Part
 from tests.sim.runs.together.progress import BULK, PROGRESS_S, Progress
 from tests.sim.runs.together.site import Site
@@ -89,6 +90,7 @@ PARTS: dict[str, type[Part]] = {
     "bursts": haste.Bursts,
     "staging": LargeCommands,
     "trimming": Trimming,
+    "overwriting": Overwriting,
     "switchovers": switchover.Switchover,
     # Last, because its switchover closes the cluster.
     "mirror": work.Mirror,

@@ -16,8 +16,8 @@ from kvstore.core.backup.changes import Keys, Leases, StreamLost
 from kvstore.core.wire import peer
 from kvstore.store import commands, journal
 from kvstore.store.format import keys
-from kvstore.store.kv.queries import Revision
 from kvstore.store.stream import queries, rows
+from kvstore.store.stream.queries import HistoryWritten
 from kvstore.store.txn.ops import DECIDE
 from kvstore.types import NodeId
 from tests.sim.clients.stream_clients import PACKED, ChangeReader, full_backup
@@ -96,7 +96,7 @@ def delay_reads(script: Script, rng: Random) -> None:
             continue
 
         def late(shard: Any, query: Any, *rest: Any, read: Any = router.read, at: Any = process) -> Any:
-            if query.NAME not in ("commits", "revision"):
+            if query.NAME not in ("commits", "history_written"):
                 return read(shard, query, *rest)
             promise: Any = Promise()
             at.node.runtime.call_later(
@@ -215,7 +215,7 @@ def test_a_cut_has_what_a_transaction_has_read() -> None:
     read = router.read
 
     def hold_shard_0(shard: Any, query: Any, *rest: Any) -> Any:
-        if (shard, query.NAME) != (0, "revision"):
+        if (shard, query.NAME) != (0, "history_written"):
             return read(shard, query, *rest)
         held.append(Promise[Any]())
         return held[0]
@@ -226,7 +226,7 @@ def test_a_cut_has_what_a_transaction_has_read() -> None:
         script.run(0.1)
         for pair in ((1, 2), (0, 1)):
             assert bank.ask(N2, [incr(bank.accounts[each], 1) for each in pair]).status == 200
-    read(0, Revision(), "linearizable", script.process(N1).node.runtime.now() + 1).on_done(
+    read(0, HistoryWritten(), "linearizable", script.process(N1).node.runtime.now() + 1).on_done(
         lambda done: held[0].resolve(done.result())
     )
     script.run_until(lambda: cut.is_done, 1.0, "a cut")

@@ -70,6 +70,12 @@ def findings(before: ClusterSample, now: ClusterSample) -> dict[str, Finding]:
     return {each.check: each for each in checkup.examine(before, now)}
 
 
+def test_history_that_is_dropped_early_is_a_warning() -> None:
+    assert "history" not in findings(survey(), survey())
+    finding = findings(survey(), survey('kv_history_lowered_bytes{shard="0"} 2e8\n'))["history"]
+    assert (finding.state, "shard 0 keeps 200 MB" in finding.found) == (WARNING, True)
+
+
 def agreed(*hours: int, compares: int = 1) -> ClusterSample:
     settings = f"kv_scrub_interval_seconds 86400\nkv_scrub_compares {compares}\n"
     n1, n2 = (f'{settings}kv_scrub_agreement_age_seconds{{shard="0"}} {3600 * each}\n' for each in hours)

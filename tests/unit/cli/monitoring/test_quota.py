@@ -8,7 +8,12 @@ from unittest.mock import patch
 
 import pytest
 
+from kvstore.cli.global_settings import Settings
+from kvstore.core.wire.peer import Measures
+from kvstore.service.cluster import quotas
+from kvstore.service.diagnosis.disks import disk_uses
 from kvstore.store.quotas import use
+from kvstore.types import NodeId
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
 from tests.support.shares import few_rows
@@ -33,6 +38,21 @@ def test_usage_shows_the_largest_prefixes_as_text(run: Run, cluster: LiveCluster
     ]
     [group] = json.loads(run("quota", "usage", "logs/", "-o", "json").stdout)["groups"]
     assert group == {"space": "keys", "prefix": "logs/a/", "bytes": 1000, "keys": 10}
+
+
+def test_usage_shows_what_takes_the_disks_without_changing_its_table(run: Run, cluster: LiveCluster) -> None:
+    used = [
+        ("kv_disk_used_bytes", {"kind": kind}, 1024.0 * n)
+        for n, kind in enumerate(("live", "history", "log"), 1)
+    ]
+    cores = {NodeId(node): Measures(0.0, tuple(used)) for node in ("n1", "n1+1")}
+    disks = disk_uses(cores | {NodeId("old"): Measures(0.0, ())})
+    assert disks == {"n1": {"live_bytes": 2048, "history_bytes": 4096, "log_bytes": 6144}}
+    before = run("quota", "usage").stdout
+    with patch.object(quotas, "disk_uses", return_value=disks), patch.object(Settings, "hint") as hint:
+        assert run("quota", "usage").stdout == before
+        assert json.loads(run("quota", "usage", "-o", "json").stdout)["disks"] == disks
+    hint.assert_any_call("disk of n1: live data 2 KiB, history 4 KiB, log 6 KiB")
 
 
 def test_a_quota_is_set_refuses_and_is_removed(run: Run) -> None:

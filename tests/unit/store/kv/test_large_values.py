@@ -10,7 +10,8 @@ from kvstore.store import StoreLimits, commands
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.space import PREFIX
 from kvstore.store.format import keys, records
-from kvstore.store.kv.ops import BoundHistory, CompactHistory, SeparateValues, Touch
+from kvstore.store.format.records import SPARED_HISTORY_MS
+from kvstore.store.kv.ops import BoundHistory, CompactHistory, LowerHistoryBound, SeparateValues, Touch
 from kvstore.store.quotas.use import page_of
 from kvstore.store.stream.ops import PinChanges
 from tests.sim.world.large_values import large_above
@@ -151,6 +152,19 @@ def test_the_history_stays_near_its_bound_unless_it_is_pinned(tablet, size):
     assert versions_after_puts() < 12
     tablet.run(BoundHistory(0))
     assert versions_after_puts() > 40
+
+
+def test_a_lowered_bound_spares_the_last_seconds_and_leaves_the_other_bound(tablet):
+    tablet.run(SeparateValues(), BoundHistory(30 * len(LARGE)), LowerHistoryBound(5 * len(LARGE)))
+    for _ in range(40):
+        tablet.put(b"k", LARGE)
+    tablet.reopen()
+    assert 28 < tablet.machine.history_bytes() / len(LARGE) <= 30
+    assert not tablet.machine.has_overdue(tablet.clock_ms + SPARED_HISTORY_MS // 2)
+    tablet.clock_ms += SPARED_HISTORY_MS + 1
+    tablet.run(CompactHistory(0))
+    assert 3 < tablet.machine.history_bytes() / len(LARGE) <= 5
+    assert stored_bytes(tablet) / len(LARGE) < 7
 
 
 def test_a_split_gives_each_child_its_own_values_and_the_bound_of_the_history(tablet):
