@@ -40,6 +40,7 @@ NOT_BY_CLIENTS = {
     "outages.": "leaders propose it after the faults",
     "locks.Wait": "it differs from Enter only for waiters, which no copy has",
     "locks.Poll": "it differs from Enter only for waiters, which no copy has",
+    "queues.IndexHolds": "each cluster builds its own",
     "queues.Lapse": "it writes what Fail or Excuse would",
     "queues.ExcuseHolds": "promotions and cancelled switchovers propose it",
     "queues.Enqueue": "from feature level 4 on, Append takes its place",
