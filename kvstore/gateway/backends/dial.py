@@ -4,7 +4,6 @@ dead one costs only its head start."""
 from __future__ import annotations
 
 import asyncio
-import errno
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -13,7 +12,7 @@ from typing import Final
 from kvstore.base.names import SHORTAGES
 from kvstore.client.aio.listening import Clock, time_limit
 from kvstore.gateway.backends.connection import BackendConnection
-from kvstore.gateway.backends.names import ABANDONED_S, BackendName
+from kvstore.gateway.backends.names import ABANDONED_S, REFUSALS, BackendName
 
 NAME_S: Final = 5.0
 """A connection to a host name is reused only for this long. Each new connection resolves the name again, so
@@ -21,21 +20,19 @@ even a busy gateway follows DNS changes."""
 UNCONFIRMED_S: Final = 1.0
 """The same for a connection to a last good address, which the running look-up may replace."""
 HEAD_START_S: Final = 0.25
-"""How long an address is tried before the next one joins it, for each round trip that connecting takes."""
-TLS_ROUND_TRIPS: Final = 3
-_REFUSALS: Final = frozenset({errno.ECONNREFUSED, errno.EHOSTUNREACH})
-"""Nothing listens at the port, or no machine has the address, as after the removal of a container."""
+"""How long an address is tried before the next one joins it."""
 
 
 class Dial:
-    """`open_at` connects to an address, given the time for which the connection may be reused. With TLS an
-    abandoned address is still tried, because its next owner has no certificate for the name."""
+    """`open_at` connects to an address, given the time for which the connection may be reused, and a function
+    to call when a TLS handshake begins. Handshakes do not race, because a busy backend would get several for
+    each request. With TLS an abandoned address is still tried: its next owner has no certificate."""
 
     def __init__(
         self,
         name: BackendName,
         port: int,
-        open_at: Callable[[str, float], Awaitable[BackendConnection]],
+        open_at: Callable[[str, float, Callable[[], None]], Awaitable[BackendConnection]],
         clock: Clock,
         *,
         has_tls: bool,
@@ -43,6 +40,8 @@ class Dial:
         self._name, self._port, self._open_at, self._clock = name, port, open_at, clock
         self._has_tls = has_tls
         self._tried: set[str] = set()
+        self._handshakes: set[str] = set()
+        """The addresses that have accepted, and whose handshake has not failed."""
         self._attempts: list[asyncio.Task[BackendConnection]] = []
         self._error = OSError(
             f"its name cannot be looked up, and its last addresses refused connections for {ABANDONED_S:g} s"
@@ -66,10 +65,9 @@ class Dial:
 
     async def _race(self, first: str, timeout_s: float) -> BackendConnection | None:
         """None if all addresses have failed. Those that a look-up finds meanwhile join the race."""
-        head_start_s = HEAD_START_S * (TLS_ROUND_TRIPS if self._has_tls else 1)
         while True:
             addresses = self._name.addresses(first)
-            if address := next(filter(self._may_try, addresses), None):
+            if not self._handshakes and (address := next(filter(self._may_try, addresses), None)):
                 self._tried.add(address)
                 attempt = asyncio.create_task(self._try(address))  # noqa: TID251 - `run` cancels it
                 self._attempts.append(attempt)
@@ -77,14 +75,14 @@ class Dial:
                 return None
             share_s = timeout_s / 2 / max(1, len(addresses))
             with suppress(TimeoutError):
-                async with time_limit(self._clock, self._clock.time() + min(head_start_s, share_s)):
+                async with time_limit(self._clock, self._clock.time() + min(HEAD_START_S, share_s)):
                     await asyncio.wait(self._attempts, return_when=asyncio.FIRST_COMPLETED)
             for attempt in [each for each in self._attempts if each.done()]:
                 self._attempts.remove(attempt)
                 try:
                     return attempt.result()
                 except OSError as error:
-                    if isinstance(error, ssl.SSLError) or error.errno in SHORTAGES:
+                    if isinstance(error, ssl.SSLError) or (error.errno in SHORTAGES and not self._attempts):
                         raise
                     self._error = error
 
@@ -93,10 +91,12 @@ class Dial:
         return not is_abandoned and address not in self._tried
 
     async def _try(self, address: str) -> BackendConnection:
+        age_s_max = UNCONFIRMED_S if self._name.is_pending else NAME_S
         try:
-            connection = await self._open_at(address, UNCONFIRMED_S if self._name.is_pending else NAME_S)
+            connection = await self._open_at(address, age_s_max, lambda: self._handshakes.add(address))
         except OSError as error:
-            if error.errno in _REFUSALS:
+            self._handshakes.discard(address)
+            if error.errno in REFUSALS and not self._has_tls:
                 self._name.on_refused(address, self._port)
             raise
         self._name.on_accepted(address, self._port)

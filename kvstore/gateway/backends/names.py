@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import math
 from collections import deque
 from typing import Final
@@ -21,6 +22,9 @@ SAMPLES: Final = 3
 ABANDONED_S: Final = 30.0
 """An address and port that refuses connections for this long, while no look-up succeeds, counts as abandoned
 by its backend. Another service may get it next."""
+PROBE_S: Final = 1.0
+REFUSALS: Final = frozenset({errno.ECONNREFUSED, errno.EHOSTUNREACH})
+"""Nothing listens at the port, or no machine has the address, as after the removal of a container."""
 
 
 class BackendName:
@@ -37,6 +41,7 @@ class BackendName:
         self._stale_at_s = math.inf
         """Infinite while DNS fails, because a longer wait would not help then."""
         self._refused_since_s: dict[tuple[str, int], float] = {}
+        self._probes: dict[tuple[str, int], asyncio.Task[None]] = {}
         self.abandoned: set[tuple[str, int]] = set()
 
     @property
@@ -73,14 +78,38 @@ class BackendName:
     def on_refused(self, address: str, port: int) -> None:
         if self._name.is_pending or self._name.error is not None:
             now_s = self._loop.time()
-            if now_s - self._refused_since_s.setdefault((address, port), now_s) >= ABANDONED_S:
+            if (address, port) not in self._refused_since_s:
+                self._refused_since_s[address, port] = now_s
+                if earlier := self._probes.get((address, port)):
+                    earlier.cancel()
+                self._probes[address, port] = self._loop.create_task(self._probe(address, port))
+            if now_s - self._refused_since_s[address, port] >= ABANDONED_S:
                 self.abandoned.add((address, port))
+
+    async def _probe(self, address: str, port: int) -> None:
+        """Keep dialling an address that refuses. Rare requests would not show whether it has accepted in
+        between, and might first meet its next owner."""
+        for _ in range(math.ceil(ABANDONED_S / PROBE_S) + 1):
+            await asyncio.sleep(PROBE_S)
+            if (address, port) not in self._refused_since_s or (address, port) in self.abandoned:
+                return
+            try:
+                async with asyncio.timeout(ABANDONED_S):
+                    transport, _ = await self._loop.create_connection(asyncio.Protocol, address, port)
+            except OSError as error:
+                if error.errno in REFUSALS:
+                    self.on_refused(address, port)
+            else:
+                transport.close()
+                self.on_accepted(address, port)
 
     def _on_look_up(self, before: list[str]) -> None:
         if self._name.error is not None:
             self._samples_left, self._stale_at_s = 0, math.inf
             return
         self._refused_since_s.clear()
+        while self._probes:
+            self._probes.popitem()[1].cancel()
         self.abandoned.clear()
         self._stale_at_s = self._loop.time() + FRESH_S
         found = self._name.addresses

@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import socket
 from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
 from weakref import WeakSet
 
 from kvstore.base.failure_log import FailureLog
@@ -161,17 +164,21 @@ class Target:
         dial = Dial(self._name, self._port, self._open_at, self.clock, has_tls=self._tls is not None)
         return await dial.run(timeout_s)
 
-    async def _open_at(self, address: str, age_s_max: float) -> BackendConnection:
+    async def _open_at(
+        self, address: str, age_s_max: float, on_handshake: Callable[[], None] = lambda: None
+    ) -> BackendConnection:
         connection = BackendConnection(self.loop, self._free, self._forget, age_s_max, self._resources)
+        protocol = partial(StagedTransport, connection, self._resources.stages)
         self._files.take()
         try:
-            await self.loop.create_connection(
-                lambda: StagedTransport(connection, self._resources.stages),
-                address,
-                self._port,
-                ssl=None if self._tls is None else self._tls.context,
-                server_hostname=None if self._tls is None else self._host,
-            )
+            if self._tls is None:
+                await self.loop.create_connection(protocol, address, self._port)
+            else:
+                accepted = await _connect(self.loop, address, self._port)
+                on_handshake()
+                await self.loop.create_connection(
+                    protocol, sock=accepted, ssl=self._tls.context, server_hostname=self._host
+                )
             if connection.is_open:
                 self._connections.add(connection)
         finally:
@@ -197,3 +204,13 @@ class Target:
             self._files.give_back()
         if connection in self._idle:
             self._idle.remove(connection)
+
+
+async def _connect(loop: asyncio.AbstractEventLoop, address: str, port: int) -> socket.socket:
+    with ExitStack() as stack:
+        made = stack.enter_context(socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET))
+        made.setblocking(False)
+        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        await loop.sock_connect(made, (address, port))
+        stack.pop_all()
+    return made

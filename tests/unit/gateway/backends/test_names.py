@@ -307,6 +307,7 @@ async def test_address_is_given_up_once_it_has_only_refused_while_dns_was_down(
     ("code", "count"), [(errno.ECONNREFUSED, 3), (errno.EHOSTUNREACH, 3), (errno.ENETUNREACH, 4)]
 )
 async def test_only_refusals_give_up_an_address_and_only_at_their_port(dns, monkeypatch, code, count):
+    monkeypatch.setattr("kvstore.gateway.backends.names.PROBE_S", 3600)
     loop = asyncio.get_running_loop()
     name, open_at = BackendName(loop, "shop.test"), AsyncMock(side_effect=OSError(code, "no luck"))
     await name.first_address(3600)
@@ -316,6 +317,37 @@ async def test_only_refusals_give_up_an_address_and_only_at_their_port(dns, monk
             await Dial(name, port, open_at, loop, has_tls=False).run(3600)
         skip(monkeypatch, ABANDONED_S)
     assert open_at.await_count == count
+
+
+@pytest.mark.parametrize("returns", [False, True])
+async def test_a_refusing_address_is_watched_without_requests(dns, monkeypatch, returns):
+    monkeypatch.setattr("kvstore.gateway.backends.names.PROBE_S", 0.01)
+    name = BackendName(asyncio.get_running_loop(), "shop.test")
+    await name.first_address(3600)
+    dns.answer = socket.gaierror(socket.EAI_AGAIN, "no luck")
+    await name.first_address(3600)
+    await name.wait(3600)
+    async with backend() as behind:
+        place = "127.0.0.1" if returns else "127.0.0.2", behind.port
+        name.on_refused(*place)
+        skip(monkeypatch, ABANDONED_S)
+        await name._probes[place]
+        name.on_refused(*place)
+    assert (place in name.abandoned) != returns
+
+
+async def test_no_address_races_a_handshake(dns):
+    loop, tried = asyncio.get_running_loop(), []
+
+    async def open_at(address, _, on_handshake):
+        tried.append(address)
+        on_handshake()
+        await asyncio.sleep(0.05)  # Many head starts.
+        return Mock()
+
+    dns.answer = ["a", "b"]
+    await Dial(BackendName(loop, "shop.test"), 1, open_at, loop, has_tls=True).run(0.01)
+    assert tried == ["a"]
 
 
 async def test_of_two_connections_that_open_together_one_is_closed(dns):
