@@ -11,7 +11,17 @@ from typing import TYPE_CHECKING, Any, cast
 
 from kvstore.base import forks
 from kvstore.client.aio.listening import Clock, ResponseTimer, Timer, time_limit
-from kvstore.client.transport.exchange import CLOSED, QUIET, Failure, Fault, Open, Pending, Reply, Send
+from kvstore.client.transport.exchange import (
+    CLOSED,
+    QUIET,
+    SLOW_NAME,
+    Failure,
+    Fault,
+    Open,
+    Pending,
+    Reply,
+    Send,
+)
 from kvstore.client.transport.http1 import Response, describe_error, encode
 from kvstore.client.transport.resolver import Resolver
 
@@ -110,7 +120,7 @@ class Connections:
         loop = asyncio.get_running_loop()
         until = clock.time() + min(CONNECT_S_MAX, timeout_s)
         host, _, port = address.rpartition(":")
-        async with time_limit(clock, until, "the look-up of its name takes too long"):
+        async with time_limit(clock, until, SLOW_NAME.detail):
             addresses = await self._resolve(host.strip("[]"), int(port), is_fresh)
         failure = OSError("its name stands for no address")
         for number, (family, kind, protocol, _, address_info) in enumerate(addresses):

@@ -46,6 +46,8 @@ CLOSED = Failure(Fault.NOT_SENT, "the client is closed")
 """The answer to every request of a closed client. It ends the call that made the request."""
 CLIENT_CLOSED = "client-closed"
 """The field `reason` of the error with which such a call ends."""
+SLOW_NAME = Failure(Fault.NOT_SENT, "the look-up of its name takes too long")
+"""The look-up goes on, so a later attempt may get through."""
 QUIET = Failure(Fault.TIMED_OUT, "the request is still open")
 OVERDUE = Failure(Fault.TIMED_OUT, "although the node answers probes")
 REJECTED = Failure(Fault.LOST, "at some time since the last call")

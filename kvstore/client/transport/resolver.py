@@ -10,6 +10,7 @@ from typing import Any
 
 from kvstore.base.forks import now_s
 from kvstore.base.interruptions import Latch, ignoring, start
+from kvstore.client.transport.exchange import SLOW_NAME
 
 AGE_S_MAX = 10.0
 """How long a result is cached."""
@@ -34,7 +35,7 @@ class Resolver:
         """Wait for a look-up. Raises OSError."""
         found = self.current(host, is_fresh)
         if not found.ended.wait(timeout_s):
-            raise OSError("the look-up of its name takes too long")
+            raise OSError(SLOW_NAME.detail)
         return found.poll(port)
 
     def join_fresh(self, deadline: float) -> float:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import socket
 import threading
 from collections.abc import Iterator
@@ -73,6 +74,22 @@ def test_a_node_whose_name_is_not_answered_does_not_keep_a_call_from_the_others(
         names.may_answer.set()
         with Client(f"node.test:{address.rpartition(':')[2]}", direct=False) as kv:
             assert kv.get("k") is not None
+
+
+def test_an_impatient_client_waits_for_a_slow_look_up(
+    names: SlowNames, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def wait_briefly(resolver, host, port, _timeout_s, addresses=Resolver.addresses, **options):
+        if next(attempts) == 4:
+            names.may_answer.set()
+        return addresses(resolver, host, port, 0.01, **options)
+
+    attempts = itertools.count()
+    monkeypatch.setattr(Resolver, "addresses", wait_briefly)
+    with LiveCluster(1) as cluster:
+        endpoint = cluster.endpoints[0].replace("127.0.0.1", "node.test")
+        with Client(endpoint, timeout=60, direct=False, patient=False) as kv:
+            assert kv.put("k", "v").created
 
 
 def test_an_answer_is_used_again_and_a_failure_is_not(names: SlowNames) -> None:
