@@ -48,6 +48,7 @@ cli.monitoring.stored_patterns: NAMED_MAX
 cli.output: CELL_WIDTH_MAX
 cli.processes.process_group: KILLED_S_MAX
 cli.shell.suggestions: PAGES_MAX
+client.base.driver: LAPSED_MAX
 client.base.worker: CONCURRENCY_MAX
 client.queues: DELAY_S_MAX DELIVERIES_MAX ERROR_BYTES_MAX ITEMS_MAX TTL_S_MAX
 client.aio.coalesce: UNROUTED_MAX

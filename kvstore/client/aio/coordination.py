@@ -45,11 +45,10 @@ class Renewer(BaseRenewer[asyncio.Event]):
             self._claim.end(error)
         if self._claim.why_lost is not None:
             self._report_loss()
-        if not self._claim.has_lapsed:
-            self._driver.open_claims.discard(self)
 
     def stop(self) -> None:
-        """A finalizer may call this from any thread, even after the loop has closed."""
+        """Release the claim in the background. A finalizer may call this from any thread, even after the loop
+        has closed."""
         if not self._is_inherited and self._driver.loop is not None:
             with suppress(RuntimeError):
                 self._driver.loop.call_soon_threadsafe(self._start_release)
@@ -65,7 +64,6 @@ class Renewer(BaseRenewer[asyncio.Event]):
     def _start_release(self) -> asyncio.Task[None]:
         """Start the release, unless it has already started, and return its task."""
         if self._releasing is None:
-            self._driver.open_claims.discard(self)
             if self._renewals is not None:
                 self._renewals.cancel()
             self._releasing = self._driver.in_task(self._release_or_give_up())

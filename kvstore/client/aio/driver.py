@@ -12,6 +12,7 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from weakref import WeakSet
 
 from kvstore.base import forks
 from kvstore.client.aio.http import Connections, Stream
@@ -57,7 +58,7 @@ class Driver(BaseDriver):
     def _reset(self) -> None:
         super()._reset()
         self.connections = Connections(self._tls, self._token)
-        self.open_claims = set[OpenClaim]()
+        self.open_claims: WeakSet[OpenClaim] = WeakSet()
         """The leases, locks and leaderships to release when the client is closed."""
         self._loop: asyncio.AbstractEventLoop | None = None
         self._background = set[asyncio.Task[Any]]()

@@ -55,7 +55,7 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         """Builds the call for `HeldClaim.give_up`."""
         self.is_given_up = False
         self.owner: object = None
-        """The thread or task that got this lock from `acquire`."""
+        """For a result of `acquire`, until it is released: the lock's key, and the thread or task."""
 
     @property
     def claim(self) -> HeldClaim:
@@ -70,12 +70,13 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
     def lost_error(self) -> KvError:
         return coordination.lost(self.claim, self._name, self._what)
 
-    def stop(self) -> None:
-        """Have the claim released in the background."""
-        raise NotImplementedError
+    def drop(self) -> None:
+        """Called by the finalizer of the object that stands for the claim."""
 
     def _report_loss(self) -> None:
         if not self._lost.is_set():
+            if self._claim.has_lapsed:
+                self._driver.lapsed.append(self)
             self._lost.set()
             log.warning("%s", self.lost_error().detail)
 
@@ -107,6 +108,7 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         if is_lost:
             self._report_loss()
         self._claim.end(self._claim.why_lost)
+        self.owner = None
         return not is_lost
 
     def _on_fork(self) -> None:

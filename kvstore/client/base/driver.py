@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import weakref
+from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
@@ -29,6 +30,7 @@ U = TypeVar("U")
 
 FINISH_LOOK_S = 0.005
 """How often a closing client looks whether its finished jobs are acknowledged."""
+LAPSED_MAX = 256
 
 
 class BaseDriver(forks.PerProcess):
@@ -80,6 +82,9 @@ class BaseDriver(forks.PerProcess):
         would take the writes of one process for retries of the other's."""
         self.ackers: dict[Callable[[], bool], None] = {}
         """Each tells whether `close` must still wait for an acknowledgement."""
+        self.lapsed: deque[Any] = deque(maxlen=LAPSED_MAX)
+        """The renewers of the latest lost claims that the store may still have. So they can be released even
+        after the program has dropped them."""
         sessions = Sessions(lambda: os.urandom(16).hex())
         # A cycle would keep the sockets of a dropped client open until the garbage collector runs.
         driver = weakref.proxy(self)

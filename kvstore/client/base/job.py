@@ -49,6 +49,8 @@ class _Renewer(Protocol[Lost]):
 
     def leave(self) -> object: ...
 
+    def drop(self) -> None: ...
+
     def stop(self) -> None:
         """Stop renewing, and give the item back in the background unless the claim is gone."""
 
@@ -81,7 +83,11 @@ class BaseJob(Generic[Flag]):
         return f"<job {self.id} of queue {self._queue.name!r}, delivery {self.deliveries}>"
 
     def __del__(self) -> None:
-        if hasattr(self, "_renewer") and not self._renewer.claim.is_over:  # `__init__` may be interrupted
+        if not hasattr(self, "_renewer"):  # `__init__` may be interrupted
+            return
+        if self._renewer.claim.why_lost is not None:
+            self._renewer.drop()
+        elif not self._renewer.claim.is_over:
             log.warning("%s was dropped without ack() or release(), and goes back", repr(self))
             self._abandon()
 

@@ -35,9 +35,9 @@ class BaseLock(Generic[Held]):
         self._blocks: Blocks[Held] = Blocks()
         self._owners: dict[Held, object] = {}
         """For each result of `acquire`: the thread or task that called it."""
-        self._acquired: WeakValueDictionary[bytes, BaseRenewer[Any]]
+        self._acquired: WeakValueDictionary[object, BaseRenewer[Any]]
         self._acquired = driver.attached.setdefault(BaseLock, WeakValueDictionary())
-        """The latest result of `acquire` for each lock, from any lock object of the client."""
+        """The latest result of `acquire` for each lock and caller, from any lock object of the client."""
 
     def __bool__(self) -> bool:
         advice = "use `with`, acquire(blocking=False) or locked()"
@@ -72,18 +72,17 @@ class BaseLock(Generic[Held]):
         return self._options._replace(wait_s=wait_s)
 
     def _own(self, held: Held, caller: object) -> None:
-        """Record a result of `acquire`. It shows that the client's earlier hold of this lock has ended."""
+        """Record a result of `acquire`."""
         self._owners[held] = caller
-        if self._queue.permits == 1:
-            if (earlier := self._acquired.get(self._queue.key)) and earlier.claim.is_lost:
-                earlier.stop()
-            held._renewer.owner = caller
-            self._acquired[self._queue.key] = held._renewer
+        held._renewer.owner = self._queue.key, caller
+        self._acquired[self._queue.key, caller] = held._renewer
 
-    def _lapsed(self, caller: object) -> Any:
-        """Return the renewer of the caller's lost hold, behind which it would otherwise queue, or None."""
-        earlier = self._acquired.get(self._queue.key)
-        return earlier if earlier and earlier.owner is caller and earlier.claim.has_lapsed else None
+    def _lapsed(self, caller: object) -> list[Any]:
+        """Return the renewers of the caller's lost holds, behind which it would otherwise queue. The loss of
+        its latest hold may not have been reported yet."""
+        owner = self._queue.key, caller
+        found = dict.fromkeys((*self._driver.lapsed.copy(), self._acquired.get(owner)))
+        return [each for each in found if each and each.owner == owner and each.claim.has_lapsed]
 
     def _latest(self, caller: object) -> list[Held]:
         """Return the caller's latest hold, or none."""

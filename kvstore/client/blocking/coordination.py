@@ -8,7 +8,7 @@ from __future__ import annotations
 import threading
 from typing import TYPE_CHECKING
 
-from kvstore.base.interruptions import Latch
+from kvstore.base.interruptions import Latch, ignoring
 from kvstore.client import coordination as claim_plans
 from kvstore.client.base.coordination import BaseHeld, BaseRenewer, LeaseCommands, owed_revoke
 from kvstore.client.blocking.driver import Driver, event
@@ -55,10 +55,8 @@ class Renewer(BaseRenewer[threading.Event]):
                 claim.end(error)
         if claim.why_lost is not None:
             self._report_loss()
-        if not claim.has_lapsed:
-            self.holder = None
-        self._end.wait()
         self.holder = None
+        self._end.wait()
         self._notice_fork()  # under gevent, this thread is a greenlet and survives a fork
         if self._is_inherited or self._is_left_to_expire:
             return
@@ -67,23 +65,31 @@ class Renewer(BaseRenewer[threading.Event]):
                 LockLost("its client was closed" if self._driver.is_closing else "its block was abandoned")
             )
             self._report_loss()
+        self._release_or_give_up()
+
+    def _release_or_give_up(self) -> None:
         try:
             self._driver.drive(self._release_now())
         except KvError:
             self._give_up()
 
     def stop(self) -> None:
+        """Have a thread release the claim, without waiting for it."""
         self._end.set()
+        if self._is_left_to_expire and not self._is_inherited:
+            self._is_left_to_expire = False
+            with ignoring(RuntimeError):  # No thread can be started, so it does expire.
+                self._thread = self._driver.in_thread(self._release_or_give_up, self._end)
 
     def drop(self) -> None:
-        """For a finalizer. A lost claim is left to expire, because the loss may be why it was dropped."""
+        """End the thread. A lost claim is not released, because the loss may be why it was dropped."""
         self._is_left_to_expire = self._claim.is_lost and not self._end.is_set()
         self._end.set()
 
     def leave(self) -> bool:
         """Release the claim at the end of the block, and return whether it was held until now."""
         was_held = self._end_claim()
-        self._end.set()
+        self.stop()
         if self._thread is not None:
             self._thread.join(LEAVE_S_MAX)
         return was_held

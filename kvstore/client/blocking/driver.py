@@ -140,6 +140,8 @@ class Driver(BaseDriver):
             for pool in (self._claims_pool, *self._own_pools):
                 self.close_pool(pool)
             self._call_soon()
+            for renewer in self.lapsed.copy():
+                renewer.stop()
             for _, bell in self._threads:
                 bell.set()
             for ended, thread_id in claimants:

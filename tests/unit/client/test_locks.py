@@ -569,6 +569,13 @@ def test_a_lost_lock_is_released_when_its_owner_acquires_it_again(kv, blocking, 
 
 
 @pytest.mark.slow
+def test_lost_permits_are_released_when_their_owner_acquires_again(kv, quick_lapse, one_task):
+    for lost in [kv.semaphore("jobs", 2, ttl=1).acquire().lost for _ in range(2)]:
+        until(lost.is_set)
+    assert all([kv.semaphore("jobs", 2, ttl=600).acquire(blocking=False) for _ in range(2)])
+
+
+@pytest.mark.slow
 def test_another_thread_of_the_client_waits_behind_a_lost_lock(blocking, quick_lapse):
     lock = blocking.lock("jobs", ttl=1)
     until(lock.acquire().lost.is_set)
@@ -577,15 +584,17 @@ def test_another_thread_of_the_client_waits_behind_a_lost_lock(blocking, quick_l
 
 
 @pytest.mark.slow
-def test_closing_releases_lost_holds_but_their_finalizers_do_not(cluster, blocking, quick_lapse):
+def test_dropped_lost_holds_keep_no_thread_and_are_released_by_closing(cluster, blocking, quick_lapse):
+    blocking.queue("q").put("v")
     with Client(*cluster.endpoints) as kv:
-        kept, dropped = (kv.grant(1, name).__enter__() for name in ("kept", "dropped"))
-        for lost in (kv.lock("jobs", ttl=1).acquire().lost, kept.lost, dropped.lost):
-            until(lost.is_set)
-        del dropped
+        holds = [kv.grant(1).__enter__(), kv.lock("jobs", ttl=1).acquire(), kv.queue("q", ttl=1).take()]
+        until(lambda holds=holds: all(each.lost.is_set() for each in holds))
+        threads = [each._renewer._thread for each in holds]
+        del holds
         gc.collect()
-        assert not was_released(cluster)
-    assert (is_taken(blocking), [each.id for each in blocking.leases()]) == (False, ["dropped"])
+        until(lambda: not any(each.is_alive() for each in threads))
+        assert (was_released(cluster), blocking.queue("q").peek()) == (False, None)
+    until(lambda: not is_taken(blocking) and not blocking.leases() and blocking.queue("q").peek())
 
 
 @pytest.mark.slow
