@@ -43,14 +43,15 @@ from kvstore.store import commands
 from kvstore.store.locks import ops
 from kvstore.store.locks.ops import EnterRefused, LockResult
 from kvstore.store.locks.queries import ClaimAnswer, FindClaim, FindHolder
-from kvstore.store.locks.queue import AHEAD_MS_MAX, poll_ms
+from kvstore.store.locks.queue import AHEAD_MS_MAX, LATE_MS, poll_ms
 from kvstore.store.results import REFUSED
 from kvstore.types import ShardId
 
 ANSWER_S: Final = 5.0
 """The time between the end of a request's wait and its deadline."""
-WITHDRAWAL_S: Final = 10.0
-"""How long this node keeps trying to withdraw a queue entry after its request has ended."""
+WITHDRAWAL_S: Final = 300.0
+"""How long this node keeps trying to withdraw a queue entry after its request has ended. It must outlast
+an outage, after which the entry may turn out to hold the lock."""
 ENTER_DELAY_MS: Final = 10_000
 """The op that enters the queue stays valid for this long after the request's wait, in case the cluster is
 slow to apply it."""
@@ -277,10 +278,10 @@ class Taking:
         raise Unavailable("the shard's clock is not known well enough to enter the queue", retry_after=1)
 
     async def _trim_wait(self, entered: LockResult) -> LockResult:
-        """Shorten an entry that would outlast this request, for example because entering took long. An outage
-        may keep the request from withdrawing it."""
+        """Shorten an entry that would outlast this request, for example because entering took long. This node
+        may not live to withdraw it."""
         left_ms = max(1, int((self._wait_until - self._backend.runtime.now()) * 1000))
-        if entered.holds or not self._is_timed or entered.left_ms <= left_ms + WITHDRAWAL_S * 1000:
+        if entered.holds or not self._is_timed or entered.left_ms <= left_ms + 2 * LATE_MS:
             return entered
         self._wait_ms = left_ms
         return await self._enter_again()

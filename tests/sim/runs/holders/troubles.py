@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from random import Random
 
 from kvstore.core.raft.quorum import majority
-from kvstore.service.coordination.locks import ANSWER_S, WITHDRAWAL_S
 from kvstore.types import NodeId, ShardId, node_of
 from tests.sim.runs.together.site import Site
 from tests.sim.world.threads import sleep
@@ -69,8 +68,8 @@ class Troubles:
         self._some_way()(self._some_majority(), self._ttl_s * self._rng.uniform(1.0, 2.0))
 
     def long_outage(self) -> None:
-        """It outlasts a node's attempts to withdraw a waiter."""
-        self._some_way()(self._some_majority(), self._ttl_s + ANSWER_S + WITHDRAWAL_S)
+        """The nodes that die can withdraw no waiter, and the one that lives keeps the shard's clock."""
+        self._kill(self._some_majority(), self._ttl_s * self._rng.uniform(2.0, 4.0))
 
     def restart_of_all(self) -> None:
         self._kill(self._cluster.node_ids(), self._length_s())

@@ -73,10 +73,12 @@ def test_a_poll_that_cannot_work_is_refused_by_name(headers):
 def test_from_level_8_an_outage_does_not_extend_the_wait_of_one_request(level, waiting_count):
     script = started(level)
     hold(script)
-    waiter = script.send(N1, "POST", LOCK, b'{"ttl": 3, "wait": 20}')
+    script.send(N1, "POST", LOCK, b'{"ttl": 3, "wait": 20}')
     script.run(1)
+    script.kill(N1)
+    script.restart(N1)
     lose_majority(script, 40)
-    assert (waiter.status >= 500, waiting(script)) == (True, waiting_count)
+    assert waiting(script) == waiting_count
 
 
 def test_a_request_that_entered_late_keeps_no_place_beyond_its_wait():
@@ -84,11 +86,23 @@ def test_a_request_that_entered_late_keeps_no_place_beyond_its_wait():
     hold(script)
     script.part(N1, N2, N3)
     script.run(3)
-    waiter = script.send(N1, "POST", LOCK, b'{"ttl": 3, "wait": 60}')
+    script.send(N1, "POST", LOCK, b'{"ttl": 3, "wait": 60}')
     lose_majority(script, 40)
     assert waiting(script) == 1
+    script.kill(N1)
+    script.restart(N1)
     lose_majority(script, 35)
-    assert (waiter.status >= 500, waiting(script)) == (True, 0)
+    assert waiting(script) == 0
+
+
+def test_a_lock_that_was_granted_as_an_outage_began_is_withdrawn_after_it():
+    script = started(8)
+    script.lead(N1, 0)
+    script.sift(lambda source, target, message: target != N1)
+    caller = script.send(N1, "POST", LOCK, b'{"ttl": 600}')
+    script.run(0.05)
+    lose_majority(script, 60)
+    assert (caller.status, script.ask(N1, "GET", LOCK).status) == (504, 404)
 
 
 def lose_majority(script, seconds):
@@ -96,7 +110,7 @@ def lose_majority(script, seconds):
     script.part(N2, N3)
     script.run(seconds)
     script.mend()
-    script.run(3)
+    script.run(5)
 
 
 def test_a_revoke_of_one_generation_spares_the_next():
