@@ -75,7 +75,13 @@ def print_secret(settings: Settings, secret: str) -> None:
     """Prints the secret alone on stdout, regardless of -o, because scripts capture it."""
     if settings.output in ("json", "jsonl"):
         warn_unused("here: the token is printed as plain text", "output")
-    click.echo(secret)
+    try:
+        click.echo(secret)
+    except OSError as error:
+        output.abandon()
+        raise Failure(
+            f"stdout: {error.strerror}. The token is not shown again, so keep it: {secret}"
+        ) from None
 
 
 @auth.command("enable", is_write=True, short_help="Turn authentication on.")
@@ -118,9 +124,10 @@ def _enable_with_first_admin(settings: Settings) -> Any:
         except (Unauthenticated, Denied, Unavailable, OutcomeUnknown) as error:
             is_stored = _is_known(admin, *hashes)
             if not is_stored:
-                is_stored = (
-                    None if isinstance(error, OutcomeUnknown) else is_stored
-                )  # It may still be applied.
+                if isinstance(error, OutcomeUnknown):
+                    is_stored = None  # It may still be applied.
+                elif is_stored is None:
+                    raise OutcomeUnknown(error.detail, **error.fields) from error
                 raise
             found = admin.fetch("GET", "/v1/auth")
         except NotApplied:

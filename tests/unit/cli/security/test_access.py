@@ -1,5 +1,8 @@
 """`kvctl auth enable` prints the token that it has made whenever the cluster may have stored it."""
 
+import errno
+
+import click
 import pytest
 
 from kvstore.cli.security.access import new_token
@@ -43,7 +46,7 @@ def test_the_token_is_printed_if_the_outcome_stays_unknown(run, cluster):
     done = run("auth", "enable")
     cluster.after = None
     assert done.exit_code != 0
-    assert "keep the token" in done.stderr
+    assert ("keep the token" in done.stderr, "nothing was changed" in done.stderr) == (True, False)
     assert is_admin(cluster, done.stdout)
 
 
@@ -57,6 +60,18 @@ def test_the_token_is_printed_after_an_interruption(run, cluster, monkeypatch):
     monkeypatch.setattr(Client, "fetch", fetch)
     done = run("auth", "enable")
     assert (done.exit_code, is_admin(cluster, done.stdout)) == (130, True)
+
+
+def test_the_token_goes_to_stderr_if_stdout_cannot_be_written(run, cluster, monkeypatch):
+    def echo_or_fail(text=None, *more, echo=click.echo, **options):
+        if not (more or options):
+            raise BrokenPipeError(errno.EPIPE, "Broken pipe")
+        echo(text, *more, **options)
+
+    monkeypatch.setattr(click, "echo", echo_or_fail)
+    monkeypatch.setattr("kvstore.cli.output.abandon", lambda: None)
+    done = run("auth", "enable")
+    assert (done.exit_code, is_admin(cluster, done.stderr.split()[-1])) == (1, True)
 
 
 def test_no_token_is_printed_after_a_refusal_or_if_another_caller_was_first(run, cluster):
