@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from kvstore.apps.breaker import ELECTION_S, SILENCE_S, CircuitBreaker
 from kvstore.apps.limits import limit_requests
@@ -23,7 +23,8 @@ def ask(
 ) -> Plan[None]:
     """Send checks in one request, and retry while nodes respond at all, as they do during an election.
     Records in `breaker` whether a verdict came. Raises if the entire request fails."""
-    is_answered = lacks_shard = False
+    is_answered = lacks_shard = is_doubted = False
+    hurry_count = len(core.routes.addresses)
 
     def note_outcome(number: int, outcome: Outcome) -> None:
         nonlocal is_answered
@@ -32,12 +33,16 @@ def ask(
             breaker.answered()
         on_outcome(number, outcome)
 
-    def note_leaderless(shards: set[int]) -> set[int]:
-        nonlocal lacks_shard
+    def note_leaderless(shards: Mapping[int, float]) -> set[int]:
+        nonlocal lacks_shard, is_doubted
         assert isinstance(effect, Send)
-        lacks_shard, routes = True, core.routes
-        asked = {each for each in routes.preferred if not routes.has_failed(each)}
-        return {shard for shard in shards if breaker.note_leaderless(shard, effect.address, asked, now)}
+        for shard, lasted_s in shards.items():
+            breaker.note_leaderless(shard, effect.address, lasted_s >= ELECTION_S, now)
+        addresses = {effect.address, *core.routes.preferred}
+        lost = {shard for shard in shards if breaker.is_lost(shard, addresses, now)}
+        lacks_shard = True
+        is_doubted = is_doubted or any(shards[each] >= ELECTION_S for each in shards.keys() - lost)
+        return lost
 
     call = limit_requests.check(checks, note_outcome, SILENCE_S, note_leaderless)
     # A new limiter's shorter timeout is enforced below, because it ends with the first verdict on any check.
@@ -72,6 +77,9 @@ def ask(
             if isinstance(effect, Send):
                 was_silent = event.reply is None
             effect = plan.send(event)
+            if is_doubted and hurry_count and isinstance(effect, Sleep):
+                # A node says that a shard is lost. It may only be cut off, so ask the others without a pause.
+                effect, hurry_count = Sleep(0.0), hurry_count - 1
             if was_silent and isinstance(effect, Send) and (is_overdue or len(core.routes.addresses) == 1):
                 effect = _within(effect, max(FAIR_ATTEMPT_S, heard_at + SILENCE_S - now))
     except StopIteration:

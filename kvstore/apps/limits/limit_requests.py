@@ -15,6 +15,9 @@ from kvstore.errors import KvError
 
 Outcome = Mapping[str, Any] | KvError
 """The verdict of one check, or its error."""
+OnLeaderless = Callable[[Mapping[int, float]], set[int]]
+"""Gets the shards that an answer names as leaderless, each with the seconds for which it has been so. Returns
+those whose checks are not worth a retry."""
 
 _CHECKS: Final = codec.pack("checks").join((b"\x81", b"\xdd"))
 """The MessagePack prefix of `{"checks": [...]}`, which is followed by the 4-byte length of the list."""
@@ -27,13 +30,12 @@ def check(
     checks: Sequence[bytes],
     on_outcome: OnOutcome,
     attempt_s_max: float | None = None,
-    on_leaderless: Callable[[set[int]], set[int]] | None = None,
+    on_leaderless: OnLeaderless | None = None,
 ) -> ApiCall[list[Outcome]]:
     """Build a call that charges each of the encoded checks independently. All attempts have the same sequence
     number, so a retry does not charge a check twice.
 
-    With `on_leaderless`, the node does not wait for shards without a leader. The function gets those that an
-    answer names, and returns those whose checks are not worth a retry."""
+    With `on_leaderless`, the node does not wait for shards without a leader."""
 
     def decode(reply: Reply) -> list[Outcome]:
         results = codec.document(reply).get("results")
@@ -96,7 +98,7 @@ def _outcome(found: Any) -> Outcome:
 class _Checks:
     """Tracks which checks of a request are settled across its attempts. Implements `plan.Parts`."""
 
-    def __init__(self, on_outcome: OnOutcome, on_leaderless: Callable[[set[int]], set[int]]) -> None:
+    def __init__(self, on_outcome: OnOutcome, on_leaderless: OnLeaderless) -> None:
         self._on_outcome = on_outcome
         self._on_leaderless = on_leaderless
         self._lost = set[int]()
@@ -104,9 +106,12 @@ class _Checks:
     def merge(self, earlier: list[Outcome] | None, later: list[Outcome]) -> list[Outcome]:
         if earlier is not None:
             later = [new if is_unsettled(old) else old for old, new in zip(earlier, later, strict=True)]
-        named = (leaderless_shard(each) for each in later if type(each) is not dict)
-        shards = {shard for shard in named if shard is not None}
-        self._lost = shards and self._on_leaderless(shards)
+        shards = {
+            shard: each.fields.get("leaderless_ms", 0) / 1000
+            for each in later
+            if isinstance(each, KvError) and (shard := leaderless_shard(each)) is not None
+        }
+        self._lost = self._on_leaderless(shards) if shards else set()
         for number, outcome in enumerate(later):
             if type(outcome) is dict or not self._needs_retry(outcome):
                 self._on_outcome(number, outcome)

@@ -95,12 +95,14 @@ class Recent(Generic[K, V]):
 class Prefetch:
     """This process's allowance for one subject of a policy: admissions that were charged in advance."""
 
-    __slots__ = ("allowance", "at_ms", "caller", "is_asking", "match", "next_ms", "unused")
+    __slots__ = ("allowance", "at_ms", "caller", "is_asking", "is_served", "match", "next_ms", "unused")
 
     def __init__(self, match: Match, prefetch: float) -> None:
         self.match = match
         self.allowance = Allowance(life_ms(match.limit, prefetch))
         self.is_asking = False
+        self.is_served = True
+        """False if the last check of this subject got no verdict. Its shard may have no leader."""
         self.next_ms = 0
         """The earliest time of the next prefetch."""
         self.at_ms = 0
@@ -310,7 +312,7 @@ class SharedLimits:
         found = []
         for each in kind.prefetches:
             count = each.wanted(now_ms)
-            if (count or each.unused) and not each.is_asking and now_ms >= each.next_ms:
+            if (count or each.unused) and each.is_served and not each.is_asking and now_ms >= each.next_ms:
                 each.is_asking, each.caller = True, kind.fields
                 unused, at_ms = each.unused.pop(0) if each.unused else (0, 0)
                 found.append((each, take(each.match.policy, kind.fields, count, unused, at_ms)))
@@ -347,6 +349,8 @@ class SharedLimits:
 
     def settle(self, kind: RequestKind, cost: int, answer: Mapping[str, Any]) -> Verdict:
         """Convert the cluster's response to a verdict."""
+        for held in kind.prefetches:
+            held.is_served = True
         verdicts = tuple(self._policy_verdicts(kind, cost, answer))
         is_allowed = bool(answer["allowed"])
         verdict = Verdict(
@@ -371,6 +375,8 @@ class SharedLimits:
         """Decide as in an outage. Raises `error` instead if it is the cluster's final answer."""
         if self.breaker.is_refusal(error):
             raise error
+        for held in kind.prefetches:
+            held.is_served = False
         return self.decide_in_outage(kind, cost, error)
 
     def _policy_verdicts(

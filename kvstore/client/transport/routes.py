@@ -168,8 +168,12 @@ class Routes:
 
     @property
     def preferred(self) -> tuple[str, ...]:
-        """The addresses that take turns at calls without a key."""
-        return self._reachability.preferred
+        """The addresses that `order` puts first in turn for calls without a key, except those that have
+        failed. The other cores of a failed one take turns only if no other address does."""
+        machines = self._machines
+        failed = {machines[address] for address in list(self._suspects) if address in machines}
+        working = tuple(each for each in self._reachability.preferred if each not in self._suspects)
+        return tuple(each for each in working if machines.get(each) not in failed) or working
 
     @property
     def node_addresses(self) -> set[str]:

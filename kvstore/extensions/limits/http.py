@@ -78,6 +78,7 @@ class CheckResult(VerdictFields, total=False):
     detail: str
     retryable: bool
     leaderless_shard: int
+    leaderless_ms: int
 
 
 class Checked(VerdictFields, total=False):

@@ -33,6 +33,7 @@ from kvstore.base.runtime.promises import Promise, gather, sleep, spawn
 from kvstore.base.runtime.turns import Turns, detach
 from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError, OutcomeUnknown, ShardSealed
+from kvstore.extensions.limits.leaderless import LeaderlessShards
 from kvstore.extensions.limits.policies import MatchedCheck
 from kvstore.node.replication.calls import Answer, Call, Shortcut
 from kvstore.node.replication.routing.parts import Part, ask_by_key
@@ -145,7 +146,8 @@ class Run:
     """The checks of one request. Each is charged independently, and is known by its position in the request.
 
     `has_copies`: another copy of the request may arrive, even much later, and must get the same verdicts.
-    `may_be_partial`: the caller retries, and wants the other verdicts at once if a shard has no leader."""
+    `leaderless`: given if the caller retries, and wants the other verdicts at once if a shard has no
+    leader."""
 
     def __init__(
         self,
@@ -155,14 +157,14 @@ class Run:
         deadline: float,
         identity: RequestIdentity | None = None,
         has_copies: bool = False,
-        may_be_partial: bool = False,
+        leaderless: LeaderlessShards | None = None,
     ) -> None:
         self._backend = backend
         self._turns = turns
         self._deadline = deadline
         self._identity = identity
         self._has_copies = has_copies
-        self._may_be_partial = may_be_partial
+        self._leaderless = leaderless
         self._outcomes = [Outcome(check, backend.router.shard_map) for check in checks]
         self._was_tried = False
         """True if an earlier attempt of this request may have charged some counters."""
@@ -227,11 +229,8 @@ class Run:
     def _unless_leaderless(self, shard: ShardId, answered: Promise[T]) -> Promise[T]:
         """Stop waiting for a shard without a leader while others have one. The call itself goes on, because
         it may be how this node learns of the leader."""
-        if self._may_be_partial and not answered.is_done:
-            router = self._backend.router
-            if not router.hears_leader(shard) and any(map(router.hears_leader, router.shards())):
-                detail = f"shard {shard} has no reachable leader"
-                answered.fail(OutcomeUnknown(detail, leaderless_shard=shard))
+        if self._leaderless and not answered.is_done and (error := self._leaderless.error_of(shard)):
+            answered.fail(error)
         return answered
 
     # ---- reading ---------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ from kvstore.base.encoding.api import INT64_MAX
 from kvstore.base.runtime.turns import Slices
 from kvstore.errors import InvalidArgument, KvError, TooLarge
 from kvstore.extensions.limits import run
+from kvstore.extensions.limits.leaderless import LeaderlessShards
 from kvstore.extensions.limits.policies import MatchedCheck, Policies, alone, caller_of
 from kvstore.extensions.limits.requests import Allowance, CallerFields, OneCheck, Peek, Reset
 from kvstore.extensions.limits.run import Outcome, Run
@@ -54,6 +55,7 @@ class RateLimits:
         self._guard = backend.guard
         self._turns = documents.copy.turns
         self._policies = Policies(documents.copy)
+        self._leaderless = LeaderlessShards(backend)
         self._room_bytes = backend.limits.policy_bytes_max
 
     async def check(self, context: Context, check: OneCheck, is_retry: bool = False) -> Outcome:
@@ -77,7 +79,7 @@ class RateLimits:
         may_be_partial: bool = False,
     ) -> list[Outcome]:
         """Charge each check independently. An invalid check fails alone, in its `Outcome.error`, because the
-        checks may come from unrelated callers. `Run` explains `may_be_partial`."""
+        checks may come from unrelated callers. `may_be_partial`: wait for no shard without a leader."""
         context.caller.use(GRANT)
         self._guard.check_count("the request", "checks_max", len(checks), "checks")
         deadline = context.deadline
@@ -225,7 +227,8 @@ class RateLimits:
             # A request with an Idempotency-Key is not marked when it is retried, so assume that duplicates
             # exist.
             has_copies = True
-        charging = Run(self._backend, self._turns, checks, deadline, identity, has_copies, may_be_partial)
+        leaderless = self._leaderless if may_be_partial else None
+        charging = Run(self._backend, self._turns, checks, deadline, identity, has_copies, leaderless)
         outcomes = await charging.charge(self._room_bytes)
         for outcome in outcomes:
             for counter, verdict in zip(outcome.check.counters, outcome.verdicts, strict=True):
@@ -238,7 +241,7 @@ class RateLimits:
             # got at most one real op per check.
             identity = identity and identity.numbered([len(checks)])
             charge = partial(Run.charge, room_bytes=self._room_bytes)
-            await self._try_shadows(outcomes, charge, deadline, identity, may_be_partial)
+            await self._try_shadows(outcomes, charge, deadline, identity, leaderless)
             for outcome in outcomes:
                 for name, _, tried in outcome.shadows:
                     self.verdict_counts[name, "allowed" if tried.allowed else "would_refuse"] += 1
@@ -250,7 +253,7 @@ class RateLimits:
         evaluate: Callable[[Run], Awaitable[list[Outcome]]],
         deadline: float,
         identity: RequestIdentity | None = None,
-        may_be_partial: bool = False,
+        leaderless: LeaderlessShards | None = None,
     ) -> None:
         """Fill in `Outcome.shadows` of the admitted checks. A shadow policy must not fail a request, so a
         counter whose shard fails or is late is left out, as are those beyond `check_counters_max`."""
@@ -260,7 +263,7 @@ class RateLimits:
         checks = [alone(counter, outcome.check.cost) for outcome, counter in tried]
         now = self._backend.runtime.now()
         deadline = now + min(SHADOW_S, (deadline - now) / 2)
-        trial = Run(self._backend, self._turns, checks, deadline, identity, may_be_partial=may_be_partial)
+        trial = Run(self._backend, self._turns, checks, deadline, identity, leaderless=leaderless)
         results = await evaluate(trial)
         for (outcome, _), result in zip(tried, results, strict=True):
             if result.error is None:

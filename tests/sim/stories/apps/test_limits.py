@@ -160,6 +160,33 @@ def test_a_partial_answer_does_not_wait_for_a_shard_without_a_leader_and_its_ret
     script.check()
 
 
+def test_a_node_says_for_how_long_a_shard_has_had_no_leader_and_two_outages_do_not_add_up() -> None:
+    script = Script(shards=2, replication=1)
+    script.start()
+    script.run(5.0)
+    asked, holder = script.leader(0), script.leader(1)
+    document = json.dumps({"by": "user", "rate": "9/hour"}).encode()
+    assert script.ask(asked, "PUT", "/v1/limits/policies/api", document, JSON).status == 200
+    shard_of = script.process(asked).node.router.shard_of
+    user = next(f"u{n}" for n in range(99) if shard_of(b"user:u%d" % n) == 1)
+    assert script.ask(asked, "POST", "/v1/limits/peek", b"{}", JSON).status == 200  # reads the policies
+
+    def leaderless_ms() -> Any:
+        body = json.dumps({"checks": [{"user": user}]}).encode()
+        reply = script.ask(asked, "POST", "/v1/limits/check", body, JSON | {"KV-Partial": "1"})
+        return json.loads(reply.body)["results"][0]["leaderless_ms"]
+
+    for _ in range(2):
+        script.kill(holder)
+        script.run(3.0)
+        assert leaderless_ms() == 0
+        script.run(4.0)
+        assert leaderless_ms() == pytest.approx(4000, abs=200)
+        script.restart(holder)
+        script.run(5.0)
+    script.check()
+
+
 def test_a_node_that_has_missed_a_lower_rate_admits_no_more_than_that() -> None:
     script = Script()
     script.start()
