@@ -14,6 +14,7 @@ import os
 import re
 import signal
 import sys
+import threading
 from collections import Counter
 from collections.abc import Generator
 from pathlib import Path
@@ -94,6 +95,7 @@ def is_worker(config: pytest.Config) -> bool:
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling | None:
     from xdist.scheduler import LoadScopeScheduling
 
+    _read_warnings_in_turn()
     if config.option.dist == "worksteal":
         return None
 
@@ -105,6 +107,20 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeSch
 
     config.option.loadscopereorder = False
     return ByFile(config, log)
+
+
+def _read_warnings_in_turn() -> None:
+    """Each worker's thread in the controller imports the module of a warning that it receives. Two threads
+    that import `jwt` at once can deadlock in its extension modules."""
+    from xdist import workermanage
+
+    lock, unserialize = threading.Lock(), workermanage.unserialize_warning_message
+
+    def in_turn(message: dict[str, Any]) -> Any:
+        with lock:
+            return unserialize(message)
+
+    workermanage.unserialize_warning_message = in_turn
 
 
 @pytest.hookimpl(wrapper=True)
