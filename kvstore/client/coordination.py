@@ -338,7 +338,7 @@ class Acquisition:
     def acquire(self, start: Event) -> Plan[tuple[Claimed, HeldClaim]]:
         """Wait in the queue until the claim is granted. Raises Locked when `wait_s` has passed."""
         options, clock = self._options, self._clock
-        event, began_at = start, clock()
+        event, began_at, was_withdrawn = start, clock(), False
         while True:
             sent_at = clock()
             left_s = max(0.0, options.wait_s - (sent_at - began_at))
@@ -352,9 +352,11 @@ class Acquisition:
                     # We do not know when during the wait the TTL began. A renewal gives a known start.
                     yield from self._confirm(claim)
                 return claimed, claim
-            except (Locked, LockLost):
+            except (Locked, LockLost) as error:
+                # A node withdraws a request that an outage has failed, so its retry can find the lock gone.
+                was_withdrawn = isinstance(error, LockLost) and self._token is None and not was_withdrawn
                 self._token = None
-                if clock() - began_at >= options.wait_s - WAIT_SLACK_S:
+                if clock() - began_at >= options.wait_s - WAIT_SLACK_S and not was_withdrawn:
                     raise
             except OutcomeUnknown:
                 if not self._routes.is_left:

@@ -99,7 +99,7 @@ class Lock(BaseLock[Held]):
         return cast("F", call)
 
     async def _acquire(self, options: ClaimOptions, caller: object = None) -> Held:
-        for lapsed in self._lapsed(caller or _task()):
+        if lapsed := self._lapsed(caller or _task()):
             await lapsed.leave()
         return await acquire(self._driver, self._named_queue(), options, self._name)
 

@@ -77,12 +77,12 @@ class BaseLock(Generic[Held]):
         held._renewer.owner = self._queue.key, caller
         self._acquired[self._queue.key, caller] = held._renewer
 
-    def _lapsed(self, caller: object) -> list[Any]:
-        """Return the renewers of the caller's lost holds, behind which it would otherwise queue. The loss of
-        its latest hold may not have been reported yet."""
+    def _lapsed(self, caller: object) -> Any:
+        """Return the renewer of the caller's oldest lost hold, behind which it would otherwise queue, or
+        None. The loss of its latest hold may not have been reported yet."""
         owner = self._queue.key, caller
-        found = dict.fromkeys((*self._driver.lapsed.copy(), self._acquired.get(owner)))
-        return [each for each in found if each and each.owner == owner and each.claim.has_lapsed]
+        found = (*self._driver.lapsed.copy(), self._acquired.get(owner))
+        return next((each for each in found if each and each.owner == owner and each.claim.has_lapsed), None)
 
     def _latest(self, caller: object) -> list[Held]:
         """Return the caller's latest hold, or none."""

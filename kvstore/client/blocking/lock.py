@@ -128,7 +128,7 @@ class Lock(BaseLock[Held]):
         return cast("F", generator if inspect.isgeneratorfunction(function) else call)
 
     def _acquire(self, options: ClaimOptions) -> Held:
-        for lapsed in self._lapsed(threading.current_thread()):
+        if lapsed := self._lapsed(threading.current_thread()):
             lapsed.leave()
         return acquire(self._driver, self._named_queue(), options, self._name)
 

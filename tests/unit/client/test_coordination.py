@@ -326,6 +326,16 @@ def test_a_claim_of_unknown_fate_is_given_back_too_and_one_that_was_not_granted_
     assert not way.is_open, "its holder gives it back"
 
 
+def test_a_claim_that_its_node_has_withdrawn_is_made_once_more_after_its_wait() -> None:
+    stage, _ = taking(wait_s=0.0)
+    first = stage.request.headers["KV-Sequence"]
+    stage.problem(404, "lock-lost")
+    stage.wake()
+    assert stage.request.headers["KV-Sequence"] != first
+    with pytest.raises(LockLost):
+        stage.problem(404, "lock-lost")
+
+
 def test_giving_back_twice_is_no_error() -> None:
     script = Script(known_core(), ClaimQueue.lock("a/b").release("t"))
     assert script.send.request.target == "/v1/locks/a%2Fb/t"
