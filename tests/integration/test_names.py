@@ -20,6 +20,7 @@ from kvstore.client import AsyncClient, Client
 from kvstore.gateway.backends.names import Names
 from kvstore.gateway.server import _token_keys
 from kvstore.gateway.settings import JwtSettings
+from kvstore.node.peers.links import PeerLinks
 from kvstore.server import join
 from kvstore.types import NodeId
 from tests.support import processes
@@ -183,6 +184,24 @@ async def test_a_dead_first_address_leaves_time_for_the_second(dialler, dns, tmp
             for port in ports:
                 stack.enter_context(dead_address("127.0.0.2", port))
             await reach([NAME])
+
+
+async def test_links_stop_although_the_race_of_addresses_swallows_their_cancellation(monkeypatch):
+    async def connect(links, address, connect=PeerLinks._connect):
+        if not is_dialling.is_set():
+            is_dialling.set()
+            with suppress(asyncio.CancelledError):
+                await asyncio.Event().wait()
+        return await connect(links, address)
+
+    is_dialling, ours, theirs = asyncio.Event(), Node(N1), Node(N2)
+    monkeypatch.setattr(PeerLinks, "_connect", connect)
+    await theirs.listen()
+    async with running(ours):
+        ours.knows(theirs)
+        await is_dialling.wait()
+    assert not ours.links.is_connected(N2)
+    await theirs.links.close()
 
 
 @pytest.mark.parametrize("dialler", ALL)
