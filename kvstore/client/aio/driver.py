@@ -90,9 +90,9 @@ class Driver(BaseDriver):
             self._loop = loop
         if self._loop is not loop:
             raise RuntimeError(
-                "an AsyncClient belongs to the event loop of its first call, and each asyncio.run and each "
-                "test has a loop of its own: make the client when the application is built, not at import, "
-                "and use a web framework's test client in a `with` block"
+                "an AsyncClient belongs to the event loop of its first call: make one in each asyncio.run. "
+                "Each test has a loop of its own too, so make it when the application is built, not at "
+                "import, and use a web framework's test client in a `with` block"
             )
         return loop
 

@@ -390,12 +390,14 @@ EXEMPT = {
 }
 WITHOUT_STORE = {"Pending", "Compare", "Cache", "Verdict", "Limiter", "LimitExceeded"}
 """Exported classes that never ask the store. `Limiter(kv)` has the methods of `AsyncLimiter`."""
+FOR_ANNOTATIONS = {"BlockingLimiter", "CacheStats", "Exposure", "RequestLimiter", "Variant"}
+"""Programs get or use these only through objects that have rows."""
 
 
 def operations():
     found = {"gateway"}
     for package, names in ((client, client.__all__), (apps, [*apps.__all__, *apps._FIRST_USED])):
-        for name in set(names) - WITHOUT_STORE:
+        for name in set(names) - WITHOUT_STORE - FOR_ANNOTATIONS:
             kind = getattr(package, name)
             has_methods = inspect.isclass(kind) and not issubclass(kind, Exception)
             members = inspect.getmembers(kind, inspect.isroutine) if has_methods else []

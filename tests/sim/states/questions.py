@@ -27,6 +27,7 @@ BY_NAME = {
     "KV-Session": [SESSION | {"KV-Acked-Below": "0", "KV-Cluster": "unknown"}],
     "Last-Event-ID": [{"Last-Event-ID": "row"}],
     "KV-Fill": [{"KV-Fill": "1"}],
+    "KV-Partial": [{"KV-Partial": "1"}],
     "KV-Poll": [{"KV-Poll": "0", "Idempotency-Key": "{name}"}],
     # These go with KV-Session, or ask a node to refuse unless it leads.
     **{name: [] for name in ("KV-Sequence", "KV-Acked-Below", "KV-Attempt", "KV-Since", "KV-Epoch")},

@@ -17,7 +17,6 @@ import pytest
 
 from kvstore import apps, client
 from kvstore.client import Client
-from tests.reference.python import RETURNED
 from tests.support.live_cluster import LiveCluster
 from tests.unit.client.interruptions import strikes
 from tests.unit.client.interruptions.strikes import NAMES, Steps, TimeLimit, raising
@@ -66,7 +65,7 @@ def test_the_uses_make_every_call_of_the_reference(address):
         sys.setprofile(None)
     page, missing = (ROOT / "docs/reference/python.md").read_text().partition("\n## Errors")[0], set()
     for name, method in re.findall(r"^#### `(\w+)\.(\w+)`", page, re.MULTILINE):
-        kind = RETURNED.get(name) or getattr(client, name, None) or getattr(apps, name)
+        kind = getattr(client, name, None) or getattr(apps, name)
         if inspect.unwrap(getattr(kind, method)).__code__ not in called:
             missing.add(f"{name}.{method}")
     assert missing == NOT_USED

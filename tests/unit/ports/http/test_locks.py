@@ -11,6 +11,7 @@ from kvstore.errors import OutcomeUnknown, Unavailable
 from kvstore.node.replication.calls import ReadAnswer
 from kvstore.store import commands
 from kvstore.store.locks import queue as lock_queue
+from kvstore.store.locks.ops import LEAVE, WAIT
 from kvstore.types import ShardId
 from tests.support.api_node import ApiNode, Reply
 
@@ -259,13 +260,13 @@ def test_an_entry_of_unknown_outcome_is_withdrawn(node: ApiNode) -> None:
     shard = shard_of(node)
     node.router.fail[shard] = OutcomeUnknown("too slow")
     node.problem(take(node, wait="5s"), 504, "outcome-unknown")
-    assert [call[2][1][0][0] for call in node.router.calls if call[0] == "write"] == [24, 25]
+    assert [call[2][1][0][0] for call in node.router.calls if call[0] == "write"] == [WAIT, LEAVE]
 
 
 def test_an_entry_that_was_surely_not_made_is_not_withdrawn(node: ApiNode) -> None:
     node.router.fail[shard_of(node)] = Unavailable("no leader")
     node.problem(take(node, wait="5s"), 503, "unavailable")
-    assert ops_of(node) == [24]
+    assert ops_of(node) == [WAIT]
 
 
 def test_a_wait_that_fails_withdraws_and_says_why(node: ApiNode) -> None:
