@@ -17,6 +17,7 @@ from kvstore.base.runtime.protocols import Lane
 from kvstore.core.raft.quorum import majority
 from kvstore.core.wire.peer import HistoryAllowance
 from kvstore.errors import Fatal
+from kvstore.node.disk.allowances import SHORT_TIMES
 from kvstore.node.disk.maintenance import MIB
 from kvstore.node.disk.tasks import MaintenanceTask
 from kvstore.node.replication.host import Host
@@ -34,6 +35,11 @@ COUNTED_TABLET_BYTES: Final = MIB
 """A shard begins to count its history, which costs a record per entry, once its tablet has this size."""
 KEPT_SHARE: Final = 16
 """A node may always keep `free_bytes_min` divided by this of history. Dropping so little would not help."""
+PIECE_BYTES: Final = 256 * MIB
+"""A rewrite copies what it keeps before it frees anything. It copies a tablet of up to about this size at
+once, and a larger one in pieces: the storage engine's first two levels, or a table and those below it."""
+LINGER_S: Final = 60.0
+"""A node that is short of space repeats its allowance for this long after its history was last near it."""
 
 
 class Size(NamedTuple):
@@ -44,15 +50,21 @@ class Size(NamedTuple):
     """An estimate. It is less than `written_bytes` if the tablet is compressed."""
 
 
-def room_for_history(history_bytes: int, free_bytes: int, free_bytes_min: int) -> int | None:
+def room_for_history(history_bytes: int, live_bytes: int, free_bytes: int, free_bytes_min: int) -> int | None:
     """Return how many bytes of its disk a node's history may take. None if the disk would be full without it.
 
-    History leaves another `free_bytes_min` free, in which dropped history waits for the next rewrite. On a
-    disk that has less than twice as much to spare, it leaves half."""
+    History leaves room for a rewrite's copy of itself and of the live data. It leaves another
+    `free_bytes_min`, in which dropped history waits for that rewrite, or on a small disk half of its room."""
+
+    def beside_copy(byte_count: int) -> int:
+        return max((byte_count - live_bytes) // 2, byte_count - PIECE_BYTES)
+
     spare_bytes = history_bytes + free_bytes - free_bytes_min
     if spare_bytes <= 0:
         return None
-    return max(spare_bytes - free_bytes_min, spare_bytes // 2, free_bytes_min // KEPT_SHARE)
+    return max(
+        beside_copy(spare_bytes - free_bytes_min), beside_copy(spare_bytes) // 2, free_bytes_min // KEPT_SHARE
+    )
 
 
 def fair_bound(sizes: Collection[int], room_bytes: int) -> int:
@@ -76,7 +88,10 @@ class HistoryRoom:
         self._allowances: dict[NodeId, tuple[int, float]] = {}
         """The bytes that each node has room for in a shard, and when it said so."""
         self._own_bytes: int | None = None
+        self._needed_at = -math.inf
         self._pass_count = 0
+        self.is_short = False
+        """Whether a rewrite could leave this disk less than twice `free_bytes_min`."""
         self.is_lowered = False
         """Whether a replica on this node had a lowered bound at the last measurement."""
         self.lowered_count = 0
@@ -88,6 +103,9 @@ class HistoryRoom:
         host = self._host
         if not host.features.has(levels.YIELDING_HISTORY):
             return
+        self._report()
+        above_bytes = free_bytes - 2 * self._free_bytes_min
+        self.is_short = above_bytes < PIECE_BYTES and above_bytes < self._tablet_bytes()
         self._own_bytes = self._own_allowance(free_bytes, pass_count) if self._is_on else None
         self._pass_count = pass_count
         if self._own_bytes is not None:
@@ -97,11 +115,24 @@ class HistoryRoom:
         since = host.runtime.now() - ALLOWANCE_S
         self._allowances = {node: each for node, each in self._allowances.items() if each[1] > since}
         self._task.start()
-        self._report(free_bytes)
 
     def sizes(self) -> list[Size]:
         """The history of each replica on this node."""
         return [self._size_of(replica) for replica in list(self._host.replicas.values())]
+
+    def must_drop_more(self, replica: Replica, free_bytes: int) -> bool:
+        """Whether the replica drops history early, and still has too much for a rewrite to copy. The bound
+        falls with each pass of `ManualCompaction`."""
+        bound = replica.machine.lowered_history_bytes_max
+        if not bound or replica.machine.byte_count() > PIECE_BYTES:
+            return False
+        size = self._size_of(replica)
+        # While more is about to be dropped, also wait for room for the writes that go on meanwhile.
+        margin_bytes = min(size.disk_bytes, self._free_bytes_min) if size.written_bytes > bound else 0
+        return size.disk_bytes + margin_bytes > free_bytes
+
+    def _tablet_bytes(self) -> int:
+        return sum(replica.machine.byte_count() for replica in self._host.replicas.values())
 
     def _size_of(self, replica: Replica) -> Size:
         try:
@@ -115,22 +146,30 @@ class HistoryRoom:
     # ---- what this node has room for -------------------------------------------------------------
 
     def _own_allowance(self, free_bytes: int, pass_count: int) -> int | None:
-        earlier = self._own_bytes
-        if earlier is None and free_bytes >= 2 * self._free_bytes_min:
+        earlier, free_bytes_min, now = self._own_bytes, self._free_bytes_min, self._host.runtime.now()
+        # A lowered bound outlasts a restart, which `earlier` does not.
+        is_yielding = earlier is not None or self.is_lowered
+        if not (is_yielding or self.is_short):
             return None
+        if earlier is not None and self.is_short and pass_count == self._pass_count:
+            # Until the next rewrite, dropped history still takes its space, and would pass for live data.
+            return earlier
         sizes = self.sizes()
         written, disk_bytes = [each.written_bytes for each in sizes], sum(each.disk_bytes for each in sizes)
-        room_bytes = room_for_history(disk_bytes, free_bytes, self._free_bytes_min)
-        # An allowance lasts until there is room for twice the history, so that it does not end with each
-        # rewrite.
-        is_needed = room_bytes is not None and room_bytes < (1 if earlier is None else 2) * disk_bytes
-        bound = None
-        if room_bytes is not None and is_needed:
-            bound = fair_bound(written, room_bytes * sum(written) // disk_bytes)
-        if earlier is None or pass_count != self._pass_count or free_bytes >= 2 * self._free_bytes_min:
-            return bound
-        # Until the next rewrite, dropped history still takes its space, and would pass for live data.
-        return earlier
+        live_bytes = max(0, self._tablet_bytes() - disk_bytes)
+        room_bytes = room_for_history(disk_bytes, live_bytes, free_bytes, free_bytes_min)
+        if room_bytes is None and is_yielding:
+            # What fills the disk may be dropped history, whose rewrite waits for room.
+            room_bytes = free_bytes_min // KEPT_SHARE
+        if room_bytes is None or not disk_bytes:
+            return None
+        if room_bytes < (2 if is_yielding else 1) * disk_bytes:
+            self._needed_at = now
+        elif (
+            not is_yielding or now - self._needed_at > LINGER_S or free_bytes >= SHORT_TIMES * free_bytes_min
+        ):
+            return None
+        return fair_bound(written, room_bytes * sum(written) // disk_bytes)
 
     # ---- what the shards keep --------------------------------------------------------------------
 
@@ -144,9 +183,10 @@ class HistoryRoom:
         if not machine.counts_history:
             return LowerHistoryBound(0) if machine.byte_count() >= COUNTED_TABLET_BYTES else None
         wanted = self._majority_bytes(replica) if self._is_on else 0
-        if wanted and machine.history_bytes() < wanted // 2:
-            wanted = 0  # This spares the quiet shards an entry for each new allowance.
-        return None if wanted == machine.lowered_history_bytes_max else LowerHistoryBound(wanted)
+        bound = machine.lowered_history_bytes_max
+        if wanted and machine.history_bytes() < min(wanted, bound or wanted) // 2:
+            return None  # This spares the quiet shards an entry for each new allowance.
+        return None if wanted == bound else LowerHistoryBound(wanted)
 
     def _majority_bytes(self, replica: Replica) -> int:
         """The most history for which a majority of the voters is connected and has room. 0 means any."""
@@ -157,15 +197,14 @@ class HistoryRoom:
         least = min(sorted(rooms, reverse=True)[: majority(len(nodes))], default=math.inf)
         return 0 if least == math.inf else int(least)
 
-    def _report(self, free_bytes: int) -> None:
+    def _report(self) -> None:
         was_lowered = self.is_lowered
         self.is_lowered = any(each.machine.lowered_history_bytes_max for each in self._host.replicas.values())
         if self.is_lowered and not was_lowered:
             self.lowered_count += 1
             log.warning(
-                "disks are short of space (this one has %d MiB free): old versions are dropped early, and"
-                " watches that fall behind get `compacted` (history.yields)",
-                free_bytes // MIB,
+                "disks of the cluster are short of space: old versions are dropped"
+                " early, and watches that fall behind get `compacted` (history.yields)"
             )
         elif was_lowered and not self.is_lowered:
             log.info("old versions are no longer dropped early")

@@ -78,6 +78,9 @@ class MemoryEngine:
         """Does nothing, because each flush rewrites the whole file."""
         return None
 
+    def pause_compactions(self, is_paused: bool) -> None:
+        """Does nothing, because there are none."""
+
     def deleted_share(self) -> float:
         return 0.0
 

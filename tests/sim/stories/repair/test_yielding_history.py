@@ -128,6 +128,37 @@ def test_a_disk_that_other_files_fill_drops_history_only_if_that_helps(lacking_b
 
 
 @pytest.mark.slow
+def test_a_rewrite_waits_until_the_history_that_it_copies_fits() -> None:
+    script = _started(N1, nodes=1)
+    _overwrite(script, COUNT // 2)
+    files, machine, pauses, rooms = script.cluster.machines[N1].files, _machine(script), [], []
+    free_bytes, files.capacity_bytes = machine.history_bytes() * 3 // 4, None
+
+    def rewrite(*_, **__) -> None:
+        rooms.append(free_bytes - machine.history_bytes())
+
+    with (
+        patch.object(files, "free_bytes", return_value=free_bytes),
+        patch.object(machine.engine, "pause_compactions", pauses.append),
+        patch.object(machine.engine, "rewrite", rewrite),
+    ):
+        script.run(15.0)
+    assert pauses == [True, False]
+    assert min(rooms) > 0
+
+
+@pytest.mark.slow
+def test_the_bound_outlasts_a_short_while_with_more_room() -> None:
+    script = _started(N1, nodes=1)
+    _overwrite(script, COUNT // 2)
+    leave_free(script.cluster, N1, 4 * SPARE_BYTES)
+    script.run(history_room.LINGER_S / 2)
+    assert _machine(script).lowered_history_bytes_max
+    script.run(history_room.LINGER_S)
+    assert not _machine(script).lowered_history_bytes_max
+
+
+@pytest.mark.slow
 def test_a_quiet_shard_keeps_its_history_and_holds_no_long_log() -> None:
     script = _started(N1, nodes=1, shards=2)
     _overwrite(script, 10, script.cluster.key_in(1, "quiet"))
