@@ -101,7 +101,7 @@ def test_the_keys_of_a_sealed_shard_are_counted_only_in_its_children(script: Scr
 
 
 @pytest.mark.slow
-def test_no_family_is_left_without_a_source(script: Script) -> None:
+def test_no_family_is_left_without_a_source(script: Script, monkeypatch: pytest.MonkeyPatch) -> None:
     script.process(N1).node.keys.watches.watchers_max = 1
     script.process(N1).api.handle(ApiNode.request("GET", "/v1/watch?key=a", Reply()))
     script.fill(N1, 20)
@@ -123,6 +123,7 @@ def test_no_family_is_left_without_a_source(script: Script) -> None:
     assert script.put(N1, "small/a", "too much").status == 507
     script.process(N1).node.control.balancer.steering.penalized.add(("slow_disk", (N2,)))
     script.process(N1).node.replicas.overflows.note("sms")
+    monkeypatch.setattr("kvstore.store.machine.Machine.lowered_history_bytes_max", 1 << 20)
     for name in (N1, N2, N3):
         nodes = script.process(name).node.cluster_map.nodes
         nodes[N2] = replace(nodes[N2], host=nodes[N1].host)

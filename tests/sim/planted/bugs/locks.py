@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 from kvstore.client.transport import probes
 from kvstore.ports.etcd.service.queue_reads import QueueReads
-from kvstore.store.locks.ops import ENTER_SEMAPHORE
+from kvstore.store.locks.ops import WAIT
 from kvstore.store.locks.queue import Queue
 from kvstore.store.ops import OPS
 from tests.sim.planted.plant import planted
@@ -72,7 +72,7 @@ def older_holder_keeps_its_permit() -> Iterator[None]:
     sign="too many holders",
 )
 def permits_of_the_latest_caller() -> Iterator[None]:
-    enter = OPS[ENTER_SEMAPHORE]
+    enter = OPS[WAIT]
 
     def resizing(batch: Any, op: Any) -> Any:
         queue = Queue(batch, op.name)
@@ -80,7 +80,7 @@ def permits_of_the_latest_caller() -> Iterator[None]:
         queue._write_head()
         return enter.apply(batch, op)
 
-    with patch.dict(OPS, {ENTER_SEMAPHORE: enter._replace(apply=resizing)}):
+    with patch.dict(OPS, {WAIT: enter._replace(apply=resizing)}):
         yield
 
 
