@@ -12,26 +12,30 @@ for etcd's keys it grows by all that is written.
 """
 
 import argparse
-import json
 import os
 import subprocess
 import sys
 import tempfile
 import threading
 import time
-from base64 import b64decode, b64encode
 from collections import Counter
 from contextlib import ExitStack, closing, contextmanager
 from http.client import HTTPConnection, HTTPException
+from itertools import chain
 from pathlib import Path
+
+from grpc import RpcError
 
 from chaos.targets.local import die_with_parent
 from kvstore.base.config import split_address
 from kvstore.client import Client
 from kvstore.errors import KvError
+from kvstore.ports.etcd.api.messages import pb
+from kvstore.ports.etcd.api.status import Status
 from kvstore.service.diagnosis.samples import Metrics
 from tests.bench.processes import cpu_s
 from tests.support.local_cluster import LocalCluster
+from tests.support.real_etcd import GrpcPeer
 from tests.support.real_redis import RespPeer
 from tests.support.redis_nodes import wait_until_answering
 
@@ -186,7 +190,7 @@ def count_in_thread(keys, seen):
         try:
             for key in keys:
                 seen[key] += 1
-        except (OSError, KvError, HTTPException, AssertionError):
+        except (OSError, KvError, HTTPException, RpcError, AssertionError):
             return
 
     threading.Thread(target=count, daemon=True).start()
@@ -224,33 +228,33 @@ class Http:
         self._connection.close()
 
 
-class Etcd(Http):
-    """By the port's JSON API."""
+class Etcd:
+    """By gRPC, because the port's JSON API is slower than the load."""
 
     def __init__(self, cluster):
-        self._cluster = cluster
-        self._connection = connect(cluster.etcd["n1"])
+        self._peer, self._watcher = GrpcPeer(cluster.etcd["n1"]), GrpcPeer(cluster.etcd[cluster.names[-1]])
 
     def put(self, key, value):
-        status, body = self._ask("POST", "/v3/kv/put", json.dumps(encoded(key=key.encode(), value=value)))
-        return "" if status < 300 else f"{status} {body!r}"
+        try:
+            self._peer.call("Put", pb.PutRequest(key=key.encode(), value=value))
+        except Status as status:
+            return f"{status.code} {status.text}"
+        return ""
 
     def get(self, key):
-        found = json.loads(self._ask("POST", "/v3/kv/range", json.dumps(encoded(key=key.encode())))[1])
-        return b64decode(found["kvs"][0]["value"]) if "kvs" in found else None
+        found = self._peer.call("Range", pb.RangeRequest(key=key.encode())).kvs
+        return found[0].value if found else None
 
     def watch(self, seen):
-        connection = connect(self._cluster.etcd[self._cluster.names[-1]])
-        request = {"create_request": encoded(key=b"page", range_end=b"pagf")}
-        connection.request("POST", "/v3/watch", json.dumps(request))
-        results = (json.loads(line).get("result", {}) for line in connection.getresponse())
-        assert next(results)["created"]
-        events = (event for result in results for event in result.get("events", ()))
-        count_in_thread((b64decode(each["kv"]["key"]).decode() for each in events), seen)
+        stream = self._watcher.open("Watch", timeout_s=None)
+        stream.write(pb.WatchRequest(create_request={"key": b"page", "range_end": b"pagf"}))
+        responses = chain.from_iterable(iter(stream.read, None))
+        assert next(responses).created
+        count_in_thread((each.kv.key.decode() for response in responses for each in response.events), seen)
 
-
-def encoded(**fields):
-    return {name: b64encode(value).decode() for name, value in fields.items()}
+    def close(self):
+        self._peer.channel.close()
+        self._watcher.channel.close()
 
 
 class Redis:

@@ -19,7 +19,12 @@ class GrpcPeer:
     def __init__(self, address):
         self.address = address
         self.channel = grpc.insecure_channel(
-            address, [("grpc.enable_http_proxy", 0), ("grpc.initial_reconnect_backoff_ms", 100)]
+            address,
+            [
+                ("grpc.enable_http_proxy", 0),
+                ("grpc.initial_reconnect_backoff_ms", 100),
+                ("grpc.max_receive_message_length", -1),  # As in etcd's own client.
+            ],
         )
 
     def call(self, name, request):
@@ -28,8 +33,8 @@ class GrpcPeer:
         except grpc.RpcError as error:
             raise Status(error.code().value[0], error.details()) from None
 
-    def open(self, name):
-        return GrpcStream(self._stub(self.channel.stream_stream, name))
+    def open(self, name, timeout_s=4 * WAIT_S):
+        return GrpcStream(self._stub(self.channel.stream_stream, name), timeout_s)
 
     @staticmethod
     def _stub(kind, name):
@@ -38,9 +43,9 @@ class GrpcPeer:
 
 
 class GrpcStream:
-    def __init__(self, stub):
+    def __init__(self, stub, timeout_s):
         self._requests = queue.SimpleQueue()
-        self._responses = stub(iter(self._requests.get, None), timeout=4 * WAIT_S)
+        self._responses = stub(iter(self._requests.get, None), timeout=timeout_s)
 
     def write(self, request):
         self._requests.put(request)
