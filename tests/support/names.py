@@ -25,7 +25,7 @@ class Dns:
         self.closed.set()
 
     def _look_up(self, host, port, family=0, type=0, proto=0, flags=0):
-        if not str(host).endswith(".test") or flags & socket.AI_NUMERICHOST:
+        if not str(host).endswith((".test", ".test.")) or flags & socket.AI_NUMERICHOST:
             return self._real(host, port, family, type, proto, flags)
         addresses = self.records.get(host)
         self._count(host, 1)

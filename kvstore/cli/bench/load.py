@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, cast
 import msgpack
 
 from kvstore.base.runtime.aio import run_on_best_loop
+from kvstore.base.tls.names import server_names
 from kvstore.cli.bench.histogram import Histogram
 from kvstore.client.blocking.client import Client
 from kvstore.client.transport import codec
@@ -248,14 +249,16 @@ class _Connection(asyncio.Protocol):
         self._openings: set[asyncio.Future[Any]] = set()
 
     async def open(self) -> None:
-        try:
-            await self._loop.create_connection(
-                lambda: self, self._host.strip("[]"), self._port, ssl=self._tls
-            )
-        except OSError:
-            if self._tally.take():
-                self._tally.answer(0.0, monotonic(), 0, "refused")
-            self._reopen_later()
+        host, tls = self._host.strip("[]"), self._tls
+        for name in server_names(host, has_tls=tls is not None):
+            with suppress(OSError):
+                await self._loop.create_connection(
+                    lambda: self, host, self._port, ssl=tls, server_hostname=name if tls else None
+                )
+                return
+        if self._tally.take():
+            self._tally.answer(0.0, monotonic(), 0, "refused")
+        self._reopen_later()
 
     def _reopen_later(self) -> None:
         if not self._is_closed and self._tally.ended_at is None:

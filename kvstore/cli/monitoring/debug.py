@@ -27,7 +27,7 @@ from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure, writing_to, writing_whole
 from kvstore.cli.global_settings import Settings
 from kvstore.cli.monitoring.doctor import findings_of
-from kvstore.cli.monitoring.samples import THREADS_MAX
+from kvstore.cli.monitoring.samples import THREADS_MAX, look_up
 from kvstore.client.transport.routes import address_of
 from kvstore.errors import Denied, KvError, Unauthenticated
 
@@ -150,7 +150,12 @@ class _Collector:
             timeout_s = self._settings.timeout() + (STACKS_S if name == "debug.json" else 0)
             try:
                 response = request_once(
-                    split_address(address), path, timeout_s, tls=self._tls, token=self._settings.token()
+                    split_address(address),
+                    path,
+                    timeout_s,
+                    tls=self._tls,
+                    token=self._settings.token(),
+                    look_up=look_up,
                 )
             except (OSError, ValueError) as error:
                 self.problems.append(f"node {node}: {path}: {error}")

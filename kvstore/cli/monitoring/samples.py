@@ -6,11 +6,13 @@ import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from email.utils import parsedate_to_datetime
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kvstore.base.config.addresses import split_address
 from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, ShardRow, decode_status, single_nodes
 from kvstore.base.http.single_request import request_once
+from kvstore.client.transport.resolver import Resolver
 from kvstore.errors import KvError
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, RelayedMetrics
 
@@ -21,6 +23,9 @@ if TYPE_CHECKING:
     from kvstore.client.blocking.client import Client
 
 THREADS_MAX = 16
+
+look_up = partial(Resolver().addresses, is_fresh=False)
+"""Gives up on a silent name at the timeout. The look-up goes on, and the next request joins it."""
 
 
 def take(client: Client, settings: Settings, before: ClusterSample | None = None) -> ClusterSample:
@@ -96,7 +101,9 @@ def scrape(
 ) -> NodeScrape:
     """Fetches `/metrics` from exactly this node. Avoids `Client`, which could fail over to another node."""
     try:
-        response = request_once(split_address(address), "/metrics", timeout_s, tls=tls, token=token)
+        response = request_once(
+            split_address(address), "/metrics", timeout_s, tls=tls, token=token, look_up=look_up
+        )
         if response.status != 200:
             return NodeScrape(None, f"answers {response.status}")
         date = response.headers.get("Date")

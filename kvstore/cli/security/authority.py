@@ -17,6 +17,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvstore.base.tls.certificates import node_uri
 from kvstore.base.tls.dates import Period
+from kvstore.base.tls.names import server_names
 
 CLOCK_SKEW: Final = timedelta(minutes=5)
 """New certificates are backdated by this much, because other machines' clocks may be behind."""
@@ -78,7 +79,8 @@ def issue(
     )
     if hosts:
         uri = x509.UniformResourceIdentifier(node_uri(cluster, name))
-        names = x509.SubjectAlternativeName([uri, *map(_host, hosts)])
+        spellings = [each for host in hosts for each in server_names(host)]
+        names = x509.SubjectAlternativeName([uri, *map(_host, spellings)])
         builder = builder.add_extension(names, critical=False)
     return _pem(builder.sign(signer, hashes.SHA256()), key)
 

@@ -7,9 +7,11 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum
+from itertools import product
 from typing import TYPE_CHECKING, Any, cast
 
 from kvstore.base import forks
+from kvstore.base.tls.names import server_names
 from kvstore.client.aio.listening import Clock, ResponseTimer, Timer, time_limit
 from kvstore.client.transport.exchange import (
     CLOSED,
@@ -123,8 +125,9 @@ class Connections:
         async with time_limit(clock, until, SLOW_NAME.detail):
             addresses = await self._resolve(host.strip("[]"), int(port), is_fresh)
         failure = OSError("its name stands for no address")
-        for number, (family, kind, protocol, _, address_info) in enumerate(addresses):
-            share_s = (until - clock.time()) / (len(addresses) - number)
+        attempts = list(product(addresses, server_names(host.strip("[]"), has_tls=self._tls is not None)))
+        for number, ((family, kind, protocol, _, address_info), name) in enumerate(attempts):
+            share_s = (until - clock.time()) / (len(attempts) - number)
             self.admit(self.count())
             made = socket.socket(family, kind, protocol)
             made.setblocking(False)
@@ -136,7 +139,7 @@ class Connections:
                         lambda: _Connection(self._open, self._tls), sock=made
                     )
                     if self._tls is not None:
-                        await connection.start_tls(transport, self._tls, host.strip("[]"))
+                        await connection.start_tls(transport, self._tls, name)
                     return connection
             except OSError as error:
                 failure = error if self._tls is None else self._tls.readable(error)

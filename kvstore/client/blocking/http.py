@@ -8,12 +8,14 @@ import select
 import socket
 import threading
 from collections.abc import Callable, Generator
+from itertools import product
 from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import WeakKeyDictionary, WeakSet
 
 from kvstore.base import forks
 from kvstore.base.forks import now_s
 from kvstore.base.interruptions import ignoring, is_from_signal
+from kvstore.base.tls.names import server_names
 from kvstore.client.transport.exchange import (
     CLOSED,
     QUIET,
@@ -124,9 +126,9 @@ class Pool:
                 addresses = yield from self._retry(lambda: look_up.poll(int(port)), CONNECT_S_MAX)
         except OSError as error:
             return _probe_failure(error)
-        for each in addresses:
+        for each, name in product(addresses, server_names(host, has_tls=self._tls is not None)):
             try:
-                return (yield from self._poll_at(each, host, send))
+                return (yield from self._poll_at(each, name, send))
             except (OSError, ValueError) as error:
                 failure = _probe_failure(error)
         return failure
@@ -235,14 +237,15 @@ class Pool:
         host, _, port = address.rpartition(":")
         addresses = self._resolve(host.strip("[]"), int(port), timeout_s, is_fresh)
         failure = OSError("its name stands for no address")
-        for number, (family, kind, protocol, _, address_info) in enumerate(addresses):
+        attempts = list(product(addresses, server_names(host.strip("[]"), has_tls=self._tls is not None)))
+        for number, ((family, kind, protocol, _, address_info), name) in enumerate(attempts):
             made = socket.socket(family, kind, protocol)
             try:
-                made.settimeout(max(0.001, (deadline - now_s()) / (len(addresses) - number)))
+                made.settimeout(max(0.001, (deadline - now_s()) / (len(attempts) - number)))
                 made.connect(address_info)
                 made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if self._tls is not None:
-                    made = self._tls.wrap(made, host.strip("[]"))
+                    made = self._tls.wrap(made, name)
                 self._register(made)
             except OSError as error:
                 failure = error if self._tls is None else self._tls.readable(error)

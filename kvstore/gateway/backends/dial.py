@@ -25,8 +25,9 @@ HEAD_START_S: Final = 0.25
 
 class Dial:
     """`open_at` connects to an address, given the time for which the connection may be reused, and a function
-    to call when a TLS handshake begins. Handshakes do not race, because a busy backend would get several for
-    each request. With TLS an abandoned address is still tried: its next owner has no certificate."""
+    to call when a TLS handshake begins. A handshake's head start is the address's whole share of the timeout,
+    because a busy backend would otherwise get several for each request. With TLS an abandoned address is
+    still tried: its next owner has no certificate."""
 
     def __init__(
         self,
@@ -40,8 +41,8 @@ class Dial:
         self._name, self._port, self._open_at, self._clock = name, port, open_at, clock
         self._has_tls = has_tls
         self._tried: set[str] = set()
-        self._handshakes: set[str] = set()
-        """The addresses that have accepted, and whose handshake has not failed."""
+        self._handshakes: dict[str, float] = {}
+        """When each handshake began that has not failed."""
         self._attempts: list[asyncio.Task[BackendConnection]] = []
         self._error = OSError(
             f"its name cannot be looked up, and its last addresses refused connections for {ABANDONED_S:g} s"
@@ -67,13 +68,14 @@ class Dial:
         """None if all addresses have failed. Those that a look-up finds meanwhile join the race."""
         while True:
             addresses = self._name.addresses(first)
-            if not self._handshakes and (address := next(filter(self._may_try, addresses), None)):
+            share_s = timeout_s / 2 / max(1, len(addresses))
+            has_head_start = any(self._clock.time() < at + share_s for at in self._handshakes.values())
+            if not has_head_start and (address := next(filter(self._may_try, addresses), None)):
                 self._tried.add(address)
                 attempt = asyncio.create_task(self._try(address))  # noqa: TID251 - `run` cancels it
                 self._attempts.append(attempt)
             if not self._attempts:
                 return None
-            share_s = timeout_s / 2 / max(1, len(addresses))
             with suppress(TimeoutError):
                 async with time_limit(self._clock, self._clock.time() + min(HEAD_START_S, share_s)):
                     await asyncio.wait(self._attempts, return_when=asyncio.FIRST_COMPLETED)
@@ -91,11 +93,14 @@ class Dial:
         return not is_abandoned and address not in self._tried
 
     async def _try(self, address: str) -> BackendConnection:
+        def on_handshake() -> None:
+            self._handshakes[address] = self._clock.time()
+
         age_s_max = UNCONFIRMED_S if self._name.is_pending else NAME_S
         try:
-            connection = await self._open_at(address, age_s_max, lambda: self._handshakes.add(address))
+            connection = await self._open_at(address, age_s_max, on_handshake)
         except OSError as error:
-            self._handshakes.discard(address)
+            self._handshakes.pop(address, None)
             if error.errno in REFUSALS and not self._has_tls:
                 self._name.on_refused(address, self._port)
             raise

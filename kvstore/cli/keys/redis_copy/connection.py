@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from kvstore.base.tcp.dial import dial
 from kvstore.cli import exit_codes, output
 from kvstore.cli.failures import Failure
 from kvstore.cli.keys.redis_copy.urls import Server
@@ -52,12 +53,7 @@ class Connection:
         self.server = server
         self._room_bytes = 0
         try:
-            self._socket = socket.create_connection(
-                (server.host, server.port), min(timeout_s, _CONNECT_S_MAX)
-            )
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if server.tls is not None:
-                self._socket = server.tls.wrap_socket(self._socket, server_hostname=server.host)
+            self._socket = dial((server.host, server.port), min(timeout_s, _CONNECT_S_MAX), server.tls)
         except ssl.SSLCertVerificationError as error:
             raise Failure(
                 f"the certificate of {server} is not trusted: {error.verify_message}",

@@ -336,7 +336,8 @@ async def test_a_refusing_address_is_watched_without_requests(dns, monkeypatch, 
     assert (place in name.abandoned) != returns
 
 
-async def test_no_address_races_a_handshake(dns):
+async def test_no_address_races_a_handshake_within_its_share_of_the_timeout(dns, monkeypatch):
+    monkeypatch.setattr("kvstore.gateway.backends.dial.HEAD_START_S", 0.002)
     loop, tried = asyncio.get_running_loop(), []
 
     async def open_at(address, _, on_handshake):
@@ -346,7 +347,7 @@ async def test_no_address_races_a_handshake(dns):
         return Mock()
 
     dns.answer = ["a", "b"]
-    await Dial(BackendName(loop, "shop.test"), 1, open_at, loop, has_tls=True).run(0.01)
+    await Dial(BackendName(loop, "shop.test"), 1, open_at, loop, has_tls=True).run(3600)
     assert tried == ["a"]
 
 
