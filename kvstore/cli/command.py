@@ -161,11 +161,13 @@ class Command(click.Command):
     """A command that also accepts the global options, so that they can follow the command's name.
 
     Its function gets the run's `Settings` as its first argument. With `is_write`, errors state whether the
-    write may have happened."""
+    write may have happened. If it may, they give `if_unknown` as the next step."""
 
-    def __init__(self, *arguments: Any, is_write: bool = False, **keywords: Any) -> None:
+    def __init__(
+        self, *arguments: Any, is_write: bool = False, if_unknown: str | None = None, **keywords: Any
+    ) -> None:
         super().__init__(*arguments, **keywords)
-        self._is_write = is_write
+        self._is_write, self._if_unknown = is_write, if_unknown
         taken = {name for parameter in self.params for name in parameter.opts}
         self.params += [each for each in global_options(is_hidden=True) if not taken & set(each.opts)]
 
@@ -203,7 +205,7 @@ class Command(click.Command):
         try:
             return context.invoke(self.callback, settings, **context.params)
         except KvError as error:
-            raise failures.of_error(error, is_write=self._is_write) from error
+            raise failures.of_error(error, is_write=self._is_write, if_unknown=self._if_unknown) from error
 
     def format_epilog(self, context: click.Context, formatter: click.HelpFormatter) -> None:
         super().format_epilog(context, formatter)

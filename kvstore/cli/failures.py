@@ -13,8 +13,9 @@ from kvstore.cli import exit_codes, output
 
 _UNKNOWN = "may have happened"
 _CERTAIN = "nothing was changed"
+READ_BACK = "read the key back: kvctl get KEY"
 _NEXT_STEPS: dict[type[errors.KvError], str] = {
-    errors.OutcomeUnknown: "read the key back: kvctl get KEY",
+    errors.OutcomeUnknown: "see whether it has taken effect before you repeat it",
     errors.Unauthenticated: "set KVCTL_TOKEN to a token: `kvctl user add NAME --role ROLE` creates one",
     errors.NoLeader: "see which nodes are up: kvctl cluster status; kvctl shard ls",
     errors.Overloaded: "try again with a longer --timeout",
@@ -77,8 +78,9 @@ def writing_whole(what: str) -> Iterator[None]:
         raise Failure(f"the reader of stdout ended before the {what} did: it is incomplete") from None
 
 
-def of_error(error: errors.KvError, *, is_write: bool = False) -> Failure:
-    """Converts an error of the client into a `Failure`.
+def of_error(error: errors.KvError, *, is_write: bool = False, if_unknown: str | None = None) -> Failure:
+    """Converts an error of the client into a `Failure`. `if_unknown` replaces the general advice for an
+    unknown outcome.
 
     A write that failed and a write with an unknown outcome share exit code 6. Scripts tell them apart by
     searching the message for the texts of `_CERTAIN` and `_UNKNOWN`, so do not reword those texts."""
@@ -101,6 +103,8 @@ def of_error(error: errors.KvError, *, is_write: bool = False) -> Failure:
     if error.request_id:
         message = f"{message} [request {error.request_id}]"
     next_step = next((step for kind, step in _NEXT_STEPS.items() if isinstance(error, kind)), None)
+    if if_unknown and isinstance(error, errors.OutcomeUnknown):
+        next_step = if_unknown
     failure = Failure(message, exit_codes.of_error(error), next_step)
     if isinstance(tried, list):
         failure.tried = tried

@@ -12,7 +12,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command, warn_unused
-from kvstore.cli.failures import Failure, Quiet
+from kvstore.cli.failures import READ_BACK, Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.client.item import Item
 
@@ -54,7 +54,7 @@ def key_of(argument: str) -> bytes:
     return argument.encode("utf-8", "surrogateescape")
 
 
-@click.command(cls=Command, is_write=True)
+@click.command(cls=Command, is_write=True, if_unknown=READ_BACK)
 @click.argument("key")
 @click.argument("value")
 @click.option(
@@ -145,7 +145,7 @@ def get(
         output.show(form, item_fields(item))
 
 
-@click.command("del", cls=Command, is_write=True)
+@click.command("del", cls=Command, is_write=True, if_unknown=READ_BACK)
 @click.argument("key", required=False)
 @click.option("--if-revision", type=click.IntRange(1), metavar="N", help="Only if N is the key's revision.")
 @click.option("--prev", is_flag=True, help="Print the previous value.")
@@ -303,7 +303,7 @@ def item_fields(item: Item, keys_only: bool = False) -> dict[str, Any]:
     return fields
 
 
-@click.command(cls=Command, is_write=True)
+@click.command(cls=Command, is_write=True, if_unknown=READ_BACK)
 @click.argument("key")
 @click.argument("amount", type=int, required=False, metavar="[BY]")
 @click.option("--by", type=int, metavar="N", help="What to add; may be negative.  [default: 1]")
@@ -336,7 +336,7 @@ def incr(
     settings.show_value(result.value, {"value": result.value, "revision": result.revision})
 
 
-@click.command(cls=Command, is_write=True)
+@click.command(cls=Command, is_write=True, if_unknown=READ_BACK)
 @click.argument("key")
 @click.option("--ttl", type=DURATION, help="Delete the key after this time, counted from now.")
 @click.option("--no-ttl", is_flag=True, help="Remove the time to live.")

@@ -12,7 +12,7 @@ import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command
-from kvstore.cli.failures import Quiet
+from kvstore.cli.failures import READ_BACK, Quiet
 from kvstore.cli.global_settings import DURATION, Settings, text_of
 from kvstore.cli.keys.kv import content_of, item_fields, key_of, value_of
 from kvstore.client import op
@@ -39,7 +39,7 @@ _RELATIONS = {"==": "eq", "=": "eq", "!=": "ne", "<": "lt", "<=": "le", ">": "gt
 _NUMBERS = ("revision", "create_revision", "version")
 
 
-@click.command(cls=Command, is_write=True)
+@click.command(cls=Command, is_write=True, if_unknown=READ_BACK)
 @click.argument("source", required=False, metavar="[- | @FILE]")
 @click.option("--if", "compares", multiple=True, metavar="COMPARE", help="May be repeated: all must hold.")
 @click.option("--then", "then", multiple=True, metavar="OP", help="Run if all compares hold.")

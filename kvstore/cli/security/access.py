@@ -84,7 +84,12 @@ def print_secret(settings: Settings, secret: str) -> None:
         ) from None
 
 
-@auth.command("enable", is_write=True, short_help="Turn authentication on.")
+@auth.command(
+    "enable",
+    is_write=True,
+    if_unknown="repeat the command; if it has printed a token, first set KVCTL_TOKEN to that",
+    short_help="Turn authentication on.",
+)
 @click.option("--observe", "is_observed", is_flag=True, help="Only record what would be refused.")
 def enable(settings: Settings, is_observed: bool) -> None:
     """Turn authentication on. Without --observe, if no user has the grant `admin`, the user `admin` is

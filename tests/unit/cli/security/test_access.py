@@ -47,7 +47,14 @@ def test_the_token_is_printed_if_the_outcome_stays_unknown(run, cluster):
     cluster.after = None
     assert done.exit_code != 0
     assert ("keep the token" in done.stderr, "nothing was changed" in done.stderr) == (True, False)
+    assert done.stderr.splitlines()[-1].startswith("next: repeat the command; if it has printed a token")
     assert is_admin(cluster, done.stdout)
+
+
+def test_a_command_without_a_key_does_not_advise_reading_one_back(run, cluster):
+    cluster.before = lambda _: problem(504, "outcome-unknown")
+    done = run("auth", "disable", "--timeout", "50ms")
+    assert (done.exit_code, done.stderr.splitlines()[-1][:17]) == (6, "next: see whether")
 
 
 def test_the_token_is_printed_after_an_interruption(run, cluster, monkeypatch):
