@@ -217,7 +217,7 @@ GROWN: list[peer.PeerMessage] = [
         is_confirmed=True,
         is_spare=True,
     ),
-    replace(_by_kind[peer.Refusal], runs_twice=False),
+    replace(_by_kind[peer.Refusal], runs_twice=True, heard=((N1, 7),)),
     replace(_by_kind[ScrubReply], is_disputed=True, is_unconfirmed=True),
     replace(_by_kind[BootState], supported=2, accepted=replace(PROPOSAL, level=1, zones_first=True)),
     peer.RaftMessages(

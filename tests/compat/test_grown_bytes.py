@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.core.wire.cache_messages import CachedFill, CachedLookup, CacheRequest
-from kvstore.core.wire.peer import ForwardCached, decode, encode
+from kvstore.core.wire.peer import ForwardCached, Refusal, decode, encode
 from kvstore.node.boot.identity import decode_identity, encode_identity
 from kvstore.node.meta import cluster_map
 from tests.compat.peer_samples import GROWN, IDENTITY, PROPOSAL
@@ -121,6 +121,12 @@ def test_a_status_of_the_sixth_or_seventh_release_lacks_the_later_fields() -> No
     )
     assert sixth == replace(seventh, trouble_codes=None)
     assert seventh == replace(new, confirming=(), guards_peers=None)
+
+
+def test_a_refusal_of_the_eighth_release_names_no_processes() -> None:
+    lines = map(str.split, GOLDEN.read_text().splitlines())
+    eighth = bytes.fromhex(next(frame for name, frame in lines if name == "Refusal"))
+    assert decode(eighth) == [Refusal("node n9 is not known to this node", runs_twice=False, heard=())]
 
 
 def test_a_status_of_the_fourth_release_names_no_damaged_tablets() -> None:

@@ -18,8 +18,10 @@ LIMIT_S = 120.0
 
 
 @contextmanager
-def cloned(directory: Path, cores: int | None = None) -> Iterator[tuple[LocalCluster, LocalCluster]]:
-    """A running cluster, and a stopped copy of n3 that has addresses of its own."""
+def cloned(
+    directory: Path, cores: int | None = None, nodes: tuple[str, ...] = ("n3",)
+) -> Iterator[tuple[LocalCluster, LocalCluster]]:
+    """A running cluster, and stopped copies of `nodes` that have addresses of their own."""
     with (
         LocalCluster(directory / "original", shards=1, cores=cores) as cluster,
         LocalCluster(directory / "copy", shards=1, cores=cores) as copy,
@@ -28,25 +30,26 @@ def cloned(directory: Path, cores: int | None = None) -> Iterator[tuple[LocalClu
         cluster.wait_until_served()
         if cores:
             cluster.wait_for_cores(rest_s=0)
-        cluster.pause("n3")
-        shutil.copytree(cluster.data["n3"], copy.data["n3"])
-        cluster.resume("n3")
         text = cluster.config.read_text()
-        for old, new in ((cluster.client, copy.client), (cluster.peer, copy.peer)):
-            text = text.replace(old["n3"], new["n3"])
+        for node in nodes:
+            cluster.pause(node)
+            shutil.copytree(cluster.data[node], copy.data[node])
+            cluster.resume(node)
+            for old, new in ((cluster.client, copy.client), (cluster.peer, copy.peer)):
+                text = text.replace(old[node], new[node])
         if cores:
             text = text.replace(*(f"core_ports: {each.core_ports['n3']}" for each in (cluster, copy)))
         copy.config.write_text(text)
         yield cluster, copy
 
 
-def end_of(cluster: LocalCluster) -> int:
-    until(lambda: cluster._processes["n3"].poll() is not None, LIMIT_S)
-    return cluster._processes.pop("n3").returncode
+def end_of(cluster: LocalCluster, node: str = "n3") -> int:
+    until(lambda: cluster._processes[node].poll() is not None, LIMIT_S)
+    return cluster._processes.pop(node).returncode
 
 
-def marks(cluster: LocalCluster) -> list[Path]:
-    return sorted(cluster.data["n3"].rglob("refused"))
+def marks(cluster: LocalCluster, node: str = "n3") -> list[Path]:
+    return sorted(cluster.data[node].rglob("refused"))
 
 
 @pytest.mark.parametrize("cores", [None, 2])
@@ -67,6 +70,17 @@ def test_a_refused_copy_stays_out_while_the_original_restarts(tmp_path: Path, co
         cluster.start("n3")
         cluster.wait_until_served()
         assert not marks(cluster)
+
+
+def test_copies_of_two_nodes_are_marked_although_they_have_accepted_each_other(tmp_path: Path) -> None:
+    nodes = ("n2", "n3")
+    with cloned(tmp_path, nodes=nodes) as (cluster, copy):
+        for node in nodes:
+            copy.start(node)
+        assert [end_of(copy, node) for node in nodes] == [1, 1]
+        assert "link up: node=n2" in copy.log("n3")
+        assert [(len(marks(copy, node)), marks(cluster, node)) for node in nodes] == [(1, [])] * 2
+        cluster.wait_until_served()
 
 
 def test_a_paused_original_whose_place_was_taken_exits_without_a_mark(tmp_path: Path) -> None:

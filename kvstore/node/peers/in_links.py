@@ -64,6 +64,10 @@ class InLinks:
         link, the other lanes can deliver their backlog long after a process has ended."""
         return any(each.hello.lane == Lane.CONTROL for each in self._heard_of_another(theirs, now))
 
+    def heard(self, now: float) -> dict[NodeId, int]:
+        """The epoch of each peer whose process is running."""
+        return {each.hello.node: each.hello.epoch for each in self if now - each.heard_at < self._silence_s}
+
     def _heard_of_another(self, theirs: Hello, now: float) -> list[InLink]:
         return [
             each

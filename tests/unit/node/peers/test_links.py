@@ -350,6 +350,34 @@ async def test_a_refused_process_knows_whether_another_machine_has_accepted_it(o
     assert second.failures[0].was_accepted == counts
 
 
+@pytest.mark.parametrize(
+    ("refuser_hears", "level", "counts"),
+    [("another", 8, False), ("the same", 8, True), ("none", 8, True), ("another", 7, True)],
+)
+async def test_the_acceptance_of_a_duplicate_does_not_count(refuser_hears, level, counts) -> None:
+    original, refuser, acceptor = Node(N1), Node(N2, settings=PATIENT), Node(N3, epoch=9)
+    second, another = Node(N1, settings=HASTY, epoch=8), Node(N3)
+    refuser.handshake.features.level = level
+    async with running(original, refuser), running(second, acceptor), running(another):
+        if heard := {"another": another, "the same": acceptor}.get(refuser_hears):
+            heard.knows(refuser)
+        await until(lambda: len(refuser.hellos) == len(Lane) * (2 if heard else 1) and second.changes)
+        second.knows(refuser, acceptor)
+        await until(lambda: second.failures)
+    assert second.failures[0].was_accepted == counts
+
+
+async def test_an_acceptance_by_the_refusing_node_counts_also_after_its_restart() -> None:
+    original, before = Node(N1, settings=HASTY), Node(N2)
+    copy, restarted = Node(N1, epoch=8), Node(N2, settings=PATIENT, epoch=9)
+    restarted.handshake.features.level = 8
+    async with running(original, before), running(copy, restarted):
+        await until(lambda: original.changes and len(restarted.hellos) == len(Lane))
+        original.knows(restarted)
+        await until(lambda: original.failures)
+    assert original.failures[0].was_accepted
+
+
 async def test_the_backlog_of_an_ended_process_keeps_its_successor_out_but_does_not_stop_it() -> None:
     ended, b = Node(N1), Node(N2, settings=PATIENT)
     restarted = Node(N1, settings=HASTY, epoch=8)
