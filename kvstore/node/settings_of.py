@@ -72,7 +72,9 @@ def host_settings(config: Config) -> HostSettings:
 
 
 def maintenance_settings(config: Config) -> MaintenanceSettings:
-    return MaintenanceSettings(free_bytes_min=config.storage.free_bytes_min)
+    return MaintenanceSettings(
+        free_bytes_min=config.storage.free_bytes_min, history_yields=config.history.yields
+    )
 
 
 def raft_settings(config: Config) -> RaftSettings:

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from kvstore import levels
 from kvstore.errors import DiskFull, Fatal
 from kvstore.node.disk.maintenance import Maintenance, MaintenanceSettings
 from kvstore.node.replication.replica import Replica
@@ -327,6 +328,16 @@ class TestReclaiming:
 
 
 class TestWatching:
+    @pytest.mark.parametrize("yields", [False, True])
+    def test_a_filling_disk_shortens_a_long_log_only_if_history_yields(self, yields: bool) -> None:
+        maintained = MaintainedNode(free_bytes_min=1000, history_yields=yields)
+        maintained.node.host.features.level = levels.YIELDING_HISTORY
+        maintained.node.log.segment_count, maintained.maintenance.free_bytes = 4, 1500
+        maintained.fill(5)
+        first = maintained.replica.core.first_index
+        maintained.flush()
+        assert (maintained.replica.core.first_index > first) == yields
+
     def test_pitfall_13_writes_that_grow_stop_before_the_disk_is_full_and_go_on_after(self) -> None:
         maintained = MaintainedNode(free_bytes_min=1000)
         maintained.node.files.capacity_bytes = 10_000
