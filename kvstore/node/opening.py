@@ -163,7 +163,7 @@ class Opening:
             self._quarantine.know(*key)
             if replica.quarantined is not None:
                 take_out = self._quarantine.mark if key in damaged else self._quarantine.hold
-                take_out(*key, replica.quarantined, replica.entries)
+                take_out(*key, replica.quarantined, replica)
         return opened
 
     def _add(self, opened: OpenedReplica) -> None:

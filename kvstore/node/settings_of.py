@@ -34,7 +34,11 @@ def guards_peers(config: Config, me: NodeId) -> bool:
 
 def wal_settings(config: Config) -> WalSettings:
     storage = config.storage
-    return WalSettings(segment_bytes=storage.wal_segment_bytes, reserve_bytes=storage.reserve_bytes)
+    return WalSettings(
+        segment_bytes=storage.wal_segment_bytes,
+        reserve_bytes=storage.reserve_bytes,
+        loaded_bytes_max=storage.wal_segment_bytes // 2,
+    )
 
 
 QUIET_HEARTBEATS = 5
@@ -73,7 +77,9 @@ def host_settings(config: Config) -> HostSettings:
 
 def maintenance_settings(config: Config) -> MaintenanceSettings:
     return MaintenanceSettings(
-        free_bytes_min=config.storage.free_bytes_min, history_yields=config.history.yields
+        free_bytes_min=config.storage.free_bytes_min,
+        kept_bytes_max=config.storage.kept_log_bytes_max,
+        history_yields=config.history.yields,
     )
 
 

@@ -139,6 +139,7 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.ReclaimReply(7, 1 << 20, 1 << 30, False, ""),
     peer.DeleteAllowance(1 << 20, 1 << 22, False, True),
     peer.HistoryAllowance(1 << 20),
+    peer.LogNeeds(((ShardId(3), Term(2), LogIndex(41)),)),
     AuditRequest(7, 50, "flush"),
     AuditReply(
         7, 60, (AuditLine(1_772_373_900_000, "redis flushdb", "ann", "::1", {"database": "0"}, "ok"),)

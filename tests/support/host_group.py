@@ -49,6 +49,7 @@ class ListLog:
         self.batches: list[list[Record]] = []
         self.failure: BaseException | None = None
         self.segment_count = 1
+        self.segment_bytes, self.kept_bytes = 64 << 20, 0
         self.reclaimed: list[dict[Any, LogIndex]] = []
         self.idle: set[Any] = set()
         self.more_to_reclaim = 0
@@ -57,7 +58,10 @@ class ListLog:
         self._raise_pending_failure()
         self.batches.append(list(records))
 
-    def reclaim(self, needed: Any, idle: Any = ()) -> bool:
+    def first_stored(self, key: Any) -> int:
+        return 1
+
+    def reclaim(self, needed: Any, idle: Any = (), kept: Any = None, kept_bytes_max: int = 0) -> bool:
         self._raise_pending_failure()
         self.reclaimed.append(dict(needed))
         self.idle = set(idle)
@@ -133,6 +137,7 @@ class HostedNode:
             on_halt=ignore,
             on_snapshot_offer=ignore,
             on_snapshots_wanted=ignore,
+            on_entries_wanted=ignore,
         )
         self.host.start(hooks)
         self._sweep()

@@ -94,6 +94,7 @@ def _check_cursors(core: Core) -> None:
     _claim(core.commit <= log.last_index, core, "nothing is committed that the log does not hold")
     _claim(core.applied_index <= core.emitted <= core.commit, core, "only committed entries are applied")
     _claim(log.base_index <= core.emitted, core, "only entries handed out to apply are compacted")
+    _claim(log.base_index <= log.evicted_index <= core.commit, core, "only committed entries are evicted")
     _claim(log.taken <= log.last_index, core, "no more is taken than there is")
     if is_installing:
         _claim(
@@ -103,6 +104,7 @@ def _check_cursors(core: Core) -> None:
         )
     else:
         _claim(core.emitted <= log.synced, core, "no replica applies past its own synced index")
+        _claim(log.evicted_index <= log.synced, core, "only entries on the disk are evicted")
         _claim(log.synced <= log.taken, core, "nothing is synced that was not taken")
     numbers = [flight.number for flight in log.flights]
     _claim(numbers == sorted(set(numbers)), core, "writes land in the order they were taken")
@@ -116,7 +118,7 @@ def _check_cursors(core: Core) -> None:
 def _check_log(core: Core, previous: View | None) -> None:
     """Check that indexes have no gaps and terms never decrease. Skips the entries checked before."""
     log = core.log
-    start = log.base_index
+    start = log.evicted_index
     if previous is not None and previous.truncations == log.truncations:
         start = max(start, LogIndex(previous.last_index - 1))
     index, term = start, log.term_at(start)
@@ -225,7 +227,7 @@ class ClusterHistory:
     def check(self, core: Core) -> None:
         seen = self._seen.get(core.me)
         log = core.log
-        entries_from = commit_from = log.base_index
+        entries_from = commit_from = log.evicted_index
         if seen is not None and seen.core is core:
             commit_from = max(commit_from, seen.commit_checked_to)
             if seen.truncations == log.truncations:
@@ -256,7 +258,9 @@ class ClusterHistory:
             # A candidate can win its term late, after a higher term has already committed entries. So a
             # leader need only have the entries that were committed in terms below its own.
             if commit_term < core.term and index > log.base_index:
-                holds = index <= log.last_index and log.entry(index) == known
+                holds = log.matches(index, known.term) and (
+                    index <= log.evicted_index or log.entry(index) == known
+                )
                 _claim(holds, core, "Leader Completeness at {}, committed in term {}", index, commit_term)
 
     def _check_committed(self, core: Core, start: LogIndex) -> None:

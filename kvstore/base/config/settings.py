@@ -230,6 +230,12 @@ class Storage(SettingsGroup, frozen=True):
     reserve_bytes: Annotated[
         int, Meta(ge=MIB, le=GIB), "bytes that the log reserves for cleaning up when the disk is full"
     ] = 8 * MIB
+    kept_log_bytes_max: Annotated[
+        int,
+        Meta(ge=0, le=1 << 50),
+        Since(8),
+        "bytes of old log kept for members that are behind, in whole segments; less on a short disk; 0: none",
+    ] = GIB
     scrub_s: Annotated[
         float,
         Meta(ge=0, le=86_400 * 365),

@@ -25,7 +25,8 @@ that the core returns. Reading order:
     replication.py  the leader's messages to its followers, built once per Ready
     rounds.py       confirming leadership; reads.py: the reads that wait for a confirmation
     output.py       builds the Ready: what to write, what to send, how far to apply
-    log.py          the entries that are not compacted, and which of them are on disk
+    log.py          the entries that are not compacted, and which of them are in memory and on disk
+    loads.py        getting entries back that are only on disk; evicted.py: their terms and sizes
     progress.py     the leader's view of a peer, and flow control
     quorum.py       majorities, also joint; membership.py: configuration changes
     restored.py     the state that a replica starts from; settings.py: timeouts and bounds

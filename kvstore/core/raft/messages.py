@@ -217,3 +217,6 @@ class Ready(msgspec.Struct, frozen=True):
     """The ids of reads that will never be confirmed, because this replica has lost its leadership."""
     snapshots_wanted: tuple[ReplicaId, ...]
     """Peers that need a snapshot: make one and call `Core.offer_snapshot(target, meta)`."""
+    entries_wanted: tuple[tuple[ReplicaId, LogIndex], ...] = ()
+    """(reader, first index) of evicted entries: read some of them from the disk, and call `Core.load`. A
+    request replaces the reader's earlier one."""

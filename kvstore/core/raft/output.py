@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 def has_ready(core: Core) -> bool:
     log = core.log
-    if log.unapplied_configurations and (_has_unwritten_change(core) or core.emitted < _committed_upto(core)):
+    if log.unapplied_configurations and _has_unwritten_change(core):
         return True
     return bool(
         core.flush_wanted
         or log.last_index != log.taken
-        or (core.emitted < core.commit and core.emitted < log.synced and not log.unapplied_configurations)
+        or (core.emitted < core.commit and core.emitted < _committed_upto(core))
         or core.messages_now
         or core.messages_after_sync
         or core.reads_ready
@@ -78,7 +78,9 @@ def take_ready(core: Core) -> Ready:
         tuple(core.reads_ready),
         tuple(core.reads_lost),
         tuple(core.snapshots_wanted),
+        tuple(core.loads.wanted),
     )
+    core.loads.wanted.clear()
     if core.reads_ready or core.reads_lost or core.snapshots_wanted:
         core.reads_ready, core.reads_lost, core.snapshots_wanted = [], [], []
     return ready
@@ -90,13 +92,14 @@ def _hard_state_to_write(core: Core, has_log_writes: bool) -> HardState | None:
     It must be written when the term or the vote has changed, or a membership change was committed. If only
     the commit index has advanced, it is written only along with log writes, in two cases:
     - it has advanced by `commit_write_entries`;
-    - the written index is below the log's base, as after a snapshot, which may contain a membership change.
+    - the written index is below the entries in memory. After a snapshot, that may hide a membership change.
+      After an eviction, a restart would have to hold those entries in memory again.
     """
     written = core.written
     is_same = core.term == written.term and core.vote == written.vote
     is_commit_due = has_log_writes and (
         core.commit - written.commit >= core.settings.commit_write_entries
-        or written.commit < core.log.base_index
+        or written.commit < core.log.evicted_index
     )
     if is_same and not is_commit_due and not _has_unwritten_change(core):
         return None
@@ -110,11 +113,13 @@ def _has_unwritten_change(core: Core) -> bool:
 
 
 def _committed_upto(core: Core) -> LogIndex:
-    """Return the last index that may be applied.
+    """Return the last index that may be handed out for applying now.
 
     A replica applies only entries that are on its own disk (pitfall 37 in docs/pitfalls.md). A membership
     change also waits until the commit index on disk covers it. Otherwise a restart could bring back the
     previous configuration, whose quorum may need replicas that have been removed and destroyed by then."""
+    if core.is_sated or core.me in core.loads.asked:
+        return core.emitted
     upto = core.commit if core.commit < core.log.synced else core.log.synced
     for index in core.log.unapplied_configurations:
         if core.durable_commit < index <= upto:
@@ -126,6 +131,7 @@ def _take_committed(core: Core) -> tuple[Entry, ...]:
     upto = _committed_upto(core)
     if upto <= core.emitted:
         return ()
-    committed, _ = core.log.read(core.emitted, upto, core.settings.committed_bytes_max)
-    core.emitted = committed[-1].index
+    committed, _ = core.loads.read(core.log, core.me, core.emitted, upto, core.settings.committed_bytes_max)
+    if committed:
+        core.emitted = committed[-1].index
     return committed

@@ -79,8 +79,8 @@ def _replicate(core: Core, peer: Progress) -> bool:
         upto = log.last_index
         if (
             # A repeated probe carries no entries, because the entries of the first probe may still be on
-            # their way.
-            (is_probing and peer.is_poked)
+            # their way. Nor is the disk read for a peer that may be dead.
+            (is_probing and (peer.is_poked or prev_index < log.evicted_index))
             or len(peer.inflight) >= settings.inflight_messages_max
             or peer.inflight_bytes >= peer.window_bytes
             or peer.inflight_bytes >= settings.inflight_bytes_max
@@ -94,7 +94,9 @@ def _replicate(core: Core, peer: Progress) -> bool:
             return has_sent
         if prev_index < upto:
             bytes_max = min(settings.append_bytes_max, peer.window_bytes)
-            entries, bytes_count = log.read(prev_index, upto, bytes_max)
+            entries, bytes_count = core.loads.read(log, peer.replica, prev_index, upto, bytes_max)
+            if not entries and not peer.is_poked:
+                return has_sent
         else:
             entries, bytes_count = (), 0
         core.send_now(

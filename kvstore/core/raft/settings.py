@@ -29,7 +29,7 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     is uncommitted. Empty and configuration entries are always accepted."""
     entry_bytes_max: int = 8 * MIB
     """Maximum size of one proposed payload."""
-    committed_bytes_max: int = 4 * MIB
+    committed_bytes_max: int = MIB
     """Soft bound on the committed entries in one Ready, so that a replay does not stall the event loop."""
 
     commit_write_entries: int = 64

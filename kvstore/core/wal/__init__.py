@@ -12,13 +12,15 @@ synced, so that is damage. When the tablets have flushed A4 and B1, only B2 stil
 A record is *live* while a replica still needs it. *Relocation* copies live records to the end of the log, so
 that an old segment can be dropped.
 
-    wal.py            the log: open, append, reclaim
+    wal.py            the log: open, append, read, reclaim
     record.py         the record types and their encoding
     batch.py          the unit of atomicity: one write, one sync
     segment.py        one file: header, then batches
     segment_files.py  creating, retiring and reserving segment files
     index.py          which records are live, and where they are
     reclaim.py        which segments can be dropped, and what is copied first
+    kept.py           dropped segments that stay on disk for members that are behind
+    reading.py        reading entries back, for all replicas of a block at once
     recovery.py       reading the log at start: torn writes, damage
     replay.py         rebuilding the replicas from the records, and finding the damaged ones
     dump.py           an offline, readable listing of the log
@@ -27,10 +29,11 @@ The replica host writes the records of one pass of its loop as one batch. An ack
 crash, and damage on the disk is reported, never skipped silently. The format is in
 `docs/internals/data_on_disk.md`.
 
-Not covered: scrubbing of old segments (bit rot is found at the next start or relocation), and a disk that
-acknowledges a sync and then drops the data.
+Not covered: scrubbing of old segments (bit rot is found at the next start, read or relocation), and a disk
+that acknowledges a sync and then drops the data.
 """
 
+from kvstore.core.wal.reading import Found
 from kvstore.core.wal.record import (
     ClockRecord,
     Entries,

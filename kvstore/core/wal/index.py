@@ -4,16 +4,24 @@ A record is *live* while a replica still needs it. *Relocating* copies live reco
 batch's *sequence* is its serial number, and an *incarnation* numbers the successive replicas of a shard.
 
 One `ReplicaIndex` per replica has the number of its last record, the range of its entries, their locations in
-pieces of at most `PIECE_BYTES`, and its newest record of each `Lasting` type. `Index.note` is called for each
-record once it is synced, and by recovery for each record it reads, so that both reach the same state.
+pieces, and its newest record of each `Lasting` type. `Index.note` is called for each record once it is
+synced, and by recovery for each record it reads, so that both reach the same state.
+
+Other threads may look up the pieces of committed entries at any time. So a list of pieces only ever grows at
+its end, and any other change makes a new list.
 """
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from bisect import bisect_left
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
+from kvstore.core.raft.messages import Entry
 from kvstore.core.wal.record import (
     ClockRecord,
     Entries,
@@ -30,11 +38,12 @@ from kvstore.core.wal.record import (
     SnapshotInstalled,
     Truncate,
 )
-from kvstore.types import LogIndex, ShardId
+from kvstore.types import LogIndex, ShardId, Term
 
-PIECE_BYTES: Final = 256 * 1024
-"""The span in its segment up to which a `Piece` grows; a single batch may be larger. The span is bounded
-because relocating an entry reads the whole piece that contains it."""
+BLOCK_BYTES: Final = 1 << 20
+"""A segment is read in blocks of this size. A batch belongs to the block in which it begins."""
+
+_first_of, _last_of, _term_of = attrgetter("first"), attrgetter("last"), attrgetter("term")
 
 Lasting = HardStateRecord | SnapshotInstalled | ShardCreated | ShardDestroyed | Quarantined
 
@@ -48,13 +57,13 @@ class BatchLocation(msgspec.Struct, frozen=True, gc=False):
     sequence: int
 
 
-@dataclass(slots=True)
-class Piece:
-    """The location of a replica's entries first..last: the batches within offset..end of one segment. If an
-    index occurs there more than once, its last occurrence counts."""
+class Piece(msgspec.Struct, array_like=True, gc=False):
+    """The location of a replica's entries first..last, which have one term: the batches within offset..end of
+    one block."""
 
     first: int
     last: int
+    term: Term
     segment: int
     offset: int
     end: int
@@ -64,6 +73,14 @@ class Piece:
     """The approximate size of the entries if they are written again."""
     is_closed: bool = False
     """Later entries must start a new piece."""
+
+    @property
+    def block(self) -> tuple[int, int]:
+        return self.segment, self.offset // BLOCK_BYTES
+
+    def part(self, first: int, last: int) -> "Piece":
+        entry_bytes = self.entry_bytes * (last - first + 1) // (self.last - self.first + 1)
+        return replace(self, first=first, last=last, entry_bytes=entry_bytes, is_closed=True)
 
 
 class Newest(NamedTuple):
@@ -76,70 +93,120 @@ class Newest(NamedTuple):
 class ReplicaIndex:
     number: int = 0
     first: int = 1
+    """The first live entry."""
     last: int = 0
     pieces: list[Piece] = field(default_factory=list)
+    """Ascending. They may begin below `first`, with entries that are kept for other members."""
     newest: dict[type[Lasting], Newest] = field(default_factory=dict)
     is_destroyed: bool = False
 
-    def live_pieces(self, segment: int) -> list[Piece]:
-        return [piece for piece in self.pieces if piece.segment == segment and piece.last >= self.first]
+    @property
+    def first_stored(self) -> int:
+        return pieces[0].first if (pieces := self.pieces) else self.last + 1
 
-    def add(self, first: int, last: int, entry_bytes: int, place: BatchLocation) -> None:
+    def pieces_from(self, index: int, count_max: int | None = None) -> list[Piece]:
+        pieces = self.pieces
+        low = bisect_left(pieces, index, key=_last_of)
+        return pieces[low : None if count_max is None else low + count_max]
+
+    def live_pieces(self, segment: int) -> list[Piece]:
+        """Return the live part of each piece in the segment."""
+        return [
+            piece if piece.first >= self.first else piece.part(self.first, piece.last)
+            for piece in self.pieces_from(self.first)
+            if piece.segment == segment
+        ]
+
+    def add(self, entries: Sequence[Entry], entry_bytes: int, place: BatchLocation) -> None:
         """Record entries that were appended to the replica's log."""
-        self.last = last
-        tail = self.pieces[-1] if self.pieces else None
+        tail, last = self.pieces[-1] if self.pieces else None, entries[-1]
         if (
             tail is not None
-            and tail.last + 1 == first
-            and place.end - tail.offset <= PIECE_BYTES
+            and tail.last + 1 == entries[0].index
+            and tail.term == last.term
             and tail.segment == place.segment
+            and tail.offset // BLOCK_BYTES == place.offset // BLOCK_BYTES
             and not tail.is_closed
         ):
-            tail.last, tail.end = last, place.end
+            tail.end, tail.last = place.end, last.index
             tail.entry_bytes += entry_bytes
         else:
-            self.pieces.append(_piece(first, last, place, entry_bytes))
+            self.pieces += _pieces(entries, entry_bytes, place, is_closed=False)
+        self.last = last.index
 
-    def fill(self, first: int, last: int, entry_bytes: int, place: BatchLocation) -> None:
-        """Record that entries first..last were relocated to `place`, and forget their old location."""
-        kept: list[Piece] = []
-        for piece in self.pieces:
-            if piece.last < first or piece.first > last:
-                kept.append(piece)
-                continue
-            if piece.first < first:
-                kept.append(_part(piece, piece.first, first - 1))
-            if piece.last > last:
-                kept.append(_part(piece, last + 1, piece.last))
-        relocated = _piece(first, last, place, entry_bytes)
-        relocated.is_closed = True
-        kept.append(relocated)
-        self.pieces = kept
+    def fill(self, entries: Sequence[Entry], entry_bytes: int, place: BatchLocation) -> None:
+        """Record that the entries were relocated to `place`, and forget their old location."""
+        relocated = _pieces(entries, entry_bytes, place, is_closed=True)
+        first, last = entries[0].index, entries[-1].index
+        later = self.pieces_from(last + 1)
+        if later and later[0].first <= last:
+            later[0] = later[0].part(last + 1, later[0].last)
+        self.pieces = [*self._pieces_through(first - 1), *relocated, *later]
 
     def truncate(self, index: int) -> None:
         self.last = min(self.last, index)
-        self.pieces = [piece for piece in self.pieces if piece.first <= index]
-        for piece in self.pieces:
-            if piece.last >= index:
-                piece.last, piece.is_closed = index, True
+        self.pieces = self._pieces_through(index)
+
+    def _pieces_through(self, index: int) -> list[Piece]:
+        pieces = self.pieces[: bisect_left(self.pieces, index + 1, key=_first_of)]
+        if pieces and pieces[-1].last >= index:
+            pieces[-1] = pieces[-1].part(pieces[-1].first, index)
+        return pieces
 
     def reset(self, index: int) -> None:
         """Empty the replica's log, which now starts after `index`."""
-        self.pieces.clear()
+        self.pieces = []
         self.first, self.last = index + 1, index
 
-    def drop_below(self, index: int) -> None:
+    def release_below(self, index: int) -> None:
+        """The entries below `index` are no longer live."""
         self.first = max(self.first, min(index, self.last + 1))
-        if self.pieces and any(piece.last < self.first for piece in self.pieces):
-            self.pieces = [piece for piece in self.pieces if piece.last >= self.first]
+
+    def forget_below(self, index: int) -> None:
+        """Forget the pieces that end below `index`, unless they are live."""
+        index = min(index, self.first)
+        if self.pieces and self.pieces[0].last < index:
+            self.pieces = self.pieces_from(index)
+
+    def join(self, kept: Iterable[Piece], oldest_segment: int) -> None:
+        """At a start: add the pieces of the kept segments. Of the pieces that are not live, only those stay
+        that reach the live ones without a gap, and that lie in no garbage segment."""
+        live = self.pieces_from(self.first)
+        released = self.pieces[: len(self.pieces) - len(live)]
+        earlier = {piece.last: piece for piece in (*kept, *released) if piece.last < self.first}
+        for piece in released:
+            if piece.segment < oldest_segment:
+                earlier.pop(piece.last, None)
+        chain, first = [], min(self.first, live[0].first) if live else self.first
+        while (piece_before := earlier.get(first - 1)) is not None:
+            chain.append(piece_before)
+            first = piece_before.first
+        self.pieces = [*reversed(chain), *live]
 
 
-def _piece(first: int, last: int, place: BatchLocation, entry_bytes: int) -> Piece:
-    return Piece(first, last, place.segment, place.offset, place.end, place.sequence, entry_bytes)
-
-
-def _part(piece: Piece, first: int, last: int) -> Piece:
-    return replace(piece, first=first, last=last, is_closed=True)
+def _pieces(
+    entries: Sequence[Entry], entry_bytes: int, place: BatchLocation, *, is_closed: bool
+) -> list[Piece]:
+    """Return a piece for each term of the entries."""
+    runs = (
+        [entries]
+        if entries[0].term == entries[-1].term
+        else [[*run] for _, run in groupby(entries, _term_of)]
+    )
+    return [
+        Piece(
+            run[0].index,
+            run[-1].index,
+            run[0].term,
+            place.segment,
+            place.offset,
+            place.end,
+            place.sequence,
+            entry_bytes * len(run) // len(entries),
+            is_closed,
+        )
+        for run in runs
+    ]
 
 
 class Index:
@@ -170,11 +237,26 @@ class Index:
         )
         return Inventory(oldest_segment, self.has_lost_track, tuple(lines))
 
-    def drop_below(self, needed: Mapping[Key, LogIndex]) -> None:
+    def release_below(self, needed: Mapping[Key, LogIndex], kept: Mapping[Key, LogIndex]) -> None:
+        """`needed` has the first live index of replicas, and `kept` a lower one whose location is still of
+        use."""
         for key, index in needed.items():
             replica = self.replicas.get(key)
             if replica is not None:
-                replica.drop_below(index)
+                replica.release_below(index)
+                replica.forget_below(kept.get(key, index))
+
+    def forget(self, segment: int) -> None:
+        """Forget the released entries in a segment that goes, and so all earlier ones of their replicas."""
+        for key, pieces in self.pieces_in(segment).items():
+            self.replicas[key].forget_below(pieces[-1].last + 1)
+
+    def pieces_in(self, segment: int) -> dict[Key, list[Piece]]:
+        found = {
+            key: [piece for piece in replica.pieces if piece.segment == segment]
+            for key, replica in self.replicas.items()
+        }
+        return {key: pieces for key, pieces in found.items() if pieces}
 
     def is_superseded(self, key: Key) -> bool:
         """Whether a later incarnation of the shard exists, which proves that replica `key` was destroyed."""
@@ -226,9 +308,9 @@ def _last_after(record: ReplicaRecord, last: int) -> int:
 def _note(replica: ReplicaIndex, record: ReplicaRecord, payload_bytes: int, place: BatchLocation) -> None:
     match record:
         case Entries(_, _, entries):
-            replica.add(entries[0].index, entries[-1].index, payload_bytes, place)
+            replica.add(entries, payload_bytes, place)
         case Relocated(_, _, _, entries):
-            replica.fill(entries[0].index, entries[-1].index, payload_bytes, place)
+            replica.fill(entries, payload_bytes, place)
         case Truncate(_, _, index):
             replica.truncate(index)
         case ShardDestroyed():

@@ -9,18 +9,15 @@ same batch declares which segments are garbage (pitfall 14 in docs/pitfalls.md).
 stays until its replicas have flushed their tablets.
 """
 
-from collections.abc import Collection, Sequence
-from contextlib import closing
+from collections.abc import Collection
 from typing import Final
 
 import msgspec
 
-from kvstore.core.raft.messages import Entry
-from kvstore.core.wal.batch import find, nonce_of, payloads, record_of
 from kvstore.core.wal.index import Index, Newest, Piece
+from kvstore.core.wal.reading import read_block
 from kvstore.core.wal.record import (
     ClockRecord,
-    Entries,
     Key,
     Quarantined,
     Record,
@@ -81,41 +78,20 @@ def live_entries(
     """Return copies of the segment's live entries, the rest of `budget_bytes`, and whether all were copied.
 
     Raises: Corrupt, if synced entries have become unreadable."""
-    copies: list[Record] = []
+    blocks: dict[tuple[int, int], dict[Key, list[Piece]]] = {}
     for key, replica in sorted(index.replicas.items()):
         for piece in replica.live_pieces(segment):
-            if budget_bytes <= 0:
-                return copies, budget_bytes, False
-            budget_bytes -= piece.end - piece.offset
-            entries = read_piece(files, path, piece, key, max(piece.first, replica.first))
-            copies.append(Relocated(*key, piece.sequence, tuple(entries)))
+            blocks.setdefault(piece.block, {}).setdefault(key, []).append(piece)
+    copies: list[Record] = []
+    for _, wanted in sorted(blocks.items()):
+        if budget_bytes <= 0:
+            return copies, budget_bytes, False
+        found, byte_count = read_block(files, path, wanted)
+        budget_bytes -= byte_count
+        for key, pieces in wanted.items():
+            for piece, each in zip(pieces, found[key], strict=True):
+                if len(each.entries) <= piece.last - piece.first:
+                    lost = f"entries {piece.first} to {piece.last} of shard {key[0]} can't be read any more"
+                    raise Corrupt(f"segment {segment} at {piece.offset}: {lost}")
+                copies.append(Relocated(*key, piece.sequence, each.entries))
     return copies, budget_bytes, True
-
-
-def read_piece(files: Files, path: str, piece: Piece, key: Key, first: int) -> Sequence[Entry]:
-    """Read the replica's entries first..piece.last from the segment at `path`.
-
-    Raises: Corrupt, if the entries have become unreadable."""
-    with closing(files.open(path)) as file:
-        content = file.read_at(piece.offset, piece.end - piece.offset)
-    return _entries_of(content, piece, key, first)
-
-
-def _entries_of(content: bytes, piece: Piece, key: Key, first: int) -> Sequence[Entry]:
-    """Extract the replica's entries; if an index occurs more than once, its last occurrence counts. Damaged
-    records of other replicas are skipped, because recovery has dealt with them."""
-    found: dict[int, Entry] = {}
-    nonce = nonce_of(content, 0)
-    batch = find(content, 0, nonce)
-    while batch is not None:
-        for row, payload in zip(batch.rows, payloads(content, batch), strict=True):
-            if row[1:3] == key and payload is not None:
-                record = record_of(row, payload)
-                if isinstance(record, (Entries, Relocated)):
-                    found.update((entry.index, entry) for entry in record.entries)
-        batch = find(content, batch.end, nonce)
-    wanted = range(first, piece.last + 1)
-    if any(index not in found for index in wanted):
-        where = f"segment {piece.segment} at {piece.offset}"
-        raise Corrupt(f"{where}: entries {first} to {piece.last} of shard {key[0]} can't be read any more")
-    return [found[index] for index in wanted]

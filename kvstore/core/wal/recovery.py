@@ -8,7 +8,8 @@ docs/pitfalls.md):
 
 - At the end of the last segment, with no later batch: a write torn by a crash. It was never acknowledged, so
   it is discarded. Bit rot in exactly the last batch looks the same; no log can distinguish the two.
-- In a segment's header only: reported, but no replica is affected.
+- In a segment's header only, or in entries that a later inventory shows as released: reported, but no
+  replica is affected.
 - Anywhere else: damage. If the batch's table is intact, it shows the affected replicas. Otherwise record
   numbers decide: a replica lost nothing if its next record, or its line in the next inventory, follows
   without a gap. Every other replica counts as damaged.
@@ -20,20 +21,19 @@ segments and locates the damage; `replay.py` interprets the records. Neither cha
 """
 
 import errno
+import math
+from collections.abc import Sequence
 from contextlib import closing, suppress
 from typing import Final, NamedTuple
 
-from kvstore.core.wal.batch import MAGIC, Batch, find, nonce_of, parse, payloads, record_of, starts
+from kvstore.core.wal.batch import MAGIC, Batch, find, nonce_of, parse, payloads, starts
 from kvstore.core.wal.index import BatchLocation, Index
-from kvstore.core.wal.record import INVENTORY, Inventory, Key
+from kvstore.core.wal.kept import Pieces
 from kvstore.core.wal.replay import Recovered, Replay
 from kvstore.core.wal.segment import HEADER_BYTES, Header, name_of, number_of, parse_header
 from kvstore.errors import Corrupt
 from kvstore.files import Files, join
-from kvstore.types import LogIndex
 
-INVENTORY_BYTES_MAX: Final = 1 << 20
-"""How much of a segment is read to find its inventory. Missing a longer inventory only slows recovery."""
 RETRY_READ_BYTES: Final = 4096
 
 
@@ -52,14 +52,31 @@ class Tail(NamedTuple):
     """Offset and bytes of the last batch, if it is in the last segment. The batch may be unsynced."""
 
 
-def recover(files: Files, directory: str, identity: bytes) -> tuple[Recovered, Index, Tail, list[int]]:
-    """Read the whole log without changing it. The last result is the list of segment numbers.
+def recover(
+    files: Files,
+    directory: str,
+    identity: bytes,
+    loaded_bytes_max: float = math.inf,
+    kept: Sequence[Pieces] = (),
+) -> tuple[Recovered, Index, Tail, list[int]]:
+    """Read the whole log without changing it. The last result is the list of segment numbers. Of the
+    committed entries, only about `loaded_bytes_max` are returned. `kept` has the pieces of the kept segments.
 
     Raises: Corrupt, if the log belongs to another identity or a newer release. OSError, if it is unreadable.
     """
     names = files.list(directory) if files.exists(directory) else []
     numbers = sorted(n for n in map(number_of, names) if n is not None)
-    replay = Replay(_floors(files, directory, numbers))
+    replay = Replay(loaded_bytes_max=loaded_bytes_max)
+    tail = _replay(replay, files, directory, identity, numbers)
+    if replay.may_be_excused:
+        replay = Replay(replay.newest_floors, loaded_bytes_max)
+        tail = _replay(replay, files, directory, identity, numbers)
+    recovered = replay.finish(kept)
+    recovered.is_new = not numbers
+    return recovered, replay.index, tail, numbers
+
+
+def _replay(replay: Replay, files: Files, directory: str, identity: bytes, numbers: list[int]) -> Tail:
     tail = Tail(None, 0, HEADER_BYTES, 1, None, None)
     for position, number in enumerate(numbers):
         if tail.segment and number != tail.segment + 1:
@@ -80,31 +97,9 @@ def recover(files: Files, directory: str, identity: bytes) -> tuple[Recovered, I
         is_last = position + 1 == len(numbers)
         until = None if is_last else _first_sequence(files, directory, numbers[position + 1])
         tail = _read_segment(replay, content, header, tail.checksum, until, is_last)
+        del content  # or two segments would be in memory at once
     replay.check_oldest(numbers)
-    recovered = replay.finish()
-    recovered.is_new = not numbers
-    return recovered, replay.index, tail, numbers
-
-
-def _floors(files: Files, directory: str, numbers: list[int]) -> dict[Key, LogIndex]:
-    """Return the first index that each replica still needs, from the first inventory of the last segment or,
-    failing that, of the previous segment. Empty if neither inventory is readable."""
-    for number in numbers[-1:-3:-1]:
-        content = _read_start(files, join(directory, name_of(number)), INVENTORY_BYTES_MAX)
-        header = parse_header(content, number)
-        batch = None if header is None else parse(content, HEADER_BYTES, header.nonce)
-        contents = [None] if batch is None else payloads(content, batch)
-        # One bad payload can mean a torn batch, which is discarded together with its inventory.
-        if (
-            batch is not None
-            and contents[0] is not None
-            and None not in contents
-            and batch.rows[0][0] == INVENTORY
-        ):
-            record = record_of(batch.rows[0], contents[0])
-            assert isinstance(record, Inventory)
-            return {(line.shard, line.incarnation): line.first for line in record.replicas}
-    return {}
+    return tail
 
 
 def _read_start(files: Files, path: str, count: int) -> bytes:

@@ -7,17 +7,22 @@ Also determines which replicas lost records to damage. A replica is cleared if i
 across the damage, or if a later inventory agrees with them. The others are quarantined (see `recovery.py`).
 """
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from kvstore.core.raft.messages import Entry, HardState
+from kvstore.core.raft.evicted import Run
+from kvstore.core.raft.log import break_in, entry_bytes
+from kvstore.core.raft.messages import CONFIGURATION, NORMAL, Entry, HardState
 from kvstore.core.wal.batch import Batch, Row, record_of
 from kvstore.core.wal.index import BatchLocation, Index, ReplicaIndex
+from kvstore.core.wal.kept import Pieces
 from kvstore.core.wal.record import (
     CLOCK,
     ENTRIES,
     INVENTORY,
     KIND_NAMES,
+    RELOCATED,
     ClockRecord,
     Entries,
     HardStateRecord,
@@ -31,7 +36,6 @@ from kvstore.core.wal.record import (
     SnapshotInstalled,
     Truncate,
     decode_entries,
-    entry_count,
 )
 from kvstore.types import Incarnation, LogIndex, ShardId
 
@@ -40,17 +44,26 @@ from kvstore.types import Incarnation, LogIndex, ShardId
 class RecoveredReplica:
     hard_state: HardState = field(default_factory=HardState)
     entries: list[Entry] = field(default_factory=list)
-    """Contiguous entries from the first one still needed. In a damaged replica they end before the damage."""
+    """Contiguous entries from `first` on, or after `evicted`. In a damaged replica they end before the
+    damage."""
     installed: SnapshotInstalled | None = None
     created: ShardCreated | None = None
     quarantined: str | None = None
     """Why the replica must neither vote nor acknowledge. The marker is on disk when `Wal.open` returns."""
     destroyed: bool = False
     first: LogIndex = LogIndex(1)
-    """The log has no entries below this index; the replica's database must have applied them."""
+    """The entries below this index are released; the replica's database must have applied them."""
     damage: str | None = None
     """Describes the damage to this replica that the log still shows, if any. `quarantined` may give another
     reason, recorded at an earlier start."""
+    evicted: Sequence[Run] = ()
+    """The committed entries before `entries`, which were not loaded. They may begin below `first`."""
+    evicted_changes: Sequence[Entry] = ()
+    """The membership changes among them, from `first` on."""
+
+    @property
+    def first_loaded(self) -> LogIndex:
+        return self.entries[0].index if self.entries else self.first
 
 
 @dataclass(slots=True)
@@ -78,8 +91,6 @@ class ReplayedReplica:
     """The entries and the health of one replica during the replay."""
 
     index: ReplicaIndex
-    floor: int = 0
-    """Entries below this index are checked but not kept."""
     entries: list[Entry] = field(default_factory=list)
     """A contiguous run that ends at the replica's last index; may be empty."""
     filled: dict[int, Entry] = field(default_factory=dict)
@@ -89,6 +100,12 @@ class ReplayedReplica:
     damage: str | None = None
     suspicion: str | None = None
     """Describes damage that may have hit this replica, until a later record or inventory clears it."""
+    hole: str | None = None
+    """Describes a damaged record of entries, until a later record or inventory shows where they end."""
+    evicted_index: int = 0
+    """The entries up to this index are checked, but not held."""
+    changes: dict[int, Entry] = field(default_factory=dict)
+    """The membership changes among those."""
 
     def extend(self, row: Row, payload: bytes, place: BatchLocation) -> bool:
         """Fast path for nearly all records: entries that continue the log of an undamaged replica. Return
@@ -100,20 +117,49 @@ class ReplayedReplica:
             or first != index.last + 1
             or self.damage is not None
             or self.suspicion is not None
+            or self.hole is not None
             or index.is_destroyed
         ):
             return False
         index.number = number
-        if first < self.floor and (last := first + entry_count(payload) - 1) < self.floor:
-            # This record lies wholly below `floor`, so its entries are skipped. Drop any earlier entries that
-            # a truncation has left, or the skipped entries would leave a hole in the list.
-            self.entries.clear()
-            index.last = last
-            return True
         entries = decode_entries(payload)
         self.entries.extend(entries)
-        index.add(first, first + len(entries) - 1, payload_bytes, place)
+        index.add(entries, payload_bytes, place)
         return True
+
+    def evict(self, bytes_max: float) -> None:
+        """Hold at most `bytes_max`, besides the entries that `Core.evict` would not drop either."""
+        hard_state = self.index.newest.get(HardStateRecord)
+        if hard_state is None or self.damage is not None:
+            return
+        assert isinstance(hard_state.record, HardStateRecord)
+        held = [*(entry for _, entry in sorted(self.filled.items())), *self.entries]
+        has_commands = False
+        for entry in reversed(held):
+            bytes_max -= entry_bytes(entry)
+            if bytes_max < 0 and has_commands:
+                self._evict_through(entry.index, held)
+                return
+            has_commands |= entry.kind == NORMAL and entry.index <= hard_state.record.commit
+
+    def _evict_through(self, index: int, held: Sequence[Entry]) -> None:
+        self.damage = break_in(self.entries)
+        self.keep_from(index + 1)
+        self.changes |= {
+            each.index: each for each in held if each.kind == CONFIGURATION and each.index <= index
+        }
+        self.evicted_index = max(self.evicted_index, index)
+
+    def close_hole(self, last: int | None, floor: int) -> None:
+        """The damaged record's entries end at `last`, if that is known. They are not missed if the replica
+        has released the entries below `floor`."""
+        if last is None or not self.index.last < last < floor:
+            self.damage = self.damage or self.hole
+        elif self.damage is None:
+            self.entries.clear()
+            self.index.last = last
+            self.index.release_below(last + 1)
+        self.hole = None
 
     def take(self, record: ReplicaRecord, last: int, place: BatchLocation) -> str | None:
         """Apply one record to the entries, whose last index is `last`. Return a description of the problem if
@@ -137,6 +183,10 @@ class ReplayedReplica:
     def _fill(self, entries: Sequence[Entry]) -> str | None:
         base = self.entries[0].index if self.entries else None
         for entry in entries:
+            if entry.index <= self.evicted_index:
+                if problem := self._check_evicted(entry):
+                    return problem
+                continue
             here = self.filled.get(entry.index)
             if base is not None and base <= entry.index <= self.entries[-1].index:
                 here = self.entries[entry.index - base]
@@ -144,6 +194,14 @@ class ReplayedReplica:
                 self.filled[entry.index] = entry
             elif here.term != entry.term:
                 return f"entry {entry.index} of term {here.term} has a copy of term {entry.term}"
+        return None
+
+    def _check_evicted(self, copy: Entry) -> str | None:
+        if copy.kind == CONFIGURATION:
+            self.changes[copy.index] = copy
+        for piece in self.index.pieces_from(copy.index, 1):
+            if piece.first <= copy.index and piece.term != copy.term:
+                return f"entry {copy.index} of term {piece.term} has a copy of term {copy.term}"
         return None
 
     def alive(self, record: Relocated) -> Relocated | None:
@@ -155,6 +213,9 @@ class ReplayedReplica:
         return Relocated(record.shard, record.incarnation, record.origin, entries) if entries else None
 
     def keep_up_to(self, index: int) -> None:
+        if index < self.evicted_index:
+            self.evicted_index = index
+            self.changes = {each: entry for each, entry in self.changes.items() if each <= index}
         if self.entries:
             del self.entries[max(0, index + 1 - self.entries[0].index) :]
         for each in [each for each in self.filled if each > index]:
@@ -177,16 +238,34 @@ class ReplayedReplica:
             run.extend(self.entries[first - base :])
         return run
 
+    def runs_before(self, index: int) -> list[Run]:
+        """Describe the stored entries that reach `index` without a gap."""
+        runs: list[Run] = []
+        for piece in reversed(self.index.pieces):
+            if piece.first < index <= piece.last + 1:
+                part = piece.part(piece.first, index - 1)
+                runs.append(Run(LogIndex(part.first), LogIndex(part.last), part.term, part.entry_bytes))
+                index = piece.first
+        return runs[::-1]
+
 
 class Replay:
     """Rebuilds all replicas from the batches that `recovery.py` reads, and tracks which are damaged.
 
-    `floors` has the first index that each replica needs, read ahead from a later inventory. Entries below
-    that index are checked but not kept, which saves most of the time and memory for a long log."""
+    `floors` has the first index that each replica needs, as the last inventory will say. Damage to entries
+    below that index harms no replica. Of the committed entries, at most about twice `loaded_bytes_max` are
+    held."""
 
-    def __init__(self, floors: Mapping[Key, LogIndex] | None = None) -> None:
+    def __init__(
+        self, floors: Mapping[Key, LogIndex] | None = None, loaded_bytes_max: float = math.inf
+    ) -> None:
         self.index = Index()
         self._floors = floors or {}
+        self.newest_floors: dict[Key, LogIndex] = {}
+        self._damaged_entries: list[tuple[Key, int]] = []
+        """The replica and the first index of each damaged record of entries."""
+        self._loaded_bytes_max = loaded_bytes_max
+        self._bytes_since_eviction = 0
         self.damage: list[str] = []
         self.torn_bytes = 0
         self._replayed: dict[Key, ReplayedReplica] = {}
@@ -194,6 +273,11 @@ class Replay:
         self._may_miss_replicas = False
         """True if no inventory has been read since the last damage, which may have erased entire replicas."""
         self._oldest_segment = 0
+
+    @property
+    def may_be_excused(self) -> bool:
+        """Whether a replay with `newest_floors` may find that some damage is harmless."""
+        return any(first < self.newest_floors.get(key, 0) for key, first in self._damaged_entries)
 
     def damaged(self, what: str) -> None:
         """Record that the log has lost records here, and that any replica may be affected."""
@@ -214,6 +298,8 @@ class Replay:
         replayed_of: Callable[[tuple[int, int]], ReplayedReplica | None] = self._replayed.get  # type: ignore[assignment]
         for row, payload in zip(batch.rows, payloads, strict=True):
             if payload is None:
+                if self._may_be_released(row):
+                    self._skip(row, place)
                 continue
             if row[0] == ENTRIES:
                 replayed = replayed_of(row[1:3])
@@ -227,22 +313,48 @@ class Replay:
             else:
                 self._apply(record, row, place)
         self._is_first_batch = False
+        self._bytes_since_eviction += place.end - place.offset
+        if self._bytes_since_eviction > self._loaded_bytes_max:
+            self._bytes_since_eviction = 0
+            for each in self._replayed.values():
+                each.evict(self._loaded_bytes_max / len(self._replayed))
+
+    def _may_be_released(self, row: Row) -> bool:
+        key = ShardId(row[1]), Incarnation(row[2])
+        return row[0] in (ENTRIES, RELOCATED) and row[6] < self._floors.get(key, 0)
+
+    def _skip(self, row: Row, place: BatchLocation) -> None:
+        """Go on after a damaged record that begins with a released entry. If a copy had live entries too,
+        they will be found missing."""
+        kind, shard, incarnation, _, number, _, first, _ = row
+        key = ShardId(shard), Incarnation(incarnation)
+        replayed, what = self._replica_of(key), _damaged_record(row, place)
+        if number != replayed.index.number + 1:
+            self._mark_damaged(key, what)
+        replayed.index.number = number
+        if kind == ENTRIES:
+            if replayed.hole is not None:
+                replayed.close_hole(first - 1, self._floors[key])
+            replayed.hole = what
 
     def _mark_damaged_by_rows(self, batch: Batch, payloads: list[bytes | None], place: BatchLocation) -> None:
-        for (kind, shard, incarnation, _, number, _, _, _), payload in zip(batch.rows, payloads, strict=True):
+        for row, payload in zip(batch.rows, payloads, strict=True):
             if payload is not None:
                 continue
+            kind, shard, incarnation, _, number, _, first, _ = row
             where = f"segment {place.segment} at {place.offset}"
             if kind == INVENTORY and self._is_first_batch:
                 self.damaged(f"{where}: the first inventory is damaged")
             elif kind in (INVENTORY, CLOCK):
                 self.damage.append(f"{where}: {KIND_NAMES[kind]} record is damaged, no replica is")
             else:
-                what = f"{where}: {KIND_NAMES.get(kind, kind)} record of shard {shard} is damaged"
-                self.damage.append(what)
+                self.damage.append(what := _damaged_record(row, place))
                 key = (ShardId(shard), Incarnation(incarnation))
-                self._mark_damaged(key, what)
-                self.index.replica(key).number = number
+                if kind in (ENTRIES, RELOCATED):
+                    self._damaged_entries.append((key, first))
+                if not self._may_be_released(row):
+                    self._mark_damaged(key, what)
+                    self.index.replica(key).number = number
 
     def _mark_damaged(self, key: Key, why: str) -> None:
         replayed = self._replica_of(key)
@@ -252,9 +364,7 @@ class Replay:
     def _replica_of(self, key: Key) -> ReplayedReplica:
         replayed = self._replayed.get(key)
         if replayed is None:
-            replayed = self._replayed[key] = ReplayedReplica(
-                self.index.replica(key), self._floors.get(key, 0)
-            )
+            replayed = self._replayed[key] = ReplayedReplica(self.index.replica(key))
         return replayed
 
     def _apply(self, record: ReplicaRecord, row: Row, place: BatchLocation) -> None:
@@ -267,6 +377,9 @@ class Replay:
             replayed.damage = (
                 replayed.suspicion or f"records {replica.number + 1} to {number - 1} are missing"
             )
+        if replayed.hole is not None and isinstance(record, Entries | Truncate | SnapshotInstalled):
+            last = record.entries[0].index - 1 if isinstance(record, Entries) else None
+            replayed.close_hole(last, self._floors[key])
         if isinstance(record, Relocated):
             alive = replayed.alive(record)
             if alive is None:
@@ -285,6 +398,7 @@ class Replay:
     def _compare(self, inventory: Inventory) -> None:
         """Check the replayed state against an inventory."""
         listed: set[Key] = set()
+        self.newest_floors = {(line.shard, line.incarnation): line.first for line in inventory.replicas}
         for line in inventory.replicas:
             key = (line.shard, line.incarnation)
             listed.add(key)
@@ -313,15 +427,21 @@ class Replay:
             )
             replica.number = line.number
         replayed.suspicion = None
+        if replayed.hole is not None:
+            replayed.close_hole(line.last, self._floors[key])
         if replayed.damage is None:
-            replica.drop_below(line.first)
+            replica.release_below(line.first)
             replayed.keep_from(replica.first)
 
     def check_oldest(self, segments: Sequence[int]) -> None:
         if segments and segments[0] > self._oldest_segment > 0:
             self.damaged(f"segments {self._oldest_segment} to {segments[0] - 1} are missing")
 
-    def finish(self) -> Recovered:
+    def finish(self, kept: Sequence[Pieces] = ()) -> Recovered:
+        """`kept` has the pieces of the kept segments."""
+        for key, replica in self.index.replicas.items():
+            if not replica.is_destroyed:
+                replica.join((piece for each in kept for piece in each.get(key, ())), self._oldest_segment)
         self.index.has_lost_track |= self._may_miss_replicas
         replicas = {key: self._finish(key, replica) for key, replica in self.index.replicas.items()}
         return Recovered(
@@ -339,16 +459,19 @@ class Replay:
         if replica.is_destroyed:
             return RecoveredReplica(destroyed=True)
         replayed, newest = self._replayed[key], {kind: each.record for kind, each in replica.newest.items()}
-        entries = replayed.from_first(replica.first)
+        first_loaded = max(replica.first, replayed.evicted_index + 1)
+        entries, evicted = replayed.from_first(first_loaded), replayed.runs_before(first_loaded)
+        if first_loaded > replica.first and not (entries and evicted and evicted[0].first <= replica.first):
+            first_loaded, entries, evicted = replica.first, [], []
         hard, created = newest.get(HardStateRecord), newest.get(ShardCreated)
         installed, quarantined = newest.get(SnapshotInstalled), newest.get(Quarantined)
         assert hard is None or isinstance(hard, HardStateRecord)
         assert created is None or isinstance(created, ShardCreated)
         assert installed is None or isinstance(installed, SnapshotInstalled)
         if replayed.damage is None:
-            replayed.damage = replayed.suspicion
-        if replayed.damage is None and replica.first + len(entries) != replica.last + 1:
-            replayed.damage = f"entries from {replica.first + len(entries)} on are missing"
+            replayed.damage = replayed.suspicion or replayed.hole
+        if replayed.damage is None and first_loaded + len(entries) != replica.last + 1:
+            replayed.damage = f"entries from {first_loaded + len(entries)} on are missing"
         if replayed.damage is None and created is None:
             replayed.damage = "its creation is missing"
         return RecoveredReplica(
@@ -359,4 +482,13 @@ class Replay:
             quarantined.reason if isinstance(quarantined, Quarantined) else replayed.damage,
             first=LogIndex(replica.first),
             damage=replayed.damage,
+            evicted=tuple(evicted),
+            evicted_changes=tuple(
+                each for index, each in sorted(replayed.changes.items()) if index >= replica.first
+            ),
         )
+
+
+def _damaged_record(row: Row, place: BatchLocation) -> str:
+    where, kind = f"segment {place.segment} at {place.offset}", KIND_NAMES.get(row[0], row[0])
+    return f"{where}: {kind} record of shard {row[1]} is damaged"

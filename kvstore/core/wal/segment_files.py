@@ -30,6 +30,8 @@ class WalSettings(msgspec.Struct, frozen=True):
     segment_bytes: int = 64 << 20
     reserve_bytes: int = 8 << 20
     """Space reserved so that recovery and reclaiming can write on a full disk."""
+    loaded_bytes_max: int = 32 << 20
+    """About this many bytes of committed entries are loaded at a start. Older ones stay on disk."""
     zero_ahead_bytes: int = 1 << 20
     inventory_every_bytes: int = 1 << 20
     """Log bytes between two inventory records. An inventory lists each replica's last record, and so proves
@@ -122,19 +124,24 @@ class SegmentFiles:
         elif name == RESERVE_NAME:
             self.has_reserve = False
 
-    def retire(self) -> None:
-        """Drop the oldest segment. Its file becomes the reserve or the spare, if either is missing. The
-        change is durable on return, so that the segment numbers never have a gap."""
+    def retire(self, *, is_kept: bool = False) -> None:
+        """Drop the oldest segment. If it `is_kept`, its file has been renamed already. The change is durable
+        on return, so that the segment numbers never have a gap."""
         number, _ = self.segments.pop(0)
+        if not is_kept:
+            self.recycle(number, self.path(number))
+        self._files.sync_dir(self._directory)
+
+    def recycle(self, number: int, path: str) -> None:
+        """The file of a dropped segment becomes the reserve or the spare, if either is missing."""
         if not self.has_reserve:
-            self._files.rename(self.path(number), join(self._directory, RESERVE_NAME))
+            self._files.rename(path, join(self._directory, RESERVE_NAME))
             self.has_reserve = True
         elif self._spare is None:
+            self._files.rename(path, join(self._directory, spare_name_of(number)))
             self._spare = spare_name_of(number)
-            self._files.rename(self.path(number), join(self._directory, self._spare))
         else:
-            self._files.remove(self.path(number))
-        self._files.sync_dir(self._directory)
+            self._files.remove(path)
 
     def drop_spare(self) -> None:
         if self._spare is not None:

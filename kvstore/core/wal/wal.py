@@ -3,7 +3,7 @@
 A record is *live* while a replica still needs it. An *inventory* is a record that lists what the log must
 contain. The *reserve* is disk space that the log keeps for its own cleanup.
 
-Not thread-safe: only one thread at a time may call `append` or `reclaim`. A batch is acknowledged when
+Only one thread at a time may call `append` or `reclaim`; any may `read`. A batch is acknowledged when
 `append` returns. The first failed write or sync poisons the log permanently: what the kernel kept is unknown,
 and a second sync proves nothing (pitfall 11 in docs/pitfalls.md). Only a restart, which reads the disk again,
 recovers from that. A full disk does not poison the log, because it is noticed before any write, when a new
@@ -11,10 +11,16 @@ segment's space cannot be reserved (pitfall 13).
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from errno import EIO, ENOENT
+from itertools import takewhile
+from typing import Final
 
+from kvstore.core.raft.messages import Entry
 from kvstore.core.wal import batch, reclaim
-from kvstore.core.wal.index import BatchLocation, Index
+from kvstore.core.wal.index import BatchLocation, Index, Piece
+from kvstore.core.wal.kept import KeptSegments
+from kvstore.core.wal.reading import Found, read_block
 from kvstore.core.wal.record import (
     Coded,
     Key,
@@ -30,13 +36,25 @@ from kvstore.errors import WalPoisoned
 from kvstore.files import Files
 from kvstore.types import LogIndex
 
+PIECES_MAX: Final = 64
+"""The most pieces of one replica that a `read` returns."""
+
 
 class Wal:
     """A node's write-ahead log. Create it with `open`. The public attributes may be read from any thread."""
 
-    def __init__(self, files: Files, segments: SegmentFiles, settings: WalSettings, index: Index, tail: Tail):
+    def __init__(
+        self,
+        files: Files,
+        segments: SegmentFiles,
+        kept: KeptSegments,
+        settings: WalSettings,
+        index: Index,
+        tail: Tail,
+    ) -> None:
         self._files = files
         self._segments = segments
+        self._kept = kept
         self._settings = settings
         self._index = index
         self._active: Segment | None = None
@@ -52,6 +70,8 @@ class Wal:
         self.sync_count = 0
         """The number of batches written and synced."""
         self.bytes_written = 0
+        self.bytes_read = 0
+        """The bytes that `read` has taken from the disk."""
 
     @classmethod
     def open(
@@ -69,13 +89,17 @@ class Wal:
         returns.
 
         Raises: Corrupt, if the log belongs to another identity. DiskFull, WalPoisoned, OSError."""
-        recovered, index, tail, numbers = recover(files, directory, identity)
+        kept = KeptSegments(files, directory)
+        recovered, index, tail, numbers = recover(
+            files, directory, identity, settings.loaded_bytes_max, kept.load()
+        )
         check(recovered)
         files.mkdirs(directory)
         segments = SegmentFiles(files, directory, settings, identity)
-        wal = cls(files, segments, settings, index, tail)
+        wal = cls(files, segments, kept, settings, index, tail)
         with wal._poisoned_by_failure():
             wal._take_over(tail, numbers, recovered.oldest_segment)
+            kept.remove_debris()
             segments.fill_reserve()
         if recovered.damage:
             wal._write(_quarantines(index, recovered), is_own=True, wants_inventory=True)
@@ -87,7 +111,21 @@ class Wal:
 
     @property
     def byte_count(self) -> int:
-        return self._segments.byte_count
+        return self._segments.byte_count + self._kept.byte_count
+
+    @property
+    def segment_bytes(self) -> int:
+        return self._settings.segment_bytes
+
+    @property
+    def kept_bytes(self) -> int:
+        """The size of the kept segments."""
+        return self._kept.byte_count
+
+    def first_stored(self, key: Key) -> LogIndex:
+        """Return the replica's first entry that `read` can get."""
+        replica = self._index.replicas.get(key)
+        return LogIndex(1 if replica is None else replica.first_stored)
 
     @property
     def oldest_segment(self) -> int:
@@ -106,7 +144,13 @@ class Wal:
         if records:
             self._write(records)
 
-    def reclaim(self, needed: Mapping[Key, LogIndex], idle: Collection[Key] = ()) -> bool:
+    def reclaim(
+        self,
+        needed: Mapping[Key, LogIndex],
+        idle: Collection[Key] = (),
+        kept: Mapping[Key, LogIndex] | None = None,
+        kept_bytes_max: int = 0,
+    ) -> bool:
         """Release each replica's entries below its index in `needed`, and drop the segments that this frees.
 
         A replica that is not in `needed` keeps all its entries. `idle` replicas will release nothing before a
@@ -114,19 +158,70 @@ class Wal:
         copied again only after appends have filled another segment. Return True if the read budget ran out
         and another call is needed.
 
+        A dropped segment is kept while it has entries of a replica from its index in `kept` on. Those are
+        never copied. Beyond `kept_bytes_max`, the oldest kept segments go.
+
         Raises: as `append`; Corrupt, if live entries have become unreadable."""
         self._refuse_if_poisoned()
-        self._index.drop_below(needed)
+        stuck = reclaim.stuck(self._index, idle)
+        self._index.release_below(needed, kept or {})
+        for key in stuck & self._index.replicas.keys():
+            self._index.replicas[key].forget_below(self._index.replicas[key].first)
+        self._trim_kept(kept_bytes_max)
         budget = reclaim.READ_BYTES_MAX
         while budget > 0 and self.segment_count > 1:
             number, capacity = self._segments.segments[0]
-            stuck = reclaim.stuck(self._index, idle) if number < self._copies_from else ()
-            if not reclaim.is_worth_copying(self._index, number, capacity, stuck):
+            if not reclaim.is_worth_copying(
+                self._index, number, capacity, stuck if number < self._copies_from else ()
+            ):
                 break
-            budget = self._drop_oldest(budget)
+            budget = self._drop_oldest(budget, kept_bytes_max)
         with self._poisoned_by_failure():
             self._segments.fill_reserve()
         return budget <= 0
+
+    def read(self, wanted: Mapping[Key, tuple[int, int]]) -> dict[Key, Found]:
+        """Read the earliest block in which one of these ranges (first, last) of committed entries begins.
+        Return a result for the replicas that were served, which is at least one.
+
+        Raises: OSError, other than for a bad or missing file."""
+        places = {key: self._locate(key, *indexes) for key, indexes in wanted.items()}
+        if dropped := [key for key, pieces in places.items() if not pieces]:
+            return {
+                key: Found((), LogIndex(max(self.first_stored(key) - 1, wanted[key][0]))) for key in dropped
+            }
+        block = min(pieces[0].block for pieces in places.values())
+        found = self._read({key: pieces for key, pieces in places.items() if pieces[0].block == block})
+        for key in [key for key, each in found.items() if each.damage]:
+            # Meanwhile `reclaim` may have moved or dropped the entries, and reused their file. Or the damage
+            # may lie in the part of the block that was read for another replica.
+            if self._locate(key, *wanted[key]) != places[key] or len(found) > 1:
+                found |= self.read({key: wanted[key]})
+        return found
+
+    def _locate(self, key: Key, first: int, last: int) -> list[Piece]:
+        """Return the pieces of the range's first block, cut to the range."""
+        replica = self._index.replicas.get(key)
+        pieces = [] if replica is None else replica.pieces_from(first, PIECES_MAX)
+        if not pieces or pieces[0].first > first:
+            return []
+        near = takewhile(lambda piece: piece.block == pieces[0].block and piece.first <= last, pieces)
+        return [piece.part(max(first, piece.first), min(last, piece.last)) for piece in near]
+
+    def _read(self, wanted: Mapping[Key, Sequence[Piece]]) -> dict[Key, Found]:
+        number = next(iter(wanted.values()))[0].segment
+        try:
+            try:
+                found, byte_count = read_block(self._files, self._segments.path(number), wanted)
+            except FileNotFoundError:
+                found, byte_count = read_block(self._files, self._kept.path(number), wanted)
+        except OSError as error:
+            if error.errno not in (EIO, ENOENT):
+                raise
+            damage = f"segment {number}: {error.strerror}"
+            return {key: Found((), LogIndex(pieces[-1].last), damage) for key, pieces in wanted.items()}
+        self.bytes_read += byte_count
+        return {key: _joined(results) for key, results in found.items()}
 
     def drop_spare(self) -> None:
         """Free the space that is kept for the next segment. Raises: WalPoisoned."""
@@ -156,7 +251,7 @@ class Wal:
         with self._poisoned_by_failure():
             self._segments.fill_reserve()
 
-    def _drop_oldest(self, budget: int) -> int:
+    def _drop_oldest(self, budget: int, kept_bytes_max: int = 0) -> int:
         """Copy the live records of the oldest segment, reading about `budget` bytes at most, and drop the
         segment if all were copied. Return the remaining budget."""
         number, _ = self._segments.segments[0]
@@ -166,11 +261,34 @@ class Wal:
             lasting = reclaim.lasting_records(self._index, number)
             following = self._segments.segments[1][0]
             self._write([*lasting, *entries], is_own=True, wants_inventory=True, oldest=following)
+            pieces = self._index.pieces_in(number) if kept_bytes_max else {}
             with self._poisoned_by_failure():
-                self._segments.retire()
+                is_kept = bool(pieces) and self._kept.keep(number, path, pieces)
+                if not is_kept:
+                    self._index.forget(number)
+                self._segments.retire(is_kept=is_kept)
+            self._trim_kept(kept_bytes_max)
         elif entries:
             self._write(entries, is_own=True)
         return budget
+
+    def _trim_kept(self, bytes_max: int) -> None:
+        """Drop the kept segments whose entries are forgotten, and then the oldest ones beyond `bytes_max`."""
+        while segments := self._kept.segments:
+            unused = (number for number, each in segments.items() if not self._knows_any(each.last_indexes))
+            number = next(unused, min(segments) if self._kept.byte_count > bytes_max else None)
+            if number is None:
+                return
+            self._index.forget(number)
+            with self._poisoned_by_failure(), suppress(FileNotFoundError):
+                self._kept.give_up(number)
+                self._segments.recycle(number, self._kept.path(number))
+
+    def _knows_any(self, last_indexes: Mapping[Key, LogIndex]) -> bool:
+        replicas = self._index.replicas
+        return any(
+            key in replicas and replicas[key].first_stored <= last for key, last in last_indexes.items()
+        )
 
     def close(self) -> None:
         if self._active is not None:
@@ -273,6 +391,16 @@ class Wal:
     def _refuse_if_poisoned(self) -> None:
         if self._poisoned is not None:
             raise WalPoisoned(f"the log takes no more writes: {self._poisoned}")
+
+
+def _joined(results: Sequence[Found]) -> Found:
+    """Return the entries of successive pieces, up to the first that is missing."""
+    entries: list[Entry] = []
+    for each in results:
+        if not each.entries or (entries and each.entries[0].index != entries[-1].index + 1):
+            break
+        entries += each.entries
+    return Found(tuple(entries)) if entries else results[0]
 
 
 def _byte_count(coded: list[Coded]) -> int:

@@ -280,7 +280,7 @@ def check_fit(applied: int, replica: RecoveredReplica) -> None:
     entries, installed = replica.entries, replica.installed
     if installed is not None and applied < installed.meta.index:
         raise Corrupt(phrases.TABLET_TOO_OLD.format(applied, installed.meta.index))
-    first = entries[0].index if entries else replica.first
+    first = replica.first if replica.evicted else replica.first_loaded
     if first > applied + 1:
         raise Corrupt(phrases.ENTRIES_MISSING.format(applied + 1, first - 1))
     last = entries[-1].index if entries else max(first - 1, installed.meta.index if installed else 0)
@@ -296,6 +296,8 @@ def restored(replica: RecoveredReplica, tablet: SnapshotMeta) -> Restored:
         snapshot=tablet,
         applied=tablet.index,
         configuration=tablet.configuration,
+        evicted=replica.evicted,
+        evicted_changes=replica.evicted_changes,
     )
 
 

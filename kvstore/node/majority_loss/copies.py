@@ -141,7 +141,7 @@ class Copies:
             machine.seal is not None,
             not self._lacks_child(replica.shard),
             machine.byte_count(),
-            replica.unflushed_bytes + sum(len(entry.payload) for entry in tail_of(replica).entries),
+            replica.unflushed_bytes + core.log.bytes_between(machine.applied, core.last_index),
             replica.is_wrong,
         )
 
@@ -178,23 +178,28 @@ class Copies:
         shard, incarnation = order.shard, incarnation_of(order.successor)
         old = source if source.shard == shard else None
         tail, term = tail_of(source), Term(max(source.core.term, source.core.log.last_term) + 1)
+        end = source.core.last_index, source.core.log.last_term
         name = self._tablets.fresh_name(shard, incarnation)
-        last = _last_entries(tail.last_index if old else FIRST_INDEX, term, order.successor, order.revision)
+        last = _last_entries(
+            source.core.last_index if old else FIRST_INDEX, term, order.successor, order.revision
+        )
 
         def work() -> SnapshotMeta:
             path = self._tablets.path(name)
             if old is None:
-                self._writer.write_part(source, tail.entries, shard, path)
-                meta = self._writer.catch_up(path, last)
+                self._writer.write_part(source, tail, shard, path)
+                meta = self._writer.catch_up(path, LogTail((shard, incarnation), range(0), last))
             else:
-                meta = self._writer.write_out(old.machine, (*tail.entries, *last), path)
+                meta = self._writer.write_out(
+                    old.machine, tail._replace(entries=(*tail.entries, *last)), path
+                )
             self._tablets.sync_names()
             return meta
 
         def done(meta: SnapshotMeta | None, error: BaseException | None) -> None:
             if self._host.is_stopped:
                 return
-            if meta is None or not self._make_way(shard, old, tail):
+            if meta is None or not self._make_way(shard, old, end):
                 self._host.runtime.in_thread(
                     lambda: self._tablets.discard(name), lambda result, failure: None, thread="store"
                 )
@@ -209,9 +214,9 @@ class Copies:
 
         self._host.runtime.in_thread(work, done, thread="store")
 
-    def _make_way(self, shard: ShardId, old: Replica | None, tail: LogTail) -> bool:
+    def _make_way(self, shard: ShardId, old: Replica | None, end: tuple[LogIndex, Term]) -> bool:
         """Checks that the successor may replace this node's replica. Returns False if this node's replica has
-        changed since copying began."""
+        changed since copying began, when its log had this `end`."""
         hosted = self._host.replicas.get(shard)
         if hosted is None:
             return old is None
@@ -219,7 +224,7 @@ class Copies:
         if old is None and not core.configuration.voters:
             # The hosted replica is a learner that has not got far enough to count as a copy, so put it aside.
             return self._hosting.destroy((shard, hosted.incarnation), puts_aside=True)
-        is_unchanged = (core.last_index, core.log.last_term) == (tail.last_index, tail.last_term)
+        is_unchanged = (core.last_index, core.log.last_term) == end
         return hosted is old and is_unchanged and not core.hears_leader
 
 

@@ -68,7 +68,9 @@ class Replicas:
 
         # Out of service.
         self.quarantine = quarantine = Quarantine(host)
-        self.writer = TabletWriter(tablets, shard_map, partial(Machine, limits=store_limits(config)))
+        self.writer = TabletWriter(
+            tablets, resources.wal, shard_map, partial(Machine, limits=store_limits(config))
+        )
         self.aside = Aside(runtime, files, data, tablets, self.writer)
 
         # Opening, filling and destroying.
@@ -89,7 +91,14 @@ class Replicas:
         self.readiness = ReplicaReadiness(config, replication, self.opening)
         disputes = DisputedSnapshots(host, self.aside, hooks.is_spare, hooks.join_dispute)
         self.snapshots = SnapshotHost(
-            host, tablets, files, config.snapshot, self._machine, hooks.on_suspect, disputes
+            host,
+            tablets,
+            files,
+            config.snapshot,
+            self._machine,
+            hooks.on_suspect,
+            disputes,
+            lambda: resources.wal.kept_bytes,
         )
         self.hosting = hosting = Hosting(
             host,
@@ -134,6 +143,7 @@ class Replicas:
 
     def tick(self) -> None:
         self.splits.sweep()
+        self.snapshots.sweep()
 
     def close(self) -> None:
         for replica in (*self._host.replicas.values(), *self.quarantine.halted(), *self.hosting.ending()):

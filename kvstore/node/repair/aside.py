@@ -7,20 +7,20 @@ It only lists them in its health report; `kvctl aside` exports and drops them.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import chain
 from typing import Final
 
 import msgspec
 
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.core.raft.messages import Entry
 from kvstore.core.wal import Key
 from kvstore.errors import DiskFailed, DiskFull, Fatal
 from kvstore.files import Files, join
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.quarantine import QuarantinedReplica
-from kvstore.node.repair.writing import TabletWriter, error_text, tail_of
+from kvstore.node.repair.writing import LogTail, TabletWriter, error_text, tail_of
 from kvstore.node.replication.replica import Replica
 
 log = logging.getLogger(__name__)
@@ -56,37 +56,39 @@ class Aside:
 
     def put(self, replica: Replica, then: Callable[[str], None], name: str = "") -> None:
         """Copy a replica whose tablet is open and intact."""
-        entries = tail_of(replica).entries
+        tail = tail_of(replica)
         path = join(self._path, name or f"{replica.shard}-{replica.incarnation}")
 
         def work() -> None:
             with self._afresh(path):
-                self._writer.write_out(replica.machine, entries, path)
+                self._writer.write_out(replica.machine, tail, path)
 
         self._run((replica.shard, replica.incarnation), work, then)
 
     def put_damaged(self, key: Key, damaged: QuarantinedReplica, then: Callable[[str], None]) -> None:
         """Copy the files of a quarantined replica as they are, and apply its log. Entries that no tablet
         can apply are kept in a file, because they may be the only copy of some writes."""
-        halted, entries = damaged.halted, damaged.entries
+        halted, tail = damaged.halted, LogTail(key, damaged.evicted, damaged.entries)
         if halted is not None:
-            entries = halted.core.log.between(halted.core.log.base_index, halted.core.last_index)
+            raft_log = halted.core.log
+            released = min(raft_log.evicted_index, halted.machine.durable_applied)
+            tail = tail_of(halted, max(raft_log.base_index, released))
 
         def work() -> None:
             if halted is not None:
                 with suppress(Fatal):
                     halted.machine.flush()()
-            names, is_applied = self._tablets.names_of(key), not entries
+            names, is_applied = self._tablets.names_of(key), tail.first_index is None
             for name in names:
                 with self._afresh(path := join(self._path, name)):
                     self._copy_files(self._tablets.path(name), path)
-                    is_applied |= self._catch_up(path, entries)
-            if not names and entries and entries[0].index == 1:
+                    is_applied |= self._catch_up(path, tail)
+            if not names and tail.first_index == 1:
                 with self._afresh(path := join(self._path, f"{key[0]}-{key[1]}-log")):
-                    is_applied = self._catch_up(path, entries)
+                    is_applied = self._catch_up(path, tail)
             if not is_applied:
                 with self._afresh(path := join(self._path, f"{key[0]}-{key[1]}-entries")):
-                    self._write_entries(path, entries)
+                    self._write_entries(path, tail)
 
         self._run(key, work, then)
 
@@ -114,11 +116,11 @@ class Aside:
                 new.datasync()
         files.sync_dir(target)
 
-    def _catch_up(self, path: str, entries: Sequence[Entry]) -> bool:
+    def _catch_up(self, path: str, tail: LogTail) -> bool:
         """Applies the entries to the tablet at `path`, and returns whether that succeeded."""
         try:
-            if entries:
-                self._writer.catch_up(path, entries)
+            if tail.first_index is not None:
+                self._writer.catch_up(path, tail)
         except (DiskFull, DiskFailed):
             raise
         except Fatal as error:
@@ -126,11 +128,11 @@ class Aside:
             return False
         return True
 
-    def _write_entries(self, path: str, entries: Sequence[Entry]) -> None:
+    def _write_entries(self, path: str, tail: LogTail) -> None:
         self._files.mkdirs(path)
         with closing(self._files.create(join(path, ENTRIES))) as file:
             offset = 0
-            for packed in map(msgspec.msgpack.encode, entries):
+            for packed in map(msgspec.msgpack.encode, chain.from_iterable(self._writer.read(tail))):
                 file.write_at(offset, packed)
                 offset += len(packed)
             file.datasync()

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvstore.core.raft.messages import Entry
-from kvstore.core.wal import Key, Quarantined
+from kvstore.core.wal import Key, Quarantined, RecoveredReplica
 from kvstore.core.wire import peer
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
@@ -37,6 +37,8 @@ class QuarantinedReplica(NamedTuple):
     entries: Sequence[Entry] = ()
     """If there is no `halted` replica: its log entries as read at startup, kept in case a recovery puts it
     aside."""
+    evicted: range = range(0)
+    """The indexes of its entries before those, which were not loaded."""
 
 
 class Quarantine:
@@ -63,21 +65,21 @@ class Quarantine:
         return [copy.halted for copy in self.copies.values() if copy.halted is not None]
 
     def mark(
-        self, shard: ShardId, incarnation: Incarnation, reason: str, entries: Sequence[Entry] = ()
+        self, shard: ShardId, incarnation: Incarnation, reason: str, recovered: RecoveredReplica | None = None
     ) -> None:
         """Quarantine a replica and record that in the log."""
         self._host.persist([Quarantined(shard, incarnation, reason)])
-        self.hold(shard, incarnation, reason, entries)
+        self.hold(shard, incarnation, reason, recovered)
 
     def hold(
-        self, shard: ShardId, incarnation: Incarnation, reason: str, entries: Sequence[Entry] = ()
+        self, shard: ShardId, incarnation: Incarnation, reason: str, recovered: RecoveredReplica | None = None
     ) -> None:
         """Register a replica whose `Quarantined` record is already in the log."""
-        me = replica_id(self._host.me, incarnation)
+        me, found = replica_id(self._host.me, incarnation), recovered or RecoveredReplica()
         log.critical("shard=%d replica=%s is quarantined: %s", shard, me, reason)
-        self._keep(
-            (shard, incarnation), QuarantinedReplica(reason, is_marked=True, halted=None, entries=entries)
-        )
+        evicted = range(found.first, found.first_loaded)
+        copy = QuarantinedReplica(reason, is_marked=True, halted=None, entries=found.entries, evicted=evicted)
+        self._keep((shard, incarnation), copy)
 
     def on_halt(self, replica: Replica, reason: str, is_lost: bool) -> None:
         """Register a replica that was stopped while running. The quarantine is written to the log only if the

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from typing import Final, NamedTuple
 
 from kvstore.core.placement import ShardMap
 from kvstore.core.raft.messages import NORMAL, Entry, SnapshotMeta
-from kvstore.errors import DiskFull, Fatal, KvError
+from kvstore.core.wal import Key, Wal
+from kvstore.errors import Corrupt, DiskFull, Fatal, KvError
 from kvstore.node.disk.tablets import Tablets
 from kvstore.node.repair.lineage import with_ancestors
 from kvstore.node.replication.replica import Replica
@@ -18,24 +19,30 @@ from kvstore.store.format.records import SealRecord
 from kvstore.store.machine import Machine
 from kvstore.store.splits.copier import Copier
 from kvstore.store.txn.ops import Decide
-from kvstore.types import Incarnation, LogIndex, ShardId, Term
+from kvstore.types import Incarnation, LogIndex, ShardId
 
 ENTRIES_AT_ONCE: Final = 500
 
 
 class LogTail(NamedTuple):
-    """The end of a replica's log when copying began."""
+    """The end of a replica's log when copying began: the entries `evicted`, which are only on disk, and then
+    `entries`."""
 
-    last_index: LogIndex
-    last_term: Term
-    entries: tuple[Entry, ...]
-    """The entries that were not applied yet."""
+    key: Key
+    evicted: range
+    entries: Sequence[Entry]
+
+    @property
+    def first_index(self) -> int | None:
+        return self.evicted[0] if self.evicted else self.entries[0].index if self.entries else None
 
 
-def tail_of(replica: Replica) -> LogTail:
-    core = replica.core
-    entries = core.log.between(replica.machine.applied, core.last_index)
-    return LogTail(core.last_index, core.log.last_term, entries)
+def tail_of(replica: Replica, after: int | None = None) -> LogTail:
+    """Return the entries after an index; by default those that are not applied."""
+    log = replica.core.log
+    after = replica.machine.applied if after is None else after
+    in_memory = log.between(max(after, log.evicted_index), log.last_index)
+    return LogTail(replica.key, range(after + 1, log.evicted_index + 1), in_memory)
 
 
 def error_text(error: BaseException | None) -> str:
@@ -53,27 +60,40 @@ class TabletWriter:
     or OSError. The machines of `make_machine` must share no state with other tablets."""
 
     def __init__(
-        self, tablets: Tablets, shard_map: ShardMap, make_machine: Callable[[Engine], Machine]
+        self, tablets: Tablets, wal: Wal, shard_map: ShardMap, make_machine: Callable[[Engine], Machine]
     ) -> None:
         self._tablets = tablets
+        self._wal = wal
         self._shard_map = shard_map
         self._make_machine = make_machine
 
-    def write_out(self, machine: Machine, entries: Sequence[Entry], path: str) -> SnapshotMeta:
+    def write_out(self, machine: Machine, tail: LogTail, path: str) -> SnapshotMeta:
         """Creates a tablet at `path` from a checkpoint of `machine` and the entries that it lacks."""
         machine.checkpoint(path)
-        return self.catch_up(path, entries)
+        return self.catch_up(path, tail)
 
-    def catch_up(self, path: str, entries: Sequence[Entry]) -> SnapshotMeta:
+    def catch_up(self, path: str, tail: LogTail) -> SnapshotMeta:
         """Applies the entries that the tablet lacks."""
         with closing(self._open(path)) as tablet:
-            missing = [entry for entry in entries if entry.index > tablet.applied]
-            for first in range(0, len(missing), ENTRIES_AT_ONCE):
-                tablet.apply(missing[first : first + ENTRIES_AT_ONCE], wants_results=False)
+            for entries in self.read(tail, tablet.applied):
+                if not entries:
+                    raise Corrupt(f"the log's entries after {tablet.applied} cannot be read")
+                for first in range(0, len(entries), ENTRIES_AT_ONCE):
+                    tablet.apply(entries[first : first + ENTRIES_AT_ONCE], wants_results=False)
             tablet.flush()()
             return tablet.snapshot_meta()
 
-    def write_part(self, ancestor: Replica, entries: Sequence[Entry], shard: ShardId, path: str) -> None:
+    def read(self, tail: LogTail, after: int = 0) -> Iterator[Sequence[Entry]]:
+        """Yields the entries after an index, a few at a time. An empty sequence stands for lost ones."""
+        first, last = max(after + 1, tail.evicted.start), tail.evicted.stop - 1
+        while first <= last:
+            found = self._wal.read({tail.key: (first, last)})[tail.key]
+            yield found.entries
+            first = (found.entries[-1].index if found.entries else found.lost_through) + 1
+        if in_memory := [entry for entry in tail.entries if entry.index > after]:
+            yield in_memory
+
+    def write_part(self, ancestor: Replica, tail: LogTail, shard: ShardId, path: str) -> None:
         """Creates a tablet of `shard` at `path` by splitting a copy of its ancestor, as often as needed."""
         line = [*with_ancestors(self._shard_map, shard)]
         with ExitStack() as cleanup:
@@ -86,7 +106,7 @@ class TabletWriter:
                 return self._tablets.path(name)
 
             source = scratch()
-            self.write_out(ancestor.machine, entries, source)
+            self.write_out(ancestor.machine, tail, source)
             for child in reversed(line[: line.index(ancestor.shard)]):
                 target = path if child == shard else scratch()
                 self._split(source, child, target, scratch())

@@ -14,7 +14,6 @@ from __future__ import annotations
 from typing import Final
 
 from kvstore.core.raft import Core, NotLeader, ProposalDropped
-from kvstore.core.raft.messages import NORMAL
 from kvstore.store import commands
 from kvstore.store.machine import Machine
 from kvstore.store.outages import Outage
@@ -44,9 +43,8 @@ class OutageMeter:
 
     def begin_term(self, machine: Machine, clock_ms: int, now: float, heartbeat_s: float) -> None:
         """Count the time without a leader. The old one may have served until its next heartbeat was due."""
-        entries = self._core.log.between(machine.applied, self._core.last_index)
-        stamps = (commands.clock_of(entry.payload) for entry in reversed(entries) if entry.kind == NORMAL)
-        served_ms = max(self.served_ms, machine.clock_ms, next(stamps, 0))
+        newest = self._core.log.newest_normal(machine.applied, self._core.last_index)
+        served_ms = max(self.served_ms, machine.clock_ms, commands.clock_of(newest.payload) if newest else 0)
         self._unlogged_s = max(0.0, (clock_ms - served_ms) / 1000 - heartbeat_s)
         self._serves_until = now + GRACE_HEARTBEATS * heartbeat_s
         self._logged_index, self._waiting_at = 0, None

@@ -7,7 +7,6 @@ lead. `shard_clocks.py` sends and logs the values. `led_term` is the term in whi
 from __future__ import annotations
 
 from kvstore.core.raft import Core
-from kvstore.core.raft.messages import NORMAL
 from kvstore.store import commands
 from kvstore.store.machine import Machine
 from kvstore.types import Term
@@ -58,9 +57,9 @@ class ReplicaClock:
             if self.stamped_term > self._term:
                 self._set(machine.clock_ms, self.stamped_term, now)
         if led_term is not None and self._term != led_term:
-            for entry in core.log.between(machine.applied, core.last_index):
-                if entry.kind == NORMAL and self._term < entry.term < led_term:
-                    self._set(commands.clock_of(entry.payload), entry.term, now)
+            newest = core.log.newest_normal(machine.applied, core.last_index)
+            if newest is not None and self._term < newest.term < led_term:
+                self._set(commands.clock_of(newest.payload), newest.term, now)
             self._rebase(machine.clock_ms, led_term, now)
             self._term = led_term
         self._rebase(machine.clock_ms, led_term, now)

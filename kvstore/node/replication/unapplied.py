@@ -1,11 +1,13 @@
-"""Bounds the committed entries that a node holds in memory until they are applied.
+"""Bounds the committed entries that a node has in its log, and has not applied.
 
 A follower acknowledges an entry once it is in the log, so a slow tablet does not slow the leader down. Beyond
 the bound, the follower stops taking entries. The leader sends them again later, or a snapshot if it has
-compacted them. If it needs this follower for a majority, its writes wait.
+compacted them. If it needs this follower for a majority, its writes wait. From level 8 a follower's bound is
+the log's budget of disk (`disk/maintenance.py`), if that is more than `BYTES_MAX`.
 
-A leader's backlog grows by the writes that time out. Beyond the bound, a leader that lags refuses large ones.
-It takes small ones, because renewals and releases must enter the log even if their answers come too late.
+A leader's backlog grows by the writes that time out. Beyond `BYTES_MAX`, a leader that lags refuses large
+ones. It takes small ones, because renewals and releases must enter the log even if their answers come too
+late.
 """
 
 from collections.abc import Collection
@@ -20,13 +22,12 @@ BYTES_MAX: Final = 192 << 20
 """Summed over all shards. It is generous, because a snapshot costs far more than outlasting a stall."""
 
 
-def is_over_bound(replica: Replica, replicas: Collection[Replica]) -> bool:
-    """Each replica may always use an equal share, so that one slow tablet does not stop the other shards.
-    The sum can thus reach twice `BYTES_MAX`."""
-    return (
-        replica.committed_bytes * len(replicas) > BYTES_MAX
-        and sum(each.committed_bytes for each in replicas) > BYTES_MAX
-    )
+def is_over_bound(replica: Replica, replicas: Collection[Replica], budget_bytes: int = 0) -> bool:
+    """Each replica may always use an equal share of `BYTES_MAX`, so that one slow tablet does not stop the
+    other shards. The sum can thus exceed the bound by `BYTES_MAX`."""
+    if replica.unapplied_bytes * len(replicas) <= BYTES_MAX:
+        return False
+    return sum(each.unapplied_bytes for each in replicas) > max(BYTES_MAX, budget_bytes)
 
 
 def emptied(append: AppendRequest, follower: Replica) -> AppendRequest:

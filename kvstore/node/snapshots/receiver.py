@@ -136,7 +136,8 @@ class SnapshotReceiver:
 
     `verify(directory, is_wanted)` raises Fatal or DiskFull unless it could read everything.
     `on_damaged(shard, node)` reports that a node's snapshot has a wrong checksum. A manifest is ignored,
-    and so requested again, unless `accepts(manifest)`."""
+    and so requested again, unless `accepts(manifest)`. The space of `kept_log_bytes()` counts as free,
+    because the log gives it up while the disk fills."""
 
     def __init__(
         self,
@@ -152,7 +153,9 @@ class SnapshotReceiver:
         verify: Callable[[str, Callable[[], bool]], Awaitable[object]],
         on_damaged: Callable[[ShardId, NodeId], None],
         accepts: Callable[[SnapshotManifest], bool] = lambda manifest: True,
+        kept_log_bytes: Callable[[], int] = int,
     ) -> None:
+        self._kept_log_bytes = kept_log_bytes
         self._accepts = accepts
         self._verify = verify
         self._report_damage = on_damaged
@@ -249,7 +252,7 @@ class SnapshotReceiver:
         self._note_progress(fetch)
         keep = {manifest.files[file].name for file, _chunk in kept}
         needed = total_bytes(manifest) - fetch.bytes_done
-        prepare = partial(_prepare, self._files, fetch, manifest, keep, needed)
+        prepare = partial(_prepare, self._files, fetch, manifest, keep, needed, self._kept_log_bytes())
         self._run(fetch, prepare, lambda: self._prepared(fetch))
 
     def _prepared(self, fetch: Fetch) -> None:
@@ -540,7 +543,9 @@ def _reusable_chunks(fetch: Fetch, manifest: SnapshotManifest) -> set[ChunkId]:
     }
 
 
-def _prepare(files: Files, fetch: Fetch, manifest: SnapshotManifest, keep: set[str], needed: int) -> None:
+def _prepare(
+    files: Files, fetch: Fetch, manifest: SnapshotManifest, keep: set[str], needed: int, spare_bytes: int
+) -> None:
     """Create the directory with an empty file for each manifest entry, leaving the files in `keep` alone."""
     directory = fetch.directory
     if directory not in fetch.created:
@@ -548,7 +553,7 @@ def _prepare(files: Files, fetch: Fetch, manifest: SnapshotManifest, keep: set[s
             raise FileExistsError(f"{directory} exists: a snapshot is only ever fetched into a new directory")
         fetch.created.add(directory)
     files.mkdirs(directory)
-    if files.free_bytes(directory) < needed + FREE_BYTES_MIN:
+    if files.free_bytes(directory) + spare_bytes < needed + FREE_BYTES_MIN:
         raise _NoRoom(f"{needed} bytes of snapshot do not fit on the disk of {directory}")
     for name in files.list(directory):
         if name not in keep:

@@ -6,6 +6,7 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from kvstore.core.raft import Core
+from kvstore.core.raft.messages import Ready
 from kvstore.core.raft.role import Role
 from kvstore.core.wal import Key
 from kvstore.node.replication.calls import Call
@@ -136,6 +137,9 @@ STATES = (
     "read at a follower",
     "forwarded write",
     "log cut",
+    "segment kept",
+    "entries read to send",
+    "entries read to apply",
     "trimmed",
     "lock granted",
     "check admitted",
@@ -191,6 +195,12 @@ class States:
             self.counts["read at a follower"] += replica.led_term is None
             confirm_reads(replica)
 
+        def read(replica: Replica, ready: Ready) -> None:
+            for reader, _first in ready.entries_wanted:
+                self.counts["entries read to apply" if reader == replica.me else "entries read to send"] += 1
+            on_entries_wanted(replica, ready)
+
+        on_entries_wanted, hooks.on_entries_wanted = hooks.on_entries_wanted, read
         router._serve_lease = serve  # type: ignore[method-assign]
         router._forward = send  # type: ignore[method-assign]
         hooks.confirm_reads = ask
@@ -223,6 +233,8 @@ class States:
             self._once("joint configuration", shard, core.configuration)
         if core.log.base_index > 0:
             self._once("log cut", life)
+        if process.node.wal.kept_bytes:
+            self._once("segment kept", process.life)
         if core.is_leader:
             self._on_leader(core, shard)
         if process.node.host.log.is_disk_full:

@@ -19,8 +19,7 @@ def rot_place(files: SimFiles, rng: Random) -> tuple[str, int] | None:
         return None
     found: list[tuple[str, int]] = []
     for name in files.list(WAL):
-        number = number_of(name)
-        if number is None:
+        if number_of(name.replace("kept-", "wal-")) is None:
             continue
         path = join(WAL, name)
         content = files.read(path)

@@ -110,7 +110,11 @@ class Growth:
         self._cluster, self._world = self._script.cluster, self._script.world
         # Compact the logs constantly, so that a new replica needs a snapshot.
         self._cluster.maintenance = MaintenanceSettings(
-            memory_log_bytes_max=4_000, unflushed_bytes_max=1_000, flush_after_s=1.0, segments_max=1
+            memory_log_bytes_max=4_000,
+            unflushed_bytes_max=1_000,
+            flush_after_s=1.0,
+            segments_max=1,
+            kept_bytes_max=0,
         )
         self._cluster.on_process = self._watch
         self._operator = Operator(self._script, self._rng)

@@ -59,6 +59,7 @@ from tests.sim.runs.newcomer import Newcomer, was_removed
 from tests.sim.runs.rolling_upgrade import ReleaseWatch, RollingUpgrade
 from tests.sim.runs.waits import periods, wait_while
 from tests.sim.world.cluster import Machine, Process, SimCluster
+from tests.sim.world.kept_logs import draw_log_sizes
 from tests.sim.world.large_values import large_values_of_seed, values_in_heads
 from tests.sim.world.real_tablets import put_on_rocksdb
 from tests.sim.world.shape import Shape
@@ -92,8 +93,9 @@ LIMP_SHARE = 0.4
 LARGE_ENTRY_BYTES = 20_000
 SHORT_HISTORY = 40
 SHORT_LOGS = MaintenanceSettings(
-    memory_log_bytes_max=4_000, unflushed_bytes_max=1_000, flush_after_s=1.0, segments_max=1
+    memory_log_bytes_max=4_000, unflushed_bytes_max=1_000, flush_after_s=1.0, segments_max=1, kept_bytes_max=0
 )
+"""A replica that has missed a few seconds needs a snapshot, unless the seed draws a budget."""
 
 
 class Outcome(msgspec.Struct):
@@ -234,6 +236,8 @@ class Scenario:
 
     def _watch(self, process: Process) -> None:
         self._send_in_pieces(process)
+        if self.aim.draws_shape:
+            draw_log_sizes(process)
         if self.is_late:
             timing.make_late(process)
         self.faults.ambush.watch(process)
@@ -551,6 +555,7 @@ def _maintenance(rng: Random, profile: str) -> MaintenanceSettings | None:
         unflushed_bytes_max=rng.choice((1_000, 10_000)),
         flush_after_s=rng.choice((1.0, 5.0)),
         segments_max=1,
+        kept_bytes_max=0,
     )
 
 

@@ -288,6 +288,6 @@ class BadDay(Scenario):
 
 
 _SHORT_LOGS = MaintenanceSettings(
-    memory_log_bytes_max=1_000, unflushed_bytes_max=500, flush_after_s=1.0, segments_max=1
+    memory_log_bytes_max=1_000, unflushed_bytes_max=500, flush_after_s=1.0, segments_max=1, kept_bytes_max=0
 )
 """A replica that has missed a few seconds needs a snapshot."""

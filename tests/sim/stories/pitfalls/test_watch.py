@@ -38,7 +38,11 @@ def started(history: int = 100_000, nodes: int = 3) -> Script:
         edit=lambda config: msgspec.structs.replace(config, history=History(revisions=history, minutes=10.0)),
     )
     script.cluster.maintenance = MaintenanceSettings(
-        memory_log_bytes_max=2_000, unflushed_bytes_max=1_000, flush_after_s=0.5, segments_max=1
+        memory_log_bytes_max=2_000,
+        unflushed_bytes_max=1_000,
+        flush_after_s=0.5,
+        segments_max=1,
+        kept_bytes_max=0,
     )
     script.start()
     script.lead(N1)

@@ -1,137 +1,262 @@
-"""A node returns far behind, on a thin link: what it is sent, when it is ready, and what it serves."""
-
-from __future__ import annotations
+"""A member that was away gets the log that it has missed, from the disks of the others."""
 
 import json
-from random import Random
+import logging
 
 import pytest
+from msgspec.structs import replace
 
-from kvstore.core.raft.messages import AppendRequest
-from kvstore.node.health import JOIN_S
-from kvstore.types import NodeId
-from tests.sim.stages.script import N1, N2, N3, SHARD, Script
+from kvstore.node.disk.maintenance import MaintenanceSettings
+from tests.sim.stages.script import N1, N2, N3, Script
 
-VALUE_BYTES = 64 << 10
+SEGMENT = 65_536
+VALUE = "v" * 4000
+TINY_MEMORY = MaintenanceSettings(
+    memory_log_bytes_max=20_000, unflushed_bytes_max=10_000, flush_after_s=1.0, segments_max=1
+)
 
 
-def returning(mib: int, mbit_s: float, *, shards: int = 1, needs_snapshots: bool = False) -> Script:
+def started(shards=1, **settings):
     script = Script(shards=shards)
+    script.cluster.maintenance = replace(TINY_MEMORY, **settings)
     script.start()
-    script.lead(N1)
-    script.put(N1, "a", "1")
-    script.kill(N3)
-    script.run(3.0)
-    for number in range((mib << 20) // VALUE_BYTES):
-        assert script.ask(N1, "PUT", f"/v1/kv/b{number}", Random(number).randbytes(VALUE_BYTES)).status == 201
+    script.lead(N1, *range(shards))
+    script.fill(N1, 3)
     script.run(0.5)
-    for shard in range(shards if needs_snapshots else 0):
-        for core in (script.replica(name, shard).core for name in (N1, N2)):
-            core.compact(core.applied_index)
-    script.network.throttle(script.cluster.links_to(N3), mbit_s=mbit_s)
-    script.network.sent_bytes.clear()
-    script.restart(N3)
     return script
 
 
-def is_ready(script: Script, name: NodeId = N3) -> bool:
-    return script.process(name).node.health.is_ready_itself()
+def with_absent_n3(count=100, **settings):
+    script = started(**settings)
+    script.kill(N3)
+    script.fill(N1, count, "missed", VALUE)
+    script.run(6.0)
+    return script
 
 
-def check_is_sent_once(mib: int, mbit_s: float, shards: int, *, needs_snapshots: bool) -> None:
-    script = returning(mib, mbit_s, shards=shards, needs_snapshots=needs_snapshots)
-    script.world.run_while(lambda: not is_ready(script), 5 + 1.3 * 8.4 * mib / mbit_s, 0.1)
-    ratio = script.network.bytes_sent_to(N3) / (mib << 20)
-    assert ratio <= 1.3, f"{ratio:.2f} times the data was sent"
-    assert ratio >= 1, "it is ready without the data"
-    assert is_ready(script)
-    assert bool(script.process(N3).node.replicas.snapshots.installed) == needs_snapshots
+def node(script, name):
+    return script.process(name).node
+
+
+def catch_up(script, name=N3):
+    """Returns how many snapshots the node has installed."""
+
+    def is_level():
+        leaders = (script.replica(script.leader(shard), shard) for shard in script.cluster.shard_map.shards)
+        hosted = node(script, name).host.replicas
+        return all(
+            each.shard in hosted and hosted[each.shard].machine.applied >= each.core.commit
+            for each in leaders
+        )
+
+    script.run_until(lambda: script.cluster.has_all_leaders() and is_level(), 30.0, f"{name} catches up")
     script.check()
+    assert not script.exits
+    return node(script, name).replicas.snapshots.installed
+
+
+def spoil(script, name, needle):
+    files = script.cluster.machines[name].files
+    paths = [f"/data/wal/{each}" for each in files.list("/data/wal") if each.startswith(("wal-", "kept-"))]
+    path = next(each for each in paths if needle in files.read(each))
+    file = files.open(path)
+    file.write_at(files.read(path).index(needle), b"?")
+    file.datasync()
+
+
+def test_a_returning_member_gets_the_log_and_its_lag_costs_no_memory():
+    script = with_absent_n3()
+    for name in (N1, N2):
+        assert script.replica(name).core.log.bytes_held <= TINY_MEMORY.memory_log_bytes_max
+        assert node(script, name).wal.kept_bytes >= 4 * SEGMENT
+    script.restart(N3)
+    assert catch_up(script) == 0
+    script.run(4.0)
+    assert [node(script, name).wal.kept_bytes for name in (N1, N2, N3)] == [0, 0, 0]
+
+
+def test_a_healthy_cluster_reads_no_log():
+    script = started()
+    script.fill(N1, 100, "more", VALUE)
+    script.run(4.0)
+    assert [
+        (node(script, name).wal.bytes_read, node(script, name).wal.kept_bytes) for name in (N1, N2, N3)
+    ] == [(0, 0)] * 3
 
 
 @pytest.mark.slow
-def test_entries_are_sent_once() -> None:
-    check_is_sent_once(1, 1, 2, needs_snapshots=False)
+def test_the_status_says_how_much_a_member_lacks_and_whether_it_gains():
+    def behind(target="/v1/cluster"):
+        return json.loads(script.ask(N2, "GET", target).body).get("behind")
 
-
-@pytest.mark.slow
-def test_chunks_are_sent_once() -> None:
-    check_is_sent_once(4, 1, 1, needs_snapshots=True)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("needs_snapshots", [False, True])
-@pytest.mark.parametrize("mbit_s", [4, 100])
-def test_many_shards_share_the_link(mbit_s: float, needs_snapshots: bool) -> None:
-    check_is_sent_once(16, mbit_s, 8, needs_snapshots=needs_snapshots)
-
-
-@pytest.mark.slow
-def test_a_node_that_catches_up_is_not_ready_but_serves_through_the_leader() -> None:
-    script = returning(4, 2)
-    for number in range(4):
-        script.run(2.0)
-        assert json.loads(script.ask(N3, "GET", "/readyz").body)["failed"] == ["caught_up"]
-        assert script.put(N3, "a", str(number), KV_Timeout="1500ms").status == 200, "a write queues"
-        assert script.get(N3, "a", KV_Timeout="1500ms").body == b"%d" % number, "a read waits for the replica"
-    script.run_until(lambda: is_ready(script), 20.0, "it is ready")
-    script.kill(N2)
-    assert script.put(N1, "a", "last", KV_Timeout="1s").status == 200
-    script.run(1.0)
-    served = script.replica(N3).tally.reads_served
-    assert script.value(N3, "a") == "last"
-    assert script.replica(N3).tally.reads_served > served
-    script.check()
-
-
-@pytest.mark.slow
-def test_a_node_that_lags_is_given_no_leadership() -> None:
-    script = returning(1, 1)
+    script = with_absent_n3()
+    [lack] = behind()
+    assert (lack["node"], lack["gaining"]) == (N3, False)
+    assert lack["bytes"] == pytest.approx(100 * len(VALUE), rel=0.1)
+    assert behind("/v1/nodes/n1/can-stop") == [lack]
+    script.network.delays[N1, N3] = 0.4
+    script.restart(N3)
+    script.run_until(lambda: script.replica(N3).core.commit > 20, 9.0, "n3 gets entries")
+    script.run(1.1)
+    assert behind()[0]["gaining"]
+    script.network.delays.clear()
+    catch_up(script)
+    script.fill(N1, 20, "more", VALUE)
     script.run(2.0)
-    script.process(N1).node.transfers.ask(SHARD, N3)
-    assert script.put(N1, "a", "2", KV_Timeout="300ms").status == 200, "writes wait for a transfer"
-    script.run_until(lambda: is_ready(script), 20.0, "it is ready")
-    script.run(1.0)
-    script.lead(N3)
+    assert behind() is None
 
 
-def test_a_node_that_falls_behind_later_warns_and_passes_its_waiting_reads_on() -> None:
-    script = Script()
+def test_the_next_leader_has_the_log_too():
+    script = with_absent_n3()
+    script.lead(N2)
+    script.fill(N2, 30, "later", VALUE)
+    script.run(4.0)
+    script.kill(N1)
+    script.restart(N3)
+    assert catch_up(script) == 0
+
+
+@pytest.mark.slow
+def test_the_kept_log_outlasts_restarts():
+    script = with_absent_n3()
+    for _ in range(3):
+        script.cut_power(N1, N2)
+        script.start(N1, N2)
+        script.run(4.0)
+    script.restart(N3)
+    assert catch_up(script) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("segments", [0, 2])
+def test_beyond_the_budget_a_member_is_given_up_and_gets_one_snapshot(segments):
+    script = with_absent_n3(kept_bytes_max=segments * SEGMENT)
+    assert [node(script, name).wal.kept_bytes for name in (N1, N2)] == [0, 0], "nobody can use it"
+    script.restart(N3)
+    assert catch_up(script) == 1
+
+
+@pytest.mark.slow
+def test_the_log_that_is_written_during_a_slow_snapshot_is_kept():
+    script = Script(
+        edit=lambda old: replace(old, snapshot=replace(old.snapshot, bytes_per_s=20_000, chunk_bytes=4096))
+    )
+    script.cluster.maintenance = replace(TINY_MEMORY, pinned_log_bytes_max=1000, kept_bytes_max=8 * SEGMENT)
     script.start()
     script.lead(N1)
-    script.run(1.0)
-    script.sift(lambda source, target, message: target != N3 or not isinstance(message, AppendRequest))
-    script.put(N1, "a", "1")
-    assert script.value(N3, "a") == "1"
-    assert is_ready(script)
-    assert "caught_up" in dict(script.process(N3).node.health.troubles())
-
-
-@pytest.mark.slow
-def test_a_shard_that_has_lost_its_leader_does_not_keep_a_node_unready() -> None:
-    script = returning(1, 1)
-    script.run(2.0)
-    for name in (N1, N2):
-        script.process(name).node.host.halt(script.replica(name), "for the test")
-    script.run(JOIN_S / 2)
-    assert not is_ready(script), "an election would make it ready"
-    script.run(JOIN_S)
-    assert is_ready(script)
-
-
-@pytest.mark.slow
-def test_the_next_node_can_stop_only_when_the_last_has_caught_up() -> None:
-    script = returning(1, 1)
-
-    def risks(name: NodeId) -> dict[int, str]:
-        answer = json.loads(script.ask(N2, "GET", f"/v1/nodes/{name}/can-stop").body)
-        assert answer["can_stop"] != answer["should_wait"]
-        return {each["shard"]: each["detail"] for each in answer["shards"]}
-
-    script.run(2.0)
-    assert risks(N1).get(0) == risks(N2).get(0) == "n3 is behind", "it may stop too early"
-    assert not risks(N3)
-    script.run_until(lambda: is_ready(script), 20.0, "it is ready")
-    assert not risks(N1)
     script.kill(N3)
-    assert risks(N1)[0] == "n3 does not answer"
+    script.fill(N1, 200, "missed", VALUE)
+    script.run(4.0)
+    script.restart(N3)
+    script.run_until(lambda: bool(node(script, N1).replicas.snapshots.pins()), 5.0, "a snapshot is offered")
+    script.run(1.0)
+    pins = node(script, N1).replicas.snapshots.pins()
+    script.fill(N1, 60, "meanwhile", VALUE)
+    script.run(5.0)
+    assert node(script, N1).replicas.snapshots.pins() == pins
+    script.run(90.0)
+    assert catch_up(script) == 1
+
+
+@pytest.mark.slow
+def test_shards_share_their_reads():
+    script = with_absent_n3(400, shards=16)
+    wal = node(script, N1).wal
+    script.restart(N3)
+    assert catch_up(script) == 0
+    assert wal.bytes_written / 2 < wal.bytes_read < 3 * wal.bytes_written, "the log is read over and over"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("restarts", [False, True])
+def test_damage_in_the_kept_log_costs_only_a_snapshot(restarts, caplog):
+    script = with_absent_n3()
+    for name in (N1, N2):
+        spoil(script, name, b"missed10")
+    if restarts:
+        script.kill(N1, N2)
+        script.start(N1, N2)
+    script.restart(N3)
+    with caplog.at_level(logging.ERROR):
+        assert catch_up(script) == 1
+    assert script.damaged() == {}
+    assert "members that lack them will get a snapshot" in caplog.text
+
+
+@pytest.mark.slow
+def test_damage_that_reclamation_meets_in_flushed_entries_stops_nothing():
+    script = started(shards=2, memory_log_bytes_max=40_000)
+    quiet, busy = script.cluster.key_in(1, "quiet"), script.cluster.key_in(0)
+    script.put(N1, quiet, "v")
+    script.run(3.0)
+    spoil(script, N1, quiet.encode())
+    for _ in range(60):
+        script.put(N1, busy, VALUE)
+    script.run(4.0)
+    assert (script.exits, script.damaged()) == ([], {})
+    assert node(script, N1).wal.oldest_segment > 1
+
+
+@pytest.mark.slow
+def test_a_filling_disk_takes_the_kept_log_before_it_refuses_anything():
+    script = with_absent_n3(free_bytes_min=4 * SEGMENT)
+    files, maintenance = script.cluster.machines[N1].files, node(script, N1).maintenance
+    files.capacity_bytes = 1 << 30
+    files.capacity_bytes += 20 * SEGMENT - files.free_bytes("/data")
+    while node(script, N1).wal.kept_bytes:
+        files.capacity_bytes -= SEGMENT
+        script.run(2.0)
+        assert files.free_bytes("/data") > 8 * SEGMENT, "the kept log takes the room"
+        assert not maintenance.is_filling
+
+
+@pytest.mark.slow
+def test_reclaiming_frees_the_kept_log_also_if_it_keeps_history():
+    script = with_absent_n3()
+    script.process(N1).runtime.call_soon(node(script, N1).maintenance.shrink_log)
+    script.run(3.0)
+    assert node(script, N1).wal.kept_bytes == 0
+    script.restart(N3)
+    assert catch_up(script) == 1
+
+
+def with_backlog_at_n3():
+    """n3 has the whole log, but applies nothing."""
+    script = started()
+    script.replica(N3).machine.engine.is_stalled = lambda: True
+    written = script.fill(N1, 400, "backlog", VALUE)
+    script.run(2.0)
+    assert script.replica(N3).core.commit == script.replica(N1).core.commit
+    return script, written
+
+
+@pytest.mark.slow
+def test_a_backlog_stays_on_disk_and_is_applied_from_there():
+    script, _ = with_backlog_at_n3()
+    replica = script.replica(N3)
+    assert replica.unapplied_bytes > 400 * len(VALUE)
+    assert replica.core.log.bytes_held + replica.committed_bytes < replica.unapplied_bytes / 2
+    del replica.machine.engine.is_stalled
+    assert catch_up(script) == 0
+    assert node(script, N3).wal.bytes_read > 0
+
+
+@pytest.mark.slow
+def test_a_replica_with_its_backlog_on_disk_can_lead():
+    script, written = with_backlog_at_n3()
+    script.replica(N1).core.transfer_leadership(script.replica(N3).me)
+    script.run_until(lambda: script.leader() == N3, 3.0, "n3 leads")
+    assert script.replica(N3).may_be_sealed, "it cannot tell yet"
+    del script.replica(N3).machine.engine.is_stalled
+    assert script.value(N3, "backlog399") == written["backlog399"]
+    script.check()
+
+
+@pytest.mark.slow
+def test_damage_in_a_backlog_halts_the_replica():
+    script, _ = with_backlog_at_n3()
+    spoil(script, N3, b"backlog300")
+    del script.replica(N3).machine.engine.is_stalled
+    script.run_until(lambda: N3 in script.damaged(), 3.0, "n3 halts")
+    assert "cannot be read" in script.damaged()[N3][0]
+    script.check()

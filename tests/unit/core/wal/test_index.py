@@ -2,9 +2,10 @@
 
 import pytest
 
-from kvstore.core.wal.index import PIECE_BYTES, BatchLocation, Index, ReplicaIndex
+from kvstore.core.wal.index import BLOCK_BYTES, BatchLocation, Index, ReplicaIndex
 from kvstore.core.wal.record import (
     ClockRecord,
+    Entries,
     HardStateRecord,
     Inventory,
     Quarantined,
@@ -54,11 +55,21 @@ def test_entries_close_by_make_one_piece_and_a_new_segment_a_new_one() -> None:
     assert (replica.pieces[0].offset, replica.pieces[0].end) == (1024, 2560)
 
 
-def test_piece_ends_before_it_is_long_to_read() -> None:
+def test_piece_ends_with_its_block() -> None:
     index, replica = _started()
-    index.write(*(entries(1, each) for each in range(1, 2 * PIECE_BYTES // 512 + 1)))
-    assert len(replica.pieces) == 2
-    assert all(piece.end - piece.offset <= PIECE_BYTES for piece in replica.pieces)
+    index.write(*(entries(1, each) for each in range(1, 2 * BLOCK_BYTES // 512 + 1)))
+    assert [piece.end for piece in replica.pieces[:-1]] == [BLOCK_BYTES, 2 * BLOCK_BYTES]
+
+
+def test_piece_ends_with_its_term() -> None:
+    index, replica = _started()
+    both = Entries(*key(1), (*entries(1, 3).entries, *entries(1, 4, 2, term=2).entries))
+    index.write(entries(1, 1, 2), both, entries(1, 6, term=2))
+    assert [(piece.first, piece.last, piece.term) for piece in replica.pieces] == [
+        (1, 2, 1),
+        (3, 3, 1),
+        (4, 6, 2),
+    ]
 
 
 def test_truncation_shortens_and_what_follows_is_a_piece_of_its_own() -> None:
@@ -88,9 +99,9 @@ def test_relocated_entries_replace_the_pieces_they_copy_and_split_what_they_only
     index.segment = 2
     index.write(entries(1, 10, 2))
     index.write(Relocated(*key(1), 2, entries(1, 4, 3).entries))
-    assert sorted(_ranges(replica)) == [(1, 1, 3), (1, 7, 9), (2, 4, 6), (2, 10, 11)]
+    assert _ranges(replica) == [(1, 1, 3), (2, 4, 6), (1, 7, 9), (2, 10, 11)]
     assert replica.last == 11
-    index.write(entries(1, 12))
+    index.write(Relocated(*key(1), 3, entries(1, 10, 2).entries), entries(1, 12))
     assert replica.last == 12
     assert (2, 12, 12) in _ranges(replica), "a copy is not continued"
 
@@ -98,11 +109,11 @@ def test_relocated_entries_replace_the_pieces_they_copy_and_split_what_they_only
 def test_entries_that_are_not_needed_are_forgotten_but_never_more_than_there_are() -> None:
     index, replica = _started()
     index.write(entries(1, 1, 5))
-    index.drop_below({key(1): LogIndex(3), key(7): LogIndex(9)})
+    index.release_below({key(1): LogIndex(3), key(7): LogIndex(9)}, {})
     assert (replica.first, _ranges(replica)) == (3, [(1, 1, 5)])
-    index.drop_below({key(1): LogIndex(2)})
+    index.release_below({key(1): LogIndex(2)}, {})
     assert replica.first == 3
-    index.drop_below({key(1): LogIndex(100)})
+    index.release_below({key(1): LogIndex(100)}, {})
     assert (replica.first, replica.pieces) == (6, [])
     assert replica.live_pieces(1) == []
 
@@ -136,7 +147,7 @@ def test_clocks_never_go_back() -> None:
 def test_inventory_lists_every_replica_in_order() -> None:
     index = _Noted()
     index.write(created(2), created(1), entries(1, 1, 4), ShardDestroyed(*key(2)))
-    index.drop_below({key(1): LogIndex(2)})
+    index.release_below({key(1): LogIndex(2)}, {})
     inventory = index.inventory(5)
     assert inventory.oldest_segment == 5
     listed = [

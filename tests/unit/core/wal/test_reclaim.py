@@ -207,6 +207,7 @@ def test_pitfall_14_mark_of_a_destroyed_replica_goes_only_when_a_later_incarnati
 
 
 def test_one_call_reads_a_bounded_amount_and_the_next_goes_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvstore.core.wal.index.BLOCK_BYTES", 512)
     settings = WalSettings(segment_bytes=64 << 10, reserve_bytes=4096, zero_ahead_bytes=0)
     log = _Log(settings)
     log.append(*(created(shard) for shard in range(10)))

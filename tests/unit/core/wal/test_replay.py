@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from kvstore.core.wal import batch
 from kvstore.core.wal.batch import parse, payloads
 from kvstore.core.wal.index import BatchLocation
@@ -17,7 +15,6 @@ from kvstore.core.wal.record import (
     SnapshotInstalled,
     Truncate,
     encode,
-    entry_count,
 )
 from kvstore.core.wal.replay import RecoveredReplica, Replay
 from kvstore.types import LogIndex
@@ -230,31 +227,3 @@ def test_missing_oldest_segment_makes_everybody_suspect() -> None:
     assert log.shard(1).quarantined is None
     log.replay.check_oldest([4])
     assert "segments 3 to 3 are missing" in (log.shard(1).quarantined or "")
-
-
-def test_entries_below_the_floor_are_checked_but_not_kept() -> None:
-    log = _Log()
-    log.replay = Replay({key(1): LogIndex(6)})
-    log.add((1, created(1)), (2, entries(1, 1, 3)))
-    log.add((3, entries(1, 4)), (4, entries(1, 5, 3)), (5, entries(1, 8)))
-    log.add((0, _inventory((1, 5, 6, 8))))
-    assert [index for index, _ in _indexes(log.shard(1))] == [6, 7, 8]
-    assert log.shard(1).quarantined is None
-    assert log.replay.index.replicas[key(1)].pieces[0].first == 5
-    log.add((6, entries(1, 11)))
-    assert "entries from 11 on follow index 8" in (log.shard(1).quarantined or "")
-
-
-def test_a_truncation_below_the_floor_is_no_damage() -> None:
-    log = _Log()
-    log.replay = Replay({key(1): LogIndex(3)})
-    log.add((1, created(1)), (2, entries(1, 1, 3)))
-    log.add((3, Truncate(*key(1), LogIndex(1))), (4, entries(1, 2, 1, 2)), (5, entries(1, 3, 2, 2)))
-    log.add((0, _inventory((1, 5, 3, 4))))
-    assert log.shard(1).quarantined is None
-    assert _indexes(log.shard(1)) == [(3, 2), (4, 2)]
-
-
-@pytest.mark.parametrize("count", [1, 15, 16, 300, 70_000])
-def test_entries_are_counted_without_being_decoded(count: int) -> None:
-    assert entry_count(encode(entries(1, 1, count, payload=b""))[5]) == count

@@ -28,7 +28,7 @@ def test_entries_that_no_tablet_can_apply_are_kept_as_they_are(tmp_path, has_tab
             tablet.flush()()
     payload = commands.payload(7, [commands.encode(None, [commands.put(b"only", b"copy")])])
     damaged = QuarantinedReplica("damage", True, None, [Entry(index, 2, NORMAL, payload) for index in (8, 9)])
-    aside = Aside(runtime, files, str(tmp_path), tablets, TabletWriter(tablets, ShardMap(4), Machine))
+    aside = Aside(runtime, files, str(tmp_path), tablets, TabletWriter(tablets, None, ShardMap(4), Machine))
     aside.put_damaged((3, 1), damaged, errors.append)
     runtime.run()
     assert errors == [""]

@@ -12,7 +12,7 @@ from kvstore.core.placement import ShardMap
 from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.files import OsFiles
 from kvstore.node.disk.tablets import Tablets
-from kvstore.node.repair.writing import TabletWriter
+from kvstore.node.repair.writing import LogTail, TabletWriter
 from kvstore.store import RocksEngines, commands
 from kvstore.store.format import keys
 from kvstore.store.machine import Machine
@@ -37,9 +37,11 @@ def test_a_grandchild_gets_its_keys_of_tablet_and_log_and_no_prepared_transactio
     with closing(Machine(tablets.open_engine(tablets.path("parent")))) as parent:
         parent.bootstrap(Configuration(voters=("n1/1",)))
         parent.apply([entry(1, *puts[:20]), entry(2, prepare)])
-        writer = TabletWriter(tablets, ShardMap(1), Machine)
+        writer = TabletWriter(tablets, None, ShardMap(1), Machine)
         ancestor = SimpleNamespace(shard=0, machine=parent)
-        writer.write_part(ancestor, [entry(3, *puts[20:])], shard, tablets.path("part"))
+        writer.write_part(
+            ancestor, LogTail((0, 1), range(0), [entry(3, *puts[20:])]), shard, tablets.path("part")
+        )
         assert (parent.applied, parent.seal, parent.intents.prepared_count) == (2, None, 1)
     with closing(Machine(tablets.open_engine(tablets.path("part")))) as part:
         found = {key[1:] for key, _ in part.engine.scan(keys.HEAD, keys.HEAD_END)}

@@ -483,7 +483,6 @@ class TestReplacing:
         assert isinstance(below.error, OutcomeUnknown)
         assert not above.is_done
         assert not desk.replica.committed
-        assert desk.replica.committed_until == index
 
     def test_all_waiters_are_found_wherever_they_are(self) -> None:
         desk = Desk(settled_leader())

@@ -56,6 +56,12 @@ def lag(script: Script, name: NodeId = N3) -> None:
     # A silent peer is not offered a snapshot, so the peer must be heard again after the partition heals.
 
 
+def leave_behind(script: Script) -> None:
+    """n3 misses a write, so that a checkpoint for it is not installed."""
+    script.part(N3)
+    script.fill(N1, 1, prefix="missed")
+
+
 def count_checkpoints(script: Script, name: NodeId = N1) -> list[str]:
     made: list[str] = []
     machine = script.replica(name).machine
@@ -93,6 +99,7 @@ class TestMaking:
 
     def test_two_peers_share_a_checkpoint_that_is_in_the_making(self, script: Script) -> None:
         made = count_checkpoints(script)
+        leave_behind(script)
         host = snapshots(script)
         replica = script.replica(N1)
         host._provide(replica, ReplicaId("n2/1"))
@@ -104,6 +111,7 @@ class TestMaking:
 
     def test_a_kept_checkpoint_serves_the_next_peer_while_the_log_reaches_it(self, script: Script) -> None:
         made = count_checkpoints(script)
+        leave_behind(script)
         replica = script.replica(N1)
         snapshots(script)._provide(replica, REPLICA_3)
         script.run(0.2)
@@ -132,7 +140,7 @@ class TestMaking:
     def test_pitfall_18_a_newer_checkpoint_replaces_one_that_pins_too_much(self, script: Script) -> None:
         """n3 fetches slowly while writes continue. The log after the checkpoint must stay bounded."""
         maintenance = script.process(N1).node.maintenance
-        maintenance._settings = replace(maintenance._settings, pinned_log_bytes_max=500)
+        maintenance._settings = replace(maintenance._settings, pinned_log_bytes_max=500, kept_bytes_max=0)
         made = count_checkpoints(script)
         lag(script)
         script.mend()
@@ -151,11 +159,19 @@ class TestMaking:
         script.check()
 
     def test_a_checkpoint_that_nobody_fetches_any_more_pins_nothing_for_long(self, script: Script) -> None:
+        leave_behind(script)
         snapshots(script)._provide(script.replica(N1), REPLICA_3)
         script.run(0.2)
         assert snapshots(script).pins()
         snapshots(script).on_long_pin(script.replica(N1))
         assert snapshots(script).pins() == {}
+
+    def test_a_checkpoint_goes_once_its_receiver_has_installed_it(self, script: Script) -> None:
+        lag(script)
+        script.mend()
+        script.run_until(lambda: bool(snapshots(script).pins()), 5.0, "a snapshot is offered")
+        wait_for_install(script)
+        script.run_until(lambda: not snapshots(script).pins(), 0.5, "the checkpoint is dropped")
 
     def test_pitfall_13_without_space_no_snapshot_is_made_and_the_node_goes_on(self, script: Script) -> None:
         _fail_checkpoint(script, DiskFull("no space"))

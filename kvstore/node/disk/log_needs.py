@@ -1,0 +1,93 @@
+"""Works out how much of each shard's log its members still need, and how far each of them is behind.
+
+A member needs the log from its last entry on, or from the snapshot that it is fetching. The leader tells its
+followers the lowest such index every second, so that the next leader has those entries too. A member whose
+entries have been cut already is *given up*: it needs nothing until its snapshot is made.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from kvstore import levels
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.raft.progress import Progress, ProgressState
+from kvstore.core.wire.peer import Lack, LogNeeds, SnapshotFetch
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.types import LogIndex, NodeId, ShardId, Term, node_of
+
+TREND_ROUNDS: Final = 5
+"""A member's lack is compared with that of so many seconds ago."""
+
+
+class Needs:
+    """`fetches` returns the snapshots that this node is fetching."""
+
+    def __init__(self, host: Host, fetches: Callable[[], tuple[SnapshotFetch, ...]]) -> None:
+        self._host = host
+        self._fetches = fetches
+        self._inherited: WeakKeyDictionary[Replica, tuple[Term, LogIndex]] = WeakKeyDictionary()
+        """What was needed when a leader's term began. It stands for the members that have not answered."""
+        self._lacks: deque[Counter[NodeId]] = deque(maxlen=TREND_ROUNDS + 1)
+        host.register({LogNeeds: self._on_needs})
+
+    def announce(self) -> None:
+        """Call this every second."""
+        host = self._host
+        if not host.features.has(levels.KEPT_LOG):
+            return
+        lines: dict[NodeId, list[tuple[ShardId, Term, LogIndex]]] = {}
+        lacks = Counter({host.me: -sum(fetch.copied_bytes for fetch in self._fetches())})
+        for replica in host.replicas.values():
+            core = replica.core
+            if replica.lag.is_lagging:
+                lacks[host.me] += replica.unapplied_bytes
+            if core.quiet:
+                # Its followers conclude the same from the node's heartbeats.
+                replica.hear_need(core.commit)
+            elif core.is_leader:
+                needs = {node_of(peer.replica): self._need_of(replica, peer) for peer in core.peers}
+                served = (index for index in needs.values() if index >= core.log.base_index)
+                replica.hear_need(min(served, default=core.commit))
+                for peer in core.peers:
+                    node = node_of(peer.replica)
+                    lines.setdefault(node, []).append((replica.shard, core.term, replica.needed_from))
+                    lacks[node] += _lack_of(replica, peer, needs[node])
+        self._lacks.append(lacks)
+        for node, each in lines.items():
+            host.post(node, Lane.CONTROL, LogNeeds(tuple(each)))
+
+    def _need_of(self, leader: Replica, peer: Progress) -> LogIndex:
+        core = leader.core
+        if (inherited := self._inherited.get(leader)) is None or inherited[0] != core.term:
+            inherited = self._inherited[leader] = core.term, max(leader.needed_from, core.log.base_index)
+        return peer.snapshot.index if peer.snapshot is not None else peer.match or inherited[1]
+
+    def _on_needs(self, _node: NodeId, message: LogNeeds) -> None:
+        for shard, term, index in message.needs:
+            replica = self._host.replicas.get(shard)
+            if replica is not None and term >= replica.core.term:
+                replica.hear_need(index)
+
+    def lacks(self) -> tuple[Lack, ...]:
+        """This node's part of what each node lacks. The parts of all nodes add up."""
+        if not self._lacks:
+            return ()
+        now, earlier = self._lacks[-1], self._lacks[0]
+        nodes = sorted({*now, *earlier})
+        return tuple(Lack(node, now[node], earlier[node]) for node in nodes if now[node] or earlier[node])
+
+
+def _lack_of(leader: Replica, peer: Progress, need: LogIndex) -> int:
+    """The bytes of committed entries that the member lacks, and of the snapshot that it needs. A member that
+    has what was committed a second or two ago lacks nothing."""
+    core = leader.core
+    if peer.match >= core.checked_commits[0]:
+        return 0
+    log_bytes = core.log.bytes_between(min(need, core.commit), core.commit)
+    needs_snapshot = peer.state is ProgressState.SNAPSHOT or need < core.log.base_index
+    return log_bytes + (leader.machine.byte_count() if needs_snapshot else 0)
