@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import click
 
-from kvstore.base.encoding.cluster_status import NodeRow, decode_status
+from kvstore.base.encoding.cluster_status import Behind, NodeRow, decode_status
 from kvstore.cli import exit_codes
 from kvstore.cli.cluster.responses import as_object, rows_of
 from kvstore.cli.command import Command
@@ -18,6 +18,7 @@ from kvstore.cli.global_settings import Settings
 from kvstore.errors import KvError, NotFound
 
 POLL_S = 0.5
+PROGRESS_S = 5.0
 
 
 @click.command("can-stop", cls=Command, short_help="Check that every shard would serve without a node.")
@@ -35,20 +36,23 @@ def can_stop(settings: Settings, node_id: str, wait: bool) -> None:
       kvctl node can-stop n3 --wait && ssh machine3 systemctl restart kvstored
     """
     until = time.monotonic() + ((settings.timeout_if_given() or math.inf) if wait else 0)
-    reported = None
+    reported, progress_at = None, 0.0
     while True:
         try:
             answer = _ask(settings, f"/v1/nodes/{quote(node_id, safe='')}/can-stop")
         except KvError as error:
             if not _is_unavailable(error) or time.monotonic() >= until:
                 raise
-            reasons = str(error)
+            reasons, behind = str(error), []
         else:
-            reasons = _reasons(answer)
+            reasons, behind = _reasons(answer), decode_status(answer.get("behind", []), list[Behind])
             if not answer["should_wait"] or time.monotonic() >= until:
                 break
         if reasons != reported:
             settings.tell(f"waiting: {(reported := reasons)}")
+        if behind and time.monotonic() >= progress_at:
+            settings.tell("; ".join(map(str, behind)))
+            progress_at = time.monotonic() + PROGRESS_S
         time.sleep(POLL_S)
     settings.show_on_request(answer)
     if answer["should_wait"]:

@@ -66,6 +66,8 @@ def status(settings: Settings) -> None:
         shown["troubles"] = [f"{each.node} {each.name}: {each.detail}" for each in state.troubles]
     if "moving" in found:
         shown["moving"] = [f"shard {shard_name(each.id)} {moves_text(each.moves)}" for each in state.moving]
+    if state.behind:
+        shown["behind"] = [str(each) for each in state.behind]
     if "resizing" in found:
         shown["resizing"] = progress_of(state) or False
         del shown["replication_pending"]

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
+from kvstore.base.encoding.cluster_status import Behind
 from kvstore.node.meta.stopping import ShardAtRisk
 from kvstore.node.safety import VerifiedReplica
 from kvstore.types import NodeId, ReplicaId, ShardId
@@ -68,6 +69,8 @@ class CanStopRow(msgspec.Struct, frozen=True):
     should_wait: bool
     """Whether some shard is at risk for a temporary reason, so that it is worth asking again."""
     shards: list[ShardAtRisk]
+    behind: list[Behind] | msgspec.UnsetType = msgspec.UNSET
+    """With `should_wait`: the nodes that are behind, if any."""
 
 
 class RouteRow(msgspec.Struct, frozen=True):

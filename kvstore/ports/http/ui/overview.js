@@ -71,6 +71,9 @@ function health({ cluster, shards }, warningCount) {
       : plural(cluster.shards, "shard"),
     `replication ${cluster.replication}`,
     !leaderless && plural(keyCount, "key"),
+    ...(cluster.behind ?? []).map(
+      (each) => `${each.node} lacks ${size(each.bytes)}, and is ${each.gaining ? "" : "not "}catching up`,
+    ),
   ];
   const warnings =
     warningCount > 0 &&

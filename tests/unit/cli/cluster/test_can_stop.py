@@ -29,9 +29,11 @@ def test_nodes_of_an_earlier_release_are_passed_over(run: Run, cluster: LiveClus
 
 def test_not_yet_is_exit_code_7_unless_it_is_waited_out(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     no = {"can_stop": False, "should_wait": True, "shards": [{"shard": 2, "detail": "n3 is behind"}]}
+    no["behind"] = [{"node": "n3", "bytes": 5_000_000, "gaining": True}]
     answers = [no, no, no, {"can_stop": True, "should_wait": False, "shards": []}]
     monkeypatch.setattr(can_stop, "POLL_S", 0)
     monkeypatch.setattr(can_stop, "_ask", lambda *_: answers.pop(0))
     assert run("node", "can-stop", "n1").exit_code == 7
     waited = run("node", "can-stop", "n1", "--wait")
     assert (waited.exit_code, waited.stderr.count("shard 2: n3 is behind"), answers) == (0, 1, [])
+    assert "n3 lacks 5.0 MB, and is catching up" in waited.stderr

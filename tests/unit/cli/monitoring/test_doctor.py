@@ -76,6 +76,14 @@ def test_history_that_is_dropped_early_is_a_warning() -> None:
     assert (finding.state, "shard 0 keeps 200 MB" in finding.found) == (WARNING, True)
 
 
+@pytest.mark.parametrize(("is_gaining", "state"), [(True, OK), (False, WARNING)])
+def test_a_running_node_that_does_not_catch_up_is_a_warning(is_gaining, state):
+    behind = [{"node": "n2", "bytes": 52_300_000, "gaining": is_gaining}]
+    finding = findings(survey(), survey(behind=behind))["catching up"]
+    assert (finding.state, "n2 lacks 52.3 MB" in finding.found) == (state, True)
+    assert "catching up" not in findings(survey(), survey(behind=behind, nodes={"n2": {"up": False}}))
+
+
 def agreed(*hours: int, compares: int = 1) -> ClusterSample:
     settings = f"kv_scrub_interval_seconds 86400\nkv_scrub_compares {compares}\n"
     n1, n2 = (f'{settings}kv_scrub_agreement_age_seconds{{shard="0"}} {3600 * each}\n' for each in hours)

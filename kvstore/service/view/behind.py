@@ -1,0 +1,18 @@
+"""Adds up what the nodes report of each other's lag (`node/disk/log_needs.py`)."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from kvstore.base.encoding.cluster_status import Behind
+from kvstore.node.safety import Statuses
+from kvstore.types import NodeId
+
+
+def behind(statuses: Statuses) -> list[Behind]:
+    now, earlier = Counter[NodeId](), Counter[NodeId]()
+    for status in statuses.values():
+        for lack in status.lacks:
+            now[NodeId(lack.node)] += lack.byte_count
+            earlier[NodeId(lack.node)] += lack.earlier_bytes
+    return [Behind(node, now[node], now[node] < earlier[node]) for node in sorted(now) if now[node] > 0]
