@@ -20,6 +20,7 @@ from tempfile import TemporaryDirectory
 from tests.sim.checks.coverage import Coverage
 from tests.sim.faults.lasting import FAULTS
 from tests.sim.runs.aim import Aim
+from tests.sim.runs.away import Away
 from tests.sim.runs.bad_day.scenario import BadDay
 from tests.sim.runs.cluster_changes import splits_shards
 from tests.sim.runs.copies.scenario import Copies
@@ -41,6 +42,7 @@ KINDS: dict[str, type[Scenario]] = {
     "cores": WithCores,
     "copies": Copies,
     "sick": Sick,
+    "away": Away,
     "holders": Holders,
     "together": Together,
 }
@@ -73,6 +75,7 @@ def main() -> int:
     kinds.add_argument("--cores", action="store_true", help="machines with several cores, see with_cores.py")
     kinds.add_argument("--copies", action="store_true", help="backups and standbys, see copies/scenario.py")
     kinds.add_argument("--sick", action="store_true", help="one lasting fault, see sick.py")
+    kinds.add_argument("--away", action="store_true", help="a member catches up, see away.py")
     kinds.add_argument("--holders", action="store_true", help="leases and locks, see holders/scenario.py")
     kinds.add_argument("--together", action="store_true", help="everything at once, see together/scenario.py")
     parser.add_argument("--fault", choices=FAULTS, help="with --sick: this fault in every seed")
