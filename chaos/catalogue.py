@@ -6,6 +6,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from chaos.faults.absence import Away
 from chaos.faults.clocks import FakedClocks, can_fake_clocks
 from chaos.faults.containers import COMPOSE_NEMESES, Isolate, can_isolate
 from chaos.faults.cores import CORE_NEMESES
@@ -39,7 +40,7 @@ _NOT_WITH_GROW = (Resize.kind, Split.kind, Power.kind, FullDisk.kind, ClockJump.
 """These change the same numbers, or prepare only the nodes that exist at the start."""
 _NOT_WITH_CORES = (*_BY_STRACE, Clock.kind, Grow.kind)
 """These take a machine for one process, or for one node."""
-_OF_FILES = {FlipBits.kind: FlipBits, WrongValue.kind: WrongValue}
+_OF_FILES = {FlipBits.kind: FlipBits, WrongValue.kind: WrongValue, Away.kind: Away}
 _OF_LOCAL_NODES: dict[str, Callable[[LocalCluster, random.Random], Nemesis]] = {
     Resize.kind: Resize,
     Grow.kind: Grow,

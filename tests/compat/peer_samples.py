@@ -205,6 +205,7 @@ GROWN: list[peer.PeerMessage] = [
         trouble_codes=(("disk_space", "only-deletes"),),
         confirming=(ShardId(7),),
         guards_peers=True,
+        lacks=(peer.Lack(N2, 70_000, -5),),
         vitals=Vitals(900, 200, 350, (N1,), (N2,)),
         penalties=(Penalty("bad_link", (N1, N2), 60.0, 1.5),),
         standby=("paris", 1_800_000_000_000),

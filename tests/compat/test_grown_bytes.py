@@ -114,13 +114,14 @@ def test_messages_of_the_sixth_release_are_not_dated() -> None:
     assert [decode(bytes.fromhex(each))[0].sent_at for each in (heartbeat, envelope)] == [None, None]
 
 
-def test_a_status_of_the_sixth_or_seventh_release_lacks_the_later_fields() -> None:
+def test_a_status_of_the_sixth_to_eighth_release_lacks_the_later_fields() -> None:
     lines = map(str.split, GOLDEN.read_text().splitlines())
-    [sixth], [seventh], [new] = (
+    [sixth], [seventh], [eighth], [new] = (
         decode(bytes.fromhex(frame)) for name, frame in lines if name == "StatusReply"
     )
     assert sixth == replace(seventh, trouble_codes=None)
-    assert seventh == replace(new, confirming=(), guards_peers=None)
+    assert seventh == replace(eighth, confirming=(), guards_peers=None)
+    assert eighth == replace(new, lacks=())
 
 
 def test_a_refusal_of_the_eighth_release_names_no_processes() -> None:

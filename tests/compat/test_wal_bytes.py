@@ -25,6 +25,8 @@ from kvstore.core.wal import (
     WalSettings,
     batch,
 )
+from kvstore.core.wal.index import Piece
+from kvstore.core.wal.kept import KeptSegments
 from kvstore.core.wal.record import Inventory, InventoryLine, Relocated, decode, encode
 from kvstore.core.wal.segment import Header, encode_header, parse_header
 from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
@@ -104,6 +106,17 @@ def test_a_batch_is_written_as_the_golden_bytes_and_read_from_them() -> None:
     ]
     assert read == RECORDS[:2]
     assert [row[4] for row in found.rows] == [41, 42]
+
+
+def test_the_index_of_a_kept_segment_is_written_as_the_golden_bytes_and_read_from_them() -> None:
+    pieces = {(SHARD, INCARNATION): [Piece(300, 302, Term(5), 12, 512, 1536, 4567, 350, is_closed=True)]}
+    golden_bytes = bytes.fromhex("9a42312491929203029199cd012ccd012e050ccd0200cd0600cd11d7cd015ec3")
+    disk = SimFiles()
+    disk.mkdirs("/wal")
+    disk.create("/wal/segment", 4096).close()
+    KeptSegments(disk, "/wal").keep(12, "/wal/segment", pieces)
+    assert disk.read("/wal/kept-0000000000000012.index") == golden_bytes
+    assert KeptSegments(disk, "/wal").load() == [pieces]
 
 
 def test_a_log_of_golden_bytes_is_recovered() -> None:

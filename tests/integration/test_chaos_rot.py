@@ -1,4 +1,4 @@
-"""Bit rot in real files, during moves, splits and backups."""
+"""Bit rot in real files during moves, splits and backups, and logs that are read back from them."""
 
 import subprocess
 import sys
@@ -12,7 +12,7 @@ from chaos.targets.local import PROJECT
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 
-@pytest.mark.parametrize("nemeses", ["flip-bits,resize,split", "wrong-value"])
+@pytest.mark.parametrize("nemeses", ["flip-bits,resize,split", "wrong-value", "away,kill-leader"])
 def test_the_cluster_returns_to_three_intact_copies(tmp_path: Path, nemeses: str) -> None:
     command = [sys.executable, "-m", "chaos", "run", "--nemesis", nemeses, "--shards", "2"]
     command += ["--think", "150", "--minutes", "2", "--directory", str(tmp_path)]

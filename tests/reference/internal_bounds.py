@@ -228,6 +228,7 @@ store.write_batch: FETCHED_KEYS_MAX FETCHED_BYTES_MAX PAGE_RECORDS_MAX PAGE_BYTE
 base.tls.transport: RECORD_BYTES_MAX
 core.raft.progress: WINDOW_BYTES_MIN
 core.wal.reclaim: READ_BYTES_MAX
+core.wal.wal: PIECES_MAX
 core.wal.recovery: INVENTORY_BYTES_MAX
 core.wal.segment: IDENTITY_BYTES_MAX
 core.wire.peer: FRAME_BYTES_MAX

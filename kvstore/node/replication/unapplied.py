@@ -30,6 +30,14 @@ def is_over_bound(replica: Replica, replicas: Collection[Replica], budget_bytes:
     return sum(each.unapplied_bytes for each in replicas) > max(BYTES_MAX, budget_bytes)
 
 
+def fills_log_first(follower: Replica, append: AppendRequest) -> bool:
+    """Whether the follower should spend its time on receiving rather than applying: it is slow to apply, and
+    even this append leaves its log behind. A majority may need that log at any moment, and receiving an entry
+    costs a fraction of applying it."""
+    is_slow = follower.lag.is_lagging and follower.core.is_sated
+    return is_slow and bool(append.entries) and append.entries[-1].index < append.commit
+
+
 def emptied(append: AppendRequest, follower: Replica) -> AppendRequest:
     """An empty append at the follower's commit index, where its log matches that of every current leader. It
     still serves as a heartbeat. It is never rejected, which would make the leader resend entries at once."""

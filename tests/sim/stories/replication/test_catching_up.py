@@ -242,6 +242,22 @@ def test_a_backlog_stays_on_disk_and_is_applied_from_there():
 
 
 @pytest.mark.slow
+def test_a_slow_follower_fills_its_log_before_it_applies():
+    script, _ = with_backlog_at_n3()
+    follower, leader = script.replica(N3), script.replica(N1)
+    script.part(N3)
+    script.fill(N1, 100, "missed", VALUE)
+    script.mend()
+    script.network.delays[N1, N3] = 0.02
+    last_index, applied = follower.core.last_index, follower.machine.applied
+    script.run_until(lambda: follower.core.last_index > last_index, 5.0, "entries arrive")
+    del follower.machine.engine.is_stalled
+    script.run_until(lambda: follower.core.last_index == leader.core.last_index, 5.0, "its log is full")
+    assert follower.machine.applied == applied
+    assert catch_up(script) == 0
+
+
+@pytest.mark.slow
 def test_a_replica_with_its_backlog_on_disk_can_lead():
     script, written = with_backlog_at_n3()
     script.replica(N1).core.transfer_leadership(script.replica(N3).me)
