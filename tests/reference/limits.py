@@ -210,8 +210,8 @@ GROUPS = {
         (
             "committed entries that a node has yet to apply",
             "node.replication.unapplied:BYTES_MAX",
-            "above an equal share, a leader refuses writes above 16 KiB that store data (429). A follower takes no "
-            "entries, but only above the budget of the kept log if that is more",
+            "above an equal share, a leader refuses writes above 16 KiB that store data (429). "
+            "A follower takes no entries, but only above the budget of the kept log if that is more",
         ),
         (
             "writes above 16 KiB that a node runs at once; half as much again with many shards",

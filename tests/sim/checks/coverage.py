@@ -48,6 +48,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.base.tcp",
         "kvstore.base.tcp.acceptor",
         "kvstore.base.tcp.connection",
+        "kvstore.base.tcp.dial",
         "kvstore.base.tcp.eviction",
         "kvstore.base.tcp.listener",
         "kvstore.base.tcp.stages",

@@ -26,10 +26,10 @@ def started(shards=1, **settings):
     return script
 
 
-def with_absent_n3(count=100, **settings):
+def with_absent_n3(count=100, value=VALUE, **settings):
     script = started(**settings)
     script.kill(N3)
-    script.fill(N1, count, "missed", VALUE)
+    script.fill(N1, count, "missed", value)
     script.run(6.0)
     return script
 
@@ -160,7 +160,7 @@ def test_the_log_that_is_written_during_a_slow_snapshot_is_kept():
 
 @pytest.mark.slow
 def test_shards_share_their_reads():
-    script = with_absent_n3(400, shards=16)
+    script = with_absent_n3(600, "v" * 700, shards=16)
     wal = node(script, N1).wal
     script.restart(N3)
     assert catch_up(script) == 0
