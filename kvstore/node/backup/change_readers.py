@@ -35,9 +35,9 @@ class ChangeReaders:
         self._update()
 
     @property
-    def may_pin(self) -> bool:
-        """Whether change readers may keep history from compaction. They may not while any node's disk is
-        full."""
+    def must_pin(self) -> bool:
+        """Whether a report fails if its pins cannot be written. It does not while any node's disk is full,
+        because readers must be able to read a cluster that cannot write."""
         return not self._host.full_nodes
 
     def lags_s(self) -> dict[str, float]:

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from kvstore import levels
 from kvstore.base.runtime.protocols import Lane
@@ -25,6 +26,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.kv.ops import LowerHistoryBound
+from kvstore.store.machine import Machine
 from kvstore.types import NodeId, node_of
 
 log = logging.getLogger(__name__)
@@ -90,6 +92,9 @@ class HistoryRoom:
         self._own_bytes: int | None = None
         self._needed_at = -math.inf
         self._pass_count = 0
+        self._live_bytes: WeakKeyDictionary[Machine, int] = WeakKeyDictionary()
+        """The least that each tablet has held besides its history, since its last rewrite and since the disk
+        became short."""
         self.is_short = False
         """Whether a rewrite could leave this disk less than twice `free_bytes_min`."""
         self.is_lowered = False
@@ -106,6 +111,11 @@ class HistoryRoom:
         self._report()
         above_bytes = free_bytes - 2 * self._free_bytes_min
         self.is_short = above_bytes < PIECE_BYTES and above_bytes < self._tablet_bytes()
+        if self.is_short:
+            for replica in list(host.replicas.values()):
+                self._dead_bytes(replica)
+        else:
+            self._live_bytes.clear()
         self._own_bytes = self._own_allowance(free_bytes, pass_count) if self._is_on else None
         self._pass_count = pass_count
         if self._own_bytes is not None:
@@ -121,27 +131,50 @@ class HistoryRoom:
         return [self._size_of(replica) for replica in list(self._host.replicas.values())]
 
     def must_drop_more(self, replica: Replica, free_bytes: int) -> bool:
-        """Whether the replica drops history early, and still has too much for a rewrite to copy. The bound
-        falls with each pass of `ManualCompaction`."""
-        bound = replica.machine.lowered_history_bytes_max
-        if not bound or replica.machine.byte_count() > PIECE_BYTES:
-            return False
+        """Whether the replica is about to drop history early, and still has too much for a rewrite to copy
+        while writes go on."""
         size = self._size_of(replica)
-        # While more is about to be dropped, also wait for room for the writes that go on meanwhile.
-        margin_bytes = min(size.disk_bytes, self._free_bytes_min) if size.written_bytes > bound else 0
-        return size.disk_bytes + margin_bytes > free_bytes
+        if min(size.disk_bytes, PIECE_BYTES) + min(size.disk_bytes, self._free_bytes_min) <= free_bytes:
+            return False
+        if not 0 < self._majority_bytes(replica) < size.written_bytes:
+            return False
+        return self._read(replica, lambda machine: not machine.is_history_pinned()) > 0
+
+    def is_worth_rewriting(self, replica: Replica, free_bytes: int) -> bool:
+        """Whether the replica has dropped enough history early to be worth a rewrite's copy, and that copy
+        would not make the disk full."""
+        if not (self.is_short and replica.machine.lowered_history_bytes_max):
+            return False
+        tablet_bytes, dead_bytes = replica.machine.byte_count(), self._dead_bytes(replica)
+        is_enough = dead_bytes > min(tablet_bytes, self._free_bytes_min) // KEPT_SHARE
+        return is_enough and min(tablet_bytes - dead_bytes, PIECE_BYTES) <= free_bytes - self._free_bytes_min
+
+    def on_rewritten(self, replica: Replica) -> None:
+        if self._live_bytes.pop(replica.machine, None) is not None:
+            self._dead_bytes(replica)
+
+    def _dead_bytes(self, replica: Replica) -> int:
+        """Estimate what a rewrite would free, as the growth of all that is not history."""
+        machine = replica.machine
+        other_bytes = machine.byte_count() - self._size_of(replica).written_bytes
+        self._live_bytes[machine] = min(other_bytes, self._live_bytes.get(machine, other_bytes))
+        return other_bytes - self._live_bytes[machine]
 
     def _tablet_bytes(self) -> int:
         return sum(replica.machine.byte_count() for replica in self._host.replicas.values())
 
     def _size_of(self, replica: Replica) -> Size:
+        written_bytes = self._read(replica, Machine.history_bytes)
+        return Size(written_bytes, written_bytes and min(written_bytes, replica.machine.byte_count()))
+
+    def _read(self, replica: Replica, read: Callable[[Machine], int]) -> int:
+        """Return 0 if the tablet is damaged."""
         try:
-            written_bytes = 0 if replica.health.has_failed_read else replica.machine.history_bytes()
+            return 0 if replica.health.has_failed_read else read(replica.machine)
         except Fatal as error:
             replica.read_failed(error)
             self._host.mark_dirty(replica)
-            return Size(0, 0)
-        return Size(written_bytes, written_bytes and min(written_bytes, replica.machine.byte_count()))
+            return 0
 
     # ---- what this node has room for -------------------------------------------------------------
 
@@ -151,7 +184,8 @@ class HistoryRoom:
         is_yielding = earlier is not None or self.is_lowered
         if not (is_yielding or self.is_short):
             return None
-        if earlier is not None and self.is_short and pass_count == self._pass_count:
+        is_full = free_bytes < free_bytes_min
+        if earlier is not None and self.is_short and pass_count == self._pass_count and not is_full:
             # Until the next rewrite, dropped history still takes its space, and would pass for live data.
             return earlier
         sizes = self.sizes()
@@ -169,7 +203,11 @@ class HistoryRoom:
             not is_yielding or now - self._needed_at > LINGER_S or free_bytes >= SHORT_TIMES * free_bytes_min
         ):
             return None
-        return fair_bound(written, room_bytes * sum(written) // disk_bytes)
+        bound = fair_bound(written, room_bytes * sum(written) // disk_bytes)
+        if free_bytes < min(PIECE_BYTES, 2 * max(each.disk_bytes for each in sizes)):
+            # Dropped history frees nothing until a rewrite has copied the rest into the free space.
+            return min(bound, max(free_bytes // 2, free_bytes_min // KEPT_SHARE))
+        return bound
 
     # ---- what the shards keep --------------------------------------------------------------------
 

@@ -33,6 +33,7 @@ from kvstore.errors import (
     Compacted,
     DiskFull,
     InvalidArgument,
+    KvError,
     NotFound,
     ShardSealed,
     Unavailable,
@@ -56,6 +57,8 @@ PAGE_SLICES: Final = 8
 PIN_MS: Final = 300_000
 """How long a shard keeps a change reader's unread changes from being compacted, counted from the reader's
 last request to keep them."""
+FULL_PIN_S: Final = 1.0
+"""How long a report waits for its pins while a disk is full."""
 
 
 class Changes:
@@ -139,9 +142,12 @@ class Changes:
             await change_readers.enrol(name, context.deadline)
         if report.lag_ms is not None:
             change_readers.report(name, report.lag_ms)
-        if change_readers.may_pin:
+        deadline, ignored = context.deadline, list[type[KvError]]()
+        if not change_readers.must_pin:
+            deadline, ignored = min(deadline, self._backend.runtime.now() + FULL_PIN_S), [KvError]
+        with suppress(*ignored):
             await gather(
-                spawn(self._write(context, [shard], PinChanges(name.encode(), revision, PIN_MS)))
+                spawn(self._write(deadline, [shard], PinChanges(name.encode(), revision, PIN_MS)))
                 for shard, revision in pins.items()
             )
 
@@ -154,7 +160,7 @@ class Changes:
         """Forget the reader and release its pins. If it still runs, its next report enrols it again."""
         self._check(context)
         _check_name(name)
-        await self._write(context, list(self._router.shards()), PinChanges(name.encode(), 0, 0))
+        await self._write(context.deadline, list(self._router.shards()), PinChanges(name.encode(), 0, 0))
         await self._backend.view.change_readers.retire(name, context.deadline)
 
     def _check(self, context: Context, request: CutRequest | None = None) -> None:
@@ -181,8 +187,8 @@ class Changes:
             raise Unavailable(f"this node is not at feature level {query.LEVEL} yet", retry_after=1)
         return (await self._router.read(shard, query, "linearizable", context.deadline)).value
 
-    async def _write(self, context: Context, shards: list[ShardId], op: PinChanges) -> None:
-        await ask_shards(self._router, shards, lambda at, _: self._router.run(at, op, context.deadline))
+    async def _write(self, deadline: float, shards: list[ShardId], op: PinChanges) -> None:
+        await ask_shards(self._router, shards, lambda at, _: self._router.run(at, op, deadline))
 
 
 def _check_name(name: str) -> None:

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice, pairwise
 from typing import Final, NamedTuple
 
 import msgspec
@@ -197,10 +197,37 @@ class Compaction:
         size = records.history_size_of(engine.get(keys.HISTORY_SIZE))
         return _Holds.read(engine.get, now.clock_ms).is_due(known[0], known[-1], now, limits, size, 0)
 
+    def expired_through(self, engine: Engine, now: Meta, limits: StoreLimits) -> int:
+        """The last revision of the next slice of history that would be deleted if there were neither change
+        readers nor a lowered bound. 0 if there is none. Changes nothing."""
+        first = self._first(engine)
+        if first is None:
+            return 0
+        holds = _Holds.read(engine.get, now.clock_ms)._replace(change_readers={})
+        size = records.history_size_of(engine.get(keys.HISTORY_SIZE))
+        size = size and replace(size, lowered_bytes_max=0)
+        through, budget = 0, CHANGES_PER_OP
+        for record, following in pairwise(chain(_records(engine.scan, first.key), [None])):
+            assert record is not None
+            is_deletable = budget > 0 and (following is not None or record.is_large)
+            if not is_deletable or not holds.is_due(record, following or record, now, limits, size, 0):
+                break
+            through, budget = record.head.last_revision, budget - record.head.change_count
+        return through
+
+    def is_pinned(self, engine: Engine, clock_ms: int) -> bool:
+        """Whether a backup or a change reader keeps the oldest change record. Changes nothing."""
+        first, holds = self._first(engine), _Holds.read(engine.get, clock_ms)
+        pins = (*holds.pins.items(), *holds.change_readers.values())
+        return first is not None and _holds_back(pins, first.head.last_revision + 1, clock_ms)
+
     def oldest_offset(self, engine: Engine) -> int | None:
         """The `ChangeHead.offset` of the oldest change record, if there is one. Changes nothing."""
-        oldest = self._oldest[0] if self._oldest else next(_records(engine.scan, keys.CHANGE), None)
-        return None if oldest is None else oldest.head.offset
+        first = self._first(engine)
+        return None if first is None else first.head.offset
+
+    def _first(self, engine: Engine) -> _Record | None:
+        return self._oldest[0] if self._oldest else next(_records(engine.scan, keys.CHANGE), None)
 
     def _delete(self, batch: WriteBatch, budget: int, through: int) -> bool:
         """Deletes about `budget` changes at most. Returns whether the budget has run out."""

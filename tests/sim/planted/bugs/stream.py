@@ -101,12 +101,12 @@ def split_drops_reader_pins() -> Iterator[None]:
 
 @planted(
     0,
-    "a change reader's pins stay while a disk is full",
-    shown_by=TESTS + "test_a_full_disk_and_a_retirement_release_the_pins",
+    "a change reader keeps expired history while a disk is full",
+    shown_by=TESTS + "test_a_full_disk_and_a_retirement_free_pinned_history",
     sign="the history is freed",
 )
 def reader_pins_fill_the_disk() -> Iterator[None]:
-    with patch.object(Machine, "has_change_reader_pins", lambda self: False):
+    with patch.object(Machine, "expired_through", lambda self, clock_ms: 0):
         yield
 
 

@@ -10,11 +10,14 @@ from msgspec.structs import replace
 
 from kvstore import levels
 from kvstore.core.backup import reader
+from kvstore.errors import OutcomeUnknown
 from kvstore.node.disk import history_room
 from kvstore.node.features import SUPPORTED
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.server.scrape import fill_disk_use
+from kvstore.service.backup.changes import Changes
 from kvstore.types import NodeId
+from tests.sim.clients.stream_clients import ChangeReader, full_backup
 from tests.sim.runs.bad_day import full_disks
 from tests.sim.runs.bad_day.full_disks import FREE_BYTES_MIN, VALUE, leave_free
 from tests.sim.stages.change_stream import assert_like_a_backup, followed
@@ -128,7 +131,10 @@ def test_a_disk_that_other_files_fill_drops_history_only_if_that_helps(lacking_b
 
 
 @pytest.mark.slow
-def test_a_rewrite_waits_until_the_history_that_it_copies_fits() -> None:
+@pytest.mark.parametrize(
+    "piece_bytes", [history_room.PIECE_BYTES, FREE_BYTES_MIN // 2], ids=["small", "large"]
+)
+def test_a_rewrite_waits_until_the_history_that_it_copies_fits(piece_bytes) -> None:
     script = _started(N1, nodes=1)
     _overwrite(script, COUNT // 2)
     files, machine, pauses, rooms = script.cluster.machines[N1].files, _machine(script), [], []
@@ -138,6 +144,7 @@ def test_a_rewrite_waits_until_the_history_that_it_copies_fits() -> None:
         rooms.append(free_bytes - machine.history_bytes())
 
     with (
+        patch.object(history_room, "PIECE_BYTES", piece_bytes),
         patch.object(files, "free_bytes", return_value=free_bytes),
         patch.object(machine.engine, "pause_compactions", pauses.append),
         patch.object(machine.engine, "rewrite", rewrite),
@@ -145,6 +152,65 @@ def test_a_rewrite_waits_until_the_history_that_it_copies_fits() -> None:
         script.run(15.0)
     assert pauses == [True, False]
     assert min(rooms) > 0
+
+
+@pytest.mark.slow
+def test_rewrites_do_not_wait_for_history_that_a_backup_keeps() -> None:
+    script = _started(nodes=1)
+    keys = script.fill(N1, 60, value=VALUE)
+    script.run(3.0)
+    script.ask(N1, "POST", "/v1/backup?id=b")
+    for key in keys:
+        script.ask(N1, "DELETE", f"/v1/kv/{key}")
+    script.run(3.0)
+    leave_free(script.cluster, N1, FREE_BYTES_MIN - 40 * len(VALUE))
+    script.run(10.0)
+    assert 0 < _machine(script).lowered_history_bytes_max < _machine(script).history_bytes()
+    assert script.put(N1, "k", "v").status == 201
+
+
+@pytest.mark.slow
+def test_rewrites_do_not_wait_for_history_that_a_majority_has_room_for() -> None:
+    script = _started(N1, N2, N3)
+    _overwrite(script, COUNT // 2)
+    script.run(10.0)
+    machine, pauses = script.replica(N3).machine, [False]
+    with (
+        patch.object(
+            script.cluster.machines[N3].files, "free_bytes", return_value=machine.history_bytes() // 2
+        ),
+        patch.object(machine.engine, "pause_compactions", pauses.append),
+    ):
+        script.run(15.0)
+    assert machine.lowered_history_bytes_max
+    assert not pauses[-1]
+
+
+def _rewrites_under_light_load(live_count: int, spare_bytes: int, count: int) -> int:
+    """Overwrites a value each second on a disk that is short of space."""
+    script = _started(nodes=1)
+    script.fill(N1, live_count, value=VALUE)
+    script.ask(N1, "POST", "/v1/cluster/reclaim")
+    _overwrite(script, 8)
+    script.run(10.0)
+    leave_free(script.cluster, N1, FREE_BYTES_MIN + spare_bytes)
+    engine = _machine(script).engine
+    with patch.object(engine, "rewrite", wraps=engine.rewrite) as rewrite:
+        for _ in range(count):
+            assert script.put(N1, "page", VALUE[:1500]).status == 200
+            script.run(1.0)
+    assert _machine(script).lowered_history_bytes_max
+    return rewrite.call_count
+
+
+@pytest.mark.slow
+def test_a_tablet_is_rewritten_early_only_once_that_frees_enough() -> None:
+    assert 1 <= _rewrites_under_light_load(115, FREE_BYTES_MIN * 3 // 2 - 100_000, 40) <= 4
+
+
+@pytest.mark.slow
+def test_a_tablet_is_not_rewritten_early_if_its_copy_would_fill_the_disk() -> None:
+    assert not _rewrites_under_light_load(150, FREE_BYTES_MIN * 5 // 4, 25)
 
 
 @pytest.mark.slow
@@ -186,6 +252,41 @@ def test_the_pin_of_a_change_reader_advances_by_bytes() -> None:
         change_reader = followed(script)
         assert not _overwrite(script), "writes are refused"
         assert_like_a_backup(change_reader)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("starts_when_full", [False, True])
+def test_a_full_disk_drops_nothing_early_that_a_change_reader_has_not_read(starts_when_full) -> None:
+    script = _started()
+    change_reader = ChangeReader(script, *full_backup(script))
+    if starts_when_full:
+        leave_free(script.cluster, N3, FREE_BYTES_MIN - 1)
+        script.run(3.0)
+    change_reader.restart(reads=False)
+    script.run(1.0)
+    change_reader.kill()
+    _overwrite(script, 40)
+    script.run(10.0)
+    for name in (N1, N2, N3):
+        leave_free(script.cluster, name, FREE_BYTES_MIN - 100_000)
+    script.run(10.0)
+    assert 0 < _machine(script).lowered_history_bytes_max < _machine(script).history_bytes()
+    with patch.object(reader, "RENEW_BYTES", 5 * len(VALUE)):
+        change_reader.restart().caught_up()
+        script.run(10.0)
+    assert _machine(script).compacted
+
+
+@pytest.mark.slow
+def test_a_change_reader_starts_although_its_pin_cannot_be_written() -> None:
+    script = _started(nodes=1)
+    change_reader = followed(script, reads=False)
+    script.run(1.0)
+    leave_free(script.cluster, N1, 0)
+    script.run(3.0)
+    with patch.object(Changes, "_write", side_effect=OutcomeUnknown("no room")):
+        change_reader.restart(reads=False)
+        script.run_until(lambda: change_reader._reader.has_pinned, 3.0, "the first report is answered")
 
 
 @pytest.mark.slow
