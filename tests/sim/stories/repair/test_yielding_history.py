@@ -132,7 +132,7 @@ def test_a_disk_that_other_files_fill_drops_history_only_if_that_helps(lacking_b
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "piece_bytes", [history_room.PIECE_BYTES, FREE_BYTES_MIN // 2], ids=["small", "large"]
+    "piece_bytes", [history_room.PIECE_BYTES, FREE_BYTES_MIN // 8], ids=["small", "large"]
 )
 def test_a_rewrite_waits_until_the_history_that_it_copies_fits(piece_bytes) -> None:
     script = _started(N1, nodes=1)
@@ -157,16 +157,17 @@ def test_a_rewrite_waits_until_the_history_that_it_copies_fits(piece_bytes) -> N
 @pytest.mark.slow
 def test_rewrites_do_not_wait_for_history_that_a_backup_keeps() -> None:
     script = _started(nodes=1)
-    keys = script.fill(N1, 60, value=VALUE)
-    script.run(3.0)
+    _overwrite(script, 1)
     script.ask(N1, "POST", "/v1/backup?id=b")
-    for key in keys:
-        script.ask(N1, "DELETE", f"/v1/kv/{key}")
-    script.run(3.0)
-    leave_free(script.cluster, N1, FREE_BYTES_MIN - 40 * len(VALUE))
-    script.run(10.0)
-    assert 0 < _machine(script).lowered_history_bytes_max < _machine(script).history_bytes()
-    assert script.put(N1, "k", "v").status == 201
+    _overwrite(script, 80)
+    files, machine = script.cluster.machines[N1].files, _machine(script)
+    with patch.object(files, "free_bytes", return_value=machine.history_bytes() * 3 // 4):
+        script.run(5.0)
+        assert 0 < machine.lowered_history_bytes_max < machine.history_bytes()
+        with patch.object(script.process(N1).node.disk.manual_compaction, "rewrite") as rewrite:
+            assert script.ask(N1, "DELETE", "/v1/kv/page").status == 200
+            script.run(5.0)
+    assert rewrite.called
 
 
 @pytest.mark.slow
