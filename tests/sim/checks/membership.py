@@ -188,9 +188,11 @@ def _doubled_count(configuration: Configuration) -> int:
 
 def _index_of_change(replica: Replica) -> int:
     """The index of the configuration in force. Later entries may have been applied with it (seed 698)."""
-    log = replica.core.log
-    applied = log.between(log.base_index, replica.machine.applied)
-    return max((entry.index for entry in applied if entry.kind == CONFIGURATION), default=log.base_index)
+    log, applied = replica.core.log, replica.machine.applied
+    if applied <= log.evicted_index:
+        return applied
+    entries = log.between(log.evicted_index, applied)
+    return max((entry.index for entry in entries if entry.kind == CONFIGURATION), default=log.evicted_index)
 
 
 def unmet_placements(cluster: SimCluster) -> list[str]:
