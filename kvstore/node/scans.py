@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvstore.node.replication.routing.router import Router
-from kvstore.store.kv.queries import Scan, ScanOptions
+from kvstore.store.kv.queries import Row, Scan, ScanOptions
 from kvstore.types import ShardId
 
 PAGE_BYTES: Final = 256 << 10
@@ -21,13 +21,13 @@ async def scan_all(
     start: bytes,
     end: bytes | None,
     deadline: Callable[[], float],
-    on_page: Callable[[list[Any]], Any] | None = None,
-) -> tuple[list[Any], int]:
-    """Returns the packed `Row`s as of one revision, and that revision. `deadline` is called for each page.
+    on_page: Callable[[list[Row]], Any] | None = None,
+) -> tuple[list[Row], int]:
+    """Returns the rows as of one revision, and that revision. `deadline` is called for each page.
     `on_page` is awaited with the rows of each page and may modify them.
 
     Raises: KvError; ShardSealed if the shard is split before the last page."""
-    rows: list[Any] = []
+    rows: list[Row] = []
     options: ScanOptions = {"bytes": PAGE_BYTES, "limit": PAGE_KEYS}
     while True:
         page = (await router.read(shard, Scan(start, end, options), "linearizable", deadline())).value

@@ -10,7 +10,7 @@ from kvstore.store.kv import mvcc
 from kvstore.store.kv.ops import PUT
 from kvstore.store.ops import OPS, Packed, declared
 from kvstore.store.request_identity import RequestIdentity
-from kvstore.store.results import REFUSED, SESSION_UNKNOWN, CommandResult, Result
+from kvstore.store.results import REFUSED, SESSION_UNKNOWN, CommandResult, Result, packed_result
 from kvstore.store.sessions import EarlierResults, Session, runs_of
 from kvstore.store.slices import RECORD_WORK, Steps
 from kvstore.store.write_batch import WriteBatch
@@ -99,6 +99,9 @@ def run_ops(batch: WriteBatch, ops: list[Packed], results: list[Result] | deque[
         else:
             shape, apply = OPS.get(op[0]) or declared(op[0])
             result: Any = apply(batch, shape(*op[1:]))
-            results.append((yield from result) if type(result) is GeneratorType else result)
+            if type(result) is GeneratorType:
+                result = yield from result
+            if results is not NOWHERE:
+                results.append(packed_result(result))
             batch.work += RECORD_WORK
             position += 1

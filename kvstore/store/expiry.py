@@ -29,7 +29,7 @@ from kvstore.store.locks.queue import expire_claim, expire_entry
 from kvstore.store.ops import applies
 from kvstore.store.redis.apply import note_dropped, publish_expired
 from kvstore.store.redis.ops import ExpireAndNotify
-from kvstore.store.results import OK, Result
+from kvstore.store.results import OK
 from kvstore.store.slices import Steps, steps_of
 from kvstore.store.txn.apply import expire_group, expire_refusal
 from kvstore.store.write_batch import WriteBatch
@@ -42,9 +42,9 @@ Handler = Callable[[WriteBatch, int, bytes], bool | Steps[bool]]
 
 @applies(ExpireAndNotify)
 @applies(Expire)
-def apply_expire(batch: WriteBatch, op: Expire) -> Steps[Result]:
+def apply_expire(batch: WriteBatch, op: Expire) -> Steps[ExpireResult]:
     if op.term != batch.term:
-        return ExpireResult(OK, batch.revision, 0, False).as_list()
+        return ExpireResult(OK, batch.revision, 0, False)
     limit = min(op.limit, EXPIRED_MAX)
     due: list[bytes] = []
     following: int | None = None
@@ -72,9 +72,7 @@ def apply_expire(batch: WriteBatch, op: Expire) -> Steps[Result]:
             yield
     if isinstance(op, ExpireAndNotify):
         publish_expired(batch, expired_keys)
-    return ExpireResult(
-        OK, batch.revision, done, following is not None and following <= batch.clock_ms
-    ).as_list()
+    return ExpireResult(OK, batch.revision, done, following is not None and following <= batch.clock_ms)
 
 
 def _expire_key(batch: WriteBatch, due_ms: int, key: bytes) -> bool:

@@ -8,8 +8,8 @@ field declared as a tuple or a struct may hold a list.
 To add an op:
 1. In the `ops.py` of its subject, declare a struct with an unused code and a `SPEC`. Derive it from
    `BaseOp[ItsResult]`, or from `KeyOp[ItsResult]` if it writes one key.
-2. Write the function that applies it, and decorate the function with `@applies(TheStruct)`. If it may
-   visit many keys, make it a generator that pauses (`slices.py`).
+2. Write the function that applies it, and decorate the function with `@applies(TheStruct)`. It returns
+   `ItsResult` or a `Refusal`. If it may visit many keys, make it a generator that pauses (`slices.py`).
 
 Codes and fields are disk and wire format: add fields only at the end and with a default, and never narrow a
 bound.
@@ -19,14 +19,15 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Callable, Collection, Iterable, Mapping
+from types import GeneratorType
 from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Final, Generic, NamedTuple, TypeVar, get_args
 
 import msgspec
 from msgspec import Meta
 
 from kvstore.errors import Fatal, InvalidArgument
-from kvstore.store.results import Ok, Result, require_ok
-from kvstore.store.slices import Steps, steps_of
+from kvstore.store.results import Ok, Refusal, Result, packed_result, require_ok
+from kvstore.store.slices import Steps
 
 if TYPE_CHECKING:
     from kvstore.store.txn.intents import Intents
@@ -127,11 +128,12 @@ class KeyOp(BaseOp[R], frozen=True):
 
 Op = BaseOp[Ok] | Packed
 """Both forms pack to the same bytes."""
+Apply = Callable[["WriteBatch", Any], R | Refusal | Steps[R | Refusal]]
 
 
 class DeclaredOp(NamedTuple):
     shape: type[BaseOp[Ok]]
-    apply: Callable[[WriteBatch, Any], Result | Steps[Result]]
+    apply: Apply[Ok]
 
 
 OPS: Final[dict[int, DeclaredOp]] = {}
@@ -141,14 +143,13 @@ KEY_CODES: Final[set[int]] = set()
 COPYING_CODES: Final[set[int]] = set()
 """The codes of the ops with `Spec.copies`."""
 
-_Apply = TypeVar("_Apply", bound="Callable[[WriteBatch, Any], Result | Steps[Result]]")
 _Shape = TypeVar("_Shape", bound=Shape)
 
 
-def applies(shape: type[BaseOp[Ok]]) -> Callable[[_Apply], _Apply]:
+def applies(shape: type[BaseOp[R]]) -> Callable[[Apply[R]], Apply[R]]:
     """Registers the decorated function as the implementation of an op."""
 
-    def register(apply: _Apply) -> _Apply:
+    def register(apply: Apply[R]) -> Apply[R]:
         code = shape.__struct_config__.tag
         assert isinstance(code, int), f"{shape.__name__} has no code"
         assert code not in OPS, f"two ops have code {code}"
@@ -178,7 +179,8 @@ def apply_op(batch: WriteBatch, op: Packed) -> Steps[Result]:
     shape, apply = declared(op[0])
     if batch.spend():
         yield
-    return (yield from steps_of(apply(batch, shape(*op[1:]))))
+    result: Any = apply(batch, shape(*op[1:]))
+    return packed_result((yield from result) if type(result) is GeneratorType else result)
 
 
 def checked_among(op: Any, shapes: Mapping[int, type[_Shape]]) -> _Shape | None:

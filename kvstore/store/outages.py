@@ -14,7 +14,7 @@ from kvstore import levels
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.ops import BaseOp, Positive, Runs, Spec, applies
-from kvstore.store.results import OK, Ok, Result
+from kvstore.store.results import OK, Ok
 from kvstore.store.write_batch import WriteBatch
 
 OUTAGE: Final = 117
@@ -28,9 +28,9 @@ class Outage(BaseOp[Ok], frozen=True, tag=OUTAGE):
 
 
 @applies(Outage)
-def _apply_outage(batch: WriteBatch, op: Outage) -> Result:
+def _apply_outage(batch: WriteBatch, op: Outage) -> Ok:
     batch.writes[keys.OUTAGES] = keys.number(total_ms(batch) + op.length_ms)
-    return [OK]
+    return Ok(OK)
 
 
 def total_ms(tablet: Engine | WriteBatch) -> int:

@@ -1,17 +1,18 @@
 """Result codes, and the base of the structs that name the fields of results.
 
 The result of an op is a list `[code, field, ...]`, the same on every replica. Sessions store these lists, the
-state hash covers them and nodes exchange them, so they are disk and wire format. Code that reads a result
-names its fields with the struct that its op declares (`BaseOp.result_of`). A list that is nested in a result
-or in an answer is named where it is read: `Item(*result.prev)`.
+state hash covers them and nodes exchange them, so they are disk and wire format. An apply function returns
+the struct that its op declares, or a `Refusal`, and `packed_result` makes the list. `BaseOp.result_of` turns
+it back into the struct. A nested list is named where it is read: `Item(*result.prev)`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NewType
 
 import msgspec
+from msgspec.structs import astuple
 
 from kvstore.errors import (
     Compacted,
@@ -84,13 +85,25 @@ READ_ONLY: Final = 89
 switchover's target follows this code. Callers get an error instead of this result."""
 
 Result = list[Any]
+Refusal = NewType("Refusal", list[Any])
+"""The result of an op that failed: a code other than OK, and the fields that follow it."""
 
 
 class Fields(msgspec.Struct, array_like=True, gc=False):
     """Names the elements of a list: a result, the answer to a query, or a part of either."""
 
     def as_list(self) -> list[Any]:
-        return list(msgspec.structs.astuple(self))
+        return [*astuple(self)]
+
+
+class Trimmed(Fields):
+    """Leaves out its last fields while they have their defaults, because earlier releases lack them."""
+
+    def as_list(self) -> list[Any]:
+        fields, defaults = [*astuple(self)], [*self.__struct_defaults__]
+        while defaults and fields[-1] == defaults.pop():
+            fields.pop()
+        return fields
 
 
 class Ok(Fields):
@@ -118,6 +131,10 @@ class CommandResult(msgspec.Struct, frozen=True, array_like=True):
     def is_sealed(self) -> bool:
         """Whether the shard has split, and refused the whole command."""
         return bool(self.results) and self.results[0][0] == SEALED
+
+
+def packed_result(result: Ok | Refusal) -> Result:
+    return result if isinstance(result, list) else result.as_list()
 
 
 def code_of(result: Result) -> int:

@@ -22,12 +22,13 @@ from kvstore.node.watch import Watches
 from kvstore.server.assembly import build_api
 from kvstore.service.backend import Backend
 from kvstore.store.commands import decode
+from kvstore.store.kv.ops import Item
 from kvstore.store.results import CommandResult
 from kvstore.types import ShardId
 from tests.support.api_node import StubCluster, StubRuntime, access_on, config_of
 
 VALUE = b"x" * 64
-ITEM = [VALUE, 7, 7, 1, None, None, None]
+ITEM = Item(VALUE, 7, 7, 1, None, None, None)
 OPS = 100
 
 
@@ -68,9 +69,7 @@ class NullRouter:
     def read_then(
         self, shard: ShardId, query: Any, consistency: str, deadline: float, done: Done, *_: Any
     ) -> None:
-        done(
-            ReadAnswer(shard, query.named(ITEM if query.NAME == "get" else [ITEM] * len(query.keys)), 5), None
-        )
+        done(ReadAnswer(shard, ITEM if query.NAME == "get" else [ITEM] * len(query.keys), 5), None)
 
 
 class NullTransport:

@@ -9,6 +9,7 @@ from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.files import OsFiles
 from kvstore.store import Engines, Machine, MemoryEngines, RocksEngines, commands
 from kvstore.store.engine.head_cache import HeadCacheBudget
+from kvstore.store.kv.queries import Get, Scan
 from kvstore.types import LogIndex, Term
 
 KEYS = 100_000
@@ -98,10 +99,10 @@ def run(name: str, engines: Engines, directory: str) -> None:
         )
     begun = time.thread_time()
     for key in keys[:50_000]:
-        machine.query(["get", key, None])
+        machine.query(Get(key))
     print(f"{name:8} {'get':32} {(time.thread_time() - begun) / 50_000 * 1e6:7.2f} us/op")
     begun = time.thread_time()
-    items = machine.query(["scan", b"", None, {"limit": 10_000}])[0]
+    items = machine.query(Scan(b"", None, {"limit": 10_000})).rows
     print(f"{name:8} {'scan':32} {(time.thread_time() - begun) / len(items) * 1e6:7.2f} us/item")
     begun = time.thread_time()
     machine.flush()()

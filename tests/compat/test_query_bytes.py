@@ -8,8 +8,9 @@ from kvstore.store import commands
 from kvstore.store.counters.queries import Counters
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.etcd import tree
-from kvstore.store.etcd.queries import EtcdGrowth, EtcdPage, EtcdRead, EtcdState
+from kvstore.store.etcd.queries import EtcdGrowth, EtcdPage, EtcdRead, EtcdState, State
 from kvstore.store.kv.queries import (
+    ChangePage,
     Changes,
     Clock,
     CountKeys,
@@ -19,6 +20,7 @@ from kvstore.store.kv.queries import (
     Info,
     Revision,
     Scan,
+    ScanPage,
     Wait,
     WantedChanges,
 )
@@ -32,12 +34,13 @@ from kvstore.store.leases.queries import (
     LeaseList,
     LeaseOwners,
     LeaseShards,
+    LeaseTimes,
     LeaseUses,
 )
-from kvstore.store.locks.queries import FindClaim, FindHolder, LastHold
+from kvstore.store.locks.queries import FindClaim, FindHolder, HolderAnswer, LastHold
 from kvstore.store.majority_loss.queries import Txns, Written
 from kvstore.store.ops import type_argument
-from kvstore.store.queries import QUERIES, decode
+from kvstore.store.queries import QUERIES, decode, packed_answer
 from kvstore.store.queues.queries import (
     CountEnded,
     CountExtended,
@@ -49,7 +52,7 @@ from kvstore.store.queues.queries import (
     Peek,
 )
 from kvstore.store.quotas.queries import QuotaUse, Sizes
-from kvstore.store.redis.queries import AnswerPiece, CountRedisKeys
+from kvstore.store.redis.queries import AnswerPiece, CountRedisKeys, KeyPage
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.restore.queries import FindRestore, HasVisibleKeys
 from kvstore.store.standby.queries import FindStandby, UsedLeases
@@ -57,6 +60,7 @@ from kvstore.store.stream.queries import ChangedLeases, Commits, HistoryWritten,
 from kvstore.store.stream.rows import ChangedRows, VersionedRows
 from kvstore.store.stream.timelines import FindTimeline
 from kvstore.store.switchover.ops import FindSwitchover
+from tests.support.packed_queries import ask_packed, encoded_answer
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
 
@@ -128,22 +132,33 @@ def test_every_query_has_a_sample():
 
 @pytest.mark.parametrize(("query", "sent"), SENT, ids=[sent[0] for _, sent in SENT])
 def test_a_query_keeps_its_bytes_and_gets_the_answer_that_it_declares(query, sent):
-    assert msgpack.packb(query.packed()) == msgpack.packb(sent)
+    assert query.encode() == msgpack.packb(sent)
     tablet = Tablet(MemoryEngines(SimFiles()), "t")
     tablet.run(commands.put(b"k", b"v"), Grant(b"l", 5000))
-    answer = msgpack.unpackb(msgpack.packb(tablet.machine.query(decode(msgpack.packb(sent)))))
-    declared = msgspec.convert(answer, type_argument(type(query)), builtin_types=(bytes,))
-    assert type(query.named(answer)) is type(declared)
-    assert msgspec.msgpack.encode(query.named(answer)) == msgspec.msgpack.encode(declared)
+    remote = encoded_answer(tablet.machine, decode(query.encode()))
+    assert query.decode_answer(remote) == tablet.machine.query(query)
+    assert query.decode_answer(remote) == msgspec.msgpack.decode(remote, type=type_argument(type(query)))
 
 
-def test_an_answer_may_lack_the_fields_that_later_releases_added():
-    assert FindHolder(b"n").named([b"v", 3, 900, 0]).permits == 1
-    assert Changes(1, {}).named([[], 2]).next_ordinal == 0
-    assert Scan(b"", None, {}).named([[], False, 1, None]).cost == 0
-    assert not FindLeases([b"l"]).named([[1, 5000, 9000]])[0].is_registered
+@pytest.mark.parametrize(
+    ("query", "answer", "sent"),
+    [
+        (FindHolder(b"n"), HolderAnswer(b"v", 3, 900, 0), [b"v", 3, 900, 0]),
+        (FindHolder(b"n"), HolderAnswer(b"v", 3, 900, 0, 2, []), [b"v", 3, 900, 0, 2, []]),
+        (Changes(1, {}), ChangePage([], 2), [[], 2]),
+        (Changes(1, {}), ChangePage([], 2, 7), [[], 2, 7]),
+        (Scan(b"", None, {}), ScanPage([], False, 1, None), [[], False, 1, None]),
+        (Scan(b"", None, {"metered": True}), ScanPage([], False, 1, None, 0), [[], False, 1, None, 0]),
+        (FindLeases([b"l"]), [LeaseTimes(1, 5000, 9000)], [[1, 5000, 9000]]),
+        (EtcdState(), State(1, -1, None), [1, -1, None]),
+        (CountRedisKeys(b"p", b"", None, 7, 5), KeyPage(1, 0, 0.0, None), [1, 0, 0.0, None]),
+    ],
+)
+def test_an_answer_lacks_the_unused_fields_that_later_releases_added(query, answer, sent):
+    assert msgspec.msgpack.encode(packed_answer(answer)) == msgpack.packb(sent)
+    assert query.decode_answer(msgpack.packb(sent)) == answer
 
 
 def test_a_scan_reports_its_cost_only_if_asked():
     tablet = Tablet(MemoryEngines(SimFiles()), "t")
-    assert tablet.machine.query(["scan", b"", None, {}]) == [[], False, 0, None]
+    assert ask_packed(tablet.machine, ["scan", b"", None, {}]) == [[], False, 0, None]

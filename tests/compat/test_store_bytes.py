@@ -14,6 +14,7 @@ from kvstore.store import Machine, MemoryEngines, StoreLimits, commands
 from kvstore.store.commands import RequestIdentity
 from kvstore.store.engine.memory import FILE
 from kvstore.types import ReplicaId
+from tests.support.packed_queries import ask_packed
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
 
@@ -94,10 +95,10 @@ def test_a_tablet_of_golden_bytes_opens_and_goes_on() -> None:
     machine = Machine(MemoryEngines(files).open("tablet"))
     assert f"{machine.state_hash:08x}" == golden()["hash"]
     assert (machine.applied, machine.applied_term, machine.key_count) == (22, 3, 3)
-    assert machine.query(["get", b"a\x00", 1])[0] == b"1"
-    assert machine.query(["get", b"a\x00", None]) == [b"2", 2, 1, 2, "a/b", None, None]
-    assert machine.query(["get", b"big", 4])[0] == b"x" * 1001
-    assert machine.query(["get", b"n", 10])[0] == b"8"
+    assert ask_packed(machine, ["get", b"a\x00", 1])[0] == b"1"
+    assert ask_packed(machine, ["get", b"a\x00", None]) == [b"2", 2, 1, 2, "a/b", None, None]
+    assert ask_packed(machine, ["get", b"big", 4])[0] == b"x" * 1001
+    assert ask_packed(machine, ["get", b"n", 10])[0] == b"8"
     tablet = Tablet(MemoryEngines(files), "tablet")
     tablet.term = 3
     assert tablet.run_as(IDENTITY, commands.put(b"k", b"v", prev=True), commands.delete(b"absent")).replayed

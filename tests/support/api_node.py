@@ -34,7 +34,16 @@ from kvstore.node.health import Check
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings, NodeRecord
 from kvstore.node.meta.records import MetaRecords
-from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Shortcut
+from kvstore.node.replication.calls import (
+    Answer,
+    Call,
+    Done,
+    ReadAnswer,
+    ReadCall,
+    Shortcut,
+    UnloggedCall,
+    WriteCall,
+)
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.telemetry.activity import Activity
 from kvstore.node.watch import Watches
@@ -65,6 +74,7 @@ from kvstore.store.splits.copier import Copier
 from kvstore.store.splits.ops import Seal
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, Term
+from tests.support.packed_queries import encoded_answer
 from tests.support.sim_files import SimFiles
 
 REPEATABLE_TXN_OPS = {
@@ -184,20 +194,18 @@ class InstantRouter:
     # ---- calls -----------------------------------------------------------------------------------
 
     def dispatch(self, call: Call) -> None:
-        """Supports only calls that have a shortcut."""
-        shortcut = call.shortcut
-        assert shortcut is not None
+        """Supports only unlogged calls, and writes that have a shortcut."""
         if call.is_doubtful:
-            call.payload = shortcut.for_resend(call.payload)
-        if not call.is_unlogged:
-            self._try_shortcut(call, shortcut)
+            call.prepare_resend()
+        if not isinstance(call, UnloggedCall):
+            self._try_shortcut(call, call.shortcut)
             return
-        self.calls.append(("memory", call.shard, call.payload))
+        self.calls.append(("memory", call.shard, call.request))
         self.deadlines.append(call.deadline)
 
         def answer() -> ReadAnswer:
             replica: Any = SimpleNamespace(shard=call.shard, led_term=self.terms[call.shard], me="n1/1")
-            value = shortcut.answer(replica, call.payload, self.clock_ms)
+            value = call.handler.answer(replica, call)
             # Encode and decode the value, as a peer link would.
             value = msgspec.msgpack.decode(msgspec.msgpack.encode(value))
             return ReadAnswer(call.shard, value, self.clock_ms)
@@ -220,10 +228,10 @@ class InstantRouter:
         key: Any = None,
         **flags: bool,
     ) -> None:
-        self._write(Call(shard, command, deadline, done, key, identified=identified, **flags))
+        self._write(WriteCall(shard, deadline, done, key, command=command, identified=identified, **flags))
 
-    def _write(self, call: Call) -> None:
-        command = call.payload
+    def _write(self, call: WriteCall) -> None:
+        command = call.command
         try:
             commands.check(command)
         except KvError as error:
@@ -239,9 +247,9 @@ class InstantRouter:
         self.deadlines.append(call.deadline)
         self._run(call, lambda: self._apply(call.shard, command))
 
-    def _try_shortcut(self, call: Call, shortcut: Shortcut) -> None:
+    def _try_shortcut(self, call: WriteCall, shortcut: Shortcut) -> None:
         replica: Any = SimpleNamespace(machine=self.machines[call.shard])
-        result = shortcut.answer(replica, call.payload, self.clock_ms)
+        result = shortcut.answer(replica, call.command, self.clock_ms)
         if result is None:
             self._write(call)
         else:
@@ -268,18 +276,9 @@ class InstantRouter:
         key: bytes | None = None,
     ) -> Call | None:
         assert wait_until <= deadline
-        self.calls.append(("wait", shard, tuple(query.packed())))
+        self.calls.append(("wait", shard, tuple(msgpack.unpackb(query.encode()))))
         self.deadlines.append(deadline)
-        call = Call(
-            shard,
-            query.packed(),
-            deadline,
-            done,
-            key,
-            consistency="linearizable",
-            wait_until=wait_until,
-            query=query,
-        )
+        call = ReadCall(shard, deadline, done, key, query=query, wait_until=wait_until)
         self.waiting.append(call)
         self._serve_wait(call)
         return call
@@ -297,12 +296,12 @@ class InstantRouter:
         try:
             if call.shard in self.fail:
                 raise self.fail[call.shard]
-            answer = self._read(call.shard, call.payload, "linearizable")
+            answer = self._read(call.shard, call.query, "linearizable")
         except KvError as error:
             self.waiting.remove(call)
             call.fail(error)
             return
-        if is_over or queries.waiting(call.payload).is_met(answer.value):
+        if is_over or call.query.is_met(answer.value):
             self.waiting.remove(call)
             call.finish(answer)
 
@@ -321,15 +320,14 @@ class InstantRouter:
         key: Any = None,
         **flags: bool,
     ) -> None:
-        self.calls.append((consistency, shard, tuple(query.packed())))
+        self.calls.append((consistency, shard, tuple(msgpack.unpackb(query.encode()))))
         self.deadlines.append(deadline)
-        # Encode and decode as a peer link would, to check that the query and its answer are serializable.
-        travelled = msgpack.unpackb(msgpack.packb(query.packed()))
-        call = Call(shard, travelled, deadline, done, key, consistency=consistency, query=query, **flags)
-        self._run(call, lambda: self._read(call.shard, travelled, consistency))
+        call = ReadCall(shard, deadline, done, key, query=query, consistency=consistency, **flags)
+        self._run(call, lambda: self._read(call.shard, query, consistency))
 
-    def _read(self, shard: ShardId, query: list[Any], consistency: str) -> ReadAnswer:
-        value = msgpack.unpackb(msgpack.packb(self.machines[shard].query(query)), strict_map_key=False)
+    def _read(self, shard: ShardId, query: Query, consistency: str) -> ReadAnswer:
+        # Encode and decode as a peer link would, to check that the query and its answer are serializable.
+        value = query.decode_answer(encoded_answer(self.machines[shard], queries.decode(query.encode())))
         staleness_s = self.staleness_s if consistency == "stale" else None
         return ReadAnswer(shard, value, int(self.machines[shard].clock_ms), staleness_s)
 

@@ -19,6 +19,7 @@ from kvstore.store.splits.copier import Copier
 from kvstore.store.splits.ops import NO_OBSTACLE, Seal
 from kvstore.store.txn import ops as txn
 from kvstore.types import ShardId
+from tests.support.packed_queries import ask_packed
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import VOTERS, Tablet
 
@@ -129,7 +130,7 @@ class Load:
             commands.put(key, b"7", lease=rng.choice([None] * 12 + self.leases))
             for key in rng.sample(self.keys, 2)
         ]
-        ends = self.tablet.machine.query(["lease_ends", 0, 100]) or [[1, b"far", 1, [HOME_SHARD]]]
+        ends = ask_packed(self.tablet.machine, ["lease_ends", 0, 100]) or [[1, b"far", 1, [HOME_SHARD]]]
         generation, lease, kind, shards = rng.choice(ends)
         return rng.choice(
             [
@@ -168,7 +169,7 @@ class Load:
         if not self.leases:
             return self._key_op()
         rng, lease = self.rng, self.rng.choice(self.leases)
-        generation = (self.tablet.machine.query(["lease", lease, None]) or [1])[0]
+        generation = (ask_packed(self.tablet.machine, ["lease", lease, None]) or [1])[0]
         return rng.choice(
             [
                 leases.Grant(lease, rng.randrange(1, 30_000)),

@@ -11,6 +11,7 @@ from kvstore.files import OsFiles
 from kvstore.store import CommandResult, Engines, Machine, MemoryEngines, RocksEngines, StoreLimits, commands
 from kvstore.store.commands import Op, RequestIdentity
 from kvstore.types import LogIndex, ReplicaId, Term
+from tests.support.packed_queries import ask_packed
 
 KIB = 1 << 10
 VOTERS = Configuration(voters=(ReplicaId("n1/1"), ReplicaId("n2/1"), ReplicaId("n3/1")))
@@ -74,14 +75,14 @@ class Tablet:
         return result
 
     def get(self, key: bytes, revision: int | None = None) -> Any:
-        return self.machine.query(["get", key, revision])
+        return ask_packed(self.machine, ["get", key, revision])
 
     def value(self, key: bytes, revision: int | None = None) -> bytes | None:
         item = self.get(key, revision)
         return None if item is None else item[0]
 
     def scan(self, start: bytes = b"", end: bytes | None = None, **options: Any) -> list[Any]:
-        answer: list[Any] = self.machine.query(["scan", start, end, options])
+        answer: list[Any] = ask_packed(self.machine, ["scan", start, end, options])
         return answer
 
     def reopen(self) -> None:

@@ -2,7 +2,7 @@
 
 Entries belong to one term of their shard's leader, and are lost when that term ends or the shard splits. The
 leader answers only under its lease with all committed entries applied, or after a quorum has confirmed its
-leadership (`Shortcut`). So a get returns the last acknowledged put or nothing. A late duplicate of an earlier
+leadership (`Handler`). So a get returns the last acknowledged put or nothing. A late duplicate of an earlier
 put has no effect (`kvstore.rules.caches.dedup`).
 
 A miss has a *fill token*: the shard, its term, the revision of the cache's settings, and the node's count
@@ -30,7 +30,7 @@ from kvstore.core.wire.cache_messages import (
     EntryOp,
 )
 from kvstore.errors import Conflict, KvError, NotFound, OutcomeUnknown
-from kvstore.node.replication.calls import Call, Done, Shortcut
+from kvstore.node.replication.calls import Done, Handler, UnloggedCall
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
 from kvstore.rules.caches.dedup import PutStatus, RecentPuts
@@ -137,7 +137,7 @@ class Pools:
         self._ended_terms: set[bytes] = set()
         """The key prefixes of the entries that the next sweep removes."""
         self._is_sweeping = False
-        self._shortcut = Shortcut(self._serve, peer.ForwardCached, lambda value: LeaderAnswer(*value).results)
+        self._handler = Handler(self._serve, peer.ForwardCached, lambda value: LeaderAnswer(*value).results)
         copy.on_change.append(self._on_change)
 
     def free_bytes(self, beside: str = "") -> int:
@@ -171,18 +171,18 @@ class Pools:
         is_forwarded: bool = False,
     ) -> None:
         """Run a request at the shard's leader. `done` gets a `ReadAnswer`, whose value is the list of the
-        fields of a `LeaderAnswer`. `Call` explains the other arguments."""
-        call = Call(
+        fields of a `LeaderAnswer`. `BaseCall` explains the other arguments."""
+        call = UnloggedCall(
             shard,
-            request,
             deadline,
             done,
             key,
-            consistency=None if request.changes else "linearizable",
+            request=request,
+            is_write=request.changes,
             identified=request.is_repeatable,
             is_doubtful=is_doubtful and request.changes,
             is_forwarded=is_forwarded,
-            shortcut=self._shortcut,
+            handler=self._handler,
         )
         self._router.dispatch(call)
 
@@ -209,7 +209,8 @@ class Pools:
 
     # ---- at the leader ---------------------------------------------------------------------------
 
-    def _serve(self, replica: Replica, request: CacheRequest, clock_ms: int) -> list[Any]:
+    def _serve(self, replica: Replica, call: UnloggedCall[CacheRequest]) -> list[Any]:
+        request = call.request
         pool = self.by_name.get(request.cache)
         if pool is None:
             raise NotFound(f"there is no cache {request.cache!r:.80}")

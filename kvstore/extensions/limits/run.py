@@ -35,7 +35,7 @@ from kvstore.core.placement import ShardMap
 from kvstore.errors import KvError, OutcomeUnknown, ShardSealed
 from kvstore.extensions.limits.leaderless import LeaderlessShards
 from kvstore.extensions.limits.policies import MatchedCheck
-from kvstore.node.replication.calls import Answer, Call, Shortcut
+from kvstore.node.replication.calls import Answer, Shortcut, WriteCall
 from kvstore.node.replication.routing.parts import Part, ask_by_key
 from kvstore.rules.limits import algorithms
 from kvstore.rules.limits.algorithms import Verdict
@@ -312,9 +312,9 @@ class Run:
                 ops.append(StrictCharge(check.cost, share_bytes, counters, position, is_kept, check.strict))
         identity = self._identity and self._identity.numbered(part.indexes)
         answered: Promise[Answer] = Promise()
-        command, identified = commands.encode(identity, ops), identity is not None
-        call = Call(shard, command, self._deadline, answered.settle, identified=identified, shortcut=REFUSE)
-        call.is_doubtful = part.is_doubtful
+        command = commands.encode(identity, ops)
+        call = WriteCall(shard, self._deadline, answered.settle, command=command, shortcut=REFUSE)
+        call.identified, call.is_doubtful = identity is not None, part.is_doubtful
         router.dispatch(call)
         try:
             answer = await self._unless_leaderless(shard, answered)

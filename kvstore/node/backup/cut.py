@@ -17,7 +17,6 @@ keeps its record of a commit while another participant is prepared, so such a co
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import starmap
 from typing import Final, NamedTuple
 
 from kvstore.base.runtime.promises import gather, sleep, spawn
@@ -25,7 +24,7 @@ from kvstore.base.runtime.protocols import Runtime
 from kvstore.errors import Unavailable
 from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
-from kvstore.store.majority_loss.queries import ROWS_MAX, TxnRow, Txns
+from kvstore.store.majority_loss.queries import ROWS_MAX, Txns
 from kvstore.store.txn.apply import COMMITTED, YES
 from kvstore.store.txn.ops import Pause
 from kvstore.types import ShardId
@@ -110,7 +109,7 @@ async def _is_half_done(router: Router, shards: Sequence[ShardId], deadline: flo
         after, has_more = b"", True
         while has_more:
             page = (await router.read(shard, Txns(after, ROWS_MAX), "linearizable", deadline)).value
-            for row in starmap(TxnRow, page.rows):
+            for row in page.rows:
                 after = row.txid
                 if row.state in txids:
                     txids[row.state].add(row.txid)

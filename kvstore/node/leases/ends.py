@@ -89,7 +89,7 @@ class LeaseEnds:
         """Deletes about `room` keys. Returns the number of deleted keys plus finished generations."""
         query = EndedLeases(home.after, GENERATIONS_MAX)
         try:
-            rows = query.named(replica.machine.query(query.packed()))
+            rows = replica.machine.query(query)
         except Fatal as error:
             replica.read_failed(error)
             rows = []

@@ -8,7 +8,6 @@ that now has its first hash token.
 from __future__ import annotations
 
 import logging
-from itertools import starmap
 from typing import Final, NamedTuple
 
 from kvstore.base.runtime.promises import Promise, gather, spawn
@@ -20,7 +19,7 @@ from kvstore.node.replication.routing.descendants import holders_of
 from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.majority_loss.ops import EndRecovery, Settle
-from kvstore.store.majority_loss.queries import TxnRow, Txns, Written
+from kvstore.store.majority_loss.queries import Txns, Written
 from kvstore.store.ops import BaseOp, R
 from kvstore.store.queries import A, Query
 from kvstore.store.restore.apply import SETTLING
@@ -117,7 +116,7 @@ class ClosedShards:
         while True:
             answer = await self._read(shard, Txns(after, ROWS))
             page = answer.value
-            for row in starmap(TxnRow, page.rows):
+            for row in page.rows:
                 known[row.txid], after = Known(row.state, row.participants, row.detail), row.txid
             if not page.has_more:
                 copy_ms = page.copy_clock_ms

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from itertools import starmap
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -116,7 +116,7 @@ class MapUpdater:
             scan = scan_all(self._router, META_SHARD, b"", None, lambda: self._runtime.now() + ANSWER_S)
             spawn(scan).on_done(self._on_scan)
 
-    def _on_scan(self, scanned: Promise[tuple[list[Any], int]]) -> None:
+    def _on_scan(self, scanned: Promise[tuple[list[Row], int]]) -> None:
         if scanned.error is not None:
             self._failed(scanned.error)
             return
@@ -129,7 +129,7 @@ class MapUpdater:
         found[QUOTAS_KEY] = b""
         found[SUCCESSOR_KEY] = encode(Successor())
         found[SPLITS_KEY] = encode(Splits(is_auto=self._map.splits.is_auto))
-        found.update((row.key, row.value) for row in starmap(Row, rows))
+        found.update((row.key, row.value) for row in rows)
         self._take(list(found.items()), revision)
 
     def _on_changes(self, page: ChangePage | None, error: BaseException | None) -> None:

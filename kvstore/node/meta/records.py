@@ -19,7 +19,7 @@ from kvstore.node.replication.routing.parts import read_shards
 from kvstore.node.replication.routing.router import Router
 from kvstore.store import commands
 from kvstore.store.kv.ops import Item, Put
-from kvstore.store.kv.queries import Get, Row, Scan
+from kvstore.store.kv.queries import Get, Scan
 from kvstore.store.results import OK
 from kvstore.types import META_SHARD, NodeId
 
@@ -92,7 +92,7 @@ class MetaRecords:
         for prefix in prefixes:
             query = Scan(prefix, prefix[:-1] + b"0", {"limit": limit, "keys_only": True})
             answers = await read_shards(self._router, self._router.shards(), query, deadline)
-            keys += (Row(*row).key for answer in answers.values() for row in answer.value.rows)
+            keys += (row.key for answer in answers.values() for row in answer.value.rows)
         return sorted(keys)[:limit]
 
     def announce(self, node: NodeId, record: NodeRecord, founding: Mapping[bytes, bytes], level: int) -> None:

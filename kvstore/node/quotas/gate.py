@@ -19,7 +19,7 @@ from kvstore.errors import Fatal, KvError, Overloaded, Unavailable
 from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.quotas import record
 from kvstore.node.quotas.ledger import QuotaLedger, UseSurvey
-from kvstore.node.replication.calls import Call, Done
+from kvstore.node.replication.calls import Done, WriteCall
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.parts import ask_shards
@@ -94,16 +94,16 @@ class _Account:
         self.failed: dict[object, int] = {}
         """The writes that ended without an answer, each with a log index. Such a write may still take effect,
         so it stays charged until that index is applied."""
-        self.held: dict[Call, _Held] = {}
+        self.held: dict[WriteCall, _Held] = {}
         self.held_bytes = 0
         self.awaited: set[bytes] = set()
         """The prefixes of the quotas for which writes are being held. Later writes under these quotas queue
         behind the held ones."""
         self.is_retry_due = False
 
-    def hold(self, call: Call, held: _Held) -> None:
+    def hold(self, call: WriteCall, held: _Held) -> None:
         self.held[call] = held
-        self.held_bytes += len(call.payload)
+        self.held_bytes += len(call.command)
         self.awaited |= held.prefixes
 
 
@@ -118,7 +118,7 @@ class QuotaGate:
         self.prefixes: tuple[bytes, ...] = ()
         self.refusal_counts = Counter[str]()
         self._accounts: dict[Replica, _Account] = {}
-        self._retried: dict[Call, _Held] = {}
+        self._retried: dict[WriteCall, _Held] = {}
         self._survey_count = 0
         self._is_counting = False
         cluster_map.on_change.append(self._on_map)
@@ -178,12 +178,12 @@ class QuotaGate:
 
     # ---- commands --------------------------------------------------------------------------------
 
-    def _screen(self, replica: Replica, call: Call) -> bool:
+    def _screen(self, replica: Replica, call: WriteCall) -> bool:
         """Carries out the verdict on a call, and returns whether the leader may propose it. A call that must
         wait is held. A refused prepare fails, and any other refused op is replaced by its refusal."""
         if not _holds_keys(replica) or call.done is None:
             return True
-        identity, ops = commands.decode(call.payload)
+        identity, ops = commands.decode(call.command)
         try:
             growths = [growth_of(unpack(op).puts(), self.prefixes, replica.machine.head) for op in ops]
             if not any(growths) or _repeats_a_vote(replica, ops[0]):
@@ -208,10 +208,10 @@ class QuotaGate:
                 call.fail(refused)
                 return False
             ops_left = [refusal or op for refusal, op in zip(verdict.refusals, ops, strict=True)]
-            call.payload = commands.encode(identity, ops_left)
+            call.command = commands.encode(identity, ops_left)
         return True
 
-    def _hold(self, account: _Account, call: Call, held: _Held) -> None:
+    def _hold(self, account: _Account, call: WriteCall, held: _Held) -> None:
         limits = account.replica.limits
         if len(account.held) >= limits.queue_ops_max or account.held_bytes >= limits.queue_bytes_max:
             detail = f"shard {call.shard} has {len(account.held)} writes waiting for a quota to be measured"
@@ -220,7 +220,7 @@ class QuotaGate:
             account.hold(call, held)
 
     def _on_done(
-        self, account: _Account, call: Call, done: Done, answer: Any, error: BaseException | None
+        self, account: _Account, call: WriteCall, done: Done, answer: Any, error: BaseException | None
     ) -> None:
         if error is None:
             self._release(account, call)

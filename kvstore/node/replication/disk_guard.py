@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from kvstore.core.wire.peer import DeleteAllowance
 from kvstore.errors import DiskFull, Fatal, Overloaded, ReadOnly
-from kvstore.node.replication.calls import Call
+from kvstore.node.replication.calls import WriteCall
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands, deletes
@@ -68,7 +68,7 @@ class _Credit(msgspec.Struct):
 class _Delete(msgspec.Struct):
     replica: Replica
     term: Term | None
-    call: Call
+    call: WriteCall
     sizes: Iterator[int]
     """Yields the sizes of the deleted keys that have not been added to `byte_count` yet."""
     byte_count: int = 0
@@ -122,13 +122,13 @@ class DiskGuard:
     def forget(self, node: NodeId) -> None:
         self._credits.pop(node, None)
 
-    def admits(self, replica: Replica, call: Call) -> bool:
+    def admits(self, replica: Replica, call: WriteCall) -> bool:
         """Whether the call may be proposed now. If not, the guard has failed it, or will queue or fail it
         later."""
         is_full = self._router.refuses_growth(replica)
         if not is_full and not (call.may_delete and self._credits_of(replica)):
             return True
-        ops = [unpack(op) for op in commands.decode(call.payload)[1]]
+        ops = [unpack(op) for op in commands.decode(call.command)[1]]
         if is_full and any(op.adds_data() and not self._frees(replica, op) for op in ops):
             if replica.machine.is_standby and any(Runs.ON_STANDBY not in op.SPEC.runs for op in ops):
                 call.fail(ReadOnly(STANDBY_REFUSAL))
@@ -219,7 +219,7 @@ class DiskGuard:
             and (node == me or not credit.allowance.is_optional or router.refuses_growth(replica))
         }
 
-    def _sizes(self, replica: Replica, call: Call, ops: list[BaseOp[Ok]]) -> Iterator[int]:
+    def _sizes(self, replica: Replica, call: WriteCall, ops: list[BaseOp[Ok]]) -> Iterator[int]:
         """Yields the sizes of what the ops would delete. If an op that expires keys or ends a lease would
         delete too much, its limit on keys is lowered. Its sender deletes the rest with later ops."""
         machine, clock_ms = replica.machine, replica.stamp_ms(self._host.runtime.now())
@@ -235,7 +235,7 @@ class DiskGuard:
                 break
             count += 1
             yield size
-        call.payload = commands.encode(None, [replace(op, limit=max(1, count))])
+        call.command = commands.encode(None, [replace(op, limit=max(1, count))])
 
     def _lets_pass(self, delete: _Delete) -> bool:
         """Subtracts the delete's size from the allowances and returns True. If the delete cannot run now,
@@ -276,7 +276,7 @@ class DiskGuard:
         has_time = call.deadline - self._host.runtime.now() > HELD_ANSWER_S
         if has_time and len(self._held) < HELD_MAX and self._held_bytes < HELD_BYTES_MAX:
             self._held.append(delete)
-            self._held_bytes += len(call.payload)
+            self._held_bytes += len(call.command)
         else:
             detail = (
                 f"the disk of {', '.join(nodes)} is nearly full, and is being made ready for more deletes"

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from itertools import count
 
-from kvstore.node.replication.calls import Call, live
+from kvstore.node.replication.calls import Read, live
 from kvstore.types import LogIndex
 
 Barrier = Callable[[LogIndex | None], None]
@@ -37,15 +37,15 @@ class ReadRounds:
     )
 
     def __init__(self) -> None:
-        self.new: list[Call] = []
+        self.new: list[Read] = []
         self.wants_lease = False
         """A new read found the leader lease expired. Only a Raft round can renew the lease."""
-        self.confirming: dict[int, list[Call]] = {}
+        self.confirming: dict[int, list[Read]] = {}
         self.is_forwarded = False
         """The leader was asked to answer the latest round's reads itself (`routing/forwarded_gets.py`)."""
         self.forwarded_count = 0
         """The gets that were forwarded since the replica last applied entries."""
-        self.indexed: list[tuple[LogIndex, list[Call]]] = []
+        self.indexed: list[tuple[LogIndex, list[Read]]] = []
         self.has_backlog = False
         """Whether time ran out before all reads with an applied index were served."""
         self.shown_index = LogIndex(0)
@@ -56,7 +56,7 @@ class ReadRounds:
         """Rounds that were started for the reads of other nodes, by context."""
         self._contexts = count(1)
 
-    def __iter__(self) -> Iterator[Call]:
+    def __iter__(self) -> Iterator[Read]:
         yield from self.new
         for calls in self.confirming.values():
             yield from calls
@@ -67,6 +67,19 @@ class ReadRounds:
     def is_due(self) -> bool:
         """Whether there are new reads and no round is under way."""
         return bool(self.new) and not self.confirming
+
+    def add(self, call: Read, wants_lease: bool) -> None:
+        self.new.append(call)
+        self.wants_lease |= wants_lease
+
+    def try_forward(self, count: int, count_max: int) -> bool:
+        """Count more forwarded gets, unless that makes more than `count_max`."""
+        if fits := self.forwarded_count + count <= count_max:
+            self.forwarded_count += count
+        return fits
+
+    def defer_through(self, index: LogIndex) -> None:
+        self.deferred_index = index
 
     def begin(self, is_forwarded: bool = False) -> int:
         """Move all new reads into a new round, and return its context."""
@@ -94,9 +107,9 @@ class ReadRounds:
             if calls:
                 self.indexed.append((index, calls))
 
-    def lost(self, contexts: Iterable[int]) -> list[Call]:
+    def lost(self, contexts: Iterable[int]) -> list[Read]:
         """Abandon these rounds and return their reads."""
-        calls: list[Call] = []
+        calls: list[Read] = []
         for context in contexts:
             barrier = self._barriers.pop(context, None)
             if barrier is not None:
@@ -108,11 +121,11 @@ class ReadRounds:
         """Make a round's reads new again, because the node that was asked is not the leader."""
         self.new = self.confirming.pop(context, []) + self.new
 
-    def take_new(self) -> list[Call]:
+    def take_new(self) -> list[Read]:
         calls, self.new = self.new, []
         return calls
 
-    def take_all(self) -> list[Call]:
+    def take_all(self) -> list[Read]:
         """Remove and return all reads, and fail the rounds of other nodes."""
         for barrier in self._barriers.values():
             barrier(None)
@@ -120,9 +133,9 @@ class ReadRounds:
         self.new, self.confirming, self.indexed, self._barriers = [], {}, [], {}
         return calls
 
-    def take_applied(self, applied: LogIndex) -> list[Call]:
+    def take_applied(self, applied: LogIndex) -> list[Read]:
         """Remove and return the reads whose read index has been applied."""
-        ready: list[Call] = []
+        ready: list[Read] = []
         waiting = []
         for index, calls in self.indexed:
             if index <= applied:

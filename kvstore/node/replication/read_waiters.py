@@ -16,11 +16,12 @@ from collections.abc import Iterator, Mapping
 from itertools import takewhile
 from typing import Any, NamedTuple
 
-from kvstore.node.replication.calls import Call
-from kvstore.store import queries
-from kvstore.store.kv.queries import ChangePage, WantedChanges
+from kvstore.node.replication.calls import ReadCall
+from kvstore.store.kv.queries import WantedChanges
+from kvstore.store.queries import WaitingQuery
 
 _STALE_ENDS = 64
+_Wait = ReadCall[Any]
 
 
 class _Skipper(NamedTuple):
@@ -35,29 +36,29 @@ class ReadWaiters:
     __slots__ = ("_by_prefix", "_by_topic", "_count", "_ends", "_skippers", "_topics", "woken")
 
     def __init__(self) -> None:
-        self._topics: dict[Call, tuple[bytes, ...]] = {}
-        self._by_topic: dict[bytes, dict[Call, None]] = {}
-        self._by_prefix: dict[int, dict[bytes, dict[Call, None]]] = {}
+        self._topics: dict[_Wait, tuple[bytes, ...]] = {}
+        self._by_topic: dict[bytes, dict[_Wait, None]] = {}
+        self._by_prefix: dict[int, dict[bytes, dict[_Wait, None]]] = {}
         """By the length of the prefix, and the prefix."""
-        self._skippers: dict[Call, _Skipper] = {}
+        self._skippers: dict[_Wait, _Skipper] = {}
         """In the order of parking, so the first has the lowest revision."""
-        self._ends: list[tuple[float, int, Call]] = []
+        self._ends: list[tuple[float, int, _Wait]] = []
         self._count = 0
-        self.woken: deque[Call] = deque()
+        self.woken: deque[_Wait] = deque()
         """The calls that the replica has taken out, and has yet to run again."""
 
     def __len__(self) -> int:
         return len(self._topics)
 
-    def __iter__(self) -> Iterator[Call]:
+    def __iter__(self) -> Iterator[_Wait]:
         return iter([*self._topics, *self.woken])
 
-    def park(self, call: Call, answer: Any, revision: int) -> bool:
+    def park(self, call: _Wait, answer: Any, revision: int) -> bool:
         """Keep the call and return True, unless `answer`, read at `revision`, is what it waits for."""
-        wait = queries.waiting(call.payload)
+        wait = call.query
+        assert isinstance(wait, WaitingQuery), f"query {wait.NAME!r} cannot wait"
         if isinstance(wait, WantedChanges):
-            page = ChangePage(*answer)
-            if page.rows or page.next_revision <= revision:
+            if answer.rows or answer.next_revision <= revision:
                 return False
             self._skippers[call] = skipper = _Skipper(revision, frozenset(wait.topic_prefixes()))
             for prefix in skipper.prefixes:
@@ -75,7 +76,7 @@ class ReadWaiters:
             heapq.heapify(self._ends)
         return True
 
-    def written(self, records: Mapping[bytes, bytes | None], before: int) -> list[Call]:
+    def written(self, records: Mapping[bytes, bytes | None], before: int) -> list[_Wait]:
         """Remove and return the calls that wait for a write to one of these records. `before` is the shard's
         revision before they were written."""
         touched = self._by_topic.keys() & records.keys()
@@ -85,7 +86,7 @@ class ReadWaiters:
                 calls += table[prefix]
         return [call for call in calls if self._take(call, before)]
 
-    def far_behind(self, compacted: int, revision: int, before: int) -> list[Call]:
+    def far_behind(self, compacted: int, revision: int, before: int) -> list[_Wait]:
         """End the waits of the skippers whose position is in the older half of the history, and return them.
         Their callers may have to resume from that position, so they must get a newer one in time."""
         skippers, middle = self._skippers, (compacted + revision) // 2
@@ -95,7 +96,7 @@ class ReadWaiters:
             call.wait_until = None
         return calls
 
-    def over(self, now: float, revision: int) -> list[Call]:
+    def over(self, now: float, revision: int) -> list[_Wait]:
         """Remove and return the calls whose wait has ended."""
         calls = []
         while self._ends and self._ends[0][0] <= now:
@@ -104,16 +105,16 @@ class ReadWaiters:
                 calls.append(call)
         return calls
 
-    def take_all(self) -> list[Call]:
+    def take_all(self) -> list[_Wait]:
         calls = list(self)
         self.woken.clear()
         self._topics, self._by_topic, self._by_prefix, self._skippers, self._ends = {}, {}, {}, {}, []
         return calls
 
-    def drop(self, call: Call) -> None:
+    def drop(self, call: _Wait) -> None:
         self._take(call, 0)
 
-    def _take(self, call: Call, unchanged_until: int) -> bool:
+    def _take(self, call: _Wait, unchanged_until: int) -> bool:
         topics = self._topics.pop(call, None)
         if topics is None:
             return False
@@ -121,8 +122,9 @@ class ReadWaiters:
             _discard(self._by_topic, topic, call)
         skipper = self._skippers.pop(call, None)
         if skipper is not None:
-            name, from_revision, options = call.payload
-            call.payload = [name, max(from_revision, unchanged_until + 1), options]
+            wait = call.query
+            assert isinstance(wait, WantedChanges)
+            call.query = WantedChanges(max(wait.from_revision, unchanged_until + 1), wait.options)
             for prefix in skipper.prefixes:
                 _discard(self._by_prefix[len(prefix)], prefix, call)
                 if not self._by_prefix[len(prefix)]:
@@ -130,7 +132,7 @@ class ReadWaiters:
         return True
 
 
-def _discard(table: dict[bytes, dict[Call, None]], topic: bytes, call: Call) -> None:
+def _discard(table: dict[bytes, dict[_Wait, None]], topic: bytes, call: _Wait) -> None:
     del table[topic][call]
     if not table[topic]:
         del table[topic]

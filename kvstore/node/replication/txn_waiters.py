@@ -16,10 +16,10 @@ undecided at that time, so the read may be ordered before them. At the deadline,
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvstore.errors import Overloaded, TxnConflict
-from kvstore.node.replication.calls import Call, Stage
+from kvstore.node.replication.calls import Call, ReadCall, Stage, WriteCall
 from kvstore.store import commands
 from kvstore.store.txn import ops as txn_commands
 from kvstore.store.txn.intents import Intents, keys_of
@@ -32,7 +32,7 @@ EARLY_S: Final = 0.1
 
 
 class _HeldWrite(NamedTuple):
-    call: Call
+    call: WriteCall
     ops: list[commands.Packed]
     shared: set[bytes]
     exclusive: set[bytes]
@@ -57,7 +57,7 @@ class _Claims:
 
 
 class _HeldRead(NamedTuple):
-    call: Call
+    call: ReadCall[Any]
     writers: frozenset[bytes]
 
 
@@ -66,7 +66,7 @@ class TxnWaiters:
         self._writes: list[_HeldWrite] = []
         self._reads: list[_HeldRead] = []
         self._claims = _Claims()
-        self._leaves_at: dict[Call, float] = {}
+        self._leaves_at: dict[WriteCall, float] = {}
         """For each waiting prepare, the time by which it must have reached the front of the line."""
         self._byte_count = 0
         self._releases_seen = -1
@@ -83,19 +83,19 @@ class TxnWaiters:
         yield from (held.call for held in self._writes)
         yield from (held.call for held in self._reads)
 
-    def hold_write(self, call: Call) -> None:
+    def hold_write(self, call: WriteCall) -> None:
         """Keep a write that is blocked by a lock or a claim."""
         call.stage = Stage.WAITING
         if not (call.waits_for_locks or call.is_doubtful):
             call.fail(TxnConflict("a transaction holds a key of one of these writes", batch=True))
-        elif call.done is not None and self._has_room(call, len(call.payload)):
-            self._byte_count += len(call.payload)
-            ops = commands.decode(call.payload)[1]
+        elif call.done is not None and self._has_room(call, len(call.command)):
+            self._byte_count += len(call.command)
+            ops = commands.decode(call.command)[1]
             held = _HeldWrite(call, ops, *keys_of(ops))
             self._writes.append(held)
             self._claims.add(held)
 
-    def hold_read(self, call: Call, writers: frozenset[bytes]) -> None:
+    def hold_read(self, call: ReadCall[Any], writers: frozenset[bytes]) -> None:
         if self._has_room(call, 0):
             self._reads.append(_HeldRead(call, writers))
 
@@ -105,12 +105,12 @@ class TxnWaiters:
         call.fail(Overloaded(f"{len(self)} requests wait for transactions on this shard", retry_after=1))
         return False
 
-    def must_yield(self, call: Call) -> bool:
+    def must_yield(self, call: WriteCall) -> bool:
         """Whether `call` is a prepare that needs claimed keys. If so, this method has failed the call, or has
         queued it if the prepare is allowed to wait."""
         if not self._writes:
             return False
-        ops = commands.decode(call.payload)[1]
+        ops = commands.decode(call.command)[1]
         prepare = txn_commands.transaction_of(ops[0]) if ops else None
         if not isinstance(prepare, txn_commands.Prepare):
             return False
@@ -126,7 +126,7 @@ class TxnWaiters:
         """Whether calls are blocked and locks have been released since the last `take_free`."""
         return bool(self._writes or self._reads) and intents.releases != self._releases_seen
 
-    def take_free(self, intents: Intents) -> tuple[list[Call], list[Call]]:
+    def take_free(self, intents: Intents) -> tuple[list[WriteCall], list[ReadCall[Any]]]:
         """Remove and return the writes and the reads that are no longer blocked."""
         self._releases_seen = intents.releases
         writes, kept, claims = [], [], _Claims()
@@ -142,12 +142,17 @@ class TxnWaiters:
             self._reads = [held for held in self._reads if any(map(intents.is_prepared, held.writers))]
         return writes, reads
 
-    def take_writes(self) -> list[Call]:
+    def take_freed(self) -> bool:
+        """Return `has_freed`, and clear it."""
+        has_freed, self.has_freed = self.has_freed, False
+        return has_freed
+
+    def take_writes(self) -> list[WriteCall]:
         calls = [held.call for held in self._writes]
         self._keep_writes([])
         return calls
 
-    def take_reads(self) -> list[Call]:
+    def take_reads(self) -> list[ReadCall[Any]]:
         calls = [held.call for held in self._reads]
         self._reads = []
         return calls
@@ -182,4 +187,4 @@ class TxnWaiters:
         self._claims = _Claims()
         for held in kept:
             self._claims.add(held)
-        self._byte_count = sum(len(held.call.payload) for held in kept)
+        self._byte_count = sum(len(held.call.command) for held in kept)

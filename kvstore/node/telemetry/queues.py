@@ -16,7 +16,6 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.reserved import is_queue_key, prefix_end
 from kvstore.store.kv.queries import CountKeys, Row, Scan
-from kvstore.store.queries import A, Query
 from kvstore.store.queues.layout import SUMMARIES, Layout, Summary, decoded, name_in
 from kvstore.store.queues.order import Due
 from kvstore.store.queues.queries import CountEnded, Front, extended_holds, holds, running_until_ms
@@ -62,9 +61,9 @@ def fill_queues(metrics: NodeMetrics, replicas: Iterable[Replica], unix_ms: int)
     for at, replica in enumerate(led):
         with _if_readable(replica):
             limit = max(1, room // (len(led) - at))
-            page = _ask(replica, Scan(SUMMARIES, prefix_end(SUMMARIES), {"limit": limit}))
+            page = replica.machine.query(Scan(SUMMARIES, prefix_end(SUMMARIES), {"limit": limit}))
             room, has_more = room - len(page.rows), has_more or page.has_more
-            seen += _queues_in(replica, (Row(*row) for row in page.rows))
+            seen += _queues_in(replica, page.rows)
     metrics.queue_metrics_truncated.of().value = has_more or len(seen) > REPORTED_MAX
     reported = nlargest(REPORTED_MAX, seen, key=_Queue.item_count)
     returned_max = RETURNED_COUNTED_MAX // max(1, sum(map(_Queue.may_have_due, reported)))
@@ -97,12 +96,12 @@ def _report(metrics: NodeMetrics, queue: _Queue, extended_count: int, returned_m
     """Returns the number of held items."""
     name, summary, replica = queue
     clock_ms = replica.known_clock_ms
-    returned = _ask(replica, CountEnded(name, clock_ms, returned_max)) if queue.may_have_due() else 0
+    returned = replica.machine.query(CountEnded(name, clock_ms, returned_max)) if queue.may_have_due() else 0
     if returned is None:
         start, end = map(Layout(name).due, (summary.floor_ms, clock_ms + 1))
-        overdue_count = _ask(replica, CountKeys(start, end, {"limit": returned_max})).count
+        overdue_count = replica.machine.query(CountKeys(start, end, {"limit": returned_max})).count
         returned = max(0, overdue_count - extended_count)
-    waited_ms = _ask(replica, Front(name, clock_ms, False)).waited_ms(clock_ms, unix_ms)
+    waited_ms = replica.machine.query(Front(name, clock_ms, False)).waited_ms(clock_ms, unix_ms)
     label = name.decode("utf-8", "replace")
     metrics.queue_items.of(label, "waiting").value = summary.fresh_count + returned
     metrics.queue_items.of(label, "held").value = summary.hold_count - returned
@@ -126,7 +125,3 @@ def _report_held(
     metrics.queue_held_items.of(label, "uncounted").value = uncounted
     metrics.queue_running_seconds.of(label).value = max(ages_ms, default=0) / 1000
     return len(seen)
-
-
-def _ask(replica: Replica, query: Query[A]) -> A:
-    return query.named(replica.machine.query(query.packed()))

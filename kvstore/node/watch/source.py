@@ -8,7 +8,7 @@ from typing import Final
 
 from kvstore import levels
 from kvstore.base.runtime.protocols import Runtime
-from kvstore.node.replication.calls import Call, ReadAnswer, ReadDone
+from kvstore.node.replication.calls import ReadAnswer, ReadCall, ReadDone
 from kvstore.node.replication.routing.router import Router
 from kvstore.node.watch.events import Event, bytes_of
 from kvstore.store.kv.changes import ChangeOptions
@@ -35,7 +35,7 @@ class ChangeSource:
         self._router = router
         self._now = runtime.now
         self._heard_at = runtime.now() if heard_at is None else heard_at
-        self._waiting: Call | None = None
+        self._waiting: ReadCall[ChangePage] | None = None
         self._is_skipping = False
 
     @property
@@ -84,7 +84,7 @@ class ChangeSource:
                 arrived(None, None)
                 return
             done = _unpacked(arrived)
-            replica.serve(Call(self.shard, query.packed(), math.inf, done, consistency="stale", query=query))
+            replica.serve(ReadCall(self.shard, math.inf, done, query=query, consistency="stale"))
             return
         now = self._now()
         done = _unpacked(lambda answer, error: self._heard(answer, error, arrived))

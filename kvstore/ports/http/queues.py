@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from itertools import starmap
 from typing import Any, Final
 
 from kvstore import levels, units
@@ -35,7 +34,6 @@ from kvstore.ports.http.routes import IDENTITY, VALUE, Parameter, Routes
 from kvstore.service.coordination.queue_takes import WAIT_MS_MAX, Delivery, Taking, Wanted
 from kvstore.service.coordination.queues import Counts, Queue, Token, check_item_count
 from kvstore.store.queues.ops import DELAY_MS_MAX, DELIVERIES_MAX, PUT_DELAY_MS_MAX, TTL_MS_MAX, TTL_MS_MIN
-from kvstore.store.queues.queries import DeadRow, HeldRow
 
 TTL_DEFAULT: Final = "30s"
 _READ: Final = {"grant": "queue", "errors": (413, 421, 501, 503, 504)}
@@ -263,7 +261,7 @@ async def _list_held(exchange: Exchange, name: str, *, is_running: bool) -> None
         raise InvalidArgument("query parameter 'cursor' must be the `next` of an earlier answer")
     page = await queue.held((int(cursor[1]), int(cursor[2])), is_running=is_running)
     items: list[Any] = []
-    for row in starmap(HeldRow, page.rows):
+    for row in page.rows:
         fields = {
             "id": row.item_id,
             "deliveries": row.deliveries,
@@ -304,7 +302,7 @@ async def queue_dead(exchange: Exchange, name: str) -> None:
     after_id = api.integer_of(exchange.query, "cursor", 0, api.INT64_MAX) or 0
     page = await _queue(exchange, name).dead_letters(after_id)
     items: list[Any] = []
-    for row in starmap(DeadRow, page.rows):
+    for row in page.rows:
         fields = {"id": row.item_id, "deliveries": row.deliveries, "error": row.error}
         items.append(named_bytes("value", row.value, fields, exchange.wants_msgpack))
     exchange.reply(DeadLetterPage(items=items, next=str(items[-1]["id"]) if page.has_more else None))

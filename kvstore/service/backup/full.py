@@ -152,7 +152,7 @@ class Backups:
             start, end = prefix, prefix_end(prefix)
             while True:
                 page = await self._read(shard.id, Scan(start, end, options), deadline)
-                if any(Row(*row).key not in PUBLISHED for row in page.rows):
+                if any(row.key not in PUBLISHED for row in page.rows):
                     return True
                 if not page.has_more or page.last_key is None:
                     return False
@@ -256,10 +256,9 @@ class Backups:
             start: ScanOptions = {} if after is None else {"after": after}
             query = Scan(b"", None, {"revision": revision, **options, **start})
             page = await self._read(shard, query, context.deadline)
-            cost += page.cost
-            read = [Row(*row) for row in page.rows]
-            rows += read
-            bytes_left -= sum(len(row.key) + len(row.value or b"") for row in read)
+            cost += page.cost or 0
+            rows += page.rows
+            bytes_left -= sum(len(row.key) + len(row.value or b"") for row in page.rows)
             has_more, after = page.has_more, page.last_key
             if not has_more or len(rows) >= PAGE_ITEMS or bytes_left <= 0:
                 break
@@ -282,8 +281,7 @@ class Backups:
 
     async def _records(self, options: ScanOptions, deadline: float) -> BackupPage:
         page = await self._read(META_SHARD, Scan(b"", None, options), deadline)
-        rows = (Row(*row) for row in page.rows)
-        items = [(row.key, row.value) for row in rows if row.key.startswith(IN_BACKUPS)]
+        items = [(row.key, row.value) for row in page.rows if row.key.startswith(IN_BACKUPS)]
         return BackupPage(items, page.last_key if page.has_more else None)
 
     async def _authorize(self, context: Context, shard: ShardId) -> None:

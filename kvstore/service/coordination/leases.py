@@ -6,20 +6,12 @@ With authentication on, every user may grant leases, and `lease_grants.py` says 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import starmap
 from typing import Final, NamedTuple
 
 from kvstore import levels
 from kvstore.base.encoding import api
 from kvstore.base.runtime.promises import Promise, prefetched, spawn
-from kvstore.errors import (
-    Conflict,
-    IdempotencyMismatch,
-    InvalidArgument,
-    KvError,
-    LeaseNotFound,
-    NotFound,
-)
+from kvstore.errors import Conflict, IdempotencyMismatch, InvalidArgument, KvError, LeaseNotFound, NotFound
 from kvstore.node.leases.deletion import shards_with_keys
 from kvstore.node.leases.owners import owners_of
 from kvstore.node.replication.calls import Answer, ReadAnswer
@@ -34,7 +26,7 @@ from kvstore.store import commands
 from kvstore.store.leases import ops, queries
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import ANY_GENERATION, Renewal
-from kvstore.store.leases.queries import LeaseKeysPage, LeasePage, LeaseRow
+from kvstore.store.leases.queries import LeaseKeysPage, LeasePage
 from kvstore.store.queries import A, Query
 from kvstore.store.results import PRECONDITION_FAILED
 from kvstore.types import ShardId
@@ -279,6 +271,6 @@ def _merged(answers: Sequence[ReadAnswer[LeasePage]]) -> tuple[list[LiveLease], 
     leases = [
         LiveLease(row.lease_id, row.ttl_ms, max(0, row.deadline_ms - answer.clock_ms))
         for answer in answers
-        for row in starmap(LeaseRow, answer.value.rows)
+        for row in answer.value.rows
     ]
     return sorted(leases), any(answer.value.has_more for answer in answers)

@@ -15,7 +15,7 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Final, Generic, NamedTuple, TypeVar
+from typing import Final, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -194,8 +194,8 @@ class DocumentCopy(Generic[T]):
         """Read all documents of a shard as of one revision, and return that revision too. Raises: KvError."""
         prefix, found = self.kind.prefix, {}
 
-        async def on_page(rows: list[Any]) -> None:
-            for row in (Row(*each) for each in rows):
+        async def on_page(rows: list[Row]) -> None:
+            for row in rows:
                 name = row.key.removeprefix(prefix)
                 # Reuse the object in `stored`, so that concurrent listings do not each hold the values.
                 known = self.stored.get(name)

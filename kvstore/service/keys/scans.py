@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain, starmap
+from itertools import chain
 from operator import attrgetter, gt, lt
 from typing import Any, Final, NamedTuple
 
@@ -297,7 +297,7 @@ class Scan(_RangeReader):
         page = answer.value
         self._clocks[part.shard] = answer.clock_ms
         part.has_more, part.revision, part.after = page.has_more, page.revision, page.last_key or part.after
-        part.rows = list(starmap(Row, page.rows))
+        part.rows = page.rows
         if self._hidden:
             part.rows = [row for row in part.rows if not row.key.startswith(self._hidden)]
             self._skip_hidden(part)

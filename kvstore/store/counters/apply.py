@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from itertools import islice
-from typing import Any, Final
+from typing import Final
 
 from kvstore.rules.limits import algorithms, allowance
 from kvstore.rules.limits.algorithms import Verdict, end_ms, evaluate_all
@@ -29,7 +29,9 @@ from kvstore.store import deadlines
 from kvstore.store.counters.ops import (
     CHARGES,
     Charge,
+    ChargeResult,
     ClockResult,
+    CounterVerdict,
     GiveBack,
     Reset,
     ResetResult,
@@ -40,7 +42,7 @@ from kvstore.store.counters.ops import (
 )
 from kvstore.store.format import keys
 from kvstore.store.ops import Packed, applies
-from kvstore.store.results import OK, Result
+from kvstore.store.results import OK, Result, packed_result
 from kvstore.store.write_batch import WriteBatch
 
 LOOK_MS_MIN: Final = 60_000
@@ -51,9 +53,11 @@ LOOKED_AT: Final = 8 * CANDIDATES
 _DUE_BYTES: Final = 8
 
 
+@applies(StrictCharge)
 @applies(Charge)
-def apply_charge(batch: WriteBatch, op: Charge) -> Result:
-    """Returns the flat list that `Charge.result_of` reads."""
+def apply_charge(batch: WriteBatch, op: Charge) -> ChargeResult:
+    if type(op) is StrictCharge and (refused := _refused_strictly(batch, op)):
+        return refused
     now_ms = batch.clock_ms
     if len(op.counters) == 1:
         # Fast path: most checks have one counter, and an entry may hold hundreds of checks.
@@ -62,7 +66,7 @@ def apply_charge(batch: WriteBatch, op: Charge) -> Result:
         held, limit = counter.state, limit_of(packed)
         verdict, state = algorithms.evaluate(held, now_ms, limit, op.cost)
         counter.keep(state, op.room_bytes)
-        return [OK, now_ms, op.position, *_fields(verdict, newer_limit(held, limit))]
+        return ChargeResult(OK, now_ms, op.position, [_verdict(verdict, newer_limit(held, limit))])
     counters = [_Counter(batch, group, subject) for group, subject, _ in op.counters]
     result, charged = _evaluate([counter.state for counter in counters], op, now_ms)
     if charged is not None:
@@ -71,8 +75,8 @@ def apply_charge(batch: WriteBatch, op: Charge) -> Result:
     return result
 
 
-@applies(StrictCharge)
-def apply_strict_charge(batch: WriteBatch, op: StrictCharge) -> Result:
+def _refused_strictly(batch: WriteBatch, op: StrictCharge) -> ChargeResult | None:
+    """Returns the result if a counter refuses the charge, or a strict group has no room for a new one."""
     now_ms, strict = batch.clock_ms, set(op.strict)
     states = [_Counter(batch, group, subject).state for group, subject, _ in op.counters]
     result, charged = _evaluate(states, op, now_ms)
@@ -85,32 +89,32 @@ def apply_strict_charge(batch: WriteBatch, op: StrictCharge) -> Result:
             if not _GroupUsage(batch, group).has(growth, op.room_bytes, is_strict=True):
                 full.add(group)
     if not full:
-        return apply_charge(batch, op)
-    result = [OK, now_ms, op.position]
+        return None
+    verdicts = []
     for (group, _, packed), state in zip(op.counters, states, strict=True):
         limit = newer_limit(state, limit_of(packed))
         charge = algorithms.Charge(state, limit, op.cost)
-        result += _fields(no_room(limit) if group in full else algorithms.look(charge, now_ms), limit)
-    return result
+        verdicts.append(_verdict(no_room(limit) if group in full else algorithms.look(charge, now_ms), limit))
+    return ChargeResult(OK, now_ms, op.position, verdicts)
 
 
 def _evaluate(
     states: list[bytes | None], op: Charge, now_ms: int
-) -> tuple[Result, list[bytes | None] | None]:
+) -> tuple[ChargeResult, list[bytes | None] | None]:
     """Returns the result, and the new states if all counters allow the charge."""
     charges = [
         algorithms.Charge(state, limit_of(packed), op.cost)
         for state, (_, _, packed) in zip(states, op.counters, strict=True)
     ]
     is_allowed, evaluated = evaluate_all(charges, now_ms)
-    result: Result = [OK, now_ms, op.position]
+    result = ChargeResult(OK, now_ms, op.position, [])
     for (verdict, _), (state, limit, _) in zip(evaluated, charges, strict=True):
-        result += _fields(verdict, newer_limit(state, limit))
+        result.verdicts.append(_verdict(verdict, newer_limit(state, limit)))
     return result, [state for _, state in evaluated] if is_allowed else None
 
 
-def _fields(verdict: Verdict, limit: Limit) -> tuple[Any, ...]:
-    return (
+def _verdict(verdict: Verdict, limit: Limit) -> CounterVerdict:
+    return CounterVerdict(
         verdict.allowed,
         verdict.remaining,
         verdict.retry_after_ms,
@@ -146,30 +150,30 @@ def refusals(
         result, charged = _evaluate(states, charge, now_ms)
         if charged is not None:
             return None
-        results.append(result)
+        results.append(packed_result(result))
     return results
 
 
 @applies(GiveBack)
-def apply_give_back(batch: WriteBatch, op: GiveBack) -> Result:
+def apply_give_back(batch: WriteBatch, op: GiveBack) -> ClockResult:
     for group, subject, packed in op.counters:
         counter = _Counter(batch, group, subject)
         if counter.state is not None:
             left = algorithms.refund(counter.state, batch.clock_ms, limit_of(packed), op.cost, op.charged_ms)
             counter.keep(left, 0)
-    return ClockResult(OK, batch.clock_ms).as_list()
+    return ClockResult(OK, batch.clock_ms)
 
 
 @applies(Reset)
-def apply_reset(batch: WriteBatch, op: Reset) -> Result:
+def apply_reset(batch: WriteBatch, op: Reset) -> ResetResult:
     counter = _Counter(batch, op.group, op.subject)
     existed = counter.state is not None
     counter.keep(None, 0)
-    return ResetResult(OK, batch.clock_ms, existed).as_list()
+    return ResetResult(OK, batch.clock_ms, existed)
 
 
 @applies(Take)
-def apply_take(batch: WriteBatch, op: Take) -> Result:
+def apply_take(batch: WriteBatch, op: Take) -> TakeResult:
     group, subject, packed = op.counter
     counter, outstanding = _Counter(batch, group, subject), _Counter(batch, taken_of(group), subject)
     grant = allowance.allot(
@@ -178,7 +182,7 @@ def apply_take(batch: WriteBatch, op: Take) -> Result:
     if grant.granted:
         counter.keep(grant.state, op.room_bytes)
         outstanding.keep(grant.outstanding, op.room_bytes)
-    return TakeResult(OK, batch.clock_ms, grant.granted, grant.life_ms).as_list()
+    return TakeResult(OK, batch.clock_ms, grant.granted, grant.life_ms)
 
 
 def taken_of(group: bytes) -> bytes:

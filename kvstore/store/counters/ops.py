@@ -9,9 +9,11 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 from functools import lru_cache
+from itertools import chain
 from typing import Annotated, Final
 
 from msgspec import Meta
+from msgspec.structs import astuple
 
 from kvstore.errors import Corrupt
 from kvstore.rules.limits.limit import HEAD_BYTES, RATE_MAX, Limit, unpack_limit
@@ -57,6 +59,10 @@ class ChargeResult(ClockResult):
     """Repeats `Charge.position`."""
     verdicts: list[CounterVerdict]
 
+    def as_list(self) -> Result:
+        """The fields of all verdicts follow each other in one flat list."""
+        return [self.code, self.clock_ms, self.position, *chain.from_iterable(map(astuple, self.verdicts))]
+
 
 class Charge(BaseOp[ChargeResult], frozen=True, tag=CHARGE):
     """Charges all of the counters, or none if any of them refuses."""
@@ -78,7 +84,6 @@ class Charge(BaseOp[ChargeResult], frozen=True, tag=CHARGE):
 
     @classmethod
     def result_of(cls, result: Result) -> ChargeResult:
-        """Decodes a result, in which the fields of all verdicts follow each other in one flat list."""
         code, clock_ms, position, *flat = require_ok(result)
         size = len(CounterVerdict.__struct_fields__)
         verdicts = [CounterVerdict(*flat[at : at + size]) for at in range(0, len(flat), size)]

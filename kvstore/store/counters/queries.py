@@ -2,15 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from msgspec.structs import astuple
-
 from kvstore.store.counters.apply import counter_key, state_in
 from kvstore.store.counters.ops import Group, Subject
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import Meta
-from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, since_level
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import Fields
@@ -28,11 +23,7 @@ class Counters(Query[CountersAnswer], frozen=True, tag="counters"):
     counters: list[tuple[Group, Subject]]
     identity: RequestIdentity | None
 
-    def packed(self) -> Packed:
-        return [self.NAME, self.counters, self.identity and astuple(self.identity)]
-
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
-        identity: Any = self.identity
-        is_known = identity is not None and Sessions(engine).may_know(RequestIdentity(*identity))
+    def answer(self, engine: Engine, meta: Meta) -> CountersAnswer:
+        is_known = self.identity is not None and Sessions(engine).may_know(self.identity)
         found = engine.get_many([counter_key(group, subject) for group, subject in self.counters])
-        return CountersAnswer(is_known, [state_in(record) for record in found]).as_list()
+        return CountersAnswer(is_known, [state_in(record) for record in found])

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, NamedTuple, Protocol
 
 from kvstore.store.etcd import selection, tree
+from kvstore.store.etcd.ops import TreeResult
 from kvstore.store.etcd.space import PREFIX, KeyValue, lease_id, row_of, stored_range
 from kvstore.store.etcd.tree import Compare, Delete, Put, Range, Tree, Txn
 from kvstore.store.format import keys, records
@@ -29,7 +30,7 @@ from kvstore.store.results import (
     OK,
     TOO_MUCH,
     WRITTEN_TWICE,
-    Result,
+    Refusal,
 )
 from kvstore.store.slices import Steps, at_once
 
@@ -77,11 +78,11 @@ class Tablet(Protocol):
         """Counts the work for one key, and returns whether the evaluation should pause."""
 
 
-class Refusal(Exception):
+class _Refused(Exception):
     """Ends an evaluation with a failed result."""
 
     def __init__(self, *result: Any) -> None:
-        self.result: Result = list(result)
+        self.refusal = Refusal(list(result))
 
 
 class _Chosen(NamedTuple):
@@ -116,11 +117,11 @@ class Evaluation:
         """The keys that the tree has put, sorted."""
         self._read_keys = self._read_bytes = self._visited_bytes = 0
 
-    def result_of(self, packed: Packed | Tree) -> Result:
-        """Returns a `TreeResult`, or a failed result, after which `writes` must be ignored."""
+    def result_of(self, packed: Packed | Tree) -> TreeResult | Refusal:
+        """After a refusal, `writes` must be ignored."""
         return at_once(self.steps(packed))
 
-    def steps(self, packed: Packed | Tree) -> Steps[Result]:
+    def steps(self, packed: Packed | Tree) -> Steps[TreeResult | Refusal]:
         """Like `result_of`, but as a generator that yields wherever the work may pause."""
         root = tree.unpack(packed)
         try:
@@ -135,9 +136,9 @@ class Evaluation:
                 elif isinstance(root, Range) and root.revision > 0:
                     self._check_revision(root.revision)
                 response = yield from self._run(root)
-        except Refusal as refusal:
-            return refusal.result
-        return [OK, self._revision, bool(self.writes), [response]]
+        except _Refused as refused:
+            return refused.refusal
+        return TreeResult(OK, self._revision, bool(self.writes), [response])
 
     @property
     def _revision(self) -> int:
@@ -181,7 +182,7 @@ class Evaluation:
                     yield
                 needs_key = put.ignore_value or put.ignore_lease
                 if needs_key and self._head(PREFIX + put.key, is_copied=False) is None:
-                    raise Refusal(KEY_NOT_FOUND)
+                    raise _Refused(KEY_NOT_FOUND)
                 if put.lease:
                     self._lease(put.lease)
         for request in leaves:
@@ -191,17 +192,17 @@ class Evaluation:
     def _check_revision(self, revision: int) -> None:
         tablet = self._tablet
         if revision > tablet.revision:
-            raise Refusal(IN_FUTURE, tablet.revision)
+            raise _Refused(IN_FUTURE, tablet.revision)
         space = key_space_of(tablet.get(keys.ETCD))
         floor = floor_of(space, tablet.compacted)
         if revision < floor:
-            raise Refusal(COMPACTED, floor)
+            raise _Refused(COMPACTED, floor)
         if space and space.gap and space.gap[0] < revision < space.gap[1]:
-            raise Refusal(COMPACTED, space.gap[1])
+            raise _Refused(COMPACTED, space.gap[1])
 
     def _lease(self, number: int) -> bytes:
         if (lease := lease_attribute(self._tablet, number)) is None:
-            raise Refusal(LEASE_NOT_FOUND)
+            raise _Refused(LEASE_NOT_FOUND)
         return lease
 
     # ---- the requests ----------------------------------------------------------------------------
@@ -224,13 +225,13 @@ class Evaluation:
     def _put(self, put: Put) -> Packed:
         key = PREFIX + put.key
         if key in self.writes:
-            raise Refusal(WRITTEN_TWICE)
+            raise _Refused(WRITTEN_TWICE)
         old = self._head(key, is_copied=put.prev_kv or put.ignore_value)
         value = put.value
         attributes = Attributes(lease=self._lease(put.lease)) if put.lease else NO_ATTRIBUTES
         if put.ignore_value or put.ignore_lease:
             if old is None:
-                raise Refusal(KEY_NOT_FOUND)
+                raise _Refused(KEY_NOT_FOUND)
             value = records.value_and_attributes(old, self._tablet)[0] if put.ignore_value else value
             attributes = records.attributes_of(old) if put.ignore_lease else attributes
         revision = self._tablet.revision + 1
@@ -245,9 +246,9 @@ class Evaluation:
         count_max = LARGE_DELETED_KEYS_MAX if self._is_large else DELETED_KEYS_MAX
         for key, head in self._heads(delete.key, delete.range_end, is_copied=delete.prev_kv):
             if self.deleted_count == count_max:
-                raise Refusal(TOO_MUCH, "deleted keys", count_max)
+                raise _Refused(TOO_MUCH, "deleted keys", count_max)
             if key in self.writes:
-                raise Refusal(WRITTEN_TWICE)
+                raise _Refused(WRITTEN_TWICE)
             self.writes[key] = None
             self.deleted_count += 1
             if len(head) <= KEPT_BYTES_MAX and self.deleted_count <= DELETED_KEYS_MAX:
@@ -265,7 +266,7 @@ class Evaluation:
         self._count(-1, -name_bytes)
         self._deleted_name_bytes += name_bytes
         if self._deleted_name_bytes > DELETED_NAME_BYTES_MAX:
-            raise Refusal(TOO_MUCH, "bytes in the names of deleted keys", DELETED_NAME_BYTES_MAX)
+            raise _Refused(TOO_MUCH, "bytes in the names of deleted keys", DELETED_NAME_BYTES_MAX)
 
     def _range(self, request: Range) -> Steps[Packed]:
         if self._read_page is not None:
@@ -362,16 +363,16 @@ class Evaluation:
         self._count(1, key_bytes)
         self._visited_bytes += value_bytes
         if self._visited_bytes > VISITED_BYTES_MAX:
-            raise Refusal(TOO_MUCH, "bytes that are compared, replaced or deleted", VISITED_BYTES_MAX)
+            raise _Refused(TOO_MUCH, "bytes that are compared, replaced or deleted", VISITED_BYTES_MAX)
 
     def _count(self, key_count: int, byte_count: int) -> None:
         self._read_keys += key_count
         self._read_bytes += byte_count
         if self._read_bytes > READ_BYTES_MAX:
             things = "bytes that are read" if self._is_large else "bytes that are read, replaced or deleted"
-            raise Refusal(TOO_MUCH, things, READ_BYTES_MAX)
+            raise _Refused(TOO_MUCH, things, READ_BYTES_MAX)
         if self._read_keys > READ_KEYS_MAX:
-            raise Refusal(TOO_MUCH, "keys that are read", READ_KEYS_MAX)
+            raise _Refused(TOO_MUCH, "keys that are read", READ_KEYS_MAX)
 
 
 def lease_attribute(tablet: Tablet, number: int) -> bytes | None:

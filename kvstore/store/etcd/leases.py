@@ -25,7 +25,7 @@ from kvstore.store.kv import mvcc
 from kvstore.store.kv.attachments import LeaseRecord, find_lease, set_lease_deadline
 from kvstore.store.leases.apply import EXPIRED, REVOKED, end, find_generation
 from kvstore.store.ops import applies
-from kvstore.store.results import LEASE_NOT_FOUND, OK, Result
+from kvstore.store.results import LEASE_NOT_FOUND, OK, Refusal
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
@@ -35,41 +35,33 @@ BYTES_MAX: Final = 8 << 20
 The remaining keys are deleted like those of any other lease."""
 
 
+@applies(EtcdRenewGeneration)
 @applies(EtcdRenew)
-def _apply_renew(batch: WriteBatch, op: EtcdRenew) -> Result:
-    stored_id = lease_id(op.lease)
-    lease = find_lease(batch, stored_id)
+def _apply_renew(batch: WriteBatch, op: EtcdRenew) -> RenewedResult:
+    stored_id, lease = lease_id(op.lease), _find(batch, op)
     if lease is None:
-        return RenewedResult(OK, batch.revision, 0).as_list()
+        return RenewedResult(OK, batch.revision, 0)
     due_ms = batch.clock_ms + lease.ttl_ms
     batch.remove_deadline(lease.deadline_ms, deadlines.LEASE, stored_id)
     set_lease_deadline(batch, stored_id, lease, due_ms)
-    return RenewedResult(OK, batch.revision, lease.ttl_ms).as_list()
-
-
-@applies(EtcdRenewGeneration)
-def _apply_renew_generation(batch: WriteBatch, op: EtcdRenewGeneration) -> Result:
-    if find_generation(batch, lease_id(op.lease), op.generation) is None:
-        return RenewedResult(OK, batch.revision, 0).as_list()
-    return _apply_renew(batch, op)
-
-
-@applies(EtcdRevoke)
-def _apply_revoke(batch: WriteBatch, op: EtcdRevoke) -> Steps[Result]:
-    stored_id = lease_id(op.lease)
-    lease = find_lease(batch, stored_id)
-    if lease is None:
-        return [LEASE_NOT_FOUND]
-    found, has_more = yield from _keys_of(batch, stored_id, lease)
-    yield from _end(batch, stored_id, lease, REVOKED, found, has_more)
-    return RevokedResult(OK, batch.revision, lease.generation, has_more).as_list()
+    return RenewedResult(OK, batch.revision, lease.ttl_ms)
 
 
 @applies(EtcdRevokeGeneration)
-def _apply_revoke_generation(batch: WriteBatch, op: EtcdRevokeGeneration) -> Result | Steps[Result]:
-    if find_generation(batch, lease_id(op.lease), op.generation) is None:
-        return [LEASE_NOT_FOUND]
-    return _apply_revoke(batch, op)
+@applies(EtcdRevoke)
+def _apply_revoke(batch: WriteBatch, op: EtcdRevoke) -> Steps[RevokedResult | Refusal]:
+    stored_id, lease = lease_id(op.lease), _find(batch, op)
+    if lease is None:
+        return Refusal([LEASE_NOT_FOUND])
+    found, has_more = yield from _keys_of(batch, stored_id, lease)
+    yield from _end(batch, stored_id, lease, REVOKED, found, has_more)
+    return RevokedResult(OK, batch.revision, lease.generation, has_more)
+
+
+def _find(batch: WriteBatch, op: EtcdRenew | EtcdRevoke) -> LeaseRecord | None:
+    if isinstance(op, EtcdRenewGeneration | EtcdRevokeGeneration):
+        return find_generation(batch, lease_id(op.lease), op.generation)
+    return find_lease(batch, lease_id(op.lease))
 
 
 def expire(batch: WriteBatch, stored_id: bytes) -> Steps[bool]:

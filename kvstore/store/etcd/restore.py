@@ -11,7 +11,7 @@ from kvstore.store.format import keys, records
 from kvstore.store.kv import attachments, large_values
 from kvstore.store.leases.ops import LeaseId
 from kvstore.store.ops import INT64_MAX, BaseOp, Key, RestoreId, Runs, Spec, applies
-from kvstore.store.results import CLOSED, IN_FUTURE, OK, Ok, Result
+from kvstore.store.results import CLOSED, IN_FUTURE, OK, Ok, Refusal
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
@@ -48,13 +48,13 @@ class EtcdRestore(BaseOp[Ok], frozen=True, tag=ETCD_RESTORE):
 
 
 @applies(EtcdRestore)
-def _apply_restore(batch: WriteBatch, op: EtcdRestore) -> Steps[Result]:
+def _apply_restore(batch: WriteBatch, op: EtcdRestore) -> Steps[Ok | Refusal]:
     if not batch.restoring.is_filled_by(op.restore_id):
-        return [CLOSED]
+        return Refusal([CLOSED])
     # The fields of an applied op are plain lists.
     rows = [EtcdRow(*row) for row in op.rows]
     if any(row.revision > batch.compacted for row in rows):
-        return [IN_FUTURE, batch.compacted]
+        return Refusal([IN_FUTURE, batch.compacted])
     for row in rows:
         if batch.spend():
             yield
@@ -72,4 +72,4 @@ def _apply_restore(batch: WriteBatch, op: EtcdRestore) -> Steps[Result]:
         batch.set_head(keys.HEAD + row.key, head)
         batch.count_created(row.key)
         large_values.separate(batch, row.key, head)
-    return [OK]
+    return Ok(OK)

@@ -9,7 +9,7 @@ from msgspec import Meta
 from kvstore.store.format import keys
 from kvstore.store.key_index import tree, update
 from kvstore.store.ops import BaseOp, Runs, Spec, applies
-from kvstore.store.results import OK, Ok, Result
+from kvstore.store.results import OK, Ok
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
@@ -28,11 +28,11 @@ class IndexKeys(BaseOp[Ok], frozen=True, tag=INDEX_KEYS):
 
 
 @applies(IndexKeys)
-def _apply_index(batch: WriteBatch, op: IndexKeys) -> Steps[Result]:
+def _apply_index(batch: WriteBatch, op: IndexKeys) -> Steps[Ok]:
     yield from update.settle(batch)
     top = tree.read_top(batch.get) or tree.Top(tree.Block(), 0, b"")
     if top.rest is None:
-        return [OK]
+        return Ok(OK)
     names: list[bytes] = []
     start, top.rest, byte_count = top.rest, None, 0
     for record_key, head in batch.long_scan(keys.HEAD + start, keys.HEAD_END):
@@ -44,4 +44,4 @@ def _apply_index(batch: WriteBatch, op: IndexKeys) -> Steps[Result]:
         if batch.spend(1):
             yield
     yield from update.Update(batch, top).enter(names, [])
-    return [OK]
+    return Ok(OK)

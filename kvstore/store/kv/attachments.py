@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from kvstore.store import deadlines, outages
 from kvstore.store.format import keys
-from kvstore.store.results import LEASE_NOT_FOUND, REFUSED, Result
+from kvstore.store.results import LEASE_NOT_FOUND, REFUSED, Refusal
 from kvstore.store.write_batch import WriteBatch
 
 AHEAD_MS_MAX: Final = 60_000
@@ -72,22 +72,22 @@ def set_lease_deadline(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord, d
     batch.set_deadline(due_ms, deadlines.LEASE, lease_id)
 
 
-def refusal_of(batch: WriteBatch, options: Mapping[str, Any]) -> Result | None:
+def refusal_of(batch: WriteBatch, options: Mapping[str, Any]) -> Refusal | None:
     """Returns a failed result if the put cannot be attached to the lease in `options`; otherwise None."""
     generation = options.get("lease_generation")
     if generation is None:
-        return [LEASE_NOT_FOUND] if find_lease(batch, options["lease"]) is None else None
+        return Refusal([LEASE_NOT_FOUND]) if find_lease(batch, options["lease"]) is None else None
     if not generation:
-        return [LEASE_NOT_FOUND]
+        return Refusal([LEASE_NOT_FOUND])
     not_after_ms = options["lease_until_ms"]
     is_in_time = batch.clock_ms <= not_after_ms <= batch.clock_ms + AHEAD_MS_MAX
     if not is_in_time or batch.get(keys.lease_tombstone(options["lease"], generation)) is not None:
         batch.has_refused = True
-        return [REFUSED]
+        return Refusal([REFUSED])
     return None
 
 
-def resolve(batch: WriteBatch, options: Mapping[str, Any]) -> tuple[bytes | None, Result | None]:
+def resolve(batch: WriteBatch, options: Mapping[str, Any]) -> tuple[bytes | None, Refusal | None]:
     """Returns (the put's `Attributes.lease`, None), or (None, a failed result) if it cannot be attached."""
     refusal = refusal_of(batch, options)
     return (None, refusal) if refusal is not None else (_attach(batch, options), None)

@@ -46,7 +46,7 @@ from kvstore.store.format.records import (
 )
 from kvstore.store.kv.ops import BoundHistory, CompactHistory, CompactResult, LowerHistoryBound
 from kvstore.store.ops import applies
-from kvstore.store.results import OK, Result
+from kvstore.store.results import OK, Ok
 from kvstore.store.write_batch import WriteBatch
 
 CHANGES_PER_ENTRY: Final = 64
@@ -271,20 +271,20 @@ def _is_light(record_keys: Iterable[bytes]) -> bool:
 
 
 @applies(CompactHistory)
-def _apply_compact(batch: WriteBatch, op: CompactHistory) -> Result:
-    return batch.compaction.catch_up(batch, op.through).as_list()
+def _apply_compact(batch: WriteBatch, op: CompactHistory) -> CompactResult:
+    return batch.compaction.catch_up(batch, op.through)
 
 
 @applies(BoundHistory)
-def _apply_bound(batch: WriteBatch, op: BoundHistory) -> Result:
+def _apply_bound(batch: WriteBatch, op: BoundHistory) -> Ok:
     batch.set_history_size(replace(batch.history_size or HistorySize(0, 0), bytes_max=op.bytes_max))
-    return [OK]
+    return Ok(OK)
 
 
 @applies(LowerHistoryBound)
-def _apply_lower_bound(batch: WriteBatch, op: LowerHistoryBound) -> Result:
+def _apply_lower_bound(batch: WriteBatch, op: LowerHistoryBound) -> Ok:
     batch.set_history_size(replace(batch.history_size or HistorySize(0, 0), lowered_bytes_max=op.bytes_max))
-    return [OK]
+    return Ok(OK)
 
 
 def _delete_parts(batch: WriteBatch, revision: int) -> bool:

@@ -16,7 +16,7 @@ from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.kv.ops import SeparateValues
 from kvstore.store.ops import applies
-from kvstore.store.results import OK, Result
+from kvstore.store.results import OK, Ok
 from kvstore.store.write_batch import WriteBatch
 
 PAGE_KEYS_MAX: Final = 1000
@@ -61,7 +61,7 @@ def needs_separation(engine: Engine, has_many_keys: bool) -> bool:
 
 
 @applies(SeparateValues)
-def _apply_separate(batch: WriteBatch, op: SeparateValues) -> Result:
+def _apply_separate(batch: WriteBatch, op: SeparateValues) -> Ok:
     start = batch.get(keys.SEPARATION) or keys.HEAD
     if start != keys.HEAD_END:
         large, batch.writes[keys.SEPARATION] = _page(batch.long_scan(start, keys.HEAD_END))
@@ -70,7 +70,7 @@ def _apply_separate(batch: WriteBatch, op: SeparateValues) -> Result:
         batch.spend(PAGE_KEYS_MAX)
         # Every replica notes this, because any of them may become the leader and have to continue.
         batch.wants_separation = True
-    return [OK]
+    return Ok(OK)
 
 
 def _page(heads: Iterator[tuple[bytes, bytes]]) -> tuple[list[tuple[bytes, bytes]], bytes]:

@@ -14,7 +14,7 @@ from msgspec import Meta
 
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.ops import INT64_MIN, BaseOp, Count, Int64, KeyOp, Op, Packed, Positive, Runs, Spec
-from kvstore.store.results import Fields, Ok, RevisionResult
+from kvstore.store.results import Fields, Ok, RevisionResult, Trimmed
 
 if TYPE_CHECKING:
     from kvstore.store.txn.intents import Intents
@@ -167,7 +167,7 @@ class Touch(KeyOp[RevisionResult], frozen=True, tag=TOUCH):
     """None removes the deadline."""
 
 
-class DeleteRangeResult(RevisionResult):
+class DeleteRangeResult(RevisionResult, Trimmed):
     deleted: int
     has_more: bool
     """The op reached a limit and left keys in the range."""

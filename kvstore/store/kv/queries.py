@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Iterator
-from typing import Any, Final, TypedDict
+from typing import TYPE_CHECKING, Final, TypedDict
+
+import msgspec
 
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
@@ -17,8 +19,11 @@ from kvstore.store.kv import changes, history
 from kvstore.store.kv.counts import count_at
 from kvstore.store.kv.ops import Item
 from kvstore.store.ops import Packed
-from kvstore.store.queries import A, Query, Unsigned, WaitingQuery, since_level
-from kvstore.store.results import Fields
+from kvstore.store.queries import A, HeadOf, Query, Unsigned, WaitingQuery, since_level
+from kvstore.store.results import Fields, Trimmed
+
+if TYPE_CHECKING:
+    from kvstore.store.machine import Machine
 
 KEYS_MAX: Final = 10_000
 BYTES_MAX: Final = 16 << 20
@@ -33,14 +38,11 @@ class Get(Query[Item | None], frozen=True, tag="get"):
     key: bytes
     revision: Unsigned | None = None
 
-    def packed(self) -> list[Any]:
-        """Packs the query by hand. Gets are the most frequent query, and this is faster than the general
-        method."""
-        return ["get", self.key, self.revision]
-
-    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
-        record = history.record_at(engine, self.key, history.readable(meta, self.revision))
-        return None if record is None else records.item(record, engine)
+    def answer_in(self, machine: Machine, head_of: HeadOf) -> Item | None:
+        if self.revision is None:
+            return _item(head_of(keys.HEAD + self.key), machine.engine)
+        revision = history.readable(machine.meta, self.revision)
+        return _item(history.record_at(machine.engine, self.key, revision), machine.engine)
 
     def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
         return (self.key,) if self.revision is None else ()
@@ -49,8 +51,8 @@ class Get(Query[Item | None], frozen=True, tag="get"):
 class GetNewest(Get, frozen=True):
     """A `Get` of the newest version, which is sent without the field `revision`."""
 
-    def packed(self) -> Packed:
-        return [self.NAME, self.key]
+    def encode(self) -> bytes:
+        return msgspec.msgpack.encode((self.NAME, self.key))
 
 
 @since_level(0)
@@ -62,8 +64,8 @@ class Wait(WaitingQuery[Item | None], frozen=True, tag="wait"):
     key: bytes
     known_revision: Unsigned | None
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
-        return Get(self.key).answer(engine, meta)
+    def answer_in(self, machine: Machine, head_of: HeadOf) -> Item | None:
+        return _item(head_of(keys.HEAD + self.key), machine.engine)
 
     def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
         return (self.key,)
@@ -71,10 +73,10 @@ class Wait(WaitingQuery[Item | None], frozen=True, tag="wait"):
     def topics(self) -> tuple[bytes, ...]:
         return (keys.HEAD + self.key,)
 
-    def is_met(self, answer: Packed | None) -> bool:
+    def is_met(self, answer: Item | None) -> bool:
         if self.known_revision is None:
             return answer is None
-        return self.known_revision != (0 if answer is None else Item(*answer).revision)
+        return self.known_revision != (0 if answer is None else answer.revision)
 
 
 @since_level(0)
@@ -82,12 +84,16 @@ class Gets(Query[Items], frozen=True, tag="gets"):
     READS_KEYS = True
     keys: list[bytes]
 
-    def answer(self, engine: Engine, meta: Meta) -> list[Packed | None]:
-        found = engine.get_many([keys.HEAD + key for key in self.keys])
-        return [None if record is None else records.item(record, engine) for record in found]
+    def answer_in(self, machine: Machine, head_of: HeadOf) -> Items:
+        engine = machine.engine
+        return [_item(head, engine) for head in machine.heads(self.keys)]
 
     def conflicting_keys(self, locked: Collection[bytes]) -> Iterable[bytes]:
         return self.keys
+
+
+def _item(record: bytes | None, engine: Engine) -> Item | None:
+    return None if record is None else Item(*records.item(record, engine))
 
 
 class Revisions(Fields):
@@ -100,8 +106,8 @@ class Revisions(Fields):
 class Revision(Query[Revisions], frozen=True, tag="revision"):
     READS_KEYS = True
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
-        return Revisions(meta.revision, meta.compacted).as_list()
+    def answer(self, engine: Engine, meta: Meta) -> Revisions:
+        return Revisions(meta.revision, meta.compacted)
 
 
 @since_level(0)
@@ -180,51 +186,52 @@ class Row(Fields):
     deadline_ms: int | None
 
 
-class ScanPage(Fields):
-    rows: list[Packed]
-    """Each is a `Row`."""
+class ScanPage(Trimmed):
+    rows: list[Row]
     has_more: bool
     """Whether rows remain. To get them from the same snapshot, repeat the scan with this page's `last_key` as
     the option `after`, and with its `revision`."""
     revision: int
     last_key: bytes | None
-    cost: int = 0
-    """The work of reading old versions. It is sent only with the option `metered`."""
+    cost: int | None = None
+    """The work of reading old versions. None without the option `metered`."""
 
 
 @since_level(0)
 class Scan(RangeQuery[ScanPage], frozen=True, tag="scan"):
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
-        page = self._page(engine, meta).as_list()
-        return page if self.options.get("metered") else page[:-1]
+    def answer(self, engine: Engine, meta: Meta) -> ScanPage:
+        reader = history.Reader(engine)
+        page = self._page(engine, meta, reader)
+        page.cost = reader.cost if self.options.get("metered") else None
+        return page
 
-    def _page(self, engine: Engine, meta: Meta) -> ScanPage:
+    def _page(self, engine: Engine, meta: Meta, reader: history.Reader) -> ScanPage:
         revision = history.readable(meta, self.options.get("revision"))
         limit = min(self.options.get("limit") or KEYS_MAX, KEYS_MAX)
         bytes_left = min(self.options.get("bytes") or BYTES_MAX, BYTES_MAX)
         keys_only = self.options.get("keys_only", False)
-        reader, values = history.Reader(engine), records.NO_VALUES if keys_only else engine
-        rows: list[Packed] = []
+        values = records.NO_VALUES if keys_only else engine
+        rows: list[Row] = []
         last: bytes | None = None
         cost_max = self.options.get("cost") or math.inf
         for key, record in self.versions(reader, meta, revision):
             if record is None:
                 if reader.cost >= cost_max:
-                    return ScanPage(rows, True, revision, key, reader.cost)
+                    return ScanPage(rows, True, revision, key)
                 continue
             if len(rows) >= limit or ((bytes_left <= 0 or reader.cost >= cost_max) and rows):
-                return ScanPage(rows, True, revision, last, reader.cost)
+                return ScanPage(rows, True, revision, last)
             last = key
             if not (record[0] or keys_only):
                 # This is `records.item` for a record without flags, inlined because it runs for every key.
                 _, modified, created, version = records.unpack_head(record)
-                rows.append([key, value := record[HEAD_BYTES:], modified, created, version, None, None, None])
-                bytes_left -= len(key) + len(value)
+                rows.append(Row(key, record[HEAD_BYTES:], modified, created, version, None, None, None))
+                bytes_left -= len(key) + len(record) - HEAD_BYTES
                 continue
             item = records.item(record, values)
-            rows.append([key, None, *item[1:]] if keys_only else [key, *item])
+            rows.append(Row(key, None, *item[1:]) if keys_only else Row(key, *item))
             bytes_left -= len(key) if keys_only else len(key) + records.whole_bytes(record) - HEAD_BYTES
-        return ScanPage(rows, False, revision, last, reader.cost)
+        return ScanPage(rows, False, revision, last)
 
 
 class CountPage(Fields):
@@ -238,12 +245,12 @@ class CountPage(Fields):
 
 @since_level(0)
 class CountKeys(RangeQuery[CountPage], frozen=True, tag="count"):
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> CountPage:
         revision = history.readable(meta, self.options.get("revision"))
         if self.options.get("whole"):
             total = count_at(engine, meta, history.Reader(engine), *self.unread(), revision)
             if total is not None:
-                return CountPage(total, False, revision, None).as_list()
+                return CountPage(total, False, revision, None)
         limit = min(self.options.get("limit") or COUNT_KEYS_MAX, COUNT_KEYS_MAX)
         count = 0
         last: bytes | None = None
@@ -251,9 +258,9 @@ class CountKeys(RangeQuery[CountPage], frozen=True, tag="count"):
             if record is None:
                 continue
             if count >= limit:
-                return CountPage(count, True, revision, last).as_list()
+                return CountPage(count, True, revision, last)
             count, last = count + 1, key
-        return CountPage(count, False, revision, last).as_list()
+        return CountPage(count, False, revision, last)
 
 
 class ChangeRow(Fields):
@@ -271,7 +278,7 @@ class ChangeRow(Fields):
     changes of keys that the query did not select."""
 
 
-class ChangePage(Fields):
+class ChangePage(Trimmed):
     rows: list[Packed]
     """Each is a `ChangeRow`."""
     next_revision: int
@@ -288,19 +295,18 @@ class Changes(WaitingQuery[ChangePage], frozen=True, tag="changes"):
     from_revision: Unsigned
     options: changes.ChangeOptions
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> ChangePage:
         if self.from_revision < meta.compacted:
             history.readable(meta, self.from_revision)
         record_at = history.Reader(engine).record_at
-        return changes.read(engine, meta.revision, self.from_revision, self.options, record_at)
+        return ChangePage(*changes.read(engine, meta.revision, self.from_revision, self.options, record_at))
 
     def topics(self) -> tuple[bytes, ...]:
         # Every apply writes the meta record. Waking on it is cheaper than matching changes to waiters.
         return (keys.META,)
 
-    def is_met(self, answer: Packed) -> bool:
-        page = ChangePage(*answer)
-        return page.next_revision > self.from_revision or page.next_ordinal > 0
+    def is_met(self, answer: ChangePage) -> bool:
+        return answer.next_revision > self.from_revision or answer.next_ordinal > 0
 
 
 @since_level(2)

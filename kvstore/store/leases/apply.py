@@ -49,7 +49,7 @@ from kvstore.store.leases.ops import (
     ShardDone,
 )
 from kvstore.store.ops import applies
-from kvstore.store.results import LEASE_NOT_FOUND, OK, PRECONDITION_FAILED, Result
+from kvstore.store.results import LEASE_NOT_FOUND, OK, PRECONDITION_FAILED, Ok, Refusal
 from kvstore.store.write_batch import WriteBatch
 
 REVOKED: Final = 1
@@ -73,11 +73,12 @@ class EndedCount:
         self.open_count = sum(1 for _ in self._engine.scan(keys.ENDED_GENERATION, keys.ENDED_GENERATION_END))
 
 
+@applies(GrantTo)
 @applies(Grant)
-def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
+def _apply_grant(batch: WriteBatch, op: Grant | GrantTo) -> GenerationResult | Refusal:
     if (lease := find_lease(batch, op.lease_id)) is not None:
         if not _gives_way(batch, op.lease_id, lease):
-            return [PRECONDITION_FAILED, 0]
+            return Refusal([PRECONDITION_FAILED, 0])
         end(batch, op.lease_id, lease, EXPIRED)
     last = batch.get(keys.LEASE_GENERATION)
     generation = 1 + (0 if last is None else int.from_bytes(last, "big"))
@@ -85,7 +86,9 @@ def _apply_grant(batch: WriteBatch, op: Grant) -> Result:
     due_ms = batch.clock_ms + op.ttl_ms
     set_lease_deadline(batch, op.lease_id, LeaseRecord(generation, op.ttl_ms, 0, False, 0), due_ms)
     batch.events.append(LeaseChanged(batch.index, op.lease_id, None))
-    return GenerationResult(OK, generation).as_list()
+    if isinstance(op, GrantTo):
+        batch.writes[keys.LEASE_OWNER + op.lease_id] = op.owner
+    return GenerationResult(OK, generation)
 
 
 def _gives_way(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> bool:
@@ -97,16 +100,8 @@ def _gives_way(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> bool:
     return is_due and lease.has_seen_outage(outages.total_ms(batch))
 
 
-@applies(GrantTo)
-def _apply_grant_to(batch: WriteBatch, op: GrantTo) -> Result:
-    result = _apply_grant(batch, Grant(op.lease_id, op.ttl_ms))
-    if result[0] == OK:
-        batch.writes[keys.LEASE_OWNER + op.lease_id] = op.owner
-    return result
-
-
 @applies(Own)
-def _apply_own(batch: WriteBatch, op: Own) -> Result:
+def _apply_own(batch: WriteBatch, op: Own) -> OwnResult:
     owners: list[bytes | None] = []
     for lease_id in op.lease_ids:
         owner = None
@@ -116,19 +111,19 @@ def _apply_own(batch: WriteBatch, op: Own) -> Result:
                 owner = batch.writes[keys.LEASE_OWNER + lease_id] = op.owner
                 batch.events.append(LeaseChanged(batch.index, lease_id, LeaseRow(lease_id, lease.ttl_ms)))
         owners.append(owner)
-    return OwnResult(OK, owners).as_list()
+    return OwnResult(OK, owners)
 
 
 @applies(Renew)
-def _apply_renew(batch: WriteBatch, op: Renew) -> Result:
+def _apply_renew(batch: WriteBatch, op: Renew) -> RenewResult:
     renewals = [_renew(batch, each, find_lease(batch, each)) for each in op.lease_ids]
-    return RenewResult(OK, renewals).as_list()
+    return RenewResult(OK, renewals)
 
 
 @applies(RenewGenerations)
-def _apply_renew_generations(batch: WriteBatch, op: RenewGenerations) -> Result:
+def _apply_renew_generations(batch: WriteBatch, op: RenewGenerations) -> RenewResult:
     renewals = [_renew(batch, each, find_generation(batch, each, number)) for each, number in op.generations]
-    return RenewResult(OK, renewals).as_list()
+    return RenewResult(OK, renewals)
 
 
 def _renew(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord | None) -> list[int] | None:
@@ -154,13 +149,13 @@ def is_worth_renewing(ttl_ms: int, deadline_ms: int, clock_ms: int) -> bool:
 
 
 @applies(Revoke)
-def _apply_revoke(batch: WriteBatch, op: Revoke) -> Result:
+def _apply_revoke(batch: WriteBatch, op: Revoke) -> GenerationResult | Refusal:
     """Succeeds also if the generation has already ended."""
     if not op.generation:
-        return [LEASE_NOT_FOUND]
+        return Refusal([LEASE_NOT_FOUND])
     if lease := find_generation(batch, op.lease_id, op.generation):
         end(batch, op.lease_id, lease, REVOKED)
-    return GenerationResult(OK, op.generation).as_list()
+    return GenerationResult(OK, op.generation)
 
 
 def expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool:
@@ -186,19 +181,19 @@ def end(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord, kind: int) -> No
 
 
 @applies(Attach)
-def _apply_attach(batch: WriteBatch, op: Attach) -> Result:
+def _apply_attach(batch: WriteBatch, op: Attach) -> GenerationResult | Refusal:
     lease = find_generation(batch, op.lease_id, op.generation)
     if lease is None:
-        return [LEASE_NOT_FOUND]
+        return Refusal([LEASE_NOT_FOUND])
     registered = keys.lease_shard(op.generation, op.shard)
     if batch.get(registered) is None:
         batch.writes[registered] = b""
         write_lease(batch, op.lease_id, lease._replace(shard_count=lease.shard_count + 1))
-    return GenerationResult(OK, op.generation).as_list()
+    return GenerationResult(OK, op.generation)
 
 
 @applies(ShardDone)
-def _apply_shard_done(batch: WriteBatch, op: ShardDone) -> Result:
+def _apply_shard_done(batch: WriteBatch, op: ShardDone) -> Ok:
     for generation, shard in op.done:
         ended, registered = keys.ended_generation(generation), keys.lease_shard(generation, shard)
         record = batch.get(ended)
@@ -211,4 +206,4 @@ def _apply_shard_done(batch: WriteBatch, op: ShardDone) -> Result:
         else:
             batch.writes[ended] = None
             batch.ends.open_count -= 1
-    return [OK]
+    return Ok(OK)

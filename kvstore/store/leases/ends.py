@@ -21,7 +21,7 @@ from kvstore.store.kv import mvcc
 from kvstore.store.leases.apply import EXPIRED
 from kvstore.store.leases.ops import Ended, EndedResult
 from kvstore.store.ops import applies
-from kvstore.store.results import OK, Result
+from kvstore.store.results import OK
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
@@ -36,7 +36,7 @@ Written = dict[bytes, bytes | None]
 
 
 @applies(Ended)
-def apply_ended(batch: WriteBatch, op: Ended) -> Steps[Result]:
+def apply_ended(batch: WriteBatch, op: Ended) -> Steps[EndedResult]:
     limit = room = min(op.limit, KEYS_MAX)
     written = _written_since(batch)
     finished = []
@@ -45,7 +45,7 @@ def apply_ended(batch: WriteBatch, op: Ended) -> Steps[Result]:
         deleted, is_finished = yield from _delete(batch, written, lease_id, generation, kind, room)
         room -= deleted
         finished.append(is_finished)
-    return EndedResult(OK, batch.revision, limit - room, finished).as_list()
+    return EndedResult(OK, batch.revision, limit - room, finished)
 
 
 def _delete(

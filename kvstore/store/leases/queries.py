@@ -15,7 +15,6 @@ from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
 from kvstore.store.kv.attachments import RESERVED, LeaseRecord
 from kvstore.store.leases.apply import unpack_ended
-from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, Unsigned, since_level
 from kvstore.store.results import Fields
 from kvstore.types import ShardId
@@ -25,12 +24,15 @@ SEEKS_MAX: Final = 500
 """After this many look-ups, `KeysOutside` answers for the leases that it has checked so far."""
 
 
-class LeaseAnswer(Fields):
+class LeaseTimes(Fields):
     generation: int
     ttl_ms: int
     deadline_ms: int
-    is_registered: bool = False
-    """Whether the shard named in `FindLease` is registered for this generation. `FindLeases` omits it."""
+
+
+class LeaseAnswer(LeaseTimes):
+    is_registered: bool
+    """Whether the shard named in `FindLease` is registered for this generation."""
 
 
 @since_level(0)
@@ -40,7 +42,7 @@ class FindLease(Query[LeaseAnswer | None], frozen=True, tag="lease"):
     lease_id: bytes
     shard: Unsigned | None
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
+    def answer(self, engine: Engine, meta: Meta) -> LeaseAnswer | None:
         record = engine.get(keys.lease(self.lease_id))
         if record is None:
             return None
@@ -50,27 +52,25 @@ class FindLease(Query[LeaseAnswer | None], frozen=True, tag="lease"):
         )
         return LeaseAnswer(
             lease.generation, lease.ttl_ms, lease.ends_ms(outages.total_ms(engine)), registration is not None
-        ).as_list()
+        )
 
 
 @since_level(0)
-class FindLeases(Query[list[LeaseAnswer | None]], frozen=True, tag="leases"):
+class FindLeases(Query[list[LeaseTimes | None]], frozen=True, tag="leases"):
     """For renewals. The deadline is 0 if one must be written."""
 
     lease_ids: list[bytes]
 
-    def answer(self, engine: Engine, meta: Meta) -> list[Packed | None]:
+    def answer(self, engine: Engine, meta: Meta) -> list[LeaseTimes | None]:
         found = engine.get_many([keys.LEASE + lease_id for lease_id in self.lease_ids])
         leases = (None if record is None else LeaseRecord.unpack(record) for record in found)
         outages_ms = outages.total_ms(engine)
         return [
-            lease
-            and [
-                lease.generation,
-                lease.ttl_ms,
-                0 if lease.has_seen_outage(outages_ms) else lease.deadline_ms,
-            ]
-            for lease in leases
+            each
+            and LeaseTimes(
+                each.generation, each.ttl_ms, 0 if each.has_seen_outage(outages_ms) else each.deadline_ms
+            )
+            for each in leases
         ]
 
 
@@ -90,7 +90,7 @@ class LeaseUse(Fields):
     generation: int
     owner: bytes
     """The user that owns the lease. Empty if it has no owner."""
-    shards: list[int]
+    shards: list[ShardId]
     """The shards that are registered for this generation."""
 
 
@@ -98,11 +98,13 @@ class LeaseUse(Fields):
 class LeaseUses(Query[list[LeaseUse | None]], frozen=True, tag="lease_uses"):
     lease_ids: list[bytes]
 
-    def answer(self, engine: Engine, meta: Meta) -> list[Packed | None]:
+    def answer(self, engine: Engine, meta: Meta) -> list[LeaseUse | None]:
         leases = FindLeases(self.lease_ids).answer(engine, meta)
         owners = engine.get_many([keys.LEASE_OWNER + lease_id for lease_id in self.lease_ids])
         return [
-            lease and LeaseUse(lease[0], owner or b"", LeaseShards(lease[0]).answer(engine, meta)).as_list()
+            LeaseUse(lease.generation, owner or b"", LeaseShards(lease.generation).answer(engine, meta))
+            if lease
+            else None
             for lease, owner in zip(leases, owners, strict=True)
         ]
 
@@ -114,8 +116,7 @@ class LeaseRow(Fields):
 
 
 class LeasePage(Fields):
-    rows: list[Packed]
-    """Each is a `LeaseRow`."""
+    rows: list[LeaseRow]
     has_more: bool
 
 
@@ -124,15 +125,15 @@ class LeaseList(Query[LeasePage], frozen=True, tag="lease_list"):
     after: bytes
     limit: Unsigned
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
-        rows: list[Packed] = []
+    def answer(self, engine: Engine, meta: Meta) -> LeasePage:
+        rows: list[LeaseRow] = []
         outages_ms = outages.total_ms(engine)
         for key, record in engine.scan(keys.LEASE + self.after + b"\x00" * bool(self.after), keys.LEASE_END):
             if len(rows) >= min(self.limit, LIST_MAX):
-                return LeasePage(rows, True).as_list()
+                return LeasePage(rows, True)
             lease = LeaseRecord.unpack(record)
-            rows.append(LeaseRow(key[len(keys.LEASE) :], lease.ttl_ms, lease.ends_ms(outages_ms)).as_list())
-        return LeasePage(rows, False).as_list()
+            rows.append(LeaseRow(key[len(keys.LEASE) :], lease.ttl_ms, lease.ends_ms(outages_ms)))
+        return LeasePage(rows, False)
 
 
 @since_level(0)
@@ -141,9 +142,9 @@ class LeaseShards(Query[list[ShardId]], frozen=True, tag="lease_shards"):
 
     generation: Unsigned
 
-    def answer(self, engine: Engine, meta: Meta) -> list[int]:
+    def answer(self, engine: Engine, meta: Meta) -> list[ShardId]:
         start, end = keys.lease_shards_of(self.generation), keys.lease_shards_of(self.generation + 1)
-        return [int.from_bytes(key[-4:], "big") for key, _ in engine.scan(start, end)]
+        return [ShardId(int.from_bytes(key[-4:], "big")) for key, _ in engine.scan(start, end)]
 
 
 class LeaseKeysPage(Fields):
@@ -160,7 +161,7 @@ class LeaseKeys(Query[LeaseKeysPage], frozen=True, tag="lease_keys"):
     after: bytes
     limit: Unsigned
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> LeaseKeysPage:
         prefix = keys.leased_keys_of(self.lease_id, self.generation)
         found: list[bytes] = []
         start = prefix + self.after + b"\x00" * bool(self.after)
@@ -168,9 +169,9 @@ class LeaseKeys(Query[LeaseKeysPage], frozen=True, tag="lease_keys"):
             if record == RESERVED:
                 continue
             if len(found) >= min(self.limit, LIST_MAX):
-                return LeaseKeysPage(found, True).as_list()
+                return LeaseKeysPage(found, True)
             found.append(key[len(prefix) :])
-        return LeaseKeysPage(found, False).as_list()
+        return LeaseKeysPage(found, False)
 
 
 @since_level(3)
@@ -209,7 +210,7 @@ class EndedRow(Fields):
     generation: int
     lease_id: bytes
     kind: int
-    shards: list[int]
+    shards: list[ShardId]
     """The shards that may still have keys of this generation."""
 
 
@@ -220,13 +221,13 @@ class EndedLeases(Query[list[EndedRow]], frozen=True, tag="lease_ends"):
     after: Unsigned
     limit: Unsigned
 
-    def answer(self, engine: Engine, meta: Meta) -> list[Packed]:
-        rows: list[Packed] = []
+    def answer(self, engine: Engine, meta: Meta) -> list[EndedRow]:
+        rows: list[EndedRow] = []
         for key, record in engine.scan(keys.ended_generation(self.after + 1), keys.ENDED_GENERATION_END):
             if len(rows) >= min(self.limit, LIST_MAX):
                 break
             lease_id, kind, _count = unpack_ended(record)
             generation = int.from_bytes(key[len(keys.ENDED_GENERATION) :], "big")
             shards = LeaseShards(generation).answer(engine, meta)
-            rows.append(EndedRow(generation, lease_id, kind, shards).as_list())
+            rows.append(EndedRow(generation, lease_id, kind, shards))
         return rows

@@ -9,9 +9,8 @@ from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
 from kvstore.store.locks.queue import decode_claim, decode_entry, decode_head
-from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, WaitingQuery, since_level
-from kvstore.store.results import Fields
+from kvstore.store.results import Fields, Trimmed
 
 PAGE_RECORDS: Final = 1000
 PAGE_BYTES: Final = 1 << 20
@@ -30,19 +29,19 @@ class FindClaim(WaitingQuery[ClaimAnswer | None], frozen=True, tag="claim"):
     name: bytes
     claim: bytes
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
+    def answer(self, engine: Engine, meta: Meta) -> ClaimAnswer | None:
         record = engine.get(keys.claim_record(self.name, self.claim))
         known = None if record is None else decode_claim(record)
-        return None if known is None or not known.order else ClaimAnswer(known.fence).as_list()
+        return None if known is None or not known.order else ClaimAnswer(known.fence)
 
     def topics(self) -> tuple[bytes, ...]:
         return (keys.claim_record(self.name, self.claim),)
 
-    def is_met(self, answer: Packed | None) -> bool:
-        return answer is None or ClaimAnswer(*answer).fence > 0
+    def is_met(self, answer: ClaimAnswer | None) -> bool:
+        return answer is None or answer.fence > 0
 
 
-class HolderAnswer(Fields):
+class HolderAnswer(Trimmed):
     value: bytes
     fence: int
     due_ms: int
@@ -60,7 +59,7 @@ class FindHolder(Query[HolderAnswer | None], frozen=True, tag="holder"):
     READS_KEYS = True
     name: bytes
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed | None:
+    def answer(self, engine: Engine, meta: Meta) -> HolderAnswer | None:
         prefix = keys.queue(self.name)
         record = engine.get(prefix)
         if record is None:
@@ -71,8 +70,8 @@ class FindHolder(Query[HolderAnswer | None], frozen=True, tag="holder"):
         found = engine.scan(prefix + keys.number(first), prefix + keys.number(head.holder + 1))
         entries = (decode_entry(record) for _, record in found)
         oldest, *others = [(entry.value, entry.fence, entry.ends_ms(outages_ms)) for entry in entries]
-        answer = HolderAnswer(*oldest, head.count - 1 - len(others), head.permits, others).as_list()
-        return answer[:-2] if head.permits == 1 else answer
+        waiting_count = head.count - 1 - len(others)
+        return HolderAnswer(*oldest, waiting_count, head.permits, None if head.permits == 1 else others)
 
 
 class LastHoldAnswer(Fields):
@@ -88,13 +87,13 @@ class LastHold(Query[LastHoldAnswer], frozen=True, tag="last_hold"):
 
     start: bytes
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> LastHoldAnswer:
         due_ms = byte_count = 0
         for count, (key, record) in enumerate(engine.scan(keys.QUEUE + self.start, keys.QUEUE_END)):
             if count == PAGE_RECORDS or byte_count >= PAGE_BYTES:
-                return LastHoldAnswer(due_ms, key[1:]).as_list()
+                return LastHoldAnswer(due_ms, key[1:])
             byte_count += len(record)
             _, order = keys.queue_subject_parts(key[1:])
             if order and (entry := decode_entry(record)).fence:
                 due_ms = max(due_ms, entry.due_ms)
-        return LastHoldAnswer(due_ms, None).as_list()
+        return LastHoldAnswer(due_ms, None)

@@ -46,19 +46,17 @@ from kvstore.store import deadlines, outages
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
-from kvstore.store.locks.ops import (
-    Enter,
-    EnterRefused,
-    EnterSemaphore,
-    Leave,
-    LeaveResult,
-    LockResult,
-    Poll,
-    Renew,
-    Wait,
-)
+from kvstore.store.locks.ops import Enter, EnterSemaphore, Leave, LeaveResult, LockResult, Poll, Renew, Wait
 from kvstore.store.ops import applies
-from kvstore.store.results import IDENTITY_MISMATCH, LOCK_LOST, OK, OTHER_PERMITS, QUEUE_FULL, REFUSED, Result
+from kvstore.store.results import (
+    IDENTITY_MISMATCH,
+    LOCK_LOST,
+    OK,
+    OTHER_PERMITS,
+    QUEUE_FULL,
+    REFUSED,
+    Refusal,
+)
 from kvstore.store.write_batch import WriteBatch
 
 ENTRIES_MAX: Final = 1000
@@ -312,19 +310,19 @@ class Queue:
             return int.from_bytes(record_key[-8:], "big"), decode_entry(record)
         raise AssertionError(f"the queue of {self.name!r} counts {self.count} entries and has none")
 
-    def result_of(self, order: int, entry: QueueEntry) -> Result:
+    def result_of(self, order: int, entry: QueueEntry) -> LockResult:
         """Returns the op result that reports whether `entry` holds the lock. The first such report to a new
         holder also marks the entry as confirmed (`is_taken`) and starts its TTL."""
         self.extend(order, entry)
         if not entry.fence:
-            return LockResult(OK, False, self.fence(), entry.due_ms - self.batch.clock_ms).as_list()
+            return LockResult(OK, False, self.fence(), entry.due_ms - self.batch.clock_ms)
         if not entry.is_taken:
             entry.is_taken = True
             self.set_due(order, entry, self.batch.clock_ms + entry.ttl_ms)
-        return LockResult(OK, True, entry.fence, entry.due_ms - self.batch.clock_ms).as_list()
+        return LockResult(OK, True, entry.fence, entry.due_ms - self.batch.clock_ms)
 
-    def left(self, *, ended: bool) -> Result:
-        return LeaveResult(OK, False, self.fence(), 0, ended).as_list()
+    def left(self, *, ended: bool) -> LeaveResult:
+        return LeaveResult(OK, False, self.fence(), 0, ended)
 
     def fence(self) -> int:
         """The fence of the newest holder; 0 if it has left."""
@@ -336,7 +334,7 @@ class Queue:
 @applies(Poll)
 @applies(EnterSemaphore)
 @applies(Enter)
-def _enter(batch: WriteBatch, op: Enter) -> Result:
+def _enter(batch: WriteBatch, op: Enter) -> LockResult | Refusal:
     claim, attempt, wait_ms, not_after_ms = op.claim, op.attempt, op.wait_ms, op.not_after_ms
     queue = Queue(batch, op.name)
     permits = op.permits if isinstance(op, EnterSemaphore | Poll | Wait) else 1
@@ -346,10 +344,10 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
     is_in_time = batch.clock_ms <= not_after_ms <= batch.clock_ms + wait_ms + AHEAD_MS_MAX
     if known is not None and entry is not None:
         if (op.ttl_ms, op.value, permits) != (entry.ttl_ms, entry.value, queue.permits):
-            return [IDENTITY_MISMATCH]
+            return Refusal([IDENTITY_MISMATCH])
         if attempt not in entry.attempts:
             if not is_in_time or not_after_ms <= entry.not_after_ms:
-                return EnterRefused(REFUSED, entry.not_after_ms).as_list()
+                return Refusal([REFUSED, entry.not_after_ms])
             if isinstance(op, Poll):
                 entry.drop_up_to(op.answered)
             entry.join(attempt)
@@ -361,17 +359,17 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
             queue.set_due(known.order, entry, min(entry.due_ms, batch.clock_ms + entry.stay_ms(wait_ms)))
         return queue.result_of(known.order, entry)
     if known is not None and known.over:
-        return [LOCK_LOST]
+        return Refusal([LOCK_LOST])
     if not is_in_time or (known is not None and not_after_ms <= known.void_ms):
-        return EnterRefused(REFUSED, 0 if known is None else known.void_ms).as_list()
+        return Refusal([REFUSED, 0 if known is None else known.void_ms])
     if permits != queue.permits or not (queue.has_free_permit or wait_ms):
         # Mark this attempt as withdrawn, so that a duplicate of the op cannot acquire the lock later.
         queue.write_claim(claim, known, ClaimRecord(0, not_after_ms, 0, not_after_ms + 1))
         if permits != queue.permits:
-            return [OTHER_PERMITS, queue.permits, permits]
-        return LockResult(OK, False, queue.fence(), 0).as_list()
+            return Refusal([OTHER_PERMITS, queue.permits, permits])
+        return LockResult(OK, False, queue.fence(), 0)
     if queue.count >= ENTRIES_MAX:
-        return [QUEUE_FULL, queue.count]
+        return Refusal([QUEUE_FULL, queue.count])
     if known is not None:
         queue.write_claim(claim, known, None)
     entry = QueueEntry(claim, not_after_ms, [attempt], op.ttl_ms, 0, 0, False, op.value)
@@ -380,7 +378,7 @@ def _enter(batch: WriteBatch, op: Enter) -> Result:
 
 
 @applies(Leave)
-def _leave(batch: WriteBatch, op: Leave) -> Result:
+def _leave(batch: WriteBatch, op: Leave) -> LeaveResult:
     not_after_ms = op.not_after_ms
     queue = Queue(batch, op.name)
     known, entry = queue.claimed(op.claim)
@@ -390,7 +388,8 @@ def _leave(batch: WriteBatch, op: Leave) -> Result:
             if op.keeps_lock and entry.fence:
                 entry.join(op.attempt)
                 queue.write(known.order, entry)
-                return [*queue.result_of(known.order, entry), False]
+                held = queue.result_of(known.order, entry)
+                return LeaveResult(OK, held.holds, held.fence, held.left_ms, False)
             entry.drop(op.attempt)
             if entry.attempts and not (entry.polls and op.keeps_lock):
                 queue.write(known.order, entry)
@@ -407,11 +406,11 @@ def _leave(batch: WriteBatch, op: Leave) -> Result:
 
 
 @applies(Renew)
-def _renew(batch: WriteBatch, op: Renew) -> Result:
+def _renew(batch: WriteBatch, op: Renew) -> LockResult | Refusal:
     queue = Queue(batch, op.name)
     known, entry = queue.claimed(op.claim)
     if known is None or entry is None or not entry.fence:
-        return [LOCK_LOST]
+        return Refusal([LOCK_LOST])
     entry.is_taken = True
     queue.set_due(known.order, entry, batch.clock_ms + entry.ttl_ms)
     return queue.result_of(known.order, entry)

@@ -18,7 +18,7 @@ from kvstore.store.majority_loss.ops import BeginRecovery, EndRecovery, Settle, 
 from kvstore.store.ops import applies, apply_op
 from kvstore.store.restore.apply import EMPTYING, OPEN, SETTLING
 from kvstore.store.restore.ops import StateResult
-from kvstore.store.results import CLOSED, OK, Result
+from kvstore.store.results import CLOSED, OK, Refusal
 from kvstore.store.slices import Steps
 from kvstore.store.standby.state import NEEDS_CLAIM
 from kvstore.store.txn.ops import TxnStatus
@@ -26,7 +26,7 @@ from kvstore.store.write_batch import WriteBatch
 
 
 @applies(BeginRecovery)
-def _apply_begin(batch: WriteBatch, op: BeginRecovery) -> Result:
+def _apply_begin(batch: WriteBatch, op: BeginRecovery) -> StateResult:
     restoring = batch.restoring
     current = restoring.current
     if restoring.is_standby:
@@ -40,23 +40,23 @@ def _apply_begin(batch: WriteBatch, op: BeginRecovery) -> Result:
         restoring.write(batch, current.restore_id, EMPTYING)
     else:
         restoring.write(batch, op.recovery_id, SETTLING, batch.clock_ms)
-    return StateResult(OK, restoring.current.state).as_list()
+    return StateResult(OK, restoring.current.state)
 
 
 @applies(Settle)
-def _apply_settle(batch: WriteBatch, op: Settle) -> Steps[Result]:
+def _apply_settle(batch: WriteBatch, op: Settle) -> Steps[SettleResult | Refusal]:
     if not batch.restoring.is_settled_by(op.recovery_id):
-        return [CLOSED]
+        return Refusal([CLOSED])
     states = []
     for each in op.ops:
         status = yield from apply_op(batch, each)
         states.append(TxnStatus(*status).state)
-    return SettleResult(OK, states).as_list()
+    return SettleResult(OK, states)
 
 
 @applies(EndRecovery)
-def _apply_end(batch: WriteBatch, op: EndRecovery) -> Result:
+def _apply_end(batch: WriteBatch, op: EndRecovery) -> StateResult:
     if batch.restoring.is_settled_by(op.recovery_id):
         batch.restoring.write(batch, op.recovery_id, OPEN)
         batch.skip_to(op.revision)
-    return StateResult(OK, batch.restoring.current.state).as_list()
+    return StateResult(OK, batch.restoring.current.state)

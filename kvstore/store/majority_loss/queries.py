@@ -9,7 +9,6 @@ from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
 from kvstore.store.kv import changes
 from kvstore.store.kv.queries import ChangePage, ChangeRow
-from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, Unsigned, since_level
 from kvstore.store.restore.apply import SETTLING, state_of
 from kvstore.store.results import Fields
@@ -32,8 +31,7 @@ class TxnRow(Fields):
 class TxnPage(Fields):
     copy_clock_ms: int | None
     """The shard's clock as the surviving replica had it; None unless a recovery has closed the shard."""
-    rows: list[Packed]
-    """Each is a `TxnRow`."""
+    rows: list[TxnRow]
     has_more: bool
 
 
@@ -44,15 +42,15 @@ class Txns(Query[TxnPage], frozen=True, tag="txns"):
     after: bytes
     limit: Unsigned
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> TxnPage:
         restore = state_of(engine)
         page = TxnPage(restore.clock_ms if restore.state == SETTLING else None, [], False)
         for key, packed in engine.scan(keys.TXN + self.after + b"\0", keys.TXN_END):
             if len(page.rows) == min(self.limit, ROWS_MAX):
                 page.has_more = True
                 break
-            page.rows.append(_row(key[1:], packed).as_list())
-        return page.as_list()
+            page.rows.append(_row(key[1:], packed))
+        return page
 
 
 def _row(txid: bytes, packed: bytes) -> TxnRow:

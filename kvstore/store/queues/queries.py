@@ -7,13 +7,14 @@ from itertools import islice
 from typing import Annotated, Final
 
 import msgspec
+from msgspec.structs import astuple
 
 from kvstore.store import outages
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import Meta
 from kvstore.store.kv.queries import COUNT_KEYS_MAX
-from kvstore.store.ops import INT64_MAX, Count, Packed
+from kvstore.store.ops import INT64_MAX, Count
 from kvstore.store.queries import Query, since_level
 from kvstore.store.queues import hold_index
 from kvstore.store.queues.hold_index import HoldIndex
@@ -62,7 +63,7 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
     clock_ms: Count
     with_value: bool
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> FrontAnswer:
         layout = Layout(self.name)
         summary, ended = _summary(engine, layout), list[Due]()
         if summary.may_have_due(self.clock_ms):
@@ -71,7 +72,7 @@ class Front(Query[FrontAnswer], frozen=True, tag="queue_front"):
             else:
                 deadlines = _deadlines(engine, layout, (summary.floor_ms, 0), self.clock_ms, LOOKED_AT_MAX)
             ended += _ended(engine, _holds_of(engine, layout, deadlines), self.clock_ms)
-        return _front(engine, layout, summary, ended, with_value=self.with_value).as_list()
+        return _front(engine, layout, summary, ended, with_value=self.with_value)
 
 
 class PeekAnswer(FrontAnswer):
@@ -90,9 +91,9 @@ class Peek(Query[PeekAnswer], frozen=True, tag="queue_peek"):
     first_due_ms: Count
     first_id: Count
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> PeekAnswer:
         if hold_index.is_whole(engine):
-            return [*Front(self.name, self.clock_ms, True).answer(engine, meta), None]
+            return PeekAnswer(*astuple(Front(self.name, self.clock_ms, True).answer(engine, meta)))
         layout, following = Layout(self.name), None
         summary, ended = _summary(engine, layout), list[Due]()
         if summary.may_have_due(self.clock_ms):
@@ -105,8 +106,9 @@ class Peek(Query[PeekAnswer], frozen=True, tag="queue_peek"):
             ended += islice(_ended(engine, held, self.clock_ms), LOOKED_AT_MAX)
             if len(ended) < LOOKED_AT_MAX and len(deadlines) > count:
                 following = [*deadlines[count]]
-        found = _front(engine, layout, summary, ended, with_value=True)
-        return [*found.as_list(), following if found.item_id is None else None]
+        found = PeekAnswer(*astuple(_front(engine, layout, summary, ended, with_value=True)))
+        found.following = following if found.item_id is None else None
+        return found
 
 
 def _ended(engine: Engine, held: Iterable[Due], clock_ms: int) -> Iterator[Due]:
@@ -156,8 +158,7 @@ class DeadRow(Fields):
 
 
 class DeadPage(Fields):
-    rows: list[Packed]
-    """Each is a `DeadRow`."""
+    rows: list[DeadRow]
     has_more: bool
 
 
@@ -167,17 +168,17 @@ class DeadLetters(Query[DeadPage], frozen=True, tag="queue_dead"):
     name: bytes
     after_id: Count
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> DeadPage:
         layout, rows, byte_count = Layout(self.name), [], 0
         start, end = (keys.HEAD + layout.death(item_id) for item_id in (self.after_id + 1, (1 << 64) - 1))
         found = list(islice(engine.scan(start, end), ITEMS_LISTED_MAX + 1))
         for key, head in found[:ITEMS_LISTED_MAX]:
             death = decoded(records.value_and_attributes(head, engine)[0], Death) or Death(0, "")
             value = _read(engine, layout.item(id_in(key))) or b""
-            rows.append(DeadRow(id_in(key), death.deliveries, death.error, value).as_list())
+            rows.append(DeadRow(id_in(key), death.deliveries, death.error, value))
             if (byte_count := byte_count + len(value)) >= LISTED_BYTES_MAX:
                 break
-        return DeadPage(rows, len(rows) < len(found)).as_list()
+        return DeadPage(rows, len(rows) < len(found))
 
 
 class HeldRow(Fields):
@@ -190,8 +191,7 @@ class HeldRow(Fields):
 
 
 class HeldPage(Fields):
-    rows: list[Packed]
-    """Each is a `HeldRow`."""
+    rows: list[HeldRow]
     following: list[int] | None
     """The deadline and the id at which the next page begins."""
 
@@ -207,8 +207,8 @@ class HeldItems(Query[HeldPage], frozen=True, tag="queue_held"):
     first_due_ms: Count
     first_id: Count
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
-        layout, rows, byte_count = Layout(self.name), list[Packed](), 0
+    def answer(self, engine: Engine, meta: Meta) -> HeldPage:
+        layout, rows, byte_count = Layout(self.name), list[HeldRow](), 0
         clock_ms, outages_ms = self.clock_ms, outages.total_ms(engine)
         first_ms = _extended_from_ms(engine, layout, clock_ms) if self.is_running else clock_ms + 1
         first = max((first_ms, 0), (self.first_due_ms, self.first_id))
@@ -217,15 +217,13 @@ class HeldItems(Query[HeldPage], frozen=True, tag="queue_held"):
             holds(engine, layout, first, last_ms, HOLDS_SEARCHED_MAX + 1)
         ):
             if count == HOLDS_SEARCHED_MAX or len(rows) == ITEMS_LISTED_MAX or byte_count >= LISTED_BYTES_MAX:
-                return HeldPage(rows, [hold.due_ms, item_id]).as_list()
+                return HeldPage(rows, [hold.due_ms, item_id])
             left_ms = hold.ends_ms(outages_ms) - clock_ms
             if bool(hold.secret) == self.is_running and left_ms > 0:
                 value = _read(engine, layout.item(item_id)) or b""
-                rows.append(
-                    HeldRow(item_id, hold.taken_count, left_ms, hold.age_ms(clock_ms), value).as_list()
-                )
+                rows.append(HeldRow(item_id, hold.taken_count, left_ms, hold.age_ms(clock_ms), value))
                 byte_count += len(value)
-        return HeldPage(rows, None).as_list()
+        return HeldPage(rows, None)
 
 
 @since_level(8)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, Literal
 
 from kvstore.store.ops import BaseOp, Count, Spec, applies
-from kvstore.store.results import OVER_QUOTA, Ok, Result
+from kvstore.store.results import OVER_QUOTA, Ok, Refusal
 from kvstore.store.write_batch import WriteBatch
 
 REFUSE: Final = 100
@@ -25,10 +25,10 @@ class Refuse(BaseOp[Ok], frozen=True, tag=REFUSE):
     used: Count
     added: Count
 
-    def result(self) -> Result:
-        return [OVER_QUOTA, self.quota, self.unit, self.limit, self.used, self.added]
+    def result(self) -> Refusal:
+        return Refusal([OVER_QUOTA, self.quota, self.unit, self.limit, self.used, self.added])
 
 
 @applies(Refuse)
-def _apply_refuse(batch: WriteBatch, op: Refuse) -> Result:
+def _apply_refuse(batch: WriteBatch, op: Refuse) -> Refusal:
     return op.result()

@@ -2,29 +2,30 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING
 
 from kvstore.reserved import ETCD_KEYS, is_queue_key
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import Meta
-from kvstore.store.ops import Key, Packed
-from kvstore.store.queries import Query, since_level
+from kvstore.store.ops import Key
+from kvstore.store.queries import HeadOf, Query, since_level
 from kvstore.store.queues.layout import summary_of
 from kvstore.store.quotas.use import NOTHING, Use, page_of
 from kvstore.store.redis.space import database_of, prefix_of
 from kvstore.store.results import Fields
 
+if TYPE_CHECKING:
+    from kvstore.store.machine import Machine
+
 
 @since_level(3)
 class QuotaUse(Query[list[Use | None]], frozen=True, tag="quota_use"):
-    """Answers with a `Use` for each prefix, or with None for a prefix that is not fully counted yet. The
-    counts are in the state machine's memory, which the method `answer` cannot reach, so the state machine
-    answers this query itself."""
+    """Answers with a `Use` for each prefix, or with None for a prefix that is not fully counted yet."""
 
     prefixes: list[bytes]
 
-    def answer(self, engine: Engine, meta: Meta) -> list[Any]:
-        return [None] * len(self.prefixes)
+    def answer_in(self, machine: Machine, head_of: HeadOf) -> list[Use | None]:
+        return [machine.use_of(prefix) for prefix in self.prefixes]
 
 
 class SizePage(Fields):
@@ -45,13 +46,13 @@ class Sizes(Query[SizePage], frozen=True, tag="sizes"):
     delimiter: Key
     start: bytes
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> SizePage:
         rows, rest = page_of(engine, self.prefix, self.start)
         sums: dict[bytes, Use] = {}
         for key, use in rows:
             group = self._group_of(key)
             sums[group] = sums.get(group, NOTHING) + use
-        return SizePage([(group, use.bytes, use.keys) for group, use in sums.items() if use], rest).as_list()
+        return SizePage([(group, use.bytes, use.keys) for group, use in sums.items() if use], rest)
 
     def _group_of(self, key: bytes) -> bytes:
         if (database := database_of(key)) is not None:

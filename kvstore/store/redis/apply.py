@@ -12,8 +12,7 @@ from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes, unpack_head
 from kvstore.store.kv import mvcc
 from kvstore.store.ops import applies
-from kvstore.store.redis import staging
-from kvstore.store.redis.ops import CommitStaged, Record, ShrinkAndTouch, Write, WriteAndTouch, WriteShrink
+from kvstore.store.redis import ops, staging
 from kvstore.store.redis.space import (
     EVENT_SETTINGS,
     NAME_AT,
@@ -25,7 +24,7 @@ from kvstore.store.redis.space import (
     unpack_events,
 )
 from kvstore.store.request_identity import RequestIdentity
-from kvstore.store.results import OK, Result
+from kvstore.store.results import OK
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
@@ -33,32 +32,32 @@ PART_CHANGES: Final = 500
 """The most changes in one change record of a staged write. This number is part of the log's format."""
 
 
-@applies(ShrinkAndTouch)
-@applies(WriteAndTouch)
-@applies(WriteShrink)
-@applies(Write)
-def _apply_write(batch: WriteBatch, op: Write) -> Steps[Result]:
+@applies(ops.ShrinkAndTouch)
+@applies(ops.WriteAndTouch)
+@applies(ops.WriteShrink)
+@applies(ops.Write)
+def _apply_write(batch: WriteBatch, op: ops.Write) -> Steps[ops.WriteResult]:
     # Decoding a log entry leaves nested structs as lists, so each `RequestIdentity` is rebuilt here.
     replies = [(RequestIdentity(*parts), packed) for parts, packed in op.replies]  # type: ignore[misc]
     is_void = yield from _is_void(batch, op)
     if is_void or not all(batch.sessions.is_new(identity) for identity, _ in replies):
-        return [OK, batch.revision, True]
+        return ops.WriteResult(OK, batch.revision, True)
     batch.share_revision(True)
-    touched = set(op.touched) if isinstance(op, WriteAndTouch) else ()
+    touched = set(op.touched) if isinstance(op, ops.WriteAndTouch) else ()
     transient = yield from _write_keys(batch, op.writes, set(op.keeps), touched)
     return _finish(batch, transient, replies)
 
 
-@applies(CommitStaged)
-def _apply_commit(batch: WriteBatch, op: CommitStaged) -> Steps[Result]:
+@applies(ops.CommitStaged)
+def _apply_commit(batch: WriteBatch, op: ops.CommitStaged) -> Steps[ops.WriteResult]:
     replies = [(RequestIdentity(*parts), packed) for parts, packed in op.replies]  # type: ignore[misc]
     if op.term != batch.term:
-        return [OK, batch.revision, True]
+        return ops.WriteResult(OK, batch.revision, True)
     staged = staging.record_keys(batch.get)
     is_whole = len(staged) == op.part_count and all(batch.sessions.is_new(each) for each, _ in replies)
     if not is_whole or (yield from _has_void_part(batch)):
         staging.drop(batch)
-        return [OK, batch.revision, True]
+        return ops.WriteResult(OK, batch.revision, True)
     transient = yield from _write_parts(batch, set(op.keeps))
     pieces = [key for identity, _ in replies for key in batch.sessions.keep_pieces(batch, identity, staged)]
     staging.drop(batch, frozenset(pieces))
@@ -93,7 +92,10 @@ def _write_parts(batch: WriteBatch, keeps: Container[bytes]) -> Steps[list[bytes
 
 
 def _write_keys(
-    batch: WriteBatch, writes: dict[bytes, Record | None], keeps: Container[bytes], touched: Container[bytes]
+    batch: WriteBatch,
+    writes: dict[bytes, ops.Record | None],
+    keeps: Container[bytes],
+    touched: Container[bytes],
 ) -> Steps[list[bytes]]:
     """Returns the keys of the HTTP API that were created and deleted within this write."""
     transient = []
@@ -121,19 +123,19 @@ def _write_keys(
 
 def _finish(
     batch: WriteBatch, transient: list[bytes], replies: list[tuple[RequestIdentity, bytes]]
-) -> Result:
+) -> ops.WriteResult:
     batch.share_revision(False)
     for key in transient:
         batch.transient.add(key, batch.revision)
     for identity, packed in replies:
         batch.sessions.keep_decided(batch, identity, [OK, packed])
-    return [OK, batch.revision, False]
+    return ops.WriteResult(OK, batch.revision, False)
 
 
-def _is_void(batch: WriteBatch, op: Write) -> Steps[bool]:
+def _is_void(batch: WriteBatch, op: ops.Write) -> Steps[bool]:
     if op.term != batch.term or (batch.intents.locks and batch.intents.is_blocked(op.guards, op.writes)):
         return True
-    if op.revision != batch.revision or isinstance(op, WriteAndTouch):
+    if op.revision != batch.revision or isinstance(op, ops.WriteAndTouch):
         for key, revision in op.guards.items():
             head = batch.head(keys.HEAD + key)
             if revision != (0 if head is None else unpack_head(head)[1]):

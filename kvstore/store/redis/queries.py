@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
@@ -10,17 +10,20 @@ from kvstore.store.engine.interface import Engine, TooManyDeleted
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import Meta
 from kvstore.store.key_index import tree as key_index
-from kvstore.store.ops import Count, Packed
-from kvstore.store.queries import Query, Unsigned, since_level
+from kvstore.store.ops import Count
+from kvstore.store.queries import HeadOf, Query, Unsigned, since_level
 from kvstore.store.redis.expiring import deadlines_in
 from kvstore.store.redis.space import FLUSHING, KEYS
-from kvstore.store.results import Fields
+from kvstore.store.results import Trimmed
+
+if TYPE_CHECKING:
+    from kvstore.store.machine import Machine
 
 PAGE_KEYS_MAX: Final = 2000
 PAGE_BYTES_MAX: Final = 4 << 20
 
 
-class KeyPage(Fields):
+class KeyPage(Trimmed):
     count: int
     expiring_count: int
     deadline_sum_ms: float
@@ -29,12 +32,6 @@ class KeyPage(Fields):
     total: int | None = None
     """The number of keys in the whole database. It is set only on the first of several pages, and only if the
     key index can supply the number."""
-
-    def as_list(self) -> Packed:
-        # Leave out `total` if it is None, because releases below feature level 4 do not know the field. It is
-        # always None in a cluster with such nodes, which has no key index.
-        fields = super().as_list()
-        return fields[:-1] if self.total is None else fields
 
 
 @since_level(3)
@@ -49,12 +46,11 @@ class CountRedisKeys(Query[KeyPage | None], frozen=True, tag="redis_keys"):
     now_ms: Unsigned
     skipped_max: Unsigned | None
 
-    def answer(self, engine: Engine, meta: Meta, first_deadline_ms: int | None = 0) -> Packed | None:
-        if engine.get(keys.HEAD + self.prefix + FLUSHING) is not None:
-            return KeyPage(0, 0, 0.0, None).as_list()
-        now_ms = max(self.now_ms, meta.clock_ms)
+    def answer_in(self, machine: Machine, head_of: HeadOf) -> KeyPage | None:
+        if machine.engine.get(keys.HEAD + self.prefix + FLUSHING) is not None:
+            return KeyPage(0, 0, 0.0, None)
         try:
-            return self._count(engine, first_deadline_ms, now_ms).as_list()
+            return self._count(machine.engine, machine.first_deadline_ms, max(self.now_ms, machine.clock_ms))
         except TooManyDeleted:
             return None
 

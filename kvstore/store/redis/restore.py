@@ -11,7 +11,7 @@ from kvstore.store.format.records import Attributes
 from kvstore.store.kv.mvcc import write_head
 from kvstore.store.ops import INT64_MAX, BaseOp, Key, RestoreId, Runs, Spec, applies
 from kvstore.store.redis.space import PREFIXES, dropped_key
-from kvstore.store.results import CLOSED, OK, Ok, Result
+from kvstore.store.results import CLOSED, OK, Ok, Refusal
 from kvstore.store.slices import Steps
 from kvstore.store.write_batch import WriteBatch
 
@@ -42,9 +42,9 @@ class RedisRestore(BaseOp[Ok], frozen=True, tag=REDIS_RESTORE):
 
 
 @applies(RedisRestore)
-def _apply_restore(batch: WriteBatch, op: RedisRestore) -> Steps[Result]:
+def _apply_restore(batch: WriteBatch, op: RedisRestore) -> Steps[Ok | Refusal]:
     if not batch.restoring.is_filled_by(op.restore_id):
-        return [CLOSED]
+        return Refusal([CLOSED])
     for key, value, ttl_ms in op.rows:
         if batch.spend():
             yield
@@ -52,4 +52,4 @@ def _apply_restore(batch: WriteBatch, op: RedisRestore) -> Steps[Result]:
         if batch.head(keys.HEAD + key) is None and not (dropped and batch.head(keys.HEAD + dropped)):
             deadline_ms = None if ttl_ms is None else min(batch.clock_ms + ttl_ms, INT64_MAX)
             write_head(batch, key, None, value, Attributes(None, None, deadline_ms))
-    return [OK]
+    return Ok(OK)

@@ -12,9 +12,9 @@ import msgspec
 
 from kvstore.store.format import keys
 from kvstore.store.ops import applies
-from kvstore.store.redis.ops import DropStaged, StageAnswer, StageWrites, WriteAndTouch
+from kvstore.store.redis.ops import DropStaged, StageAnswer, StageWrites, WriteAndTouch, WriteResult
 from kvstore.store.request_identity import RequestIdentity
-from kvstore.store.results import OK, Result
+from kvstore.store.results import OK, Ok
 from kvstore.store.write_batch import WriteBatch
 
 Get = Callable[[bytes], bytes | None]
@@ -24,34 +24,34 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 @applies(StageWrites)
-def _apply_stage_writes(batch: WriteBatch, op: StageWrites) -> Result:
+def _apply_stage_writes(batch: WriteBatch, op: StageWrites) -> WriteResult:
     return _stage(batch, op, keys.staged_writes(op.number), _encode((op.guards, op.writes, op.touched)))
 
 
 @applies(StageAnswer)
-def _apply_stage_answer(batch: WriteBatch, op: StageAnswer) -> Result:
+def _apply_stage_answer(batch: WriteBatch, op: StageAnswer) -> WriteResult:
     identity = RequestIdentity(*op.identity)  # type: ignore[misc]
     # A piece is written to its final place, so it must not replace one of an answer that was given.
     if not batch.sessions.is_new(identity):
-        return [OK, batch.revision, True]
+        return WriteResult(OK, batch.revision, True)
     return _stage(batch, op, keys.answer_piece(identity.session, identity.sequence, op.index), op.piece)
 
 
-def _stage(batch: WriteBatch, op: StageWrites | StageAnswer, record_key: bytes, record: bytes) -> Result:
+def _stage(batch: WriteBatch, op: StageWrites | StageAnswer, record_key: bytes, record: bytes) -> WriteResult:
     if op.term == batch.term and op.number == 0:
         drop(batch)
     staged = record_keys(batch.get)
     is_void = op.term != batch.term or op.number != len(staged)
     if not is_void:
         batch.writes[record_key], batch.writes[keys.STAGING] = record, _encode([*staged, record_key])
-    return [OK, batch.revision, is_void]
+    return WriteResult(OK, batch.revision, is_void)
 
 
 @applies(DropStaged)
-def _apply_drop(batch: WriteBatch, op: DropStaged) -> Result:
+def _apply_drop(batch: WriteBatch, op: DropStaged) -> Ok:
     if op.term == batch.term:
         drop(batch)
-    return [OK]
+    return Ok(OK)
 
 
 def drop(batch: WriteBatch, kept: frozenset[bytes] = frozenset()) -> None:

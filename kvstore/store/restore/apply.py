@@ -11,7 +11,7 @@ the old cluster's. So the retry of a write that may be in the backup is too old 
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -25,7 +25,7 @@ from kvstore.store.kv.ops import DELETE_RANGE, PUT, DeleteRangeResult
 from kvstore.store.leases.ops import PLACEHOLDER_MS, PLACEHOLDER_TTL_MS
 from kvstore.store.leftovers import has_visible_keys
 from kvstore.store.ops import Packed, Runs, applies, apply_op, declared
-from kvstore.store.queries import QUERIES
+from kvstore.store.queries import Query
 from kvstore.store.queues.stored import adopt_hold
 from kvstore.store.restore.ops import (
     BeginOverLeftovers,
@@ -43,7 +43,7 @@ from kvstore.store.restore.ops import (
     StartPlaceholders,
     StateResult,
 )
-from kvstore.store.results import CLOSED, OK, READ_ONLY, Result, require_ok
+from kvstore.store.results import CLOSED, OK, READ_ONLY, Ok, Refusal, Result, require_ok
 from kvstore.store.slices import Steps
 from kvstore.store.standby.state import FOLLOWING, Standby, standby_of
 from kvstore.store.switchover.state import Barrier, barrier_of
@@ -82,10 +82,6 @@ _decode = msgspec.msgpack.Decoder(RestoreState).decode
 def state_of(engine: Engine) -> RestoreState:
     record = engine.get(keys.RESTORE)
     return RestoreState() if record is None else _decode(record)
-
-
-def reads_keys(query: str) -> bool:
-    return query in QUERIES and QUERIES[query].READS_KEYS
 
 
 def all_run(when: Runs, ops: list[Packed]) -> bool:
@@ -145,10 +141,10 @@ class Restoring:
             return [READ_ONLY]
         return [CLOSED, True] if self.current.state == SETTLING else [CLOSED]
 
-    def check_query(self, name: str) -> None:
+    def check_query(self, query: Query[Any]) -> None:
         """Raises NotReady if the query reads keys while the shard's data is incomplete: the shard is closed
         for a restore or a recovery, or it is a standby that has applied only a part of its source's state."""
-        if reads_keys(name):
+        if query.READS_KEYS:
             if self.is_closed:
                 require_ok(self.refusal())
             if self.standby.is_torn:
@@ -159,24 +155,24 @@ class Restoring:
 
 
 @applies(PinHistory)
-def _apply_pin(batch: WriteBatch, op: PinHistory) -> Result:
+def _apply_pin(batch: WriteBatch, op: PinHistory) -> PinResult:
     revision = batch.revision if op.revision is None else op.revision
     if batch.compacted <= revision <= batch.revision:
         compaction.pin(batch, revision, op.length_ms)
-    return PinResult(OK, batch.compacted, batch.revision).as_list()
+    return PinResult(OK, batch.compacted, batch.revision)
 
 
 @applies(PinNamed)
-def _apply_pin_named(batch: WriteBatch, op: PinNamed) -> Result:
+def _apply_pin_named(batch: WriteBatch, op: PinNamed) -> PinResult:
     revision = batch.revision if op.revision is None else op.revision
     if not op.length_ms or batch.compacted <= revision <= batch.revision:
         compaction.pin_named(batch, op.backup_id, revision, op.length_ms)
-    return PinResult(OK, batch.compacted, batch.revision).as_list()
+    return PinResult(OK, batch.compacted, batch.revision)
 
 
 @applies(BeginOverLeftovers)
 @applies(BeginRestore)
-def _apply_begin(batch: WriteBatch, op: BeginRestore) -> Result:
+def _apply_begin(batch: WriteBatch, op: BeginRestore) -> BeginRestoreResult:
     restoring = batch.restoring
     current = restoring.current
     is_known = current.restore_id == op.restore_id and current.state != OPEN
@@ -187,24 +183,25 @@ def _apply_begin(batch: WriteBatch, op: BeginRestore) -> Result:
         if op.clock_ms:
             batch.clock_ms = max(batch.clock_ms, op.clock_ms + batch.limits.session_lifetime_ms)
     current = restoring.current
-    return BeginRestoreResult(OK, current.state, current.restore_id, batch.key_count).as_list()
+    return BeginRestoreResult(OK, current.state, current.restore_id, batch.key_count)
 
 
 @applies(ClearLeftovers)
-def _apply_clear(batch: WriteBatch, op: ClearLeftovers) -> Steps[Result]:
+def _apply_clear(batch: WriteBatch, op: ClearLeftovers) -> Steps[StateResult | Refusal]:
     restoring = batch.restoring
     if restoring.current.restore_id != op.restore_id:
-        return [CLOSED]
+        return Refusal([CLOSED])
     if restoring.current.state in (CLAIMED, CLEARING):
         deleted = yield from apply_op(batch, [DELETE_RANGE, b"", None])
         restoring.write(batch, op.restore_id, CLEARING if DeleteRangeResult(*deleted).has_more else FILLING)
-    return StateResult(OK, restoring.current.state).as_list()
+    return StateResult(OK, restoring.current.state)
 
 
+@applies(RestoreVersions)
 @applies(Restore)
-def _apply_restore(batch: WriteBatch, op: Restore) -> Steps[Result]:
+def _apply_restore(batch: WriteBatch, op: Restore) -> Steps[RestoreResult | Refusal]:
     if not batch.restoring.is_filled_by(op.restore_id):
-        return [CLOSED]
+        return Refusal([CLOSED])
     results: list[Result | None] = []
     for packed in op.ops:
         if packed[0] == PUT and batch.head(b"h" + packed[1]) is not None:
@@ -213,23 +210,17 @@ def _apply_restore(batch: WriteBatch, op: Restore) -> Steps[Result]:
                 yield
         else:
             results.append((yield from apply_op(batch, packed)))
-    return RestoreResult(OK, results).as_list()
-
-
-@applies(RestoreVersions)
-def _apply_versions(batch: WriteBatch, op: RestoreVersions) -> Steps[Result]:
-    result = yield from _apply_restore(batch, op)
-    if result[0] == OK:
-        for put, origin, written in zip(op.ops, op.origins, RestoreResult(*result).results, strict=True):
+    if isinstance(op, RestoreVersions):
+        for put, origin, written in zip(op.ops, op.origins, results, strict=True):
             if origin and written and written[0] == OK:
                 mvcc.set_origin(batch, put[1], *origin)
             if batch.spend(1):
                 yield
-    return result
+    return RestoreResult(OK, results)
 
 
 @applies(StartPlaceholders)
-def _apply_placeholders(batch: WriteBatch, op: StartPlaceholders) -> Steps[Result]:
+def _apply_placeholders(batch: WriteBatch, op: StartPlaceholders) -> Steps[Ok]:
     due_ms = batch.clock_ms + PLACEHOLDER_MS
     for lease_id in op.lease_ids if batch.restoring.refuses_some else ():
         lease = find_lease(batch, lease_id)
@@ -238,22 +229,22 @@ def _apply_placeholders(batch: WriteBatch, op: StartPlaceholders) -> Steps[Resul
             set_lease_deadline(batch, lease_id, lease, due_ms)
         if batch.spend():
             yield
-    return [OK]
+    return Ok(OK)
 
 
 @applies(RestoreHolds)
-def _apply_holds(batch: WriteBatch, op: RestoreHolds) -> Steps[Result]:
+def _apply_holds(batch: WriteBatch, op: RestoreHolds) -> Steps[Ok | Refusal]:
     if not batch.restoring.is_filled_by(op.restore_id):
-        return [CLOSED]
+        return Refusal([CLOSED])
     for key, value, clock_ms in op.rows:
         adopt_hold(batch, key, value, clock_ms)
         if batch.spend():
             yield
-    return [OK]
+    return Ok(OK)
 
 
 @applies(EndRestore)
-def _apply_end(batch: WriteBatch, op: EndRestore) -> Steps[Result]:
+def _apply_end(batch: WriteBatch, op: EndRestore) -> Steps[StateResult]:
     restoring = batch.restoring
     if op.is_complete:
         if restoring.is_filled_by(op.restore_id):
@@ -263,4 +254,4 @@ def _apply_end(batch: WriteBatch, op: EndRestore) -> Steps[Result]:
     elif restoring.is_closed and restoring.current.restore_id == op.restore_id:
         deleted = yield from apply_op(batch, [DELETE_RANGE, b"", None])
         restoring.write(batch, op.restore_id, EMPTYING if DeleteRangeResult(*deleted).has_more else OPEN)
-    return StateResult(OK, restoring.current.state).as_list()
+    return StateResult(OK, restoring.current.state)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format.records import Meta
 from kvstore.store.leftovers import has_visible_keys
-from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, since_level
 from kvstore.store.restore.apply import state_of
 from kvstore.store.results import Fields
@@ -19,9 +18,9 @@ class RestoreAnswer(Fields):
 
 @since_level(1)
 class FindRestore(Query[RestoreAnswer], frozen=True, tag="restore"):
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> RestoreAnswer:
         record = state_of(engine)
-        return RestoreAnswer(record.restore_id, record.state, meta.key_count).as_list()
+        return RestoreAnswer(record.restore_id, record.state, meta.key_count)
 
 
 @since_level(6)

@@ -13,7 +13,7 @@ from kvstore.store.format.records import SealRecord
 from kvstore.store.kv.compaction import pins_in_force
 from kvstore.store.ops import applies
 from kvstore.store.redis import staging
-from kvstore.store.results import OK, Result
+from kvstore.store.results import OK
 from kvstore.store.splits import ops
 from kvstore.store.splits.ops import Seal, SealResult
 from kvstore.store.write_batch import WriteBatch
@@ -21,14 +21,14 @@ from kvstore.types import ClockMs, Term
 
 
 @applies(Seal)
-def _apply_seal(batch: WriteBatch, op: Seal) -> Result:
+def _apply_seal(batch: WriteBatch, op: Seal) -> SealResult:
     obstacle = _obstacle(batch, op)
     if obstacle == ops.NO_OBSTACLE:
         batch.seal = SealRecord(batch.configuration, Term(batch.term), ClockMs(batch.clock_ms))
         batch.writes[keys.SEAL] = msgspec.msgpack.encode(batch.seal)
         batch.intents.hand_over(batch)
         staging.drop(batch)
-    return SealResult(OK, obstacle).as_list()
+    return SealResult(OK, obstacle)
 
 
 def _obstacle(batch: WriteBatch, op: Seal) -> int:

@@ -32,29 +32,9 @@ from kvstore.store.ops import applies, apply_op
 from kvstore.store.queues import hold_index
 from kvstore.store.queues.layout import HOLDS, hold_in
 from kvstore.store.queues.stored import adopt_hold
-from kvstore.store.results import OK, Result
-from kvstore.store.slices import BYTES_PER_WORK, Steps
-from kvstore.store.standby import revisions, state
-from kvstore.store.standby.ops import (
-    Adopt,
-    BeginStandby,
-    ClaimEpoch,
-    ClaimOverLeftovers,
-    Commit,
-    CutFacts,
-    Drain,
-    DrainGrouped,
-    EndRenewingHolds,
-    EndStandby,
-    KeyRow,
-    LeaseRow,
-    Promote,
-    Row,
-    Stage,
-    StageNext,
-    StandbyOverLeftovers,
-    mark_of,
-)
+from kvstore.store.results import OK, Ok
+from kvstore.store.slices import BYTES_PER_WORK, Steps, steps_of
+from kvstore.store.standby import ops, revisions, state
 from kvstore.store.standby.state import FOLLOWING, Standby, StandbyLedger, StoredCut, generation_of, ledger_of
 from kvstore.store.write_batch import WriteBatch
 
@@ -68,58 +48,58 @@ HEADROOM: Final = 1 << 26
 """A standby keeps its revisions above those of its source. Whenever the source's revision catches up, the
 standby's revision jumps to this far above it."""
 
-_decode_row = msgspec.msgpack.Decoder(Row).decode
+_decode_row = msgspec.msgpack.Decoder(ops.Row).decode
 
 
 # ---- the ledger ----------------------------------------------------------------------------------
 
 
-@applies(ClaimOverLeftovers)
-@applies(ClaimEpoch)
-def _apply_claim(batch: WriteBatch, op: ClaimEpoch) -> Result:
+@applies(ops.ClaimOverLeftovers)
+@applies(ops.ClaimEpoch)
+def _apply_claim(batch: WriteBatch, op: ops.ClaimEpoch) -> ops.LedgerResult:
     ledger = ledger_of(batch.get(keys.LEDGER))
     if ledger is None and _begin(batch, op):
         ledger = StandbyLedger(batch.restoring.standby.id, op.source_id, op.source, op.mirror)
     if ledger is not None and may_claim(ledger, op, batch.clock_ms):
         epoch = max(ledger.epoch + 1, op.epoch_min)
         _write_ledger(batch, replace(ledger, mirror=op.mirror, epoch=epoch, seen_ms=batch.clock_ms))
-    return [OK, batch.get(keys.LEDGER)]
+    return ops.LedgerResult(OK, batch.get(keys.LEDGER))
 
 
-def may_claim(ledger: StandbyLedger, op: ClaimEpoch, clock_ms: int) -> bool:
+def may_claim(ledger: StandbyLedger, op: ops.ClaimEpoch, clock_ms: int) -> bool:
     is_free = ledger.mirror == op.mirror or ledger.seen_ms + HOLD_MS <= clock_ms
     return is_free and not ledger.is_promoted and ledger.source_id == op.source_id
 
 
-@applies(Commit)
-def _apply_commit(batch: WriteBatch, op: Commit) -> Result:
+@applies(ops.Commit)
+def _apply_commit(batch: WriteBatch, op: ops.Commit) -> ops.LedgerResult:
     ledger = ledger_of(batch.get(keys.LEDGER))
     if ledger is not None and may_commit(ledger, op.epoch):
-        cut, mark = ledger.cut, mark_of(op.epoch, op.batch)
+        cut, mark = ledger.cut, ops.mark_of(op.epoch, op.batch)
         if op.facts is not None and (cut is None or cut.mark < mark):
-            cut = StoredCut(mark, CutFacts(*op.facts), op.position, op.records)
+            cut = StoredCut(mark, ops.CutFacts(*op.facts), op.position, op.records)
             _pass_clock(batch, cut.facts)
         _write_ledger(batch, replace(ledger, cut=cut, seen_ms=batch.clock_ms))
-    return [OK, batch.get(keys.LEDGER)]
+    return ops.LedgerResult(OK, batch.get(keys.LEDGER))
 
 
 def may_commit(ledger: StandbyLedger, epoch: int) -> bool:
     return ledger.epoch == epoch and not ledger.is_promoted
 
 
-@applies(Promote)
-def _apply_promote(batch: WriteBatch, op: Promote) -> Result:
+@applies(ops.Promote)
+def _apply_promote(batch: WriteBatch, op: ops.Promote) -> ops.LedgerResult:
     ledger = ledger_of(batch.get(keys.LEDGER))
     if ledger is not None and ledger.cut is not None:
         _write_ledger(batch, replace(ledger, is_promoted=True))
-    return [OK, batch.get(keys.LEDGER)]
+    return ops.LedgerResult(OK, batch.get(keys.LEDGER))
 
 
 def _write_ledger(batch: WriteBatch, ledger: StandbyLedger) -> None:
     batch.writes[keys.LEDGER] = state.pack(ledger)
 
 
-def _pass_clock(batch: WriteBatch, facts: CutFacts) -> None:
+def _pass_clock(batch: WriteBatch, facts: ops.CutFacts) -> None:
     """Moves the shard's clock ahead of the source's clock by the lifetime of a session. After a promotion, a
     client may retry a write here that the source had already applied and mirrored. With the clock moved, that
     retry is refused as too old instead of being applied twice."""
@@ -129,17 +109,17 @@ def _pass_clock(batch: WriteBatch, facts: CutFacts) -> None:
 # ---- each shard ----------------------------------------------------------------------------------
 
 
-@applies(StandbyOverLeftovers)
-@applies(BeginStandby)
-def _apply_begin(batch: WriteBatch, op: BeginStandby) -> Result:
+@applies(ops.StandbyOverLeftovers)
+@applies(ops.BeginStandby)
+def _apply_begin(batch: WriteBatch, op: ops.BeginStandby) -> ops.StandbyResult:
     _begin(batch, op)
     return _result(batch)
 
 
-def _begin(batch: WriteBatch, op: BeginStandby | ClaimEpoch) -> bool:
+def _begin(batch: WriteBatch, op: ops.BeginStandby | ops.ClaimEpoch) -> bool:
     """Makes an unused shard a standby. Returns whether the shard is a standby now."""
     own = batch.restoring.standby
-    takes_leftovers = isinstance(op, StandbyOverLeftovers | ClaimOverLeftovers)
+    takes_leftovers = isinstance(op, ops.StandbyOverLeftovers | ops.ClaimOverLeftovers)
     has_keys = batch.key_count and (not takes_leftovers or has_visible_keys(batch.scan))
     is_used = has_keys or batch.intents.locks or batch.restoring.has_barrier
     if own.phase == state.OFF and own.id != op.id and not is_used:
@@ -153,12 +133,12 @@ def _follows(batch: WriteBatch, standby_id: bytes) -> bool:
     return own.phase == FOLLOWING and own.id == standby_id
 
 
-def _result(batch: WriteBatch, has_more: bool = False) -> Result:
-    return [OK, batch.get(keys.STANDBY), has_more]
+def _result(batch: WriteBatch, has_more: bool = False) -> ops.StandbyResult:
+    return ops.StandbyResult(OK, batch.get(keys.STANDBY), has_more)
 
 
-@applies(Stage)
-def _apply_stage(batch: WriteBatch, op: Stage) -> Steps[Result]:
+@applies(ops.Stage)
+def _apply_stage(batch: WriteBatch, op: ops.Stage) -> Steps[ops.StandbyResult]:
     if _follows(batch, op.id) and op.mark > batch.restoring.standby.mark:
         for place, row in op.rows:
             packed = state.pack(row)
@@ -168,11 +148,11 @@ def _apply_stage(batch: WriteBatch, op: Stage) -> Steps[Result]:
     return _result(batch)
 
 
-@applies(StageNext)
-def _apply_stage_next(batch: WriteBatch, op: StageNext) -> Steps[Result]:
+@applies(ops.StageNext)
+def _apply_stage_next(batch: WriteBatch, op: ops.StageNext) -> Steps[ops.StandbyResult]:
     own = batch.restoring.standby
     if _follows(batch, op.id) and continues(own, op.mark):
-        yield from _apply_stage(batch, op)
+        yield from steps_of(_apply_stage(batch, op))
         fed_cut = op.mark if op.ends_cut else own.fed_cut
         batch.restoring.write_standby(batch, replace(own, fed=op.mark, fed_cut=fed_cut))
     return _result(batch)
@@ -185,16 +165,16 @@ def continues(own: Standby, mark: bytes) -> bool:
     return is_drained and int.from_bytes(mark, "big") == int.from_bytes(max(own.fed, own.mark), "big") + 1
 
 
-@applies(DrainGrouped)
-@applies(Drain)
-def _apply_drain(batch: WriteBatch, op: Drain) -> Steps[Result]:
+@applies(ops.DrainGrouped)
+@applies(ops.Drain)
+def _apply_drain(batch: WriteBatch, op: ops.Drain) -> Steps[ops.StandbyResult]:
     own, end = batch.restoring.standby, keys.staged_end(op.mark)
     if not _follows(batch, op.id) or own.staged_from >= end or op.mark < own.mark:
         return _result(batch)
     # The fields of an applied op are plain lists.
-    facts = None if op.facts is None else CutFacts(*op.facts)
+    facts = None if op.facts is None else ops.CutFacts(*op.facts)
     if op.mark > own.mark:
-        if isinstance(op, DrainGrouped):
+        if isinstance(op, ops.DrainGrouped):
             if facts is None:
                 own = replace(own, fed=op.mark)
             elif own.fed and not own.has_batch(op.mark):
@@ -204,7 +184,7 @@ def _apply_drain(batch: WriteBatch, op: Drain) -> Steps[Result]:
         own = replace(own, sweep_from=(yield from _clear(batch, own.sweep_from)))
     if own.sweep_from is None:
         found, following = yield from _page(batch, own.staged_from or keys.STAGED, end)
-        if isinstance(op, DrainGrouped) and facts is not None:
+        if isinstance(op, ops.DrainGrouped) and facts is not None:
             following = yield from _drain_grouped(batch, own.id, found, following, facts)
         else:
             for record_key, record in found:
@@ -231,18 +211,18 @@ def _drain_grouped(
     standby_id: bytes,
     page: list[tuple[bytes, bytes]],
     following: bytes | None,
-    facts: CutFacts,
+    facts: ops.CutFacts,
 ) -> Steps[bytes | None]:
     """Applies a page of staged rows. Returns the record key at which the next op continues: `following`, or
     an earlier one if only a part of the page was applied."""
-    rows: list[Row] = []
+    rows: list[ops.Row] = []
     replaced_bytes = 0
     for record_key, record in page:
         if replaced_bytes >= BYTES_MAX:
             following = record_key
             break
         rows.append(row := _decode_row(record))
-        if isinstance(row, KeyRow):
+        if isinstance(row, ops.KeyRow):
             replaced_bytes += len(batch.head(keys.HEAD + row.key) or b"")
         if batch.spend():
             yield
@@ -250,11 +230,11 @@ def _drain_grouped(
         rows, following = rows[:count], page[count][0]
     for (record_key, _), row in zip(page, rows, strict=False):
         batch.writes[record_key] = None
-        if isinstance(row, LeaseRow):
+        if isinstance(row, ops.LeaseRow):
             _apply_row(batch, standby_id, record_key, row, facts)
             if batch.spend():
                 yield
-    for group in revisions.grouped([row for row in rows if isinstance(row, KeyRow)]):
+    for group in revisions.grouped([row for row in rows if isinstance(row, ops.KeyRow)]):
         batch.share_revision(True)
         for row in group:
             _write_key(batch, standby_id, row, facts.is_full)
@@ -266,7 +246,7 @@ def _drain_grouped(
     return following
 
 
-def _begin_drain(batch: WriteBatch, own: Standby, facts: CutFacts | None) -> Standby:
+def _begin_drain(batch: WriteBatch, own: Standby, facts: ops.CutFacts | None) -> Standby:
     if facts is None:
         return replace(own, need=min(own.need, state.NEEDS_COPY))
     _pass_clock(batch, facts)
@@ -313,14 +293,16 @@ def _page(
     return found, None
 
 
-def _apply_row(batch: WriteBatch, standby_id: bytes, record_key: bytes, row: Row, facts: CutFacts) -> None:
-    if isinstance(row, KeyRow):
+def _apply_row(
+    batch: WriteBatch, standby_id: bytes, record_key: bytes, row: ops.Row, facts: ops.CutFacts
+) -> None:
+    if isinstance(row, ops.KeyRow):
         _write_key(batch, standby_id, row, facts.is_full)
     elif keys.staged_batch(record_key) >= facts.leases_from:
         _write_lease(batch, standby_id, row)
 
 
-def _write_key(batch: WriteBatch, standby_id: bytes, row: KeyRow, is_full: bool) -> None:
+def _write_key(batch: WriteBatch, standby_id: bytes, row: ops.KeyRow, is_full: bool) -> None:
     """Writes or deletes a mirrored key. etcd's clients order their locks and queues by revisions, so etcd's
     keys keep their create revision and version. In a full copy they keep their revision too; later changes
     get new revisions in the source's order."""
@@ -351,7 +333,7 @@ def _write_key(batch: WriteBatch, standby_id: bytes, row: KeyRow, is_full: bool)
         mvcc.set_origin(batch, row.key, create_revision, version)
 
 
-def _write_lease(batch: WriteBatch, standby_id: bytes, row: LeaseRow) -> None:
+def _write_lease(batch: WriteBatch, standby_id: bytes, row: ops.LeaseRow) -> None:
     if (old := find_lease(batch, row.lease_id)) is not None:
         leases.end(batch, row.lease_id, old, leases.REVOKED)
     if row.ttl_ms is not None:
@@ -364,19 +346,19 @@ def _write_lease(batch: WriteBatch, standby_id: bytes, row: LeaseRow) -> None:
 # ---- the promotion -------------------------------------------------------------------------------
 
 
-@applies(Adopt)
-def _apply_adopt(batch: WriteBatch, op: Adopt) -> Steps[Result]:
+@applies(ops.Adopt)
+def _apply_adopt(batch: WriteBatch, op: ops.Adopt) -> Steps[Ok]:
     for lease_id, shard in op.uses if _follows(batch, op.id) else ():
         generation = generation_of(op.id, lease_id)
         if find_lease(batch, lease_id) is None:
             _start_lease(batch, lease_id, LeaseRecord(generation, PLACEHOLDER_TTL_MS, 0, False, 0))
         yield from apply_op(batch, [ATTACH, lease_id, generation, shard])
-    return [OK]
+    return Ok(OK)
 
 
-@applies(EndRenewingHolds)
-@applies(EndStandby)
-def _apply_end(batch: WriteBatch, op: EndStandby) -> Steps[Result]:
+@applies(ops.EndRenewingHolds)
+@applies(ops.EndStandby)
+def _apply_end(batch: WriteBatch, op: ops.EndStandby) -> Steps[ops.StandbyResult]:
     if not _follows(batch, op.id):
         return _result(batch)
     own = batch.restoring.standby
@@ -401,7 +383,7 @@ def _apply_end(batch: WriteBatch, op: EndStandby) -> Steps[Result]:
     return _result(batch, following is not None)
 
 
-def _start_holds(batch: WriteBatch, start: bytes, op: EndStandby) -> Steps[bytes | None]:
+def _start_holds(batch: WriteBatch, start: bytes, op: ops.EndStandby) -> Steps[bytes | None]:
     """Converts the deadlines of one page of held queue items from the source's clocks to this shard's.
     Returns the record key at which to continue, or None at the end."""
     found, following = yield from _page(batch, start, keys.HEAD + HOLDS + b"\xff")
@@ -409,7 +391,7 @@ def _start_holds(batch: WriteBatch, start: bytes, op: EndStandby) -> Steps[bytes
     for record_key, head in found:
         key, value = record_key[1:], records.value_and_attributes(head, batch)[0]
         clock_ms = clock_of(key)
-        if isinstance(op, EndRenewingHolds) and (hold := hold_in(key, value)):
+        if isinstance(op, ops.EndRenewingHolds) and (hold := hold_in(key, value)):
             clock_ms = hold.copied_at_ms(clock_ms)
         adopt_hold(batch, key, value, clock_ms)
         if batch.spend():

@@ -7,7 +7,6 @@ from typing import Final
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
-from kvstore.store.ops import Packed
 from kvstore.store.queries import Query, since_level
 from kvstore.store.results import Fields
 from kvstore.store.standby.state import FOLLOWING, standby_of
@@ -23,8 +22,8 @@ class StandbyAnswer(Fields):
 
 @since_level(3)
 class FindStandby(Query[StandbyAnswer], frozen=True, tag="standby"):
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
-        return [*engine.get_many([keys.STANDBY, keys.LEDGER]), meta.key_count]
+    def answer(self, engine: Engine, meta: Meta) -> StandbyAnswer:
+        return StandbyAnswer(engine.get(keys.STANDBY), engine.get(keys.LEDGER), meta.key_count)
 
 
 def lease_order(lease_id: bytes) -> bytes:

@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from kvstore.store.kv import compaction
 from kvstore.store.ops import BaseOp, Count, Runs, Spec, applies
-from kvstore.store.results import OK, Ok, Result
+from kvstore.store.results import OK, Ok
 from kvstore.store.write_batch import WriteBatch
 
 PIN_CHANGES: Final = 80
@@ -27,6 +27,6 @@ class PinChanges(BaseOp[Ok], frozen=True, tag=PIN_CHANGES):
 
 
 @applies(PinChanges)
-def _apply_pin(batch: WriteBatch, op: PinChanges) -> Result:
+def _apply_pin(batch: WriteBatch, op: PinChanges) -> Ok:
     compaction.pin_changes(batch, op.name, op.revision, op.length_ms)
-    return [OK]
+    return Ok(OK)

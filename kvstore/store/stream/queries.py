@@ -4,27 +4,23 @@ latest commits and lease changes."""
 from __future__ import annotations
 
 from itertools import islice
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvstore.core.backup.rows import LeaseRow
+from kvstore.errors import Unsupported
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta, history_size_of
 from kvstore.store.journal import Journal
 from kvstore.store.kv.attachments import LeaseRecord
 from kvstore.store.ops import Packed
-from kvstore.store.queries import A, Query, Unsigned, since_level
+from kvstore.store.queries import HeadOf, Query, Unsigned, since_level
 from kvstore.store.results import Fields
-from kvstore.store.txn.intents import Intents
+
+if TYPE_CHECKING:
+    from kvstore.store.machine import Machine
 
 PAGE_LEASES: Final = 500
-
-
-class JournalQuery(Query[A], frozen=True):
-    READS_KEYS = True
-
-    def answer_with(self, engine: Engine, meta: Meta, journal: Journal, intents: Intents) -> Packed:
-        raise NotImplementedError
 
 
 class CommitsAnswer(Fields):
@@ -40,16 +36,18 @@ class CommitsAnswer(Fields):
 
 
 @since_level(3)
-class Commits(JournalQuery[CommitsAnswer], frozen=True, tag="commits"):
+class Commits(Query[CommitsAnswer], frozen=True, tag="commits"):
     """Lists recent transactions that span several shards. `node/backup/running_cut.py` uses the list to
     choose revisions of all shards that include each transaction either whole or not at all."""
 
+    READS_KEYS = True
     after: Unsigned | None
 
-    def answer_with(self, engine: Engine, meta: Meta, journal: Journal, intents: Intents) -> Packed:
+    def answer_in(self, machine: Machine, head_of: HeadOf) -> CommitsAnswer:
+        journal, meta, intents = _journal_of(machine), machine.meta, machine.intents
         txids = [txid for txid, each in intents.pending.items() if each.is_committed == (self.after is None)]
         commits = None if self.after is None else journal.commits_after(self.after)
-        return CommitsAnswer(meta.revision, meta.applied, journal.leases_changed_at, txids, commits).as_list()
+        return CommitsAnswer(meta.revision, meta.applied, journal.leases_changed_at, txids, commits)
 
 
 class WrittenAnswer(Fields):
@@ -64,9 +62,9 @@ class HistoryWritten(Query[WrittenAnswer], frozen=True, tag="history_written"):
 
     READS_KEYS = True
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> WrittenAnswer:
         size = history_size_of(engine.get(keys.HISTORY_SIZE))
-        return WrittenAnswer(meta.revision, 0 if size is None else size.logged_bytes).as_list()
+        return WrittenAnswer(meta.revision, 0 if size is None else size.logged_bytes)
 
 
 class LeaseChanges(Fields):
@@ -80,21 +78,22 @@ class LeaseChanges(Fields):
 
 
 @since_level(3)
-class ChangedLeases(JournalQuery[LeaseChanges], frozen=True, tag="lease_changes"):
+class ChangedLeases(Query[LeaseChanges], frozen=True, tag="lease_changes"):
     """Answers with the leases that have changed above the applied index `since`, as they are now. Without
     `since`, it answers with a page of all leases, from the id `after` on."""
 
+    READS_KEYS = True
     since: Unsigned | None
     after: bytes
 
-    def answer_with(self, engine: Engine, meta: Meta, journal: Journal, intents: Intents) -> Packed:
-        return self._answer_at(engine, journal, meta.applied)
+    def answer_in(self, machine: Machine, head_of: HeadOf) -> LeaseChanges:
+        return self._answer_at(machine.engine, _journal_of(machine), machine.applied)
 
-    def _answer_at(self, engine: Engine, journal: Journal, index: int) -> Packed:
+    def _answer_at(self, engine: Engine, journal: Journal, index: int) -> LeaseChanges:
         earlier = journal.leases_at(index)
         lease_ids = self._page(engine, earlier) if self.since is None else journal.leases_after(self.since)
         if lease_ids is None:
-            return LeaseChanges(index, None, [], False).as_list()
+            return LeaseChanges(index, None, [], False)
         records = engine.get_many([keys.LEASE + each for each in lease_ids])
         owners = engine.get_many([keys.LEASE_OWNER + each for each in lease_ids])
         rows: list[Packed] = []
@@ -106,7 +105,7 @@ class ChangedLeases(JournalQuery[LeaseChanges], frozen=True, tag="lease_changes"
             else:
                 rows.append(lease.packed())
         has_more = self.since is None and len(rows) == PAGE_LEASES
-        return LeaseChanges(index, rows, ended, has_more).as_list()
+        return LeaseChanges(index, rows, ended, has_more)
 
     def _page(self, engine: Engine, earlier: dict[bytes, LeaseRow | None]) -> list[bytes]:
         stored = engine.scan(keys.LEASE + self.after + b"\0", keys.LEASE_END)
@@ -121,5 +120,13 @@ class LeasesAt(ChangedLeases, frozen=True, tag="leases_at"):
 
     at: Unsigned
 
-    def answer_with(self, engine: Engine, meta: Meta, journal: Journal, intents: Intents) -> Packed:
-        return self._answer_at(engine, journal, min(self.at, meta.applied))
+    def answer_in(self, machine: Machine, head_of: HeadOf) -> LeaseChanges:
+        return self._answer_at(machine.engine, _journal_of(machine), min(self.at, machine.applied))
+
+
+def _journal_of(machine: Machine) -> Journal:
+    if machine.is_standby:
+        # A standby's shards apply the source's changes independently and without transactions, so a reader of
+        # its changes could see half a transaction.
+        raise Unsupported("a standby has no change stream: follow its source")
+    return machine.journal

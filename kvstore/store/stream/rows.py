@@ -13,13 +13,7 @@ from kvstore.reserved import ELECTIONS, LOCKS
 from kvstore.store.engine.interface import Engine
 from kvstore.store.etcd.space import PREFIX
 from kvstore.store.format import keys, records
-from kvstore.store.format.records import (
-    CHANGE_FIELDS,
-    CHANGE_KIND,
-    SAME_REVISION,
-    Meta,
-    unpack_head,
-)
+from kvstore.store.format.records import CHANGE_FIELDS, CHANGE_KIND, SAME_REVISION, Meta, unpack_head
 from kvstore.store.kv import history
 from kvstore.store.kv.changes import records_from
 from kvstore.store.ops import Packed
@@ -68,10 +62,10 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
     skip: list[Unsigned]
     ahead: list[Unsigned]
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> RowSlice:
         last = history.readable(meta, max(self.ahead, default=self.until))
         if self.revision > last:
-            return RowSlice([], 0, None).as_list()
+            return RowSlice([], 0, None)
         history.readable(meta, self.revision)
         changes, following = self._changes(engine, last)
         reader, ahead = history.Reader(engine), frozenset(self.ahead)
@@ -97,7 +91,7 @@ class ChangedRows(Query[RowSlice], frozen=True, tag="changed_rows"):
             record = head if kind or written == revision else reader.replaced_after(key, revision, head)
             rows.append(_row(engine, key, revision, record, self.FORMAT).packed())
             byte_count += len(key) + records.whole_bytes(record)
-        return RowSlice(rows, byte_count, following).as_list()
+        return RowSlice(rows, byte_count, following)
 
     def _changes(self, engine: Engine, last: int) -> tuple[list[_Change], Place | None]:
         """Returns the wanted changes in a slice of the log, in order, and the next place."""

@@ -15,9 +15,9 @@ import msgspec
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
-from kvstore.store.ops import BaseOp, Packed, Positive, Runs, Spec, applies
+from kvstore.store.ops import BaseOp, Positive, Runs, Spec, applies
 from kvstore.store.queries import Query, Unsigned, since_level
-from kvstore.store.results import OK, Fields, Ok, Result
+from kvstore.store.results import OK, Fields, Ok
 from kvstore.store.write_batch import WriteBatch
 
 BEGIN_TIMELINE: Final = 81
@@ -42,12 +42,12 @@ class BeginTimeline(BaseOp[TimelineResult], frozen=True, tag=BEGIN_TIMELINE):
 
 
 @applies(BeginTimeline)
-def _apply_begin(batch: WriteBatch, op: BeginTimeline) -> Result:
+def _apply_begin(batch: WriteBatch, op: BeginTimeline) -> TimelineResult:
     known = _unpack(batch.get(keys.TIMELINES))
     if not _current(known):
         known.append((op.id, None))
         batch.writes[keys.TIMELINES] = msgspec.msgpack.encode(known[-TIMELINES_MAX:])
-    return TimelineResult(OK, _current(known)).as_list()
+    return TimelineResult(OK, _current(known))
 
 
 def end_term(batch: WriteBatch) -> None:
@@ -69,10 +69,10 @@ class TimelineAnswer(Fields):
 class FindTimeline(Query[TimelineAnswer], frozen=True, tag="timeline"):
     id: Unsigned
 
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
+    def answer(self, engine: Engine, meta: Meta) -> TimelineAnswer:
         known = _unpack(engine.get(keys.TIMELINES))
         ends = (meta.revision if end is None else end for each, end in reversed(known) if each == self.id)
-        return TimelineAnswer(_current(known), next(ends, None)).as_list()
+        return TimelineAnswer(_current(known), next(ends, None))
 
 
 def _unpack(record: bytes | None) -> _Timelines:

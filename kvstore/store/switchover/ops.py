@@ -8,9 +8,9 @@ from typing import Final
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.format.records import Meta
-from kvstore.store.ops import BaseOp, Key, Packed, Positive, Runs, Spec, applies, apply_op
+from kvstore.store.ops import BaseOp, Key, Positive, Runs, Spec, applies, apply_op
 from kvstore.store.queries import Query, since_level
-from kvstore.store.results import OK, Fields, Ok, Result
+from kvstore.store.results import OK, Fields, Ok
 from kvstore.store.slices import Steps
 from kvstore.store.standby.ops import PROMOTE, Label
 from kvstore.store.standby.state import ledger_of, pack
@@ -45,12 +45,12 @@ class SetBarrier(BaseOp[BarrierResult], frozen=True, tag=SET_BARRIER):
 
 
 @applies(SetBarrier)
-def _apply_set(batch: WriteBatch, op: SetBarrier) -> Result:
+def _apply_set(batch: WriteBatch, op: SetBarrier) -> BarrierResult:
     own, wanted = batch.restoring.barrier, Barrier(op.number, op.target_id, op.target, tuple(op.only))
     if own.number < op.number and own.target_id in ("", op.target_id):
         batch.restoring.write_barrier(batch, own := wanted)
     is_set = (own.number, own.target_id) == (op.number, op.target_id)
-    return BarrierResult(OK, is_set, is_settled(batch), batch.revision, batch.index).as_list()
+    return BarrierResult(OK, is_set, is_settled(batch), batch.revision, batch.index)
 
 
 def is_settled(batch: WriteBatch) -> bool:
@@ -67,11 +67,11 @@ class LiftBarrier(BaseOp[Ok], frozen=True, tag=LIFT_BARRIER):
 
 
 @applies(LiftBarrier)
-def _apply_lift(batch: WriteBatch, op: LiftBarrier) -> Result:
+def _apply_lift(batch: WriteBatch, op: LiftBarrier) -> Ok:
     own = batch.restoring.barrier
     if own.number <= op.number and own.target_id in ("", op.target_id):
         batch.restoring.write_barrier(batch, Barrier(op.number))
-    return [OK]
+    return Ok(OK)
 
 
 class DecideSwitchover(BaseOp[Ok], frozen=True, tag=DECIDE_SWITCHOVER):
@@ -84,7 +84,7 @@ class DecideSwitchover(BaseOp[Ok], frozen=True, tag=DECIDE_SWITCHOVER):
 
 
 @applies(DecideSwitchover)
-def _apply_decide(batch: WriteBatch, op: DecideSwitchover) -> Steps[Result]:
+def _apply_decide(batch: WriteBatch, op: DecideSwitchover) -> Steps[Ok]:
     ledger, decision = ledger_of(batch.get(keys.LEDGER)), decision_of(batch.get(keys.SWITCHOVER))
     if ledger is not None and not ledger.is_promoted and is_open(decision, op.number):
         if not op.commit:
@@ -92,7 +92,7 @@ def _apply_decide(batch: WriteBatch, op: DecideSwitchover) -> Steps[Result]:
         elif ledger.cut is not None:
             batch.writes[keys.SWITCHOVER] = pack(Decision(decision.cancelled, is_committed=True))
             yield from apply_op(batch, [PROMOTE])
-    return [OK]
+    return Ok(OK)
 
 
 def is_open(decision: Decision, number: int) -> bool:
@@ -107,5 +107,5 @@ class SwitchoverAnswer(Fields):
 
 @since_level(4)
 class FindSwitchover(Query[SwitchoverAnswer], frozen=True, tag="switchover"):
-    def answer(self, engine: Engine, meta: Meta) -> Packed:
-        return [*engine.get_many([keys.BARRIER, keys.SWITCHOVER, keys.LEDGER])]
+    def answer(self, engine: Engine, meta: Meta) -> SwitchoverAnswer:
+        return SwitchoverAnswer(*engine.get_many([keys.BARRIER, keys.SWITCHOVER, keys.LEDGER]))

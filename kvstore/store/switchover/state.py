@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from kvstore.store.ops import KEY_CODES, Packed, Runs, declared
-from kvstore.store.results import READ_ONLY, Result
+from kvstore.store.results import READ_ONLY, Refusal
 
 _PASSES: Final = Runs.ON_STANDBY | Runs.BEHIND_BARRIER
 
@@ -29,8 +29,8 @@ class Barrier(msgspec.Struct, frozen=True, array_like=True):
             return any(op[0] in KEY_CODES and op[1] in self.only for op in ops)
         return not all(declared(op[0]).shape.SPEC.runs & _PASSES for op in ops)
 
-    def refusal(self) -> Result:
-        return [READ_ONLY, self.target]
+    def refusal(self) -> Refusal:
+        return Refusal([READ_ONLY, self.target])
 
 
 class Decision(msgspec.Struct, frozen=True, array_like=True):

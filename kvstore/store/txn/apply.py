@@ -37,8 +37,11 @@ from kvstore.store.results import (
     REFUSED,
     SESSION_UNKNOWN,
     TXN_FAILED,
+    Refusal,
     Result,
+    RevisionResult,
     is_txn_result,
+    packed_result,
 )
 from kvstore.store.sessions import EarlierResults
 from kvstore.store.slices import Steps
@@ -53,11 +56,13 @@ from kvstore.store.txn.ops import (
     Decide,
     Finish,
     Get,
+    GetResult,
     Pause,
     PauseResult,
     Prepare,
     Txn,
     TxnResult,
+    TxnStatus,
     Vote,
     branch_op,
     meets_locks,
@@ -108,14 +113,14 @@ def decision_of(packed_votes: Sequence[Packed]) -> Decision:
 
 
 @applies(Txn)
-def _apply_txn(batch: WriteBatch, op: Txn) -> Steps[Result]:
+def _apply_txn(batch: WriteBatch, op: Txn) -> Steps[TxnResult | Refusal]:
     branch = yield from compares.hold(batch, op.compares)
     if not branch and (lost := _lost_item(batch, op.then)):
-        return [TXN_FAILED, *lost, True]
+        return Refusal([TXN_FAILED, *lost, True])
     ops = op.then if branch else op.otherwise
     failure = _failure_of(batch, ops)
     if failure is not None:
-        return [REFUSED] if _is_late(failure) else [TXN_FAILED, *failure, branch]
+        return Refusal([REFUSED]) if _is_late(failure) else Refusal([TXN_FAILED, *failure, branch])
     return (yield from _run_branch(batch, ops, branch))
 
 
@@ -128,7 +133,7 @@ def _failure_of(batch: WriteBatch, ops: Sequence[Packed]) -> list[Any] | None:
         if isinstance(op, Get):
             read_bytes += records.whole_bytes(batch.head(b"h" + op.key))
             if read_bytes > READ_BYTES_MAX:
-                refusal = [READS_TOO_LARGE, READ_BYTES_MAX]
+                refusal = Refusal([READS_TOO_LARGE, READ_BYTES_MAX])
         elif isinstance(op, Incr):
             # No other op of the branch writes this key, so the incr will see the current value.
             refusal = mvcc.incr_refusal(batch, op)
@@ -157,7 +162,7 @@ def _is_late(failure: list[Any] | None) -> bool:
     return failure is not None and BranchFailure(*failure).result[0] == REFUSED
 
 
-def _run_branch(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Steps[Result]:
+def _run_branch(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Steps[TxnResult]:
     """Runs the ops of a branch. All their changes get one revision."""
     results: list[Result] = []
     queues = BranchQueues(batch)
@@ -165,9 +170,9 @@ def _run_branch(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Steps
     for packed in ops:
         if packed[0] == GET:
             head = batch.head(b"h" + Get(*packed[1:]).key)
-            results.append([OK, None if head is None else records.item(head, batch)])
+            results.append(packed_result(GetResult(OK, None if head is None else records.item(head, batch))))
         elif packed[0] in QUEUE_OPS:
-            results.append(queues.run(QUEUE_OPS[packed[0]](*packed[1:])))
+            results.append(packed_result(queues.run(QUEUE_OPS[packed[0]](*packed[1:]))))
             if batch.spend():
                 yield
         else:
@@ -175,42 +180,42 @@ def _run_branch(batch: WriteBatch, ops: Iterable[Packed], branch: bool) -> Steps
     queues.close()
     batch.share_revision(False)
     assert all(result[0] == OK for result in results), "an op of a transaction failed after passing its check"
-    return TxnResult(OK, batch.revision, results, branch).as_list()
+    return TxnResult(OK, batch.revision, results, branch)
 
 
-def _state(record: Record | None) -> Result:
+def _state(record: Record | None) -> TxnStatus:
     match record:
         case None:
-            return [OK, UNKNOWN]
+            return TxnStatus(OK, UNKNOWN)
         case Prepared():
-            return [OK, YES, record.vote]
+            return TxnStatus(OK, YES, record.vote)
         case Committed():
-            return [OK, COMMITTED, record.result]
+            return TxnStatus(OK, COMMITTED, record.result)
         case Refused():
-            return [OK, NO]
+            return TxnStatus(OK, NO)
 
 
 @applies(Prepare)
-def _apply_prepare(batch: WriteBatch, op: Prepare) -> Steps[Result]:
+def _apply_prepare(batch: WriteBatch, op: Prepare) -> Steps[TxnStatus | Refusal]:
     txid, not_after_ms, intents = op.txid, op.not_after_ms, batch.intents
     identity = op.identity and msgspec.convert(op.identity, TxnIdentity, builtin_types=(bytes,))
     known = intents.record(batch, txid)
     if known is not None:
         return _state(known)
     if batch.clock_ms > not_after_ms:
-        return [REFUSED]
+        return Refusal([REFUSED])
     if not_after_ms > batch.clock_ms + AHEAD_MS_MAX:
         _refuse(batch, txid, not_after_ms)
-        return [REFUSED]
+        return Refusal([REFUSED])
     if identity is not None:
         earlier = _earlier(batch, identity)
         if earlier is not None:
             # Store a no, so that a duplicate of this prepare cannot vote yes later.
             _refuse(batch, txid, not_after_ms)
-            return [OK, EARLIER, earlier] if earlier[0] == OK else earlier
+            return TxnStatus(OK, EARLIER, earlier) if earlier[0] == OK else Refusal(earlier)
         if intents.is_in_progress(identity):
             _refuse(batch, txid, not_after_ms)
-            return [OK, IN_PROGRESS]
+            return TxnStatus(OK, IN_PROGRESS)
     if batch.restoring.has_barrier:
         # Store the refusal, so that it still holds after the barrier is lifted. This comes after the checks
         # above, so that a repeated prepare gets its earlier answer.
@@ -220,13 +225,13 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Steps[Result]:
     is_paused = intents.is_paused(batch.clock_ms)
     if is_paused or meets_locks(op, intents, shared, exclusive) or intents.prepared_count >= PREPARED_MAX:
         if op.waits and not is_paused:
-            return intents.locked([op]).results[0]
+            return Refusal(intents.locked([op]).results[0])
         _refuse(batch, txid, not_after_ms)
-        return [OK, NO]
+        return TxnStatus(OK, NO)
     failures = [_failure_of(batch, op.then), _failure_of(batch, op.otherwise)]
     if any(map(_is_late, failures)):
         _refuse(batch, txid, not_after_ms)
-        return [REFUSED]
+        return Refusal([REFUSED])
     vote = [(yield from compares.hold(batch, op.compares)), *failures]
     # A branch with a failure never runs, so it reserves nothing.
     then, otherwise = (
@@ -238,7 +243,7 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Steps[Result]:
     )
     intents.hold(batch, txid, record)
     batch.events.append(Voted(txid, batch.revision))
-    return [OK, YES, vote]
+    return TxnStatus(OK, YES, vote)
 
 
 def _earlier(batch: WriteBatch, identity: TxnIdentity) -> Result | None:
@@ -288,7 +293,7 @@ def _on_grid(until_ms: int) -> int:
 
 
 @applies(Decide)
-def _apply_decide(batch: WriteBatch, op: Decide) -> Steps[Result]:
+def _apply_decide(batch: WriteBatch, op: Decide) -> Steps[TxnStatus]:
     txid, branch = op.txid, op.branch
     record = batch.intents.record(batch, txid)
     if not isinstance(record, Prepared):
@@ -301,15 +306,17 @@ def _apply_decide(batch: WriteBatch, op: Decide) -> Steps[Result]:
     if not op.commit:
         _refuse(batch, txid, record.not_after_ms)
         batch.events.append(Aborted(txid))
-        return [OK, NO]
+        return TxnStatus(OK, NO)
     before = batch.revision
-    result = yield from _run_branch(batch, record.then if branch else record.otherwise, branch)
+    result = packed_result(
+        (yield from _run_branch(batch, record.then if branch else record.otherwise, branch))
+    )
     batch.events.append(Applied(txid, before, batch.revision))
     if record.identity is not None:
         batch.sessions.keep_decided(batch, record.identity, result)
     kept = Committed(record.not_after_ms, batch.clock_ms, record.participants, _bounded(result))
     batch.intents.write(batch, txid, kept)
-    return [OK, COMMITTED, result]
+    return TxnStatus(OK, COMMITTED, result)
 
 
 def _bounded(result: Result) -> Result:
@@ -320,22 +327,22 @@ def _bounded(result: Result) -> Result:
 
 
 @applies(Ask)
-def _apply_ask(batch: WriteBatch, op: Ask) -> Result:
+def _apply_ask(batch: WriteBatch, op: Ask) -> TxnStatus:
     record = batch.intents.record(batch, op.txid)
     if record is None and batch.clock_ms > op.not_after_ms:
-        return [OK, NO]
+        return TxnStatus(OK, NO)
     if record is None and op.force:
         _refuse(batch, op.txid, op.not_after_ms)
-        return [OK, NO]
+        return TxnStatus(OK, NO)
     return _state(record)
 
 
 @applies(Finish)
-def _apply_finish(batch: WriteBatch, op: Finish) -> Steps[Result]:
+def _apply_finish(batch: WriteBatch, op: Finish) -> Steps[RevisionResult]:
     over = [txid for txid in dict.fromkeys(op.txids) if batch.intents.is_committed(txid)]
     for first in range(0, len(over), GROUP_MAX):
         yield from _finish(batch, over[first : first + GROUP_MAX])
-    return [OK, batch.revision]
+    return RevisionResult(OK, batch.revision)
 
 
 def _finish(batch: WriteBatch, txids: list[bytes]) -> Steps[None]:
@@ -351,7 +358,7 @@ def _finish(batch: WriteBatch, txids: list[bytes]) -> Steps[None]:
 
 
 @applies(Pause)
-def _apply_pause(batch: WriteBatch, op: Pause) -> Result:
+def _apply_pause(batch: WriteBatch, op: Pause) -> PauseResult:
     """Idempotent: repeating the op does not restart a pause that is over."""
     intents = batch.intents
     is_in_force = intents.is_paused(batch.clock_ms)
@@ -364,7 +371,7 @@ def _apply_pause(batch: WriteBatch, op: Pause) -> Result:
     else:
         is_in_force = op.length_ms > 0
         intents.set_pause(batch, op.pause_id, batch.clock_ms + op.length_ms)
-    return PauseResult(OK, is_in_force, batch.revision, intents.prepared_count).as_list()
+    return PauseResult(OK, is_in_force, batch.revision, intents.prepared_count)
 
 
 def expire_refusal(batch: WriteBatch, due_ms: int, txid: bytes) -> bool:

@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
-from kvstore.store import queries
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.ops import KEY_CODES, Packed, unpack
+from kvstore.store.queries import Query
 from kvstore.store.request_identity import TxnIdentity
 from kvstore.store.results import LOCKED, CommandResult
 from kvstore.store.slices import BYTES_PER_WORK
@@ -292,11 +292,11 @@ class Intents:
         self.met += 1
         return CommandResult(False, [[LOCKED]] * len(ops))
 
-    def writers_met(self, query: Sequence[Any]) -> frozenset[bytes]:
+    def writers_met(self, query: Query[Any]) -> frozenset[bytes]:
         """The prepared transactions whose decisions the query must wait for."""
-        if not self.exclusive_count or query[0] not in queries.QUERIES:
+        if not self.exclusive_count:
             return frozenset()
-        held = (self.locks.get(key) for key in queries.unpack(query).conflicting_keys(self.locks))
+        held = (self.locks.get(key) for key in query.conflicting_keys(self.locks))
         return frozenset(lock.holders[0] for lock in held if lock is not None and lock.is_exclusive)
 
     def oldest_s(self, clock_ms: int) -> float:

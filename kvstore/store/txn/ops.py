@@ -21,7 +21,7 @@ from kvstore.store.ops import INT64_MAX, BaseOp, Count, Key, Op, Packed, Runs, S
 from kvstore.store.queues.layout import Layout, name_in, summary_of
 from kvstore.store.queues.ops import APPEND, COMPLETE, Append, Complete
 from kvstore.store.request_identity import TxnIdentity, check_identity
-from kvstore.store.results import Fields, Ok, Result, RevisionResult
+from kvstore.store.results import Fields, Ok, Result, RevisionResult, Trimmed
 
 if TYPE_CHECKING:
     from kvstore.store.txn.intents import Intents
@@ -135,7 +135,7 @@ class Vote(Fields):
         return None if packed is None else BranchFailure(*packed)
 
 
-class TxnStatus(Ok):
+class TxnStatus(Ok, Trimmed):
     """The state of a transaction in one shard."""
 
     state: int

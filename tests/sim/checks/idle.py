@@ -10,6 +10,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from kvstore.base.http.messages import Response
+from kvstore.store.kv.queries import Get
 from kvstore.types import ShardId, node_of
 
 if TYPE_CHECKING:
@@ -59,7 +60,7 @@ class Idle:
 
     def _is_there(self, shard: ShardId) -> bool:
         """Whether any replica of the shard still has the key."""
-        query = ["get", self._keys[shard].encode(), None]
+        query = Get(self._keys[shard].encode())
         replicas = (process.node.host.replicas.get(shard) for process in self.cluster.processes.values())
         return any(replica is not None and replica.machine.query(query) is not None for replica in replicas)
 

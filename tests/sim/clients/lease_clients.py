@@ -16,6 +16,7 @@ from kvstore.base.http.messages import Response
 from kvstore.store.format import keys
 from tests.sim.clients.caller import Ask, Attempt, Caller, parse
 from tests.sim.world.cluster import SimCluster
+from tests.support.packed_queries import ask_packed
 
 _JSON = {"Content-Type": "application/json"}
 LATE_MS = 1_000
@@ -190,7 +191,7 @@ class LeaseClient(Caller):
             if home is None:
                 continue
             where = self.cluster.shard_of(f"_leases/{lease.decode()}")
-            living = home.node.host.replicas[where].machine.query(["lease", lease, None])
+            living = ask_packed(home.node.host.replicas[where].machine, ["lease", lease, None])
             if living is None or living[0] != int.from_bytes(rest[:8], "big"):
                 faults.append(f"shard {shard}: key {rest[8:]!r} outlived its lease {lease!r}")
         return faults

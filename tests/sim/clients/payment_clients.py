@@ -12,7 +12,7 @@ import msgspec
 
 from chaos.history import Outcome
 from kvstore.base.http.messages import Response
-from kvstore.store.kv.queries import Row, ScanPage
+from kvstore.store.kv.queries import Scan
 from kvstore.store.queues.layout import Layout
 from tests.sim.clients.caller import Ask, Attempt, Caller, parse
 
@@ -87,8 +87,8 @@ class PaymentClient(Caller):
     def _sum_under(self, prefix: bytes) -> int:
         shard = self.cluster.shard_of(prefix.decode())
         machine = self.cluster.leader_of(shard).node.host.replicas[shard].machine
-        page = ScanPage(*machine.query(["scan", prefix, prefix + b"\xff", {}]))
-        return sum(int(Row(*row).value) for row in page.rows)
+        page = machine.query(Scan(prefix, prefix + b"\xff", {}))
+        return sum(int(row.value) for row in page.rows)
 
     def check(self) -> list[str]:
         if not self.cluster.has_all_leaders():

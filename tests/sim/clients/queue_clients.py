@@ -12,7 +12,7 @@ from msgspec.json import encode
 from chaos.checkers.jobs import check_jobs
 from chaos.history import History, Operation, Outcome
 from kvstore.base.http.messages import Response
-from kvstore.store.kv.queries import Row, ScanPage
+from kvstore.store.kv.queries import Scan
 from kvstore.store.queues.layout import Layout
 from tests.sim.clients.caller import Ask, Attempt, Caller, parse
 from tests.sim.world.cluster import SimCluster
@@ -121,9 +121,9 @@ class QueueClient(Caller):
             keys = Layout(name.encode())
             shard = self.cluster.shard_of(keys.summary.decode())
             if (leader := self.cluster.leader_of(shard)) is not None:
-                scan = ["scan", keys.item(0), keys.item(1 << 62), {}]
-                rows = ScanPage(*leader.node.host.replicas[shard].machine.query(scan)).rows
-                values = [(Row(*row).value or b"").decode() for row in rows]
+                scan = Scan(keys.item(0), keys.item(1 << 62), {})
+                rows = leader.node.host.replicas[shard].machine.query(scan).rows
+                values = [(row.value or b"").decode() for row in rows]
                 operations.append(Operation(self.number, "jobs_left", name, outcome="ok", result=values))
         # After a clock jump, a hold may rightly end sooner than its client measures.
         return check_jobs(operations, is_timed=not self.cluster.counts.get("clock_jumps"))

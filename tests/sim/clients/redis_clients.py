@@ -295,7 +295,7 @@ class LeavingClient(RedisCaller):
         task = leader and leader._waiters.next_after(prefix_of(0) + layout.key_of(key.encode()), None)
         if not task or task.must_be_stored:
             return None
-        is_held = any(call.payload.held_until_s > process.runtime.now() + 1 for call in task.calls)
+        is_held = any(call.request.held_until_s > process.runtime.now() + 1 for call in task.calls)
         return process.api.service.backend.view.me if is_held else None
 
     def read_finally(self) -> None:

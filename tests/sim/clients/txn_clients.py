@@ -15,6 +15,7 @@ from kvstore.base.http.messages import Response
 from tests.sim.clients.caller import Ask, Attempt, Caller, parse
 from tests.sim.clients.key_clients import RESULT_FIELDS
 from tests.sim.world.cluster import SimCluster
+from tests.support.packed_queries import ask_packed
 
 _JSON = {"Content-Type": "application/json"}
 
@@ -210,7 +211,7 @@ class TxnClient(Caller):
                 leader = self.cluster.leader_of(shard)
                 if leader is None:
                     return found
-                item = leader.node.host.replicas[shard].machine.query(["get", name.encode(), None])
+                item = ask_packed(leader.node.host.replicas[shard].machine, ["get", name.encode(), None])
                 total += 0 if item is None else int(item[0])
             if total != 0:
                 found.append(f"half a transfer is left: {names} sum up to {total}")

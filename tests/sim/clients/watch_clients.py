@@ -24,6 +24,7 @@ from kvstore.node.watch.positions import At, before, behind, revision_of
 from kvstore.types import META_SHARD, ShardId
 from tests.sim.clients.caller import Caller, parse
 from tests.sim.world.cluster import Process, SimCluster
+from tests.support.packed_queries import ask_packed
 
 POLL_S = 0.05
 NOTICE_S = 0.7
@@ -79,7 +80,7 @@ class Truth:
             self.lagged_at = self._cluster.world.now
         while machine.seal is None and (known := self._read_up_to(shard)) < machine.revision:
             try:
-                events, following = machine.query(["changes", known + 1, {}])
+                events, following = ask_packed(machine, ["changes", known + 1, {}])
             except (KvError, Corrupt) as error:
                 if known + 1 < machine.compacted:
                     self.missed.append(f"shard {shard}: {error}")

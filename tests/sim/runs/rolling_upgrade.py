@@ -20,6 +20,7 @@ from kvstore.types import META_SHARD, LogIndex, NodeId
 from tests.sim.faults.drawn import Faults
 from tests.sim.runs.aim import Aim
 from tests.sim.world.cluster import Process
+from tests.support.packed_queries import ask_packed
 
 SHARE = 0.3
 """Share of the runs that have a rolling upgrade."""
@@ -114,7 +115,7 @@ class ReleaseWatch:
                 and meta.machine.applied > looked_at
             ):
                 looked_at = meta.machine.applied
-                if meta.machine.query(["scan", *_NODES, {}])[0]:
+                if ask_packed(meta.machine, ["scan", *_NODES, {}])[0]:
                     self._fail(f"{who} has records that it does not know")
 
         host.on_frame = received  # type: ignore[method-assign]

@@ -9,6 +9,7 @@ from kvstore.store.engine import change_index
 from kvstore.store.format.bounds import StoreLimits
 from kvstore.store.kv import history
 from kvstore.store.kv.queries import ChangeRow
+from tests.support.packed_queries import ask_packed
 from tests.support.tablets import Tablet, make_engines
 
 
@@ -47,7 +48,7 @@ def compare_with_model(tablet, seed):
         gained = history.Reader(tablet.machine.engine).keys_gained(start, end, at)
         assert gained in (None, len(now) - len(then))
         counted += gained is not None
-        for packed in tablet.machine.query(["changes", at + dice.randrange(5), {"limit": 5}])[0]:
+        for packed in ask_packed(tablet.machine, ["changes", at + dice.randrange(5), {"limit": 5}])[0]:
             row = ChangeRow(*packed)
             assert (row.item and row.item[0]) == states[row.revision].get(row.key)
     assert counted
@@ -64,7 +65,7 @@ def test_a_watch_that_is_further_behind_than_an_index_reaches_seeks_rarely(table
     values, revision = [], 1
     with seeks() as sought:
         while revision <= 6000:
-            rows, revision = tablet.machine.query(["changes", revision, {"limit": 100}])
+            rows, revision = ask_packed(tablet.machine, ["changes", revision, {"limit": 100}])
             values += [int(ChangeRow(*row).item[0]) for row in rows]
     assert values == list(range(6000))
     assert sought.call_count < 200

@@ -20,8 +20,7 @@ from kvstore.store.kv.queries import GetNewest
 from kvstore.store.ops import KEY_CODES, OPS, BaseOp, KeyOp, Runs, Spec, applies
 from kvstore.store.queries import QUERIES, Query, WaitingQuery
 from kvstore.store.quotas.ops import REFUSE
-from kvstore.store.results import LOCKED, OK, Result, RevisionResult
-from kvstore.store.stream.queries import JournalQuery
+from kvstore.store.results import LOCKED, OK, RevisionResult
 from kvstore.store.txn.ops import Get, Prepare
 from kvstore.store.write_batch import WriteBatch
 from tests.compat.op_samples import golden
@@ -65,10 +64,7 @@ def test_every_query_is_registered_and_has_its_methods() -> None:
     assert set(tagged(Query)) == {*QUERIES.values(), GetNewest}
     for shape in QUERIES.values():
         assert 0 <= vars(shape)["LEVEL"] <= SUPPORTED
-        if issubclass(shape, JournalQuery):
-            assert shape.answer_with is not JournalQuery.answer_with
-        else:
-            assert shape.answer is not Query.answer
+        assert shape.answer is not Query.answer or shape.answer_in is not Query.answer_in
         if issubclass(shape, WaitingQuery):
             assert shape.topics is not WaitingQuery.topics
             assert shape.is_met is not WaitingQuery.is_met
@@ -88,7 +84,11 @@ def test_every_op_answers_with_its_declared_result() -> None:
         shape = OPS[command[1][0]].shape
         if result[0] == OK:
             seen.add(command[1][0])
-            msgspec.convert(shape.result_of(result).as_list(), shape.RESULT, builtin_types=(bytes,))
+            named = shape.result_of(result)
+            msgspec.convert(
+                msgspec.to_builtins(named, builtin_types=(bytes,)), shape.RESULT, builtin_types=(bytes,)
+            )
+            assert named.as_list() == result
     assert seen == OPS.keys() - {REFUSE}, "only that op always fails"
 
 
@@ -110,8 +110,8 @@ def test_a_new_op_on_one_key_needs_only_a_struct_and_a_function(tablet: Tablet) 
         SPEC = Spec(level=SUPPORTED + 1)
 
     @applies(Touch)
-    def apply_touch(batch: WriteBatch, op: Touch) -> Result:
-        return [OK, batch.revision]
+    def apply_touch(batch: WriteBatch, op: Touch) -> RevisionResult:
+        return RevisionResult(OK, batch.revision)
 
     try:
         command = commands.encode(None, [Touch(b"a")])

@@ -13,6 +13,7 @@ from kvstore.store.leases import ops as lease_commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import ReplicaId
+from tests.support.packed_queries import ask_packed
 from tests.support.tablets import MakeTablet, Tablet
 
 LIMITS = StoreLimits(
@@ -221,7 +222,13 @@ def test_slices_change_nothing_and_readers_between_them_see_whole_entries(
     log, names = random_log(work, 300, make_tablet(limits=LIMITS)), [b"k%d" % number for number in range(40)]
 
     def view(of: Machine) -> object:
-        return of.query(["gets", names]), of.head(b"hn1"), of.intents.locks, of.intents.pending, of.revision
+        return (
+            ask_packed(of, ["gets", names]),
+            of.head(b"hn1"),
+            of.intents.locks,
+            of.intents.pending,
+            of.revision,
+        )
 
     while log:
         results = machine.apply_slice(log[:3], work=work)

@@ -8,6 +8,7 @@ from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.store import Engines, commands
 from kvstore.store.machine import Machine
 from kvstore.types import LogIndex, Term
+from tests.support.packed_queries import ask_packed
 
 
 class Tablet:
@@ -25,10 +26,10 @@ class Tablet:
         return self.machine.apply([entry])[0][0].results
 
     def get(self, key: bytes) -> object:
-        return self.machine.query(["get", key])
+        return ask_packed(self.machine, ["get", key])
 
     def changes(self) -> list[tuple[int, int, bytes]]:
-        return [(event[0], event[1], event[2]) for event in self.machine.query(["changes", 1, {}])[0]]
+        return [(event[0], event[1], event[2]) for event in ask_packed(self.machine, ["changes", 1, {}])[0]]
 
 
 @pytest.fixture

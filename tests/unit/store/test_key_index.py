@@ -15,6 +15,7 @@ from kvstore.store.key_index import tree
 from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import DeleteRange
 from kvstore.store.kv.queries import CountKeys
+from kvstore.store.queries import packed_answer
 from kvstore.store.redis.queries import CountRedisKeys
 from kvstore.store.redis.space import KEYS, prefix_of
 from kvstore.store.results import OK, TOO_MUCH
@@ -53,10 +54,12 @@ def test_the_index_follows_the_keys_however_entries_are_batched_and_sliced(tiny,
         assert index_problem(engine) is None
         bounds = rng.choice([b"", name(rng)]), rng.choice([None, name(rng)])
         at = {"revision": max(machine.compacted, machine.revision - rng.choice([0, 1, 70]))}
-        read, counted = (
-            machine.query(CountKeys(*bounds, at | each).packed()) for each in ({}, {"whole": True})
+        read, counted = (machine.query(CountKeys(*bounds, at | each)) for each in ({}, {"whole": True}))
+        assert (counted.count, counted.has_more, counted.revision) == (
+            read.count,
+            read.has_more,
+            read.revision,
         )
-        assert counted[:3] == read[:3]
     assert machine.has_key_index
     assert Machine(engine).has_key_index
     other = new_tablet().machine
@@ -81,8 +84,8 @@ def test_an_overwrite_leaves_the_index_alone_and_a_count_reads_few_blocks():
     for back in (0, 1):
         page = EtcdPage(packed(Range(b"00100", b"19000", limit=2)), machine.revision - back)
         with patch.object(tree, "_record_of", wraps=tree._record_of) as read:
-            _, rows, count, rest = machine.query(page.packed())
-        assert (len(rows), count, rest) == (3, 18_899 + back, None)
+            found = machine.query(page)
+        assert (len(found.rows), found.count, found.rest) == (3, 18_899 + back, None)
         assert 0 < read.call_count <= 5
 
 
@@ -113,13 +116,13 @@ def test_redis_keys_are_counted_without_the_overdue_ones(tiny):
     tablet = new_tablet()
     for base in (prefix_of(0) + KEYS, prefix_of(1) + KEYS):
         tablet.run(*(commands.put(base + b"%d" % ttl_ms, b"", ttl_ms=ttl_ms or None) for ttl_ms in range(9)))
-    query = CountRedisKeys(prefix_of(0), b"", None, tablet.clock_ms + 3, None).packed()
+    query = CountRedisKeys(prefix_of(0), b"", None, tablet.clock_ms + 3, None)
     read = tablet.machine.query(query)
     tablet.run(IndexKeys(100))
     with patch.object(CountRedisKeys, "_page", side_effect=AssertionError):
         assert tablet.machine.query(query) == read
-    assert read[:2] == [6, 5]
-    assert len(read) == 4, "earlier releases expect four fields"
+    assert (read.count, read.expiring_count) == (6, 5)
+    assert len(packed_answer(read)) == 4, "earlier releases expect four fields"
 
 
 def test_a_count_of_redis_keys_is_right_while_they_expire_and_skips_their_deleted_deadlines(tiny):
@@ -127,13 +130,15 @@ def test_a_count_of_redis_keys_is_right_while_they_expire_and_skips_their_delete
     machine, kept_ms = tablet.machine, tablet.clock_ms + 500
     tablet.run(IndexKeys(100), *(commands.put(base + b"%d" % ms, b"", ttl_ms=ms) for ms in (1, 2, 3, 500)))
     tablet.clock_ms += 10
-    query = CountRedisKeys(prefix_of(0), b"", None, tablet.clock_ms, None).packed()
+    query = CountRedisKeys(prefix_of(0), b"", None, tablet.clock_ms, None)
     entry = tablet.entry([commands.encode(None, [commands.Expire(tablet.term, 10)])])
     while machine.applied < entry.index:
-        assert machine.query(query)[:2] == [1, 1]
+        page = machine.query(query)
+        assert (page.count, page.expiring_count) == (1, 1)
         machine.apply_slice([entry], work=1)
     with patch.object(machine.engine, "scan", wraps=machine.engine.scan) as scan:
-        assert machine.query(query)[:2] == [1, 1]
+        page = machine.query(query)
+        assert (page.count, page.expiring_count) == (1, 1)
     assert [call.args[0] for call in scan.call_args_list] == [keys.DEADLINE + keys.number(kept_ms)]
 
 

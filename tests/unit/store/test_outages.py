@@ -12,6 +12,7 @@ from kvstore.store.locks import ops as locks
 from kvstore.store.outages import Outage
 from kvstore.store.queues import ops as queues
 from kvstore.store.results import OK
+from tests.support.packed_queries import ask_packed
 
 TTL_MS = 4_000
 NAME, CLAIM, SECRET = b"_locks/l", b"c" * 16, b"s" * queues.SECRET_BYTES
@@ -20,17 +21,17 @@ TAKE = queues.TakeMany(b"q", SECRET, [TTL_MS], 0, False)
 
 def lease(tablet):
     tablet.run(leases.Grant(b"l", TTL_MS))
-    return leases.Renew([b"l"]), lambda: tablet.machine.query(["lease", b"l", None])
+    return leases.Renew([b"l"]), lambda: ask_packed(tablet.machine, ["lease", b"l", None])
 
 
 def etcd_lease(tablet):
     tablet.run(leases.Grant(lease_id(7), TTL_MS))
-    return EtcdRenew(7), lambda: tablet.machine.query(["lease", lease_id(7), None])
+    return EtcdRenew(7), lambda: ask_packed(tablet.machine, ["lease", lease_id(7), None])
 
 
 def lock(tablet):
     tablet.run(locks.Enter(NAME, CLAIM, 1, TTL_MS, 0, tablet.clock_ms, b""))
-    return locks.Renew(NAME, CLAIM), lambda: tablet.machine.query(["holder", NAME])
+    return locks.Renew(NAME, CLAIM), lambda: ask_packed(tablet.machine, ["holder", NAME])
 
 
 def job(tablet):

@@ -2,13 +2,15 @@
 
 from typing import Any
 
-import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from kvstore.errors import Compacted, InvalidArgument, RevisionInFuture
-from kvstore.store import StoreLimits, commands, queries
+from kvstore.store import StoreLimits, commands
+from kvstore.store.kv.queries import CountKeys, Get, Gets, Scan
+from kvstore.store.leases.queries import LeaseOwners
+from tests.support.packed_queries import ask_packed, query_of
 from tests.support.tablets import MakeTablet, Tablet
 
 
@@ -68,12 +70,12 @@ def test_pages_of_a_scan_show_one_snapshot(tablet: Tablet, reverse: bool) -> Non
 
 def test_count_counts_and_pages(tablet: Tablet) -> None:
     fill(tablet, "abcdef")
-    assert tablet.machine.query(["count", b"b", b"e", {}]) == [3, False, 6, b"d"]
-    assert tablet.machine.query(["count", b"", None, {"limit": 4}]) == [4, True, 6, b"d"]
-    assert tablet.machine.query(["count", b"", None, {"after": b"d"}]) == [2, False, 6, b"f"]
+    assert ask_packed(tablet.machine, ["count", b"b", b"e", {}]) == [3, False, 6, b"d"]
+    assert ask_packed(tablet.machine, ["count", b"", None, {"limit": 4}]) == [4, True, 6, b"d"]
+    assert ask_packed(tablet.machine, ["count", b"", None, {"after": b"d"}]) == [2, False, 6, b"f"]
     tablet.run(commands.delete_range(b"", None))
-    assert tablet.machine.query(["count", b"", None, {}])[0] == 0
-    assert tablet.machine.query(["count", b"", None, {"revision": 6}])[0] == 6
+    assert ask_packed(tablet.machine, ["count", b"", None, {}])[0] == 0
+    assert ask_packed(tablet.machine, ["count", b"", None, {"revision": 6}])[0] == 6
 
 
 def test_a_key_with_a_long_past_is_read_at_every_revision_of_it(tablet: Tablet) -> None:
@@ -105,7 +107,7 @@ def test_a_read_outside_the_history_says_which_way(make_tablet: MakeTablet) -> N
         tablet.get(b"a", oldest - 1)
     assert compacted.value.fields["compacted"] == oldest
     assert tablet.value(b"a", oldest) == b"%d" % (oldest - 1)
-    for query in (["scan", b"", None, {"revision": oldest - 1}], ["count", b"", None, {"revision": 0}]):
+    for query in (Scan(b"", None, {"revision": oldest - 1}), CountKeys(b"", None, {"revision": 0})):
         with pytest.raises(Compacted):
             tablet.machine.query(query)
     with pytest.raises(RevisionInFuture):
@@ -116,24 +118,22 @@ def test_a_read_outside_the_history_says_which_way(make_tablet: MakeTablet) -> N
 
 def test_gets_answers_in_order_with_gaps_and_repeats(tablet: Tablet) -> None:
     fill(tablet, "ab")
-    answers = tablet.machine.query(["gets", [b"b", b"x", b"a", b"b"]])
-    assert [one and one[0] for one in answers] == [b"bb", None, b"aa", b"bb"]
-    assert answers == queries.unpack(["gets", [b"b", b"x", b"a", b"b"]]).answer(
-        tablet.machine._engine, tablet.machine._meta
-    )
-    assert tablet.machine.query(["gets", []]) == []
+    answers = tablet.machine.query(Gets([b"b", b"x", b"a", b"b"]))
+    assert [one and one.value for one in answers] == [b"bb", None, b"aa", b"bb"]
+    assert answers[0] == tablet.machine.query(Get(b"b", tablet.machine.revision))
+    assert ask_packed(tablet.machine, ["gets", []]) == []
 
 
 def test_an_unknown_query_is_refused(tablet: Tablet) -> None:
     with pytest.raises(InvalidArgument):
-        tablet.machine.query(["drop"])
+        ask_packed(tablet.machine, ["drop"])
 
 
 def test_changes_are_given_in_order_with_their_versions(tablet: Tablet) -> None:
     fill(tablet, "ab")
     tablet.put(b"a", b"new")
     tablet.run(commands.delete_range(b"", None))
-    events, following = tablet.machine.query(["changes", 1, {}])
+    events, following = ask_packed(tablet.machine, ["changes", 1, {}])
     assert [(event[0], event[1], event[2], event[3] and event[3][0]) for event in events] == [
         (1, 0, b"a", b"aa"),
         (2, 0, b"b", b"bb"),
@@ -142,7 +142,7 @@ def test_changes_are_given_in_order_with_their_versions(tablet: Tablet) -> None:
         (4, 1, b"b", None),
     ]
     assert following == 5
-    assert tablet.machine.query(["changes", 5, {}]) == [[], 5]
+    assert ask_packed(tablet.machine, ["changes", 5, {}]) == [[], 5]
 
 
 def test_pages_of_changes_never_split_a_revision(tablet: Tablet) -> None:
@@ -151,7 +151,7 @@ def test_pages_of_changes_never_split_a_revision(tablet: Tablet) -> None:
     tablet.put(b"z", b"")
     seen, position = [], 1
     while position <= tablet.machine.revision:
-        events, position = tablet.machine.query(["changes", position, {"limit": 1}])
+        events, position = ask_packed(tablet.machine, ["changes", position, {"limit": 1}])
         seen.append([event[0] for event in events])
     assert seen == [[1], [2], [3], [4, 4, 4], [5]]
 
@@ -164,17 +164,17 @@ def test_pitfall_24_changes_from_the_compaction_point_include_its_deletion(make_
     tablet.run(commands.delete(b"a"))
     oldest = tablet.machine.compacted
     assert oldest == 3
-    events, _ = tablet.machine.query(["changes", oldest, {}])
+    events, _ = ask_packed(tablet.machine, ["changes", oldest, {}])
     assert events == [[3, 1, b"a", None, None, 0, 0]]
     with pytest.raises(Compacted):
-        tablet.machine.query(["changes", oldest - 1, {}])
+        ask_packed(tablet.machine, ["changes", oldest - 1, {}])
     assert tablet.value(b"a", oldest) is None
     assert keys_of(tablet.scan(revision=oldest)) == [b"b"]
 
 
 def test_info_counts(tablet: Tablet) -> None:
     fill(tablet, "abc")
-    info = tablet.machine.query(["info"])
+    info = ask_packed(tablet.machine, ["info"])
     assert info["key_count"] == 3
     assert info["revision"] == 3
     assert info["applied"] == tablet.index
@@ -215,5 +215,4 @@ def test_scans_agree_with_a_model_of_every_revision(
 
 
 def test_another_node_may_ask_for_the_owners_of_leases() -> None:
-    query = ["lease_owners", [b"a"]]
-    assert queries.decode(msgspec.msgpack.encode(query)) == query
+    assert query_of(["lease_owners", [b"a"]]) == LeaseOwners([b"a"])

@@ -8,7 +8,9 @@
 
 from __future__ import annotations
 
-from kvstore.node.replication.calls import Call
+from typing import Any
+
+from kvstore.node.replication.calls import ReadCall
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.lag import LAG_S
 from kvstore.node.replication.replica import Replica
@@ -20,10 +22,9 @@ class FollowerReads:
         self._host = host
         self._leaders = leaders
 
-    def serves_by_index(self, follower: Replica, call: Call) -> bool:
+    def serves_by_index(self, follower: Replica, call: ReadCall[Any]) -> bool:
         """Whether the follower gets a read index for the call, and then answers it (decision 6)."""
-        needs_index = not (call.is_write or call.is_unlogged or call.consistency == "stale")
-        return needs_index and self.is_current(follower)
+        return call.consistency != "stale" and self.is_current(follower)
 
     def is_current(self, follower: Replica) -> bool:
         return (

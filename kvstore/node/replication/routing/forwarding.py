@@ -10,9 +10,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any
+from typing import Any, Generic
 
-import msgpack
 import msgspec
 
 from kvstore.base.budget import Budget
@@ -29,13 +28,24 @@ from kvstore.errors import (
     Unavailable,
     WrongRoute,
 )
-from kvstore.node.replication.calls import Answer, Call, Done, ReadAnswer, Stage
+from kvstore.node.replication.calls import (
+    Answer,
+    Call,
+    Done,
+    ReadAnswer,
+    ReadCall,
+    Stage,
+    UnloggedCall,
+    WriteCall,
+    is_stale,
+)
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.held_reads import HELD_READS_MAX, HeldReads
 from kvstore.node.replication.routing.held_replies import HeldReplies
 from kvstore.node.replication.routing.leaders import KnownLeaders
 from kvstore.node.replication.shard_clocks import ShardClocks
 from kvstore.store import queries
+from kvstore.store.queries import A, WaitingQuery
 from kvstore.store.results import CommandResult
 from kvstore.types import NodeId, ShardId
 
@@ -47,7 +57,7 @@ WAIT_SLACK_S = 1.0
 DOUBT_S = 1.0
 """If a node does not answer for this long, we stop assuming that it leads the shard."""
 RESEND_S = 2.0
-"""A deferred write (`Shortcut.is_deferred`) without an answer is sent again after this long. Its sender has
+"""A deferred write (`Handler.is_deferred`) without an answer is sent again after this long. Its sender has
 no client that would ask again under the same identity."""
 SMALL_REPLY_BYTES = 1 << 10
 """A reply below this size may overtake the log entries that are queued on a slow link."""
@@ -62,14 +72,15 @@ class WriteReply(msgspec.Struct, array_like=True):
     clock_ms: int
 
 
-class ReadReply(msgspec.Struct, array_like=True):
-    value: Any
+class ReadReply(msgspec.Struct, Generic[A], array_like=True):
+    value: A
     clock_ms: int
     staleness_s: float | None
 
 
 _decode_write = msgspec.msgpack.Decoder(WriteReply).decode
-_decode_read = msgspec.msgpack.Decoder(ReadReply).decode
+_decode_read = msgspec.msgpack.Decoder(ReadReply[msgspec.Raw]).decode
+_decode = msgspec.msgpack.Decoder().decode
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -119,23 +130,22 @@ class Forwarder:
         message: peer.PeerMessage
         if call.wait_until is not None:
             wait_s = min(call.wait_until - now, WAIT_SLICE_S)
-            if call.is_unlogged:
+            if type(call) is UnloggedCall:
                 wait_s = max(0.0, wait_s)
             due = doubt_at = min(due, now + wait_s + WAIT_SLACK_S)
-        if call.shortcut is not None and call.shortcut.message is not None:
+        if type(call) is WriteCall:
             call.stage = Stage.PROPOSED
-            if call.shortcut.is_deferred and call.is_write and call.wait_until is None:
+            message = peer.ForwardWrite(number, call.shard, call.command, call.identified, timeout_ms)
+        elif type(call) is UnloggedCall:
+            call.stage = Stage.PROPOSED
+            if call.handler.is_deferred and call.is_write and call.wait_until is None:
                 due = min(due, now + RESEND_S)
-            message = call.shortcut.message(number, call.shard, call.payload, timeout_ms)
+            message = call.handler.message(number, call.shard, call.request, timeout_ms)
         elif call.wait_until is not None:
             wait_ms = max(0, int(wait_s * 1000))
-            message = peer.ForwardWait(number, call.shard, msgpack.packb(call.payload), wait_ms, timeout_ms)
-        elif call.is_write:
-            call.stage = Stage.PROPOSED
-            message = peer.ForwardWrite(number, call.shard, call.payload, call.identified, timeout_ms)
+            message = peer.ForwardWait(number, call.shard, call.query.encode(), wait_ms, timeout_ms)
         else:
-            query = msgpack.packb(call.payload)
-            message = peer.ForwardRead(number, call.shard, query, call.consistency or "", timeout_ms)
+            message = peer.ForwardRead(number, call.shard, call.query.encode(), call.consistency, timeout_ms)
         self._forwards[number] = Forward(call, call.shard, node, due, doubt_at, now)
         self._host.post(node, Lane.APPEND, message)
 
@@ -145,7 +155,7 @@ class Forwarder:
             return
         call = forward.call
         if reply.error is None:
-            if call.consistency != "stale":
+            if not is_stale(call):
                 self._leaders.set_hint(call.shard, forward.node)
             self._finish(call, reply.payload, forward.sent_at)
         elif reply.error == WrongRoute.code:
@@ -169,35 +179,37 @@ class Forwarder:
     def _finish(self, call: Call, payload: bytes, sent_at: float) -> None:
         """Answer the call from a reply. A malformed reply fails the call and raises `PeerProtocolError`."""
         try:
-            is_command = call.is_write and not call.is_unlogged
-            reply = _decode_write(payload) if is_command else _decode_read(payload)
+            if type(call) is WriteCall:
+                written = _decode_write(payload)
+            else:
+                read = _decode_read(payload)
+                value = (call.query.decode_answer if type(call) is ReadCall else _decode)(read.value)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             unknown = OutcomeUnknown if call.is_write else Unavailable
             call.fail(unknown("another node's answer could not be read"))
             raise peer.PeerProtocolError(f"malformed answer: {error}") from error
-        self._clocks.hear(call.shard, reply.clock_ms)
-        if isinstance(reply, WriteReply):
-            if reply.result.is_sealed and not call.is_direct:
+        if type(call) is WriteCall:
+            self._clocks.hear(call.shard, written.clock_ms)
+            if written.result.is_sealed and not call.is_direct:
                 self._on_sealed(call)
             else:
-                call.finish(Answer(call.shard, reply.result, reply.clock_ms))
+                call.finish(Answer(call.shard, written.result, written.clock_ms))
             return
-        is_too_old = reply.staleness_s is not None and not call.accept_age(reply.staleness_s)
-        if call.done is not None and (is_too_old or self._waits_on(call, reply, sent_at)):
-            self._dispatch(call)
-        else:
-            call.finish(
-                ReadAnswer(call.shard, reply.value, reply.clock_ms, reply.staleness_s, is_remote=True)
-            )
+        self._clocks.hear(call.shard, read.clock_ms)
+        if type(call) is ReadCall and call.done is not None:
+            is_too_old = read.staleness_s is not None and not call.accept_age(read.staleness_s)
+            if is_too_old or self._waits_on(call, value, sent_at):
+                self._dispatch(call)
+                return
+        call.finish(ReadAnswer(call.shard, value, read.clock_ms, read.staleness_s, is_remote=True))
 
-    def _waits_on(self, call: Call, reply: ReadReply, sent_at: float) -> bool:
+    def _waits_on(self, call: ReadCall[A], answer: A, sent_at: float) -> bool:
         """Whether the call is a long poll that has found nothing new, and has time left."""
-        if call.wait_until is None or call.is_unlogged:
+        if call.wait_until is None or not isinstance(call.query, WaitingQuery):
             return False
         # The other node ends the last slice by its own clock, which may run faster.
         slack_s = WAIT_SLACK_S if call.wait_until <= sent_at + WAIT_SLICE_S else 0.0
-        has_time = self._now() < call.wait_until - slack_s
-        return has_time and not queries.waiting(call.payload).is_met(reply.value)
+        return self._now() < call.wait_until - slack_s and not call.query.is_met(answer)
 
     def _on_sealed(self, call: Call) -> None:
         # Shards are sealed in the order of their ids.
@@ -245,7 +257,7 @@ class Forwarder:
                 self._leaders.drop_hint(call.shard, node)
                 if now < call.deadline:
                     silent[call.shard] = node
-                if call.consistency == "stale" and self._is_silent(node):
+                if is_stale(call) and self._is_silent(node):
                     forward.due = now  # Any other replica can answer.
             if call.deadline <= now or call.done is None:
                 del self._forwards[number]
@@ -287,12 +299,12 @@ class ForwardReceiver:
 
     def on_unlogged(self, kind: type, handler: Callable[[Any, float, Done], None]) -> None:
         """Register the handler for a message that forwards a call which bypasses the log
-        (`Shortcut.message`). It is called as `handler(message, deadline, done)`."""
+        (`Handler.message`). It is called as `handler(message, deadline, done)`."""
 
         def on_message(node: NodeId, message: Any) -> None:
             if self._is_first(node, message.id):
                 deadline = self._now() + message.timeout_ms / 1000
-                handler(message, deadline, self._replier(node, message.id, _read_reply))
+                handler(message, deadline, self._replier(node, message.id))
 
         self._host.register({kind: on_message})
 
@@ -303,16 +315,14 @@ class ForwardReceiver:
             return
         deadline = self._now() + write.timeout_ms / 1000
         done = partial(self._on_written, node, write.id, deadline)
-        call = Call(
-            write.shard, write.command, deadline, done, identified=write.identified, is_forwarded=True
-        )
-        call.is_direct = True
+        call = WriteCall(write.shard, deadline, done, command=write.command, identified=write.identified)
+        call.is_direct = call.is_forwarded = True
         self._accept(call)
 
     def _on_written(
-        self, node: NodeId, number: int, deadline: float, answer: object, error: BaseException | None
+        self, node: NodeId, number: int, deadline: float, answer: Answer | None, error: BaseException | None
     ) -> None:
-        reply = _reply(number, _write_reply, answer, error)
+        reply = _reply(number, answer, error)
         if not self._send(node, reply):
             self._held_replies_of(node).hold(reply, deadline)
 
@@ -334,15 +344,15 @@ class ForwardReceiver:
         deadline: float,
         on_ended: Callable[[], None] | None = None,
     ) -> None:
-        def done(answer: object, error: BaseException | None) -> None:
+        def done(answer: ReadAnswer[Any] | None, error: BaseException | None) -> None:
             if on_ended is not None:
                 on_ended()
-            reply = _reply(read.id, _read_reply, answer, error)
+            reply = _reply(read.id, answer, error)
             if len(reply.payload) >= LARGE_REPLY_BYTES and (held := self._held_reads_of(node)).is_backed_up:
                 if held.hold(partial(self._run_read, node, read, deadline), len(reply.payload), deadline):
                     return
                 detail = f"{HELD_READS_MAX} large reads wait for the link from {self._host.me} to {node}"
-                reply = _reply(read.id, _read_reply, None, Overloaded(detail, retry_after=1))
+                reply = _reply(read.id, None, Overloaded(detail, retry_after=1))
             self._send(node, reply)
 
         call = self._read_call(read, read.consistency, deadline, done)
@@ -352,29 +362,29 @@ class ForwardReceiver:
 
     def _on_wait(self, node: NodeId, wait: peer.ForwardWait) -> None:
         deadline = self._now() + wait.timeout_ms / 1000
-        call = self._read_call(wait, "linearizable", deadline, self._replier(node, wait.id, _read_reply))
+        call = self._read_call(wait, "linearizable", deadline, self._replier(node, wait.id))
         if call is None:
             return
-        if isinstance(queries.unpack(call.payload), queries.WaitingQuery):
+        if isinstance(call.query, WaitingQuery):
             call.wait_until = self._now() + wait.wait_ms / 1000
             self._accept(call)
         else:
-            call.fail(InvalidArgument(f"{self._host.me} cannot wait for the answer of {call.payload[0]!r}"))
+            call.fail(InvalidArgument(f"{self._host.me} cannot wait for the answer of {call.query.NAME!r}"))
 
     def _read_call(
         self, read: peer.ForwardRead | peer.ForwardWait, consistency: str, deadline: float, done: Done
-    ) -> Call | None:
+    ) -> ReadCall[Any] | None:
         """Build the call for a forwarded read. If its query is invalid, reply so and return None."""
         try:
             query = queries.decode(read.query)
         except InvalidArgument as error:
             done(None, InvalidArgument(f"{self._host.me} refuses it: {error.detail}"))
             return None
-        return Call(read.shard, query, deadline, done, consistency=consistency, is_forwarded=True)
+        return ReadCall(read.shard, deadline, done, query=query, consistency=consistency, is_forwarded=True)
 
-    def _replier(self, node: NodeId, number: int, pack: Callable[..., object]) -> Done:
-        def done(answer: object, error: BaseException | None) -> None:
-            self._send(node, _reply(number, pack, answer, error))
+    def _replier(self, node: NodeId, number: int) -> Done:
+        def done(answer: ReadAnswer[Any] | None, error: BaseException | None) -> None:
+            self._send(node, _reply(number, answer, error))
 
         return done
 
@@ -390,18 +400,15 @@ class ForwardReceiver:
 
 
 def _reply(
-    number: int, pack: Callable[..., object], answer: object, error: BaseException | None
+    number: int, answer: Answer | ReadAnswer[Any] | None, error: BaseException | None
 ) -> peer.ForwardReply:
-    if error is None:
-        return peer.ForwardReply(number, None, {}, _encode(pack(answer)))
     if isinstance(error, KvError):
         return peer.ForwardReply(number, error.code, {"detail": error.detail, **error.fields}, b"")
-    raise error
-
-
-def _write_reply(answer: Answer) -> WriteReply:
-    return WriteReply(answer.result, answer.clock_ms)
-
-
-def _read_reply(answer: ReadAnswer[Any]) -> ReadReply:
-    return ReadReply(answer.value, answer.clock_ms, answer.staleness_s)
+    if error is not None:
+        raise error
+    if isinstance(answer, ReadAnswer):
+        payload = _encode(ReadReply(queries.packed_answer(answer.value), answer.clock_ms, answer.staleness_s))
+    else:
+        assert answer is not None
+        payload = _encode(WriteReply(answer.result, answer.clock_ms))
+    return peer.ForwardReply(number, None, {}, payload)

@@ -1,7 +1,7 @@
 """Cuts a request into one part per shard, and cuts a part again if its shard has split meanwhile.
 
 A shard that splits is *sealed*: it refuses every call with `ShardSealed`, and its children take over its
-keys. Only the refused part is sent again. It inherits the doubt of the refused call (`Call.is_doubtful`).
+keys. Only the refused part is sent again. It inherits the doubt of the refused call (`BaseCall.is_doubtful`).
 
 A session stores each result under the op's *index*. Indexes count the request's ops within a founding shard,
 so an op keeps its index through any number of splits, and a retry finds its result in whichever child has it.

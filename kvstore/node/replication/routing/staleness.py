@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import Any, Final
 
 from kvstore.node.replication.replica import Replica
+from kvstore.store.queries import Query
 
 UNKNOWN_AGE_S: Final = 1e9
 """The age of a replica that has not been up to date since its node started. It is longer than any cluster has
 run. A closer bound would have to trust the wall clock across a power cut."""
 
 
-def age_s(replica: Replica, query: list[Any], now: float) -> float:
+def age_s(replica: Replica, query: Query[Any], now: float) -> float:
     age = state_age_s(replica, now)
     intents = replica.machine.intents
     if intents.exclusive_count and intents.writers_met(query):

@@ -13,7 +13,7 @@ from kvstore.rules.access.caller import UNRESTRICTED
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.store.kv.queries import Row, Scan
+from kvstore.store.kv.queries import Scan
 from kvstore.types import META_SHARD, NodeId, is_extra, machine_of
 
 _ALARMS: Final = {"disk_space": "NOSPACE", "state_hash": "CORRUPT"}
@@ -93,5 +93,5 @@ class Cluster:
     async def _read_records(self, context: Context) -> dict[NodeId, NodeRecord]:
         query = Scan(NODE_PREFIX, prefix_end(NODE_PREFIX), {})
         answer = await self._backend.router.read(META_SHARD, query, "linearizable", context.deadline)
-        rows = (Row(*row) for row in answer.value.rows)
+        rows = answer.value.rows
         return {NodeId(row.key[len(NODE_PREFIX) :].decode()): decode_node(row.value or b"") for row in rows}

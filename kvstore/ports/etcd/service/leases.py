@@ -130,9 +130,8 @@ class EtcdLeases:
         while True:
             after = found[-1].lease_id if found else TAG
             page = await self._space.read(LeaseList(after, PAGE_ITEMS), context.deadline)
-            rows = [LeaseRow(*row) for row in page.rows]
-            found += (row for row in rows if row.lease_id.startswith(TAG))
-            if not page.has_more or not rows[-1].lease_id.startswith(TAG):
+            found += (row for row in page.rows if row.lease_id.startswith(TAG))
+            if not page.has_more or not page.rows[-1].lease_id.startswith(TAG):
                 found.sort(key=lambda row: row.deadline_ms)
                 return revision, [lease_number(row.lease_id) for row in found]
             await self._backend.turns.next()

@@ -17,11 +17,12 @@ from kvstore.base.budget import LARGE_BYTES
 from kvstore.base.runtime.promises import then
 from kvstore.core.wire import peer
 from kvstore.errors import InvalidArgument, KvError, Unavailable
-from kvstore.node.replication.calls import Call, Done, ReadAnswer, Shortcut, UnloggedAnswer
+from kvstore.node.replication.calls import Done, Handler, ReadAnswer, UnloggedAnswer, UnloggedCall
 from kvstore.node.replication.replica import Replica
 from kvstore.ports.redis.service.census import Census
 from kvstore.ports.redis.service.execution.executor import Executor
 from kvstore.ports.redis.service.execution.large import LargeCommands
+from kvstore.ports.redis.service.leader.pending import RequestCall
 from kvstore.ports.redis.service.leader.sequencer import Sequencer
 from kvstore.ports.redis.service.scripts import Scripts
 from kvstore.ports.redis.service.wire import Cancel, Ran, Request, SharedPipeline, pack, unpack_request
@@ -49,15 +50,13 @@ class Routing:
         self._on_bloated = on_bloated
         self._large = LargeCommands(backend)
         self._sequencers: dict[ShardId, Sequencer] = {}
-        self._shortcut = Shortcut(
-            self._at_leader, self._forward_message, lambda _: (), _resent, is_deferred=True
-        )
+        self._handler = Handler(self._at_leader, self._forward_message, for_resend=_resent, is_deferred=True)
 
-    def call_for(self, message: Request | Cancel, key: bytes, deadline: float, done: Done) -> Call:
+    def call_for(self, message: Request | Cancel, key: bytes, deadline: float, done: Done) -> RequestCall:
         """Builds a router call that takes `message` to the shard of `key`, and gives `done` the answer."""
         return self._call(self._router.shard_of(key), message, deadline, done, key)
 
-    def start(self, call: Call) -> None:
+    def start(self, call: RequestCall) -> None:
         replica = None if call.is_write else self._router.local(call.shard)
         if replica is None:
             self._router.dispatch(call)
@@ -81,18 +80,10 @@ class Routing:
 
     def _call(
         self, shard: ShardId, message: Request | Cancel, deadline: float, done: Done, key: bytes | None
-    ) -> Call:
-        consistency = "linearizable" if message.identity is None else None
-        return Call(
-            shard,
-            message,
-            deadline,
-            done,
-            key,
-            consistency=consistency,
-            identified=True,
-            shortcut=self._shortcut,
-        )
+    ) -> RequestCall:
+        call = UnloggedCall(shard, deadline, done, key, request=message, handler=self._handler)
+        call.is_write, call.identified = message.identity is not None, True
+        return call
 
     def _forward_message(
         self, number: int, shard: ShardId, message: Request | Cancel, timeout_ms: int
@@ -101,7 +92,7 @@ class Routing:
             message = _shifted(message, -self._now())
         return peer.ForwardRedis(number, shard, pack(message), timeout_ms)
 
-    def _at_leader(self, replica: Replica, call: Call, clock_ms: int) -> None:
+    def _at_leader(self, replica: Replica, call: RequestCall) -> None:
         if not call.is_write:
             read(self._backend, replica, call, self._large)
             return
@@ -144,8 +135,10 @@ def _resent(message: Request | Cancel) -> Request | Cancel:
     return message
 
 
-def read(backend: Backend, replica: Replica, call: Call, large: LargeCommands) -> None:
+def read(backend: Backend, replica: Replica, call: RequestCall, large: LargeCommands) -> None:
     """Runs a read-only request on a snapshot of `replica`, once the replica has all committed writes."""
+    request = call.request
+    assert isinstance(request, Request), "a cancellation is a write"
 
     def on_read(answer: ReadAnswer[Revisions] | None, error: BaseException | None) -> None:
         if error is not None:
@@ -159,12 +152,12 @@ def read(backend: Backend, replica: Replica, call: Call, large: LargeCommands) -
             backend.router.dispatch(call)
         else:
             executor = Executor(backend, replica, large, is_forwarded=call.is_forwarded)
-            executor.overrun = partial(_read_overrun, backend, call)
+            executor.overrun = partial(_read_overrun, backend, call, request)
             then(run(executor), on_ran)
 
     async def run(executor: Executor) -> bytes:
         try:
-            packed = pack(Ran(await executor.drive(executor.run_all(call.payload.pipelines))))
+            packed = pack(Ran(await executor.drive(executor.run_all(request.pipelines))))
             if executor.is_large:
                 await backend.turns.next()
             return packed
@@ -182,12 +175,12 @@ def read(backend: Backend, replica: Replica, call: Call, large: LargeCommands) -
     )
 
 
-def _read_overrun(backend: Backend, call: Call, ran_s: float) -> str | None:
+def _read_overrun(backend: Backend, call: RequestCall, request: Request, ran_s: float) -> str | None:
     if call.done is None:
         return "ERR the client has left"
     limit_s = backend.config.timeouts.request_s
     # `READ_S_MAX` is only for clients that are still connected to this node: another node that forwarded the
     # read would not wait that long.
-    if not (call.is_forwarded or call.payload.ends_early):
+    if not (call.is_forwarded or request.ends_early):
         limit_s = max(limit_s, READ_S_MAX)
     return f"ERR the command ran longer than its limit of {limit_s:g} s" if ran_s >= limit_s else None

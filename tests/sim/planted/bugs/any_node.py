@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
+from kvstore.node.replication.calls import ReadCall
 from kvstore.node.replication.heartbeats import NodeHeartbeats
 from kvstore.node.replication.routing.forwarding import Forwarder
 from kvstore.node.replication.shard_facts import ShardFacts
@@ -20,7 +21,8 @@ def forwarded_read_has_no_bound() -> Iterator[None]:
     send = Forwarder.send
 
     def without_bound(self, call, node):
-        call.max_staleness_s = None
+        if isinstance(call, ReadCall):
+            call.max_staleness_s = None
         send(self, call, node)
 
     with patch.object(Forwarder, "send", without_bound):

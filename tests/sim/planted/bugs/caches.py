@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 from kvstore.extensions.caches import pools
 from kvstore.extensions.caches.pools import Pools
+from kvstore.node.replication.calls import UnloggedCall
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
 from kvstore.rules.caches.dedup import PutStatus, RecentPuts
@@ -54,7 +55,7 @@ def cached_without_lease() -> Iterator[None]:
     at_leader = Router._at_leader
 
     def serve(self: Router, replica: Replica, call: Any) -> None:
-        if call.is_unlogged:
+        if isinstance(call, UnloggedCall):
             replica.serve(call)
         else:
             at_leader(self, replica, call)

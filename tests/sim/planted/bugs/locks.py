@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
+from msgspec.structs import replace
+
 from kvstore.client.transport import probes
 from kvstore.ports.etcd.service.queue_reads import QueueReads
 from kvstore.store.locks.ops import WAIT
@@ -41,7 +43,7 @@ def fence_begins_anew() -> Iterator[None]:
 
     def by_order(queue: Queue, order: int, entry: Any) -> Any:
         result = result_of(queue, order, entry)
-        return [*result[:2], order, *result[3:]] if result[1] else result
+        return replace(result, fence=order) if result.holds else result
 
     with patch.object(Queue, "result_of", by_order):
         yield

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from unittest.mock import patch
 
 from kvstore.client.transport.reachability import Reachability
-from kvstore.node.replication.calls import Call
+from kvstore.node.replication.calls import ReadCall
 from kvstore.node.replication.host import Host
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
@@ -30,7 +30,7 @@ def failure_domains_ignored() -> Iterator[None]:
     sign="exceeds its bound",
 )
 def any_age_accepted() -> Iterator[None]:
-    with patch.object(Call, "accept_age", lambda *_: True):
+    with patch.object(ReadCall, "accept_age", lambda *_: True):
         yield
 
 

@@ -7,7 +7,7 @@ from typing import Any
 from unittest.mock import patch
 
 from kvstore.core.placement import ShardMap
-from kvstore.node.replication.calls import Call
+from kvstore.node.replication.calls import BaseCall, Call, UnloggedCall
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing import parts
 from kvstore.node.replication.routing.parts import Part
@@ -46,13 +46,13 @@ def indexes_count_within_the_child() -> Iterator[None]:
     sign="reported as not applied",
 )
 def seal_ends_the_doubt() -> Iterator[None]:
-    follow = Call.follow_split
+    follow = BaseCall.follow_split
 
     def certain(call: Call, shard_map: ShardMap) -> bool:
         call.is_doubtful = False
         return follow(call, shard_map)
 
-    with patch.object(Call, "follow_split", certain):
+    with patch.object(BaseCall, "follow_split", certain):
         yield
 
 
@@ -67,7 +67,7 @@ def cached_under_the_lease_alone() -> Iterator[None]:
     at_leader = Router._at_leader
 
     def serve(router: Router, replica: Replica, call: Any) -> None:
-        if call.is_unlogged and replica.holds_lease(router._now()):
+        if isinstance(call, UnloggedCall) and replica.holds_lease(router._now()):
             replica.serve(call)
         else:
             at_leader(router, replica, call)

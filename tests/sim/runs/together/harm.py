@@ -310,7 +310,7 @@ class NoHarm:
             self.before_copy()
 
     def _on_propose(self, leader: Replica, call: Call) -> None:
-        codes = [op[0] for op in commands.decode(call.payload)[1]]
+        codes = [op[0] for op in commands.decode(call.command)[1]]
         self.proposed.update(codes)
         if CONVERSIONS.isdisjoint(codes):
             return

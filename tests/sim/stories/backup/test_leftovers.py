@@ -9,6 +9,7 @@ from kvstore.ports.redis.service.sweeps import RedisSweeps
 from tests.sim.stages.redis_stages import bulk
 from tests.sim.stages.script import N1
 from tests.sim.stages.standby import PACKED, Standby, content_of, cut, keys
+from tests.support.packed_queries import ask_packed
 
 
 def restore(script, step, **fields):
@@ -67,7 +68,7 @@ def test_one_visible_key_refuses_both_and_nothing_is_deleted(emptied, monkeypatc
 def test_a_sweep_from_before_a_restore_deletes_nothing():
     script = Standby(nodes=1)
     script.say(N1, "SADD s a")
-    rows = [[key, script.machine().query(["get", key, None])[0], None] for key in stored(script)]
+    rows = [[key, ask_packed(script.machine(), ["get", key, None])[0], None] for key in stored(script)]
     with patch.object(RedisSweeps, "sweep"):
         script.say(N1, "DEL s")
     host = script.process(N1).node.host

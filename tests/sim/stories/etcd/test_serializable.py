@@ -96,7 +96,7 @@ def test_a_leader_reads_no_value_that_it_would_decline():
     stage.run(0.01)
     with patch.object(Machine, "query", autospec=True, side_effect=Machine.query) as query:
         stage.call(N2, "Range")
-    assert [each.args[0] for each in query.call_args_list if each.args[1][0] == "etcd"] == [
+    assert [each.args[0] for each in query.call_args_list if each.args[1].NAME == "etcd"] == [
         stage.replica(N2).machine
     ]
 

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from kvstore.core.raft.messages import AppendRequest
 from kvstore.core.wire import peer
-from kvstore.node.replication.calls import Call, ReadAnswer
+from kvstore.node.replication.calls import ReadAnswer, ReadCall
 from kvstore.node.replication.replica import Replica
 from kvstore.service.coordination.locks import Taking
 from kvstore.store import commands
@@ -27,6 +27,7 @@ from kvstore.store.write_batch import WriteBatch
 from kvstore.types import NodeId
 from tests.sim.planted.guards import Remove
 from tests.sim.stages.script import N1, N2, N3, Pending, Script, unremembered
+from tests.support.packed_queries import ask_packed
 
 NAME = b"_locks/jobs"
 PATH = "/v1/locks/jobs"
@@ -68,7 +69,7 @@ def release(script: Script, at: NodeId, token: str) -> None:
 
 
 def holder(script: Script, at: NodeId = N1) -> Any:
-    return script.replica(at).machine.query(["holder", NAME])
+    return ask_packed(script.replica(at).machine, ["holder", NAME])
 
 
 def waiters(script: Script, at: NodeId = N1) -> int:
@@ -287,7 +288,7 @@ def _fence_by_a_count_of_the_queue(patch: pytest.MonkeyPatch) -> None:
 
     def by_order(queue: Queue, order: int, entry: Any) -> Any:
         result = result_of(queue, order, entry)
-        return [*result[:2], order, *result[3:]] if result[1] else result
+        return replace(result, fence=order) if result.holds else result
 
     patch.setattr(Queue, "result_of", by_order)
 
@@ -331,13 +332,13 @@ def _hide_overdue_holders(patch: pytest.MonkeyPatch) -> None:
     """Report a lock as free as soon as it is due by the replica's own clock."""
     serve = Replica.serve
 
-    def hide(replica: Replica, call: Call, staleness_s: float | None = None) -> None:
+    def hide(replica: Replica, call: ReadCall, staleness_s: float | None = None) -> None:
         done = call.done
 
         def filtered(found: Any, error: BaseException | None) -> None:
             assert done is not None
-            held = found.value if call.payload[0] == "holder" else None
-            if held and (held.due_ms if call.query else held[2]) <= replica.known_clock_ms:
+            held = found.value if call.query.NAME == "holder" else None
+            if held and held.due_ms <= replica.known_clock_ms:
                 found = ReadAnswer(found.shard, None, found.clock_ms, found.staleness_s)
             done(found, error)
 

@@ -97,7 +97,7 @@ def process_sleeps_in_the_middle_of_a_lease_read() -> None:
     process, machine = script.process(N1), script.replica(N1).machine
     query = machine.query
 
-    def query_and_sleep(asked: list[Any]) -> Any:
+    def query_and_sleep(asked: Any) -> Any:
         machine.query = query  # type: ignore[method-assign]
         found = query(asked)
         process.runtime.paused_until = script.world.now + 6.0

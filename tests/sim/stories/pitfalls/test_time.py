@@ -13,7 +13,7 @@ import pytest
 
 from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.leases import expiry as node_expiry
-from kvstore.node.replication.calls import Call, ReadAnswer
+from kvstore.node.replication.calls import ReadAnswer, ReadCall, WriteCall
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.replica_clock import FOLLOWED_PACE
 from kvstore.node.replication.shard_clocks import ShardClocks
@@ -25,6 +25,7 @@ from kvstore.store.write_batch import WriteBatch
 from kvstore.types import Term
 from tests.sim.planted.guards import Remove
 from tests.sim.stages.script import N1, N2, N3, Edit, Script, with_timeouts
+from tests.support.packed_queries import ask_packed
 
 NODES = (N1, N2, N3)
 
@@ -50,7 +51,7 @@ def _time_of_death(script: Script, key: str, limit_s: float) -> float:
         return leader is not None and _is_gone_at(leader.name)
 
     def _is_gone_at(name: Any) -> bool:
-        return script.replica(name).machine.query(["get", key.encode()]) is None
+        return ask_packed(script.replica(name).machine, ["get", key.encode()]) is None
 
     script.run_until(is_gone, limit_s, f"{key} is gone")
     return script.world.now
@@ -296,8 +297,11 @@ def _expire_by_the_proposer_s_opinion(patch: pytest.MonkeyPatch) -> None:
             expiry._expire_key(batch, *deadlines.parts(record_key)[::2])
         return [0, batch.revision, 1, False]
 
+    def unpinned(shard: Any, command: bytes, deadline: float, done: Any) -> WriteCall:
+        return WriteCall(shard, deadline, done, command=command, identified=True)
+
     patch.setitem(OPS, commands.EXPIRE, DeclaredOp(Expire, apply_expire))
-    patch.setattr(node_expiry, "pinned_call", lambda *args: Call(*args, identified=True))
+    patch.setattr(node_expiry, "pinned_call", unpinned)
 
 
 def test_pitfall_03_a_leader_that_slept_expires_nothing_that_was_renewed() -> None:
@@ -336,13 +340,13 @@ def _hide_what_is_overdue(patch: pytest.MonkeyPatch) -> None:
     """Report a key as absent as soon as it is due by the replica's own clock."""
     serve = Replica.serve
 
-    def hide(replica: Replica, call: Call, staleness_s: float | None = None) -> None:
+    def hide(replica: Replica, call: ReadCall, staleness_s: float | None = None) -> None:
         done = call.done
 
         def filtered(answer: Any, error: BaseException | None) -> None:
             assert done is not None
-            item = answer.value if answer is not None and call.payload[0] == "get" else None
-            deadline_ms = item and (item.deadline_ms if call.query else item[6])
+            item = answer.value if answer is not None and call.query.NAME == "get" else None
+            deadline_ms = item and item.deadline_ms
             if deadline_ms is not None and deadline_ms <= replica.known_clock_ms:
                 answer = ReadAnswer(answer.shard, None, answer.clock_ms, answer.staleness_s)
             done(answer, error)

@@ -66,7 +66,7 @@ def test_only_an_info_that_names_the_keyspace_counts_every_time():
     client = client_of(script)
     assert keyspace(client("INFO")) == {}
     client("SET", "a", 1)
-    with patch.object(CountRedisKeys, "answer", side_effect=AssertionError):
+    with patch.object(CountRedisKeys, "answer_in", side_effect=AssertionError):
         assert keyspace(client("INFO", "all")) == {}
     script.run(key_counts.AGE_S_MAX)
     assert keyspace(client("INFO", "all")) == {"db0": "keys=1,expires=0,avg_ttl=0"}, "an old count is shown"

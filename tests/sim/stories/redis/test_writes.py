@@ -16,6 +16,7 @@ from kvstore.types import NodeId, ShardId
 from tests.sim.stages import split_stages
 from tests.sim.stages.redis_stages import NIL, NO_ARRAY, OK, RedisScript, bulk, context_of, multi
 from tests.sim.stages.script import N1, N2, N3
+from tests.support.packed_queries import ask_packed
 
 
 @pytest.fixture
@@ -139,20 +140,18 @@ def test_a_first_copy_that_arrives_after_the_answer_to_the_second_does_nothing(s
 
 def test_a_group_is_void_and_runs_again_if_a_key_that_it_read_expires_first(script) -> None:
     script.say(N1, "SET n 41 PX 500")
-    replica, ask = script.replica(N1), sequencer.Sequencer._call_replica
+    replica, ask = script.replica(N1), sequencer.Sequencer._commit_here
     held: list[object] = []
 
-    def late(self, payload, consistency):
+    def late(self, command):
         if held:
-            return ask(self, payload, consistency)
+            return ask(self, command)
         held.append(promise := sequencer.Promise())
-        script.world.after(
-            1.0, lambda: ask(self, payload, consistency).on_done(lambda it: promise.resolve(it.result()))
-        )
+        script.world.after(1.0, lambda: ask(self, command).on_done(lambda it: promise.resolve(it.result())))
         return promise
 
     before = replica.machine.applied
-    with patch.object(sequencer.Sequencer, "_call_replica", late):
+    with patch.object(sequencer.Sequencer, "_commit_here", late):
         assert script.say(N2, "INCR n") == b":1\r\n"
     assert replica.machine.applied == before + 3, "the expiry, the void group, and the group again"
     assert script.say(N3, "TTL n") == b":-1\r\n"
@@ -258,7 +257,7 @@ def test_a_large_stored_answer_is_freed_at_once(script) -> None:
     script.say(N2, [b"RPUSH", b"q", b"x" * 100_000])
     assert len(script.say(N2, "LPOP q")) > 100_000
     script.run(0.2)
-    assert script.machine().query(["info"])["session_bytes"] < 1000
+    assert ask_packed(script.machine(), ["info"])["session_bytes"] < 1000
 
 
 def test_a_full_queue_refuses_at_once(script) -> None:

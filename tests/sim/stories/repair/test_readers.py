@@ -79,10 +79,10 @@ def test_the_keys_of_an_ended_lease_go_although_the_leader_cannot_read_it(script
     machine = script.replica(N1).machine
     query = machine.query
 
-    def failing(packed: list[object]) -> object:
-        if packed[0] == EndedLeases.NAME:
+    def failing(asked: object) -> object:
+        if isinstance(asked, EndedLeases):
             raise Corrupt("block 7")
-        return query(packed)
+        return query(asked)
 
     with patch.object(machine, "query", failing):
         wait_for_rebuild(script, N1, 15.0)

@@ -6,6 +6,7 @@ import pytest
 
 from kvstore.errors import Unavailable
 from kvstore.store.machine import Machine
+from kvstore.store.queries import Query
 from tests.sim.stages.script import N1, Script
 
 
@@ -21,7 +22,7 @@ def test_a_scan_that_one_shard_fails_before_another_answers_is_an_error_and_no_m
     failing = script.replica(N1, 0).machine
     query = Machine.query
 
-    def query_or_fail(machine: Machine, asked: list[object]) -> object:
+    def query_or_fail(machine: Machine, asked: Query[object]) -> object:
         if machine is failing:
             raise Unavailable("damaged")
         return query(machine, asked)

@@ -10,7 +10,7 @@ from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import NoLeader, Unavailable
 from kvstore.node.backup.cut import AGAIN_S, CutPoint, cut
 from kvstore.node.replication.calls import ReadAnswer
-from kvstore.store.majority_loss.queries import TxnPage
+from kvstore.store.majority_loss.queries import TxnPage, TxnRow
 from kvstore.store.results import OK
 from kvstore.store.txn.apply import COMMITTED, YES
 from kvstore.store.txn.ops import PAUSE
@@ -99,11 +99,11 @@ def test_the_cut_fails_if_a_shard_has_no_leader() -> None:
     assert desk.ended() == [X, Y, Z]
 
 
-def partial_cut(desk: Desk, txns: dict[ShardId, list[list[Any]]]) -> Promise[dict[ShardId, CutPoint]]:
+def partial_cut(desk: Desk, txns: dict[ShardId, list[TxnRow]]) -> Promise[dict[ShardId, CutPoint]]:
     """A cut of X and Y, whose lists of transactions come one row to a page."""
 
     def read(shard: ShardId, query: Any, consistency: str, deadline: float) -> Promise[ReadAnswer]:
-        rest = [row for row in txns[shard] if row[0] > query.after]
+        rest = [row for row in txns[shard] if row.txid > query.after]
         promise: Promise[ReadAnswer] = Promise()
         desk.runtime.call_later(
             0.1, promise.resolve, ReadAnswer(shard, TxnPage(None, rest[:1], len(rest) > 1), 0)
@@ -117,7 +117,7 @@ def partial_cut(desk: Desk, txns: dict[ShardId, list[list[Any]]]) -> Promise[dic
 def test_a_partial_cut_leaves_out_a_transaction_that_waits_for_a_missing_shard() -> None:
     desk = Desk()
     desk.open[Y] = 1
-    found = partial_cut(desk, {X: [[b"a", COMMITTED, [], None]], Y: [[b"b", YES, [], None]]})
+    found = partial_cut(desk, {X: [TxnRow(b"a", COMMITTED, [], None)], Y: [TxnRow(b"b", YES, [], None)]})
     desk.runtime.run(1.5)
     assert found.result()[Y] == CutPoint(10 + Y, CLOCK_MS + Y, 1)
 
@@ -125,7 +125,10 @@ def test_a_partial_cut_leaves_out_a_transaction_that_waits_for_a_missing_shard()
 def test_a_partial_cut_waits_for_a_commit_that_only_one_of_its_shards_has() -> None:
     desk = Desk()
     desk.open[Y] = 1
-    txns = {X: [[b"a", COMMITTED, [], None], [b"b", COMMITTED, [], None]], Y: [[b"b", YES, [], None]]}
+    txns = {
+        X: [TxnRow(b"a", COMMITTED, [], None), TxnRow(b"b", COMMITTED, [], None)],
+        Y: [TxnRow(b"b", YES, [], None)],
+    }
     found = partial_cut(desk, txns)
     desk.runtime.run(5.0)
     assert not found.is_done
@@ -137,7 +140,9 @@ def test_a_partial_cut_waits_for_a_commit_that_only_one_of_its_shards_has() -> N
 def test_a_partial_cut_is_void_if_a_shard_decides_while_it_is_taken() -> None:
     desk = Desk()
     desk.open[Y] = 1
-    found = partial_cut(desk, {X: [[b"b", COMMITTED, [], None]], Y: [[b"b", COMMITTED, [], None]]})
+    found = partial_cut(
+        desk, {X: [TxnRow(b"b", COMMITTED, [], None)], Y: [TxnRow(b"b", COMMITTED, [], None)]}
+    )
     desk.runtime.run(1.05)
     desk.open[Y] = 0
     desk.runtime.run(0.5)

@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.core.wire.peer import ForwardWrite
 from kvstore.node.leases.expiry import Expiry, ExpirySettings
-from kvstore.node.replication.calls import Call
+from kvstore.node.replication.calls import WriteCall
 from kvstore.store import commands, deadlines, expiry
 from kvstore.store.splits.ops import Seal
 from kvstore.types import LogIndex, ShardId
@@ -165,7 +165,7 @@ def test_an_expire_behind_the_seal_expires_nothing_and_is_not_passed_on() -> Non
     with patch.object(Expiry, "_is_due", return_value=False):
         group.run(1.5)
     seal = commands.encode(None, [Seal(node.replica().core.configuration.voters)])
-    call = Call(ShardId(0), seal, node.now + 5, Mock(), is_forwarded=True)
+    call = WriteCall(ShardId(0), node.now + 5, Mock(), command=seal, is_forwarded=True)
     node.host.propose(node.replica(), call)
     node.expiry.sweep()
     group.run(1.0)

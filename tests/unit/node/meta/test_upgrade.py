@@ -19,6 +19,7 @@ from kvstore.rules.access.tokens import hash_of
 from kvstore.store import commands
 from kvstore.types import META_SHARD, NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
+from tests.support.packed_queries import ask_packed
 
 
 def upgrade_node(script: Script, name: NodeId, supported: int = 1) -> None:
@@ -45,7 +46,7 @@ def levels(script: Script) -> list[int]:
 
 def meta_keys(script: Script) -> list[bytes]:
     machine = script.replica(N1, META_SHARD).machine
-    return [row[0] for row in machine.query(["scan", b"", None, {}])[0]]
+    return [row[0] for row in ask_packed(machine, ["scan", b"", None, {}])[0]]
 
 
 def upgrade(script: Script, name: NodeId = N1) -> tuple[int, dict[str, object]]:
@@ -59,7 +60,7 @@ def test_a_new_cluster_begins_at_its_release_and_has_a_record_of_every_node() ->
     script.run(1.0)
     assert levels(script) == [SUPPORTED] * 3
     assert meta_keys(script) == [b"level", b"node/n1", b"node/n2", b"node/n3", b"settings"]
-    (row,) = script.replica(N1, META_SHARD).machine.query(["gets", [b"node/n2"]])
+    (row,) = ask_packed(script.replica(N1, META_SHARD).machine, ["gets", [b"node/n2"]])
     record = msgspec.json.decode(row[0])
     assert record["directory"] == script.process(N2).node.resources.directory.identity.directory.hex()
     assert (record["client"], record["host"], record["release"]) == ("10.0.0.2:7400", "h2", __version__)

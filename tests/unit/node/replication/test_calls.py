@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from kvstore.errors import DiskFull, NoLeader, OutcomeUnknown, ReadTimeout
-from kvstore.node.replication.calls import Answer, Call, Stage, live
+from kvstore.node.replication.calls import Answer, Call, ReadCall, Stage, WriteCall, live
+from kvstore.store.kv.queries import Revision
 from kvstore.store.results import OK, CommandResult
 from kvstore.types import ShardId
 
@@ -21,7 +22,9 @@ class Caller:
 
 
 def make_call(caller: Caller, deadline: float = 5.0, consistency: str | None = None) -> Call:
-    return Call(ShardId(3), b"command", deadline, caller, consistency=consistency)
+    if consistency is None:
+        return WriteCall(ShardId(3), deadline, caller, command=b"command")
+    return ReadCall(ShardId(3), deadline, caller, query=Revision(), consistency=consistency)
 
 
 def test_only_the_first_answer_counts() -> None:
@@ -41,7 +44,7 @@ def test_an_answer_given_from_within_the_callback_is_not_a_second_one() -> None:
         heard.append(answer)
         call.finish("again")
 
-    call = Call(ShardId(0), b"", 1.0, done)
+    call = WriteCall(ShardId(0), 1.0, done, command=b"")
     call.finish("once")
     assert heard == ["once"]
 
@@ -66,11 +69,6 @@ def test_only_a_proposed_write_is_unknown_after_its_deadline(
     assert answer is None
     assert type(given) is error
     assert "shard 3" in str(given)
-
-
-def test_a_call_without_consistency_is_a_write() -> None:
-    assert make_call(Caller()).is_write
-    assert not make_call(Caller(), consistency="stale").is_write
 
 
 def test_live_expires_what_is_late_drops_what_is_answered_and_keeps_the_order() -> None:

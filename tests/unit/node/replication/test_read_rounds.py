@@ -1,15 +1,16 @@
 from __future__ import annotations
 
 from kvstore.errors import ReadTimeout
-from kvstore.node.replication.calls import Call
+from kvstore.node.replication.calls import Call, ReadCall
 from kvstore.node.replication.read_rounds import ReadRounds
+from kvstore.store.kv.queries import Get
 from kvstore.types import LogIndex, ShardId
 
 FIVE, SIX = LogIndex(5), LogIndex(6)
 
 
 def _read(rounds: ReadRounds, deadline: float = 9.0) -> Call:
-    call = Call(ShardId(0), ["get", b"k", None], deadline, lambda answer, error: None, consistency="lease")
+    call = ReadCall(ShardId(0), deadline, lambda answer, error: None, query=Get(b"k"), consistency="lease")
     rounds.new.append(call)
     return call
 

@@ -8,22 +8,23 @@ import pytest
 
 from kvstore.core.wire import peer
 from kvstore.errors import NotReady, Overloaded, ReadTimeout, Unavailable
-from kvstore.node.replication.calls import Call
+from kvstore.node.replication.calls import Call, ReadCall
 from kvstore.node.replication.read_waiters import ReadWaiters
 from kvstore.store import commands
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdTxn
 from kvstore.store.etcd.space import PREFIX
+from kvstore.store.kv.ops import Item
 from kvstore.store.kv.queries import Wait
 from kvstore.store.leases.apply import REVOKED
 from kvstore.store.leases.ops import Ended, Grant, Revoke
 from kvstore.store.locks.ops import Enter
-from kvstore.store.queries import waiting
 from kvstore.store.restore.ops import BeginRestore
 from kvstore.store.txn.ops import Txn
 from kvstore.types import NodeId, ShardId
 from tests.sim.world.slices import single_steps
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome, value_of
+from tests.support.packed_queries import query_of
 from tests.support.shares import few_rows
 
 N4 = NodeId("n4")
@@ -33,7 +34,7 @@ def wait_for(
     group: HostGroup, name: NodeId, query: list[Any], *, wait_s: float = 5.0, more_s: float = 2.0
 ) -> Outcome:
     outcome, node = Outcome(group.world), group[name]
-    node.router.wait_then(SHARD, waiting(query), node.now + wait_s, node.now + wait_s + more_s, outcome)
+    node.router.wait_then(SHARD, query_of(query), node.now + wait_s, node.now + wait_s + more_s, outcome)
     return outcome
 
 
@@ -46,14 +47,13 @@ def group() -> HostGroup:
 
 class TestParkedReads:
     def call(self, key: bytes, wait_until: float = 1.0) -> Call:
-        query = ["wait", key, 0]
-        return Call(
-            ShardId(0), query, 9.0, lambda answer, error: None, consistency="x", wait_until=wait_until
+        return ReadCall(
+            ShardId(0), 9.0, lambda answer, error: None, query=Wait(key, 0), wait_until=wait_until
         )
 
     def test_an_answer_that_is_news_is_not_parked(self) -> None:
         parked = ReadWaiters()
-        assert not parked.park(self.call(b"a"), [b"v", 3, 3, 1, None, None, None], 3)
+        assert not parked.park(self.call(b"a"), Item(b"v", 3, 3, 1, None, None, None), 3)
         assert not parked
 
     def test_only_a_call_that_waits_for_a_written_record_is_taken(self) -> None:
@@ -126,8 +126,8 @@ class TestAtAReplica:
         group.run(1.0)
         assert not wait.is_done
         group.write(N1, commands.put(b"a", b"1")).wait()
-        events, following, _ = wait.wait().value.as_list()
-        assert ([event[:3] for event in events], following) == ([[1, 0, b"a"]], 2)
+        page = wait.wait().value
+        assert ([event[:3] for event in page.rows], page.next_revision) == ([[1, 0, b"a"]], 2)
 
     def test_apply_keeps_nothing_while_nobody_waits(self, group: HostGroup) -> None:
         group.write(N1, commands.put(b"a", b"1")).wait()

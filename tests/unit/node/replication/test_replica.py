@@ -23,10 +23,11 @@ from kvstore.errors import (
     ReadTimeout,
     Unavailable,
 )
-from kvstore.node.replication.calls import Call, Stage
+from kvstore.node.replication.calls import Call, ReadCall, Stage, WriteCall
 from kvstore.node.replication.replica import Replica, ReplicaLimits
 from kvstore.store import commands
 from kvstore.store.engine.memory import MemoryEngines
+from kvstore.store.kv.queries import Get
 from kvstore.store.machine import Machine
 from kvstore.store.results import CommandResult
 from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
@@ -83,13 +84,13 @@ class Desk:
 
     def write(self, *ops: commands.Op, deadline: float = 5.0) -> tuple[Call, Caller]:
         caller = Caller()
-        call = Call(ShardId(0), commands.encode(None, ops), deadline, caller)
+        call = WriteCall(ShardId(0), deadline, caller, command=commands.encode(None, ops))
         self.replica.enqueue(call)
         return call, caller
 
     def read(self, key: bytes = b"k", deadline: float = 5.0) -> Caller:
         caller = Caller()
-        call = Call(ShardId(0), ["get", key, None], deadline, caller, consistency="linearizable")
+        call = ReadCall(ShardId(0), deadline, caller, query=Get(key), consistency="linearizable")
         self.replica.reads.new.append(call)
         return caller
 
@@ -223,7 +224,7 @@ class TestWrites:
         desk = Desk()
         caller = Caller()
         index = LogIndex(desk.core.last_index + 1)
-        desk.replica.in_flight[index] = (desk.core.term, [Call(ShardId(0), b"", 5.0, caller)])
+        desk.replica.in_flight[index] = (desk.core.term, [WriteCall(ShardId(0), 5.0, caller, command=b"")])
         payload = _encoded(voters(1))
         desk.replica._answer_writers([Entry(index, desk.core.term, CONFIGURATION, payload)], [[]])
         assert isinstance(caller.error, Unavailable)
@@ -378,7 +379,7 @@ class TestReads:
         desk.write(put(b"new"))
         desk.replica.propose_queue(0.0)
         desk.take()
-        assert caller.answer.value[0] == b"new"
+        assert caller.answer.value.value == b"new"
         assert caller.answer.staleness_s is None
 
     def test_reads_whose_confirmation_is_lost_go_back_to_the_router(self) -> None:
@@ -452,7 +453,7 @@ class TestDeadlines:
         assert [type(each.error) for each in (reading, indexed, confirming)] == [ReadTimeout] * 3
         assert not beside.is_done
         assert not patient.is_done
-        assert desk.replica.queue_bytes == len(desk.replica.queue[0].payload)
+        assert desk.replica.queue_bytes == len(desk.replica.queue[0].command)
         assert desk.replica.reads.indexed == []
 
     def test_an_entry_pairs_results_with_callers_also_after_some_gave_up(self) -> None:

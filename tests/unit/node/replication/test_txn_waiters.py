@@ -6,9 +6,10 @@ import pytest
 
 from kvstore.errors import KvError, Overloaded, TxnConflict
 from kvstore.node.replication import txn_waiters as held
-from kvstore.node.replication.calls import Call, Stage
+from kvstore.node.replication.calls import Call, ReadCall, Stage, WriteCall
 from kvstore.node.replication.txn_waiters import TxnWaiters
 from kvstore.store import MemoryEngines, commands
+from kvstore.store.kv.queries import Get
 from kvstore.store.txn import ops as txn_commands
 from kvstore.store.txn.intents import Intents, KeyLock, Pending
 from kvstore.types import ShardId
@@ -50,11 +51,11 @@ def let_go(intents: Intents) -> None:
 
 def put(key: bytes, caller: Caller, deadline: float = 10.0, *, is_forwarded: bool = False) -> Call:
     command = commands.encode(None, [commands.put(key, b"")])
-    return Call(SHARD, command, deadline, caller, is_forwarded=is_forwarded)
+    return WriteCall(SHARD, deadline, caller, command=command, is_forwarded=is_forwarded)
 
 
 def get(key: bytes, caller: Caller) -> Call:
-    return Call(SHARD, ["get", key, None], 10.0, caller, consistency="linearizable")
+    return ReadCall(SHARD, 10.0, caller, query=Get(key), consistency="linearizable")
 
 
 def test_nothing_is_due_while_no_lock_went(intents: Intents) -> None:
@@ -149,7 +150,7 @@ def test_other_leader_gets_the_writes_and_reads_stay() -> None:
 def prepare(key: bytes, caller: Caller, *, waits: bool, is_read: bool = False) -> Call:
     ops = [[txn_commands.GET, key]] if is_read else [commands.put(key, b"")]
     op = txn_commands.Prepare(b"u", 9, [[0, 9]], [], ops, [], None, waits)
-    return Call(SHARD, commands.encode(None, [op]), 10.0, caller, identified=True)
+    return WriteCall(SHARD, 10.0, caller, command=commands.encode(None, [op]), identified=True)
 
 
 def test_prepare_yields_to_a_call_that_waits_for_its_key(intents: Intents) -> None:

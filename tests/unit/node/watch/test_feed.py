@@ -15,6 +15,7 @@ from kvstore.store import StoreLimits, commands
 from kvstore.store.kv import changes
 from kvstore.types import NodeId
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup
+from tests.support.packed_queries import ask_packed
 from tests.unit.node.watch.watching import EVERYTHING, Reader, Watching, put, put_all
 
 N4 = NodeId("n4")
@@ -93,7 +94,7 @@ def test_watches_behind_share_one_reading_of_the_log(group: HostGroup) -> None:
         "cdef",
         "f",
     ]
-    assert len([asked for asked in reads if asked[1] <= 6]) == 1
+    assert len([asked for asked in reads if asked.from_revision <= 6]) == 1
 
 
 def test_a_slow_reader_is_fed_from_the_log_once_it_reads_again(group: HostGroup) -> None:
@@ -320,7 +321,7 @@ def test_every_reader_sees_the_history_of_what_it_watches(seed: int) -> None:
             reader.drain(1_000_000)
         group.run(6.0)
     machine = group[N1].replica().machine
-    changes = machine.query(["changes", 1, {}])[0]
+    changes = ask_packed(machine, ["changes", 1, {}])[0]
     assert watched
     for interest, since, reader, watcher in watched:
         wanted = [

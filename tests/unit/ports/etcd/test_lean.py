@@ -41,7 +41,7 @@ def fill_disk(node, deletes_max=100):
     write = node.router._write
 
     def guard(call):
-        if commands.grows(call.payload) or len(commands.decode(call.payload)[1]) > deletes_max:
+        if commands.grows(call.command) or len(commands.decode(call.command)[1]) > deletes_max:
             node.router._run(call, Mock(side_effect=DiskFull("only deletes are accepted")))
         else:
             write(call)
@@ -231,7 +231,7 @@ def test_a_delete_that_is_too_large_for_the_disk_fails_alone():
     write = node.router._write
 
     def guard(call):
-        if b"a1" in call.payload:
+        if b"a1" in call.command:
             node.router._run(call, Mock(side_effect=DiskFull("delete fewer keys")))
         else:
             write(call)
@@ -283,7 +283,7 @@ def test_no_command_of_small_writes_is_large(size):
     calls = [("Txn", guarded(b"%300d" % number, 1 << 62, bytes(size))) for number in range(64)]
     with patch.object(node.router, "_write", side_effect=node.router._write) as write:
         assert client.ask(*calls) == [0] * 64
-    assert LARGE_BYTES / 2 < max(len(each.args[0].payload) for each in write.call_args_list) <= LARGE_BYTES
+    assert LARGE_BYTES / 2 < max(len(each.args[0].command) for each in write.call_args_list) <= LARGE_BYTES
 
 
 def test_a_scan_of_several_frames_needs_no_stream():

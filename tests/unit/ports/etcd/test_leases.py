@@ -13,6 +13,7 @@ from kvstore.store.etcd.space import PREFIX, lease_id
 from kvstore.store.txn.ops import Compare, Decide, Prepare
 from tests.sim.world.slices import single_steps
 from tests.support.etcd_calls import EtcdNode, secured_etcd
+from tests.support.packed_queries import ask_packed
 from tests.support.users import add_user, token_of
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -68,7 +69,7 @@ def test_the_end_deletes_all_keys_at_one_revision_and_leaves_no_work_also_after_
     ]
     assert node.call("LeaseTimeToLive", ID=7).TTL == -1
     assert not machine_of(node).has_lease_ends
-    assert machine_of(node).query(["lease_shards", 1]) == []
+    assert ask_packed(machine_of(node), ["lease_shards", 1]) == []
 
 
 def test_every_keepalive_gives_the_whole_ttl():

@@ -14,6 +14,7 @@ from kvstore.store import commands
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.leases.ops import ANY_GENERATION, Renewal
 from tests.support.api_node import ApiNode, Reply
+from tests.support.packed_queries import ask_packed
 from tests.support.shares import few
 from tests.unit.ports.http.lease_calls import grant, keep
 
@@ -266,7 +267,7 @@ def test_pitfall_43_the_late_end_of_a_revoked_grant_spares_the_keys_of_the_next(
     elsewhere = keys_here_and_elsewhere(node, "mine")[1]
     shard = node.router.shard_of(elsewhere.encode())
     assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"1").status == 201
-    old = node.router.machines[home(node, "mine")].query(["lease", b"mine", shard])[0]
+    old = ask_packed(node.router.machines[home(node, "mine")], ["lease", b"mine", shard])[0]
     node.router._apply(home(node, "mine"), commands.encode(None, [lease_commands.Revoke(b"mine", old)]))
     assert grant(node, id="mine").status == 201
     assert node.ask("PUT", f"/v1/kv/{elsewhere}?lease=mine", b"2").status == 200

@@ -12,8 +12,10 @@ from kvstore.node.replication.calls import ReadAnswer
 from kvstore.store import commands
 from kvstore.store.locks import queue as lock_queue
 from kvstore.store.locks.ops import LEAVE, WAIT
+from kvstore.store.locks.queries import ClaimAnswer
 from kvstore.types import ShardId
 from tests.support.api_node import ApiNode, Reply
+from tests.support.packed_queries import ask_packed
 
 JOBS = "/v1/locks/jobs"
 
@@ -40,7 +42,7 @@ def shard_of(node: ApiNode, name: bytes = b"_locks/jobs") -> ShardId:
 
 
 def holder(node: ApiNode, name: bytes = b"_locks/jobs") -> Any:
-    return node.router.machines[shard_of(node, name)].query(["holder", name])
+    return ask_packed(node.router.machines[shard_of(node, name)], ["holder", name])
 
 
 def ops_of(node: ApiNode) -> list[int]:
@@ -102,7 +104,7 @@ def test_what_was_granted_at_the_last_moment_is_kept(node: ApiNode) -> None:
     waiting, node.router.waiting = node.router.waiting, []
     assert node.ask("DELETE", f"{JOBS}/{first['token']}").status == 200
     for call in waiting:
-        call.finish(ReadAnswer(call.shard, [0], 0))
+        call.finish(ReadAnswer(call.shard, ClaimAnswer(fence=0), 0))
     assert taken(waits)["fence"] == holder(node)[1]
 
 
@@ -284,7 +286,7 @@ def test_a_withdrawal_that_is_held_up_is_tried_again_in_the_background(node: Api
     shard = shard_of(node)
     node.router.fail[shard] = Unavailable("no leader")
     call = node.router.waiting.pop()
-    call.finish(ReadAnswer(call.shard, [0], 0))
+    call.finish(ReadAnswer(call.shard, ClaimAnswer(fence=0), 0))
     node.problem(waits, 503, "unavailable")
     assert ops_of(node)[-2:] == [25, 25]
 

@@ -279,7 +279,7 @@ def test_cursor_below_the_compaction_point_is_410() -> None:
     node.problem(node.ask("GET", f"/v1/kv?cursor={cursor}"), 410, "compacted")
 
 
-def _compacted(query: list[Any]) -> Any:
+def _compacted(query: object) -> Any:
     from kvstore.errors import Compacted
 
     raise Compacted("gone", compacted=5)

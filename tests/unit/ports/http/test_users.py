@@ -18,6 +18,7 @@ from kvstore.rules.access.tokens import hash_of, id_of
 from kvstore.store import commands
 from kvstore.types import META_SHARD
 from tests.support.api_node import ApiNode, Reply
+from tests.support.packed_queries import ask_packed
 from tests.support.shares import few
 from tests.support.users import add_user, as_user, secured, set_mode, settled, token_of
 
@@ -32,7 +33,7 @@ def write_elsewhere(node: ApiNode, directory: Directory) -> None:
 def catch_up(node: ApiNode) -> None:
     """Update this node's copy of the users."""
     machine = node.router.machines[META_SHARD]
-    item = machine.query(["get", ACCESS_KEY, None])
+    item = ask_packed(machine, ["get", ACCESS_KEY, None])
     node.access._map.take([(ACCESS_KEY, item[0])], item[1] + 1)
 
 

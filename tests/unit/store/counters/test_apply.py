@@ -14,6 +14,7 @@ from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.store import commands
 from kvstore.store.commands import Op, RequestIdentity
 from kvstore.store.counters import ops as counter_commands
+from tests.support.packed_queries import ask_packed
 from tests.support.tablets import MakeTablet, Tablet
 
 MINUTE = 60_000
@@ -39,7 +40,7 @@ def admitted(tablet: Tablet, op: Op) -> bool:
 
 def states(tablet: Tablet, *subjects: str, group: bytes = b"p") -> list[bytes | None]:
     named = [[group, subject.encode()] for subject in subjects]
-    found: list[bytes | None] = tablet.machine.query(["counters", named, None])[1]
+    found: list[bytes | None] = ask_packed(tablet.machine, ["counters", named, None])[1]
     return found
 
 
@@ -97,8 +98,8 @@ def test_a_retry_of_what_was_admitted_is_not_refused(tablet: Tablet) -> None:
     assert tablet.machine.refusal(command, tablet.clock_ms) is None
     other = commands.encode(RequestIdentity(b"session", 8), [charge("ann", cost=3)])
     assert tablet.machine.refusal(other, tablet.clock_ms) is not None
-    assert tablet.machine.query(["counters", [], [b"session", 7]]) == [True, []]
-    assert tablet.machine.query(["counters", [], [b"session", 8]]) == [False, []]
+    assert ask_packed(tablet.machine, ["counters", [], [b"session", 7]]) == [True, []]
+    assert ask_packed(tablet.machine, ["counters", [], [b"session", 8]]) == [False, []]
 
 
 def test_a_verdict_that_other_shards_rest_on_is_logged(tablet: Tablet) -> None:

@@ -17,6 +17,7 @@ from kvstore.store.leases.ops import Grant
 from kvstore.store.results import COMPACTED, LOCKED, OK, TOO_MUCH, WRITTEN_TWICE
 from kvstore.store.txn import ops as txn
 from tests.support.etcd_requests import LEASES, Requests
+from tests.support.packed_queries import ask_packed
 from tests.support.split_tablets import is_in, new_tablet, split
 
 OPEN = EtcdOpen(1_000_000, 3_600_000)
@@ -31,7 +32,7 @@ def all_of(*requests):
 
 
 def state(tablet):
-    return State(*tablet.machine.query(["etcd_state"]))
+    return State(*ask_packed(tablet.machine, ["etcd_state"]))
 
 
 def rewrite(tablet, count):
@@ -43,7 +44,7 @@ def test_opening_takes_only_a_new_shard_to_revision_1_and_makes_no_key(tablet):
     assert tablet.run(OPEN, OPEN) == [[OK, 1], [OK, 1]]
     assert (tablet.machine.key_count, tablet.machine.compacted) == (0, 0)
     run(tablet, Put(b"a"))
-    rows, next_revision = tablet.machine.query(["changes", 1, {}])
+    rows, next_revision = ask_packed(tablet.machine, ["changes", 1, {}])
     assert ([(row[0], row[2]) for row in rows], next_revision) == ([(2, PREFIX + b"a")], 3)
 
 
@@ -160,8 +161,10 @@ def test_skipped_revisions_cannot_be_read_and_do_not_age_the_history(make_tablet
     assert [each[1] for each in results] == [4, 901, 901, 902, 902]
     tablet.reopen()
     rewrite(tablet, 1)
-    assert [row[0] for row in tablet.machine.query(["changes", 1, {}])[0]] == [2, 3, 4, 902, 903]
-    reads = [tablet.machine.query(["etcd", tree.packed(Range(b"a", revision=at))]) for at in (4, 5, 900, 901)]
+    assert [row[0] for row in ask_packed(tablet.machine, ["changes", 1, {}])[0]] == [2, 3, 4, 902, 903]
+    reads = [
+        ask_packed(tablet.machine, ["etcd", tree.packed(Range(b"a", revision=at))]) for at in (4, 5, 900, 901)
+    ]
     assert [each[0] for each in reads] == [OK, COMPACTED, COMPACTED, OK]
     rewrite(tablet, 20)
     assert tablet.machine.compacted == 923 - 9
@@ -173,7 +176,7 @@ def test_a_compact_takes_no_history_from_http(make_tablet):
     rewrite(tablet, 30)
     tablet.run(EtcdCompact(30))
     assert tablet.get(PREFIX + b"a", 11)[1] == 11
-    assert tablet.machine.query(["etcd", tree.packed(Range(b"a", revision=29))]) == [COMPACTED, 30]
+    assert ask_packed(tablet.machine, ["etcd", tree.packed(Range(b"a", revision=29))]) == [COMPACTED, 30]
 
 
 @pytest.mark.parametrize("limits", [(10, 1 << 40), (1 << 40, 1_000)])
@@ -185,9 +188,9 @@ def test_without_a_compact_history_ends_at_the_limits_of_the_key_space(make_tabl
         rewrite(tablet, 1)
     floor = state(tablet).floor
     assert floor == tablet.machine.compacted in (20, 21)
-    assert tablet.machine.query(["etcd", tree.packed(Range(b"a", revision=5))]) == [COMPACTED, floor]
+    assert ask_packed(tablet.machine, ["etcd", tree.packed(Range(b"a", revision=5))]) == [COMPACTED, floor]
     with pytest.raises(Compacted):
-        tablet.machine.query(["etcd_page", tree.packed(Range(b"a")), 5])
+        ask_packed(tablet.machine, ["etcd_page", tree.packed(Range(b"a")), 5])
     assert tablet.run(EtcdCompact(5))[0][0] == OK, "a client cannot know what was forgotten"
 
 

@@ -18,6 +18,7 @@ from kvstore.store.leases.ops import Grant
 from kvstore.store.quotas.use import Use
 from kvstore.store.results import OK, TOO_MUCH
 from kvstore.store.stream import rows
+from tests.support.packed_queries import ask_packed
 from tests.support.split_tablets import new_tablet, split
 
 NAMES = [b"k%02d" % number for number in range(40)]
@@ -41,7 +42,7 @@ def filled(tablet):
 def changes(machine, place=(1, 0)):
     found = []
     while place[0] <= machine.revision:
-        page = ChangePage(*machine.query(["changes", place[0], {"prev": True, "ordinal": place[1]}]))
+        page = ChangePage(*ask_packed(machine, ["changes", place[0], {"prev": True, "ordinal": place[1]}]))
         found, place = found + page.rows, (page.next_revision, page.next_ordinal)
     return found
 
@@ -49,7 +50,7 @@ def changes(machine, place=(1, 0)):
 def seen(tablet):
     machine, streamed, place = tablet.machine, [], (1, 0)
     while place is not None:
-        found, _, place = machine.query(["changed_rows", *place, machine.revision, [], []])
+        found, _, place = ask_packed(machine, ["changed_rows", *place, machine.revision, [], []])
         streamed += found
     newest = machine.revision
     states = [[tablet.get(PREFIX + key, at) for key in (b"y", *NAMES)] for at in range(1, newest + 1)]

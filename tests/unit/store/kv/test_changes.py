@@ -14,6 +14,7 @@ from kvstore.errors import TooLarge
 from kvstore.store import StoreLimits, commands
 from kvstore.store.kv import changes
 from kvstore.store.kv.queries import ChangePage
+from tests.support.packed_queries import ask_packed
 from tests.support.tablets import MakeTablet, Tablet, make_engines
 
 
@@ -25,7 +26,7 @@ def tablet(make_tablet: MakeTablet) -> Tablet:
 def slices(tablet: Tablet, revision: int = 1, **options: Any) -> list[list[Any]]:
     found = []
     while revision <= tablet.machine.revision:
-        events, revision = tablet.machine.query(["changes", revision, options])
+        events, revision = ask_packed(tablet.machine, ["changes", revision, options])
         found.append(events)
     return found
 
@@ -128,8 +129,8 @@ def test_a_large_revision_comes_in_parts_or_is_refused(
     page, pages = ChangePage([], 8), []
     while page.next_revision <= 9:
         options = {"prev": True, "ordinal": page.next_ordinal}
-        page = ChangePage(*tablet.machine.query(["changes", page.next_revision, options]))
+        page = ChangePage(*ask_packed(tablet.machine, ["changes", page.next_revision, options]))
         pages.append([row[4] and row[4][0][:1] for row in page.rows])
     assert pages == [names[:2], names[2:4], names[4:6], [names[6], None]]
     with pytest.raises(TooLarge):
-        tablet.machine.query(["changes", 8, {"prev": True}])
+        ask_packed(tablet.machine, ["changes", 8, {"prev": True}])

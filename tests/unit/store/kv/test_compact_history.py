@@ -11,6 +11,7 @@ from kvstore.store.etcd.ops import EtcdOpen, EtcdTxn
 from kvstore.store.kv.compaction import PINS_MAX
 from kvstore.store.kv.ops import CompactHistory, CompactResult
 from kvstore.store.restore.ops import PinNamed
+from tests.support.packed_queries import ask_packed
 from tests.support.sim_files import SimFiles
 from tests.support.tablets import Tablet
 
@@ -79,7 +80,7 @@ def test_a_scan_from_before_a_mass_expiry_decodes_its_record_once_and_is_not_tak
     tablet.clock_ms += 10
     tablet.run(commands.expire(1, 500))
     options = {"revision": 500, "limit": 125, "cost": 10_000, "metered": True}
-    rows, *_, cost = tablet.machine.query(["scan", b"", None, options])
+    rows, *_, cost = ask_packed(tablet.machine, ["scan", b"", None, options])
     assert len(rows) == 125
     pace = Pace()
     pace.rest_s(0.001, 125, 0)

@@ -16,6 +16,7 @@ from kvstore.store import StoreLimits, commands
 from kvstore.store.kv import history
 from kvstore.store.kv.compaction import Compaction
 from kvstore.store.write_batch import WriteBatch
+from tests.support.packed_queries import ask_packed
 from tests.support.shares import few
 from tests.support.tablets import MakeTablet, Tablet, make_engines
 
@@ -75,17 +76,17 @@ def compare(tablet: Tablet, model: Model) -> None:
     events: list[Any] = []
     at = compacted
     while at <= newest:
-        found, at = machine.query(["changes", at, {"limit": 3}])
+        found, at = ask_packed(machine, ["changes", at, {"limit": 3}])
         events += found
     delivered = [(event[0], event[1], event[2], event[3] and event[3][0]) for event in events]
     assert delivered == [change for change in model.changes if change[0] >= compacted]
     if compacted:
         for query in (["get", b"a", compacted - 1], ["changes", compacted - 1, {}]):
             with pytest.raises(Compacted) as caught:
-                machine.query(query)
+                ask_packed(machine, query)
             assert caught.value.fields["compacted"] == compacted
     with pytest.raises(RevisionInFuture):
-        machine.query(["get", b"a", newest + 1])
+        ask_packed(machine, ["get", b"a", newest + 1])
 
 
 @pytest.mark.slow
@@ -122,7 +123,7 @@ def test_a_watcher_that_reads_now_and_then_misses_nothing_or_is_notified(seed: i
         step(tablet, model, rng, number)
         if rng.random() < 0.15:
             try:
-                events, at = tablet.machine.query(["changes", at, {}])
+                events, at = ask_packed(tablet.machine, ["changes", at, {}])
             except Compacted as gone:
                 gaps.append((at, gone.fields["compacted"]))
                 at = gone.fields["compacted"]

@@ -15,6 +15,7 @@ from kvstore.store.kv.ops import BoundHistory, CompactHistory, LowerHistoryBound
 from kvstore.store.quotas.use import page_of
 from kvstore.store.stream.ops import PinChanges
 from tests.sim.world.large_values import large_above
+from tests.support.packed_queries import ask_packed
 from tests.support.split_tablets import split
 from tests.support.tablets import Tablet, make_engines, packed
 
@@ -55,8 +56,8 @@ def all_reads(tablet):
     first = max(1, machine.compacted)
     return (
         [tablet.scan(revision=revision) for revision in range(first, machine.revision + 1)],
-        machine.query(["changes", first, {"prev": True}]),
-        machine.query(["changed_rows", first, 0, machine.revision, [], []]),
+        ask_packed(machine, ["changes", first, {"prev": True}]),
+        ask_packed(machine, ["changed_rows", first, 0, machine.revision, [], []]),
         page_of(machine.engine, b"k", b""),
     )
 
@@ -92,7 +93,7 @@ def test_a_touch_writes_little_and_is_a_put_of_the_value_after_the_first_write_i
     tablet.put(b"k", b"new")
     tablet.run(CompactHistory(2))
     assert tablet.machine.compacted == 3
-    touch, put = tablet.machine.query(["changes", 3, {"prev": True}])[0]
+    touch, put = ask_packed(tablet.machine, ["changes", 3, {"prev": True}])[0]
     assert touch[3][0] == touch[4][0] == put[4][0] == tablet.value(b"k", 3) == LARGE
 
 
@@ -113,7 +114,7 @@ def test_lists_of_keys_need_no_value_and_a_lost_one_is_an_error(tablet):
     tablet.machine.engine.write(dict.fromkeys(stored_values(tablet)))
     assert len(tablet.scan(keys_only=True)[0]) == 1
     [request] = packed(tree.Range(b"a", b"z", keys_only=True))
-    assert tablet.machine.query(["etcd_page", request, 1])[1][0][:2] == [b"k", b""]
+    assert ask_packed(tablet.machine, ["etcd_page", request, 1])[1][0][:2] == [b"k", b""]
     with pytest.raises(Corrupt, match="large value is missing"):
         tablet.get(PREFIX + b"k")
 
@@ -121,9 +122,9 @@ def test_lists_of_keys_need_no_value_and_a_lost_one_is_an_error(tablet):
 def test_the_bounds_of_answers_count_whole_values(tablet):
     tablet.run(SeparateValues(), *(commands.put(b"%d" % number, LARGE) for number in range(3)))
     assert len(tablet.scan(bytes=len(LARGE))[0]) == 1
-    assert len(tablet.machine.query(["changes", 1, {"bytes": len(LARGE)}])[0]) == 1
+    assert len(ask_packed(tablet.machine, ["changes", 1, {"bytes": len(LARGE)}])[0]) == 1
     with pytest.raises(TooLarge):
-        tablet.machine.query(["gets", [b"0"] * 50])
+        ask_packed(tablet.machine, ["gets", [b"0"] * 50])
 
 
 def test_a_value_is_never_stored_over_one_that_the_history_will_delete(tablet):

@@ -21,6 +21,7 @@ from kvstore.store.results import LEASE_NOT_FOUND, PRECONDITION_FAILED, REFUSED,
 from kvstore.store.txn import ops as txn_commands
 from kvstore.store.txn.apply import COMMITTED, NO, YES
 from kvstore.types import LogIndex, Term
+from tests.support.packed_queries import ask_packed
 
 T = 10_000
 L = b"lease-1"
@@ -45,7 +46,7 @@ class Tablet:
         return self.run(clock_ms, op)[0]
 
     def ask(self, *query: Any) -> Any:
-        return self.machine.query(list(query))
+        return ask_packed(self.machine, list(query))
 
     def keys(self) -> list[bytes]:
         return [row[0] for row in self.ask("scan", b"", None, {})[0]]

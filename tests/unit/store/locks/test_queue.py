@@ -11,6 +11,7 @@ from kvstore.store import Engines, commands
 from kvstore.store.commands import Op
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.locks import queue as lock_queue
+from tests.support.packed_queries import ask_packed
 from tests.support.tablets import Tablet
 
 NAME = b"_locks/jobs"
@@ -68,7 +69,7 @@ def pass_ms(tablet: Tablet, ms: int) -> None:
 
 
 def holder(tablet: Tablet, name: bytes = NAME) -> Any:
-    return tablet.machine.query(["holder", name])
+    return ask_packed(tablet.machine, ["holder", name])
 
 
 def key_revision(tablet: Tablet) -> int:
@@ -105,7 +106,7 @@ def test_a_handover_is_one_change_of_the_key(tablet: Tablet) -> None:
     take(tablet, B)
     release(tablet, A)
     release(tablet, B)
-    events = tablet.machine.query(["changes", 1, {}])[0]
+    events = ask_packed(tablet.machine, ["changes", 1, {}])[0]
     assert [event[:2] for event in events] == [[1, 0], [2, 0], [3, 1]]
 
 
@@ -143,7 +144,7 @@ def test_renewing_counts_the_ttl_from_now(tablet: Tablet) -> None:
     pass_ms(tablet, 1)
     assert holder(tablet) is None
     assert renew(tablet, A) == [LOST]
-    assert tablet.machine.query(["changes", 1, {}])[0][-1][1:3] == [2, NAME]
+    assert ask_packed(tablet.machine, ["changes", 1, {}])[0][-1][1:3] == [2, NAME]
 
 
 def test_a_waiter_can_not_renew(tablet: Tablet) -> None:
@@ -393,12 +394,12 @@ def test_queues_survive_reopening(engines: Engines, tmp_path: Any) -> None:
 def test_a_claim_reports_its_state(tablet: Tablet) -> None:
     take(tablet, A)
     take(tablet, B)
-    assert tablet.machine.query(["claim", NAME, A]) == [1]
-    assert tablet.machine.query(["claim", NAME, B]) == [0]
-    assert tablet.machine.query(["claim", NAME, C]) is None
+    assert ask_packed(tablet.machine, ["claim", NAME, A]) == [1]
+    assert ask_packed(tablet.machine, ["claim", NAME, B]) == [0]
+    assert ask_packed(tablet.machine, ["claim", NAME, C]) is None
     release(tablet, A)
-    assert tablet.machine.query(["claim", NAME, A]) is None
-    assert tablet.machine.query(["claim", NAME, B]) == [2]
+    assert ask_packed(tablet.machine, ["claim", NAME, A]) is None
+    assert ask_packed(tablet.machine, ["claim", NAME, B]) == [2]
 
 
 @pytest.mark.parametrize(

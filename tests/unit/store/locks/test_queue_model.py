@@ -21,6 +21,8 @@ from kvstore.store import commands
 from kvstore.store.locks import ops as lock_commands
 from kvstore.store.locks import queue as lock_queue
 from kvstore.store.locks.ops import Enter, EnterSemaphore, Leave, Renew
+from kvstore.store.locks.queries import FindHolder, HolderAnswer
+from tests.support.packed_queries import ask_packed
 from tests.support.shares import few
 from tests.support.tablets import Tablet, make_engines
 
@@ -236,18 +238,20 @@ def test_any_ops_are_answered_as_the_model_answers_them(share: int, data: st.Dat
 
 
 def _compare(tablet: Tablet, model: Model) -> None:
-    found = tablet.machine.query(["holder", NAME])
+    found = tablet.machine.query(FindHolder(NAME))
     if not model.queue:
         assert found is None
         assert tablet.get(NAME) is None
     else:
         first, *others = [(b"", each.fence, each.due) for each in model.queue[: model.permits]]
         shared = [model.permits, others] if model.permits > 1 else []
-        assert found == [*first, len(model.queue[model.permits :]), *shared]
+        assert found == HolderAnswer(*first, len(model.queue[model.permits :]), *shared)
         assert tablet.get(NAME)[1] == model.fences[-1]
     for claim in CLAIMS:
         waiter = model.of(claim)
-        assert tablet.machine.query(["claim", NAME, claim]) == (None if waiter is None else [waiter.fence])
+        assert ask_packed(tablet.machine, ["claim", NAME, claim]) == (
+            None if waiter is None else [waiter.fence]
+        )
     assert model.fences == sorted(set(model.fences))
     kinds = [key[9] for key, _ in tablet.pairs() if key[:1] == b"d"]
     assert sorted(kinds) == [5] * len(model.queue) + [6] * len(model.past)

@@ -15,6 +15,7 @@ from kvstore.store.restore.ops import BeginRestore, Restore
 from kvstore.store.results import CLOSED, OK
 from kvstore.store.txn.apply import COMMITTED, NO, YES
 from kvstore.store.txn.ops import Ask, Decide, Finish
+from tests.support.packed_queries import ask_packed
 from tests.support.tablets import MakeTablet, Tablet, packed
 from tests.support.transactions import EXCHANGE, ask, decide, prepare
 
@@ -65,21 +66,21 @@ def test_it_reports_what_it_knows_of_transactions_and_how_far_it_came(make_table
         decide(tablet, b"t")
         prepare(tablet, b"u", ([], [commands.put(b"z", b"")], []))
         ask(tablet, b"v", tablet.clock_ms + 500, force=True)
-        assert tablet.machine.query(["txns", b"", 9])[0] is None
+        assert ask_packed(tablet.machine, ["txns", b"", 9])[0] is None
         came_to = tablet.clock_ms
         run(tablet, BeginRecovery(ID))
         tablet.clock_ms += 60_000
         settle(tablet)
         tablet.reopen()
-        clock_ms, rows, has_more = tablet.machine.query(["txns", b"", 2])
+        clock_ms, rows, has_more = ask_packed(tablet.machine, ["txns", b"", 2])
         assert (clock_ms, has_more) == (came_to, True)
         assert [(txid, state, detail) for txid, state, _, detail in rows] == [
             (b"t", COMMITTED, [True, 1]),
             (b"u", YES, [True, None, None]),
         ]
-        assert tablet.machine.query(["txns", b"u", 2])[1:] == [[[b"v", NO, [], None]], False]
-        assert tablet.machine.query(["written", 1]) == [b"a"]
-        assert tablet.machine.query(["written", 7]) == []
+        assert ask_packed(tablet.machine, ["txns", b"u", 2])[1:] == [[[b"v", NO, [], None]], False]
+        assert ask_packed(tablet.machine, ["written", 1]) == [b"a"]
+        assert ask_packed(tablet.machine, ["written", 7]) == []
 
 
 def test_it_goes_on_above_all_that_was_given_out(tablet: Tablet) -> None:
@@ -108,7 +109,7 @@ def test_a_second_loss_keeps_how_far_the_first_copy_came(tablet: Tablet) -> None
     run(tablet, BeginRecovery(ID))
     tablet.clock_ms += 5_000
     run(tablet, BeginRecovery(b"n1/2001"))
-    assert tablet.machine.query(["txns", b"", 1])[0] == came_to
+    assert ask_packed(tablet.machine, ["txns", b"", 1])[0] == came_to
 
 
 def test_only_decisions_settle() -> None:

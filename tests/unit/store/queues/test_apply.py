@@ -10,13 +10,14 @@ from kvstore.store.queues import apply
 from kvstore.store.queues.layout import Layout
 from kvstore.store.queues.ops import Acknowledge, Enqueue, Extend, GiveBack, Purge, Take
 from kvstore.store.results import ITEM_LOST, OK, REFUSED
+from tests.support.packed_queries import ask_packed
 from tests.support.tablets import Tablet, make_engines
 
 NAME, TTL_MS = b"a{b}%", 1_000
 
 
 def keys_of(tablet):
-    return [row[0] for row in tablet.machine.query(["scan", b"", None, {}])[0]]
+    return [row[0] for row in ask_packed(tablet.machine, ["scan", b"", None, {}])[0]]
 
 
 @pytest.mark.slow

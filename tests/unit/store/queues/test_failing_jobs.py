@@ -20,10 +20,11 @@ from kvstore.store.queues.ops import (
     Take,
     TakeInTurn,
 )
-from kvstore.store.queues.queries import DeadLetters, Front, FrontAnswer
+from kvstore.store.queues.queries import DeadLetters, Front
 from kvstore.store.results import ITEM_LOST, LOCKED, OK, REFUSED, TXN_FAILED
 from kvstore.store.txn.apply import NO, YES, decision_of
 from kvstore.store.txn.ops import REVISION, Compare, Decide, Get, Prepare, Txn
+from tests.support.packed_queries import ask_packed
 from tests.support.tablets import Tablet, make_engines
 
 NAME, SECRET, TTL_MS = b"a{b}%", bytes(12), 1_000
@@ -50,7 +51,7 @@ def fail(item_id):
 
 
 def dead(tablet):
-    return [row[1:] for row in tablet.machine.query(DeadLetters(NAME, 0).packed())[0]]
+    return [[row.deliveries, row.error, row.value] for row in tablet.machine.query(DeadLetters(NAME, 0)).rows]
 
 
 def prepare(tablet, txid, *ops, compares=()):
@@ -153,10 +154,10 @@ def test_random_ops_lose_no_item_repeat_no_id_and_keep_the_summary_true(tablet, 
             ids = {item_id for _, item_id in results}
             assert len(ids - used) == len(puts)
             used, living = used | ids, living | ids
-            changed = [row[2] for row in tablet.machine.query(["changes", before + 1, {}])[0]]
+            changed = [row[2] for row in ask_packed(tablet.machine, ["changes", before + 1, {}])[0]]
             assert len(changed) == len({*changed})
         elif draw < 0.6:
-            front = FrontAnswer(*tablet.machine.query(Front(NAME, tablet.clock_ms, True).packed()))
+            front = tablet.machine.query(Front(NAME, tablet.clock_ms, True))
             assert take(tablet, 3) == (front.item_id, front.value)
             taken.append(front.item_id or 0)
         elif draw < 0.72:

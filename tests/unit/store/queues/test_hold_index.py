@@ -19,7 +19,7 @@ NAME, SECRET = b"q", b"s" * ops.SECRET_BYTES
 
 
 def ask(tablet, query):
-    return query.named(tablet.machine.query(query.packed()))
+    return tablet.machine.query(query)
 
 
 def put(delay_ms=0):

@@ -8,7 +8,7 @@ from kvstore.store.outages import Outage
 from kvstore.store.queues import queries
 from kvstore.store.queues.layout import Hold, Layout, decoded, encoded
 from kvstore.store.queues.ops import Append, TakeInTurn
-from kvstore.store.queues.queries import Peek, PeekAnswer
+from kvstore.store.queues.queries import Peek
 from tests.support.tablets import Tablet, make_engines
 
 NAME, PAGE, TTL_MS = b"q", 20, 1_000
@@ -30,7 +30,7 @@ def hold_jobs(tablet, deliveries_max=0):
 
 
 def peek(tablet, first=(0, 0)):
-    return PeekAnswer(*tablet.machine.query(Peek(NAME, tablet.clock_ms, *first).packed()))
+    return tablet.machine.query(Peek(NAME, tablet.clock_ms, *first))
 
 
 @pytest.mark.parametrize("shift_ms", [None, -1, 900], ids=["missing", "earlier", "later"])

@@ -11,6 +11,7 @@ from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import OK
 from kvstore.store.splits.ops import Seal
 from kvstore.store.txn.ops import Prepare
+from tests.support.packed_queries import ask_packed
 from tests.support.tablets import VOTERS
 
 IDENTITY = RequestIdentity(b"s", 0)
@@ -37,7 +38,7 @@ def values(tablet, revision=None):
 
 
 def piece(tablet):
-    return tablet.machine.query(AnswerPiece(b"s", 0, 0).packed())
+    return tablet.machine.query(AnswerPiece(b"s", 0, 0))
 
 
 def hidden(tablet):
@@ -53,7 +54,7 @@ def test_the_parts_take_effect_at_one_revision_and_a_watch_gets_them_in_order(ta
     assert (values(tablet, 6), values(tablet), piece(tablet)) == (OLD, NEW, b"piece")
     seen, place = [], [7, 0]
     while place[0] == 7:
-        rows, *place = tablet.machine.query(["changes", 7, {"ordinal": place[1]}])
+        rows, *place = ask_packed(tablet.machine, ["changes", 7, {"ordinal": place[1]}])
         seen += [(row[2], *row[-2:]) for row in rows]
     assert seen == [(key, at, 8 - at) for at, key in enumerate(KEYS)]
 

@@ -10,6 +10,7 @@ from kvstore.store.redis.ops import WRITE, Write, WriteResult, WriteShrink
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.results import OK, SESSION_UNKNOWN
 from kvstore.store.txn.ops import Prepare
+from tests.support.packed_queries import ask_packed
 
 FIRST, SECOND = RequestIdentity(b"s", 0), RequestIdentity(b"s", 1, acked_below=1)
 KEY = space.prefix_of(3) + layout.key_of(b"name")
@@ -41,7 +42,7 @@ def test_a_key_that_came_and_went_is_in_the_history(tablet):
     for record in ((b"old", None), None, None, (b"new", None)):
         is_void(tablet, {KEY: record})
     assert [tablet.value(KEY, at) for at in range(5)] == [None, b"old", None, None, b"new"]
-    assert [row[:2] for row in tablet.machine.query(["changes", 2, {}])[0]] == [[2, 1], [3, 1], [4, 0]]
+    assert [row[:2] for row in ask_packed(tablet.machine, ["changes", 2, {}])[0]] == [[2, 1], [3, 1], [4, 0]]
 
 
 def test_it_is_void_if_a_transaction_holds_one_of_its_keys(tablet):

@@ -140,9 +140,9 @@ def test_a_sealed_shard_follows_its_raft_configuration_but_its_seal_stays(tablet
 
 def test_a_sealed_shard_answers_no_query(tablet):
     seal(tablet)
-    for name in QUERIES:
+    for shape in QUERIES.values():
         with pytest.raises(ShardSealed):
-            tablet.machine.query([name, *[b"a"] * len(QUERIES[name].__struct_fields__)])
+            tablet.machine.query(shape(*[b"a"] * len(shape.__struct_fields__)))
 
 
 def test_a_sealed_leader_refuses_no_charge_from_its_old_counters(tablet):

@@ -2,6 +2,7 @@
 
 import ast
 import inspect
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -17,6 +18,7 @@ from kvstore.store.restore.ops import BeginRestore, EndRestore
 from kvstore.store.results import OK, SESSION_CAP
 from kvstore.store.splits.halves import DEADLINE_RULES, RULES, Halves
 from kvstore.store.txn.ops import Decide, Prepare, Txn
+from tests.support.packed_queries import ask_packed
 from tests.support.split_tablets import (
     COUNTERS,
     KEYS,
@@ -80,7 +82,7 @@ def test_a_key_goes_to_the_child_that_the_shard_map_names(founding, shard):
 
 def reads(tablet, shard):
     """What a tablet says about the keys, locks, leases and counters of `shard`, with all their history."""
-    query, owns = tablet.machine.query, is_in(shard)
+    query, owns = partial(ask_packed, tablet.machine), is_in(shard)
     revision, compacted = query(["revision"])
     leases = [lease for lease in LEASES if owns(HOME_PREFIX + lease)]
     counters = [
@@ -140,7 +142,7 @@ def test_everything_that_can_expire_in_a_child_does_and_leaves_no_record(seed):
         for _ in range(12):
             child.clock_ms += 700_000
             child.run(commands.expire(child.term, 1_000))
-            for generation, lease, kind, shards in child.machine.query(["lease_ends", 0, 100]):
+            for generation, lease, kind, shards in ask_packed(child.machine, ["lease_ends", 0, 100]):
                 child.run(
                     Ended([(lease, generation, kind)], 100),
                     ShardDone([(generation, each) for each in shards]),
@@ -166,7 +168,7 @@ def test_a_change_of_the_other_half_is_not_returned_but_keeps_its_place(options)
     parent.put(first, b"secret")
     parent.run(Txn([], [commands.put(key, b"1") for key in (first, own, last)], []))
     high = split(parent)[1]
-    page = ChangePage(*high.machine.query(["changes", 1, options]))
+    page = ChangePage(*ask_packed(high.machine, ["changes", 1, options]))
     [row] = (ChangeRow(*row) for row in page.rows)
     assert (row.key, row.revision, row.before, row.after, page.next_revision) == (own, 2, 1, 1, 3)
     assert not any(b"secret" in value for _, value in high.pairs())
@@ -180,7 +182,7 @@ def test_a_lease_with_keys_in_its_own_shard_has_that_shard_registered_by_id(regi
     parent.run(*[Attach(lease, 1, shard) for shard in registered], *[Revoke(lease, 1)] * has_ended)
     low, high = split(parent)
     shards = sorted({ROOT, *registered})
-    assert [child.machine.query(["lease_shards", 1]) for child in (low, high)] == [[], shards]
+    assert [ask_packed(child.machine, ["lease_shards", 1]) for child in (low, high)] == [[], shards]
     high.run(Revoke(lease, 1))
     for shard in shards:
         assert high.machine.has_lease_ends
@@ -215,8 +217,8 @@ def test_a_child_that_inherits_from_its_parent_keeps_the_cap_of_a_user_without_r
 def test_both_children_know_that_a_restore_is_complete():
     parent = new_tablet()
     parent.run(BeginRestore(b"id", 50), EndRestore(b"id", True))
-    before = parent.machine.query(["restore"])
-    assert [child.machine.query(["restore"]) for child in split(parent)] == [before] * 2
+    before = ask_packed(parent.machine, ["restore"])
+    assert [ask_packed(child.machine, ["restore"]) for child in split(parent)] == [before] * 2
 
 
 def test_only_the_low_child_inherits_a_committed_transaction():

@@ -31,6 +31,7 @@ from kvstore.store.txn.apply import (
     decision_of,
 )
 from kvstore.store.txn.ops import AHEAD_MS_MAX, OPERATORS, BranchFailure
+from tests.support.packed_queries import ask_packed
 from tests.support.tablets import MakeTablet, Tablet
 from tests.support.transactions import EXCHANGE, ask, compare, decide, expire, prepare, txn
 
@@ -69,7 +70,7 @@ class TestOneShard:
         tablet.put(b"a", b"later")
         assert [tablet.value(key, 2) for key in (b"a", b"n", b"c", b"b")] == [b"1", b"5", None, b"2"]
         assert [tablet.value(key, 1) for key in (b"a", b"n", b"c", b"b")] == [None, None, b"x", None]
-        events, following = tablet.machine.query(["changes", 2, {"limit": 1}])
+        events, following = ask_packed(tablet.machine, ["changes", 2, {"limit": 1}])
         assert [event[:3] for event in events] == [[2, 0, b"a"], [2, 0, b"n"], [2, 1, b"c"], [2, 0, b"b"]]
         assert following == 3
 
@@ -77,7 +78,7 @@ class TestOneShard:
         both = txn_commands.Txn(*([], [commands.put(b"a", b"1"), commands.put(b"b", b"1")], []))
         results = tablet.run(commands.put(b"x", b""), both, commands.put(b"y", b""), commands.delete(b"x"))
         assert [result[1] for result in results] == [1, 2, 3, 4]
-        events, _ = tablet.machine.query(["changes", 1, {}])
+        events, _ = ask_packed(tablet.machine, ["changes", 1, {}])
         assert [event[0] for event in events] == [1, 2, 2, 3, 4]
 
     def test_read_sees_earlier_writes_of_its_branch(self, tablet: Tablet) -> None:

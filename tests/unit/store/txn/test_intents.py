@@ -7,6 +7,7 @@ import pytest
 from kvstore.errors import DiskFull
 from kvstore.store import commands
 from kvstore.store.commands import RequestIdentity
+from kvstore.store.kv.queries import CountKeys, Get, GetNewest, Gets, Info, Scan
 from kvstore.store.results import LOCKED, OK, PRECONDITION_FAILED
 from kvstore.store.txn import ops as txn_commands
 from kvstore.store.txn.apply import COMMITTED, YES
@@ -66,16 +67,16 @@ class TestLocks:
 
     def test_reads_of_the_newest_state_know_which_transaction_to_wait_for(self, tablet: Tablet) -> None:
         met = tablet.machine.intents.writers_met
-        assert met(["get", b"a", None]) == {b"t"}
-        assert met(["get", b"a"]) == {b"t"}
-        assert met(["get", b"b", None]) == frozenset(), "a shared lock means that nothing is about to change"
-        assert met(["get", b"a", 2]) == frozenset(), "the past does not change"
-        assert met(["gets", [b"b", b"a"]]) == {b"t"}
-        assert met(["scan", b"", None, {}]) == {b"t"}
-        assert met(["scan", b"", b"a", {}]) == frozenset()
-        assert met(["count", b"a", b"b", {}]) == {b"t"}
-        assert met(["scan", b"", None, {"revision": 2}]) == frozenset()
-        assert met(["info"]) == frozenset()
+        assert met(Get(b"a")) == {b"t"}
+        assert met(GetNewest(b"a")) == {b"t"}
+        assert met(Get(b"b")) == frozenset(), "a shared lock means that nothing is about to change"
+        assert met(Get(b"a", 2)) == frozenset(), "the past does not change"
+        assert met(Gets([b"b", b"a"])) == {b"t"}
+        assert met(Scan(b"", None, {})) == {b"t"}
+        assert met(Scan(b"", b"a", {})) == frozenset()
+        assert met(CountKeys(b"a", b"b", {})) == {b"t"}
+        assert met(Scan(b"", None, {"revision": 2})) == frozenset()
+        assert met(Info()) == frozenset()
 
     def test_locks_and_votes_outlive_a_restart(self, tablet: Tablet) -> None:
         tablet.reopen()

@@ -12,13 +12,15 @@ from sortedcontainers import SortedKeyList
 
 from kvstore.base.runtime.protocols import Timer
 from kvstore.errors import OutcomeUnknown
-from kvstore.node.replication.calls import Call, Stage, UnloggedAnswer
+from kvstore.node.replication.calls import Stage, UnloggedAnswer, UnloggedCall
 from kvstore.ports.redis.engine import layout
 from kvstore.ports.redis.engine.layout import Kind
 from kvstore.ports.redis.engine.outcomes import Blocked
 from kvstore.ports.redis.engine.table import COMMANDS, lookup
-from kvstore.ports.redis.service.wire import NATIVE_DB, CommandOrMulti, Multi, Request
+from kvstore.ports.redis.service.wire import NATIVE_DB, Cancel, CommandOrMulti, Multi, Request
 from kvstore.store.redis.space import prefix_of
+
+RequestCall = UnloggedCall[Request | Cancel]
 
 _AWAITED_KINDS: Final = {"lists": Kind.LIST, "sorted_sets": Kind.ZSET, "streams": Kind.STREAM}
 """Each family of blocking commands waits for one type of key. Keys of other types do not wake it."""
@@ -35,7 +37,7 @@ only the newest, but calls can overtake each other."""
 
 
 class PendingRequest:
-    """A request that the leader has not answered yet. `calls` has one router `Call` for each of the
+    """A request that the leader has not answered yet. `calls` has one router call for each of the
     request's last `CALLS_MAX` arrivals, and all of them get the same answer."""
 
     def __init__(self, request: Request, number: int) -> None:
@@ -44,7 +46,7 @@ class PendingRequest:
         self.identity = request.identity
         self.id = request.identity.session, request.identity.sequence
         self.order = request.began_s, number
-        self.calls: list[Call] = []
+        self.calls: list[RequestCall] = []
         self.must_be_stored = False
         """Whether to store the answer even if nothing is written, because a duplicate may still arrive."""
         self.is_queued = False
@@ -54,7 +56,7 @@ class PendingRequest:
         self.wait: Wait | None = None
         self.timer: Timer | None = None
 
-    def add_call(self, call: Call) -> None:
+    def add_call(self, call: RequestCall) -> None:
         self.calls.append(call)
         if len(self.calls) > CALLS_MAX:
             self.calls.pop(0).fail(OutcomeUnknown("the request was sent again, and has not ended yet"))

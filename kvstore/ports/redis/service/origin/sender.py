@@ -33,7 +33,7 @@ from kvstore.errors import (
     Unavailable,
 )
 from kvstore.node.replication.admission import Patient
-from kvstore.node.replication.calls import Call, Done, UnloggedAnswer
+from kvstore.node.replication.calls import Done, UnloggedAnswer
 from kvstore.node.replication.routing.forwarding import WAIT_SLACK_S, WAIT_SLICE_S
 from kvstore.ports.redis.engine.commands.streams.entries import has_block_option
 from kvstore.ports.redis.engine.requests import OBJECT_BYTES
@@ -41,6 +41,7 @@ from kvstore.ports.redis.engine.table import COMMANDS, Command
 from kvstore.ports.redis.service import wire
 from kvstore.ports.redis.service.error_replies import reply_for
 from kvstore.ports.redis.service.execution.executor import COMMAND_BYTES_MAX
+from kvstore.ports.redis.service.leader.pending import RequestCall
 from kvstore.ports.redis.service.routing import Routing
 from kvstore.ports.redis.service.wire import CommandOrMulti, NotRun, Pipeline, Replies, Request
 from kvstore.service.backend import Backend
@@ -409,7 +410,7 @@ class Sender:
                 return piece.value
 
     def _end_request(
-        self, request: Request, key: bytes, members: list[_Pending], call: Call, wants_reply: bool
+        self, request: Request, key: bytes, members: list[_Pending], call: RequestCall, wants_reply: bool
     ) -> None:
         """Handles a client's disconnect. Without `wants_reply`, a read or a blocking command is dropped at
         once. A write is only given less time, and only once all clients of its request have disconnected."""

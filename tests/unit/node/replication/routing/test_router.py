@@ -21,7 +21,7 @@ from kvstore.errors import (
     WrongRoute,
 )
 from kvstore.extensions.limits.run import REFUSE
-from kvstore.node.replication.calls import Answer, Call, Stage
+from kvstore.node.replication.calls import Answer, Stage, WriteCall
 from kvstore.node.replication.replica import ReplicaLimits
 from kvstore.node.replication.routing import forwarding
 from kvstore.node.replication.routing.read_indexes import RETRY_S
@@ -34,6 +34,7 @@ from kvstore.store.counters import ops as counter_commands
 from kvstore.store.kv.queries import Get, Wait
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId
 from tests.support.host_group import N1, N2, N3, SHARD, HostGroup, Outcome, result_of, value_of
+from tests.support.packed_queries import ask_packed
 
 INCR = commands.incr(b"n")
 
@@ -626,7 +627,7 @@ class TestSweeping:
         group.part(N2)
         group.run(4.0)
         outcome = Outcome(group.world)
-        call = Call(SHARD, commands.encode(None, [INCR]), group[N2].now + 0.3, outcome)
+        call = WriteCall(SHARD, group[N2].now + 0.3, outcome, command=commands.encode(None, [INCR]))
         group[N2].router.dispatch(call)
         assert call.stage is Stage.WAITING
         with pytest.raises(NoLeader):
@@ -663,7 +664,9 @@ class TestCharges:
         op = counter_commands.Charge(1, 1 << 20, ((b"p", b"ann", limit.packed),))
         outcome, node = Outcome(group.world), group[name]
         command = commands.encode(identity, [op])
-        call = Call(SHARD, command, node.now + 5.0, outcome, identified=identity is not None, shortcut=REFUSE)
+        call = WriteCall(
+            SHARD, node.now + 5.0, outcome, command=command, identified=identity is not None, shortcut=REFUSE
+        )
         node.router.dispatch(call)
         return outcome
 
@@ -696,7 +699,7 @@ class TestCharges:
         outcome = self.ask(group, N2, RequestIdentity(b"session", 1))
         leader = group.lead(N3)
         assert not result_of(outcome.wait())[3]
-        assert leader.replica().machine.query(["counters", [], [b"session", 1]])[0]
+        assert ask_packed(leader.replica().machine, ["counters", [], [b"session", 1]])[0]
 
     def test_a_retry_finds_its_first_verdict(self, group: HostGroup) -> None:
         identity = RequestIdentity(b"session", 1)
@@ -705,7 +708,7 @@ class TestCharges:
 
 
 def test_a_failure_that_is_no_answer_is_not_hidden_from_the_loop(group: HostGroup) -> None:
-    done = group[N1].router._receiver._replier(N2, 1, lambda answer: answer)
+    done = group[N1].router._receiver._replier(N2, 1)
     with pytest.raises(ZeroDivisionError):
         done(None, ZeroDivisionError())
 

@@ -1,0 +1,24 @@
+"""Queries and answers as the lists that nodes exchange."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+
+from kvstore.store import queries
+from kvstore.store.machine import Machine
+from kvstore.store.queries import Query
+
+
+def query_of(packed: list[Any]) -> Query[Any]:
+    return queries.decode(msgspec.msgpack.encode(packed))
+
+
+def encoded_answer(machine: Machine, query: Query[Any]) -> bytes:
+    return msgspec.msgpack.encode(queries.packed_answer(machine.query(query)))
+
+
+def ask_packed(machine: Machine, packed: list[Any]) -> Any:
+    """Returns the lists that another node would get. New tests should give `Machine.query` a struct."""
+    return msgspec.msgpack.decode(encoded_answer(machine, query_of(packed)))
