@@ -27,7 +27,7 @@ T = TypeVar("T")
 ACCEPT_MSGPACK = ("Accept", codec.MSGPACK)
 JSON_BODY = ("Content-Type", "application/json")
 CONSISTENCIES = ("linearizable", "lease", "stale")
-PAGE_ITEMS = 500
+PAGE_ITEMS = 1000
 """The number of items that one request of a scan asks for."""
 
 
@@ -223,6 +223,11 @@ def scan_page(keys: Range, cursor: str | None, limit: int) -> ApiCall[Page]:
 
 
 def _page(reply: Reply) -> Page:
+    from kvstore.client import listed  # Imported late, so that kvctl's get and put need no msgspec.
+
+    if (page := listed.page_of(reply.body)) is not None:
+        return Page(*page)
+    # The answer is JSON, or garbled.
     fields = codec.document(reply)
     items, cursor = fields.get("items"), fields.get("next")
     if not isinstance(items, list):

@@ -10,6 +10,6 @@ does so only before it starts a thread that makes requests.
 import msgpack
 
 from kvstore import phrases, reserved
-from kvstore.client import results
+from kvstore.client import listed, results
 from kvstore.client.transport import probes, resolver, sites
 from kvstore.core.placement import hashing

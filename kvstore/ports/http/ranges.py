@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from base64 import b64encode
 from typing import Final, Literal, TypedDict
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from kvstore.base.encoding import api
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.ports.http.answers import drained
 from kvstore.ports.http.exchange import REPLAYED, Exchange
-from kvstore.ports.http.items import Item, item_fields
+from kvstore.ports.http.items import Item
 from kvstore.ports.http.kv import FRESHNESS, age_head, consistency_of
 from kvstore.ports.http.routes import IDENTITY, Parameter, Routes
 from kvstore.service.answer_budget import AnswerBytes
@@ -34,6 +36,25 @@ class Page(TypedDict):
     next: str | None
     count: int
     pos: str
+
+
+class _Listed(msgspec.Struct, gc=False):
+    """Encodes like an `Item`, and is built much faster."""
+
+    key: bytes | str | UnsetType
+    key_b64: str | UnsetType
+    value: bytes | str | UnsetType
+    value_b64: str | UnsetType
+    revision: int
+    create_revision: int
+    version: int
+    lease: str | None
+    content_type: str | UnsetType
+    ttl_ms: int | UnsetType | None
+
+
+class _Line(_Listed, tag_field="type", tag="item"):
+    """An item in a stream."""
 
 
 class RangeDeleted(TypedDict):
@@ -76,10 +97,9 @@ async def scan(exchange: Exchange) -> None:
     if api.wants(exchange.request.headers, "application/x-ndjson", "application/json"):
         await _stream(exchange, reader, limit, with_ttl)
         return
-    is_msgpack = exchange.wants_msgpack
-    items = [_item_of(reader, row, is_msgpack, with_ttl) for row in await reader.page(limit)]
-    page = Page(items=items, next=_sealed(reader.cursor()), count=len(items), pos=reader.position())
-    exchange.reply(page, head=age_head(reader.staleness_s))
+    items = _items_of(_Listed, reader, await reader.page(limit), exchange.wants_msgpack, with_ttl)
+    listed = {"items": items, "next": _sealed(reader.cursor()), "count": len(items), "pos": reader.position()}
+    exchange.reply(listed, head=age_head(reader.staleness_s))
 
 
 @routes.add(
@@ -137,7 +157,7 @@ async def _stream(exchange: Exchange, reader: Scan, limit: int | None, with_ttl:
     try:
         while True:
             held.hold(reader.held_bytes(rows))
-            lines = (_encode_line({"type": "item", **_item_of(reader, row, False, with_ttl)}) for row in rows)
+            lines = map(_encode_line, _items_of(_Line, reader, rows, False, with_ttl))
             if rows and not stream.write(b"\n".join(lines) + b"\n"):
                 await drained(stream)
             left = _STREAM_PAGE_ITEMS if limit is None else limit - count
@@ -156,11 +176,37 @@ async def _stream(exchange: Exchange, reader: Scan, limit: int | None, with_ttl:
     exchange.count_stream()
 
 
-def _item_of(reader: Scan, row: Row, is_msgpack: bool, with_ttl: bool) -> Item:
-    item = item_fields(row, is_msgpack, row.key)
-    if with_ttl:
-        item["ttl_ms"] = reader.ttl_ms(row)
-    return item
+def _items_of(
+    kind: type[_Listed], reader: Scan, rows: list[Row], is_msgpack: bool, with_ttl: bool
+) -> list[_Listed]:
+    items = [
+        kind(
+            row.key,
+            UNSET,
+            UNSET if row.value is None else row.value,
+            UNSET,
+            row.revision,
+            row.create_revision,
+            row.version,
+            None if row.lease is None else row.lease.decode(),
+            UNSET if row.content_type is None else row.content_type,
+            reader.ttl_ms(row) if with_ttl else UNSET,
+        )
+        for row in rows
+    ]
+    if not is_msgpack:
+        for item, row in zip(items, rows, strict=True):
+            item.key, item.key_b64 = _text_or_base64(row.key)
+            if row.value is not None:
+                item.value, item.value_b64 = _text_or_base64(row.value)
+    return items
+
+
+def _text_or_base64(content: bytes) -> tuple[str, UnsetType] | tuple[UnsetType, str]:
+    try:
+        return content.decode(), UNSET
+    except UnicodeDecodeError:
+        return UNSET, b64encode(content).decode()
 
 
 def _sealed(cursor: Cursor | None) -> str | None:

@@ -262,6 +262,8 @@ class Scan(_RangeReader):
         return Cursor(self.keys, self._after, self.revisions())
 
     def ttl_ms(self, row: Row) -> int | None:
+        if row.deadline_ms is None:
+            return None
         shard_map = self._backend.router.shard_map
         [clock_ms] = inherit(self._clocks, shard_map, [shard_map.shard_of(row.key)]).values()
         return ttl_ms(row.deadline_ms, clock_ms)

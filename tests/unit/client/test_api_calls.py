@@ -1,10 +1,13 @@
 """The HTTP request that each operation sends."""
 
 import json
+from dataclasses import replace
 
 import pytest
 
 from kvstore.client import api_calls, op
+from kvstore.client.item import Item
+from kvstore.client.transport import codec
 from kvstore.client.transport.exchange import Reply
 from kvstore.client.transport.plan import Kind
 from kvstore.errors import InvalidArgument
@@ -47,6 +50,42 @@ def test_a_scan_names_its_range_and_cursor() -> None:
     keys = api_calls.key_range("p/", None, None, reverse=True, keys_only=True, with_ttl=True)
     call = api_calls.scan_page(keys, "c1", 10)
     assert call.target == "/v1/kv?prefix=p%2F&limit=10&cursor=c1&keys_only=1&with_ttl=1&order=desc"
+
+
+def page_in(body: bytes, content_type: str) -> api_calls.Page:
+    call = api_calls.scan_page(api_calls.key_range("", None, None), None, 5)
+    return call.decode(Reply(200, {"content-type": content_type}, body))
+
+
+@pytest.mark.parametrize(
+    ("fields", "expected"),
+    [
+        ({"value": b"\x80"}, {"value": b"\x80"}),
+        ({}, {}),
+        ({"ttl_ms": 1500, "lease": "l"}, {"ttl_s": 1.5, "lease": "l"}),
+        ({"ttl_ms": None, "content_type": "a/b", "of_a_later_release": 1}, {"content_type": "a/b"}),
+    ],
+)
+def test_a_page_in_msgpack_has_all_fields_without_a_loop_in_python(fields, expected, monkeypatch) -> None:
+    monkeypatch.delattr(codec, "item")
+    listed = {"key": b"\xff", "revision": 7, "create_revision": 5, "version": 2, "lease": None} | fields
+    page = page_in(codec.pack({"items": [listed], "next": "c", "count": 1, "pos": "p"}), codec.MSGPACK)
+    assert page == ([replace(Item(b"\xff", b"", 7, 5, 2), **expected)], "c", "p")
+
+
+def test_a_page_may_come_as_json() -> None:
+    body = {"items": [{"key": "k", "value_b64": "gA==", "revision": 7}], "next": None, "pos": "p"}
+    assert page_in(json.dumps(body).encode(), "application/json") == (
+        [Item(b"k", b"\x80", 7, 0, 0)],
+        None,
+        "p",
+    )
+
+
+@pytest.mark.parametrize("body", [b"", codec.pack({}), codec.pack({"items": [{"key": b"k"}]})])
+def test_a_page_that_violates_the_api_is_garbled(body: bytes) -> None:
+    with pytest.raises(codec.Garbled):
+        page_in(body, codec.MSGPACK)
 
 
 def test_a_prefix_and_bounds_exclude_each_other() -> None:

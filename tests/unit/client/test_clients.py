@@ -544,7 +544,7 @@ async def test_a_closed_client_refuses(cluster: LiveCluster) -> None:
 def test_the_blocking_client_loads_neither_aiohttp_nor_asyncio() -> None:
     code = (
         "import sys; import kvstore.client as c; c.Client('127.0.0.1:1');"
-        "print([m for m in ('aiohttp', 'asyncio', 'msgspec') if m in sys.modules])"
+        "print([m for m in ('aiohttp', 'asyncio') if m in sys.modules])"
     )
     root = Path(__file__).parents[3]
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=root, check=True)

@@ -13,11 +13,13 @@ from hypothesis import strategies as st
 from kvstore.base.config import Limits
 from kvstore.base.encoding import api
 from kvstore.errors import NoLeader, OutcomeUnknown
+from kvstore.ports.http.items import item_fields
 from kvstore.reserved import prefix_end
 from kvstore.service.keys import ranges, scans
 from kvstore.service.keys.scans import Cursor, KeyRange
 from kvstore.store import commands
 from kvstore.store.key_index.ops import IndexKeys
+from kvstore.store.kv import queries
 from tests.support.api_node import ApiNode
 from tests.support.shares import few, few_rows
 from tests.unit.ports.http.watch_calls import keys_of
@@ -136,6 +138,28 @@ def test_keys_only_leaves_out_the_values() -> None:
     item = filled(1).ask("GET", "/v1/kv?keys_only=1").content["items"][0]
     assert "value" not in item
     assert (item["key"], item["version"]) == ("k000", 1)
+
+
+@pytest.mark.parametrize("accept", ["application/json", "application/msgpack", "application/x-ndjson"])
+def test_a_listed_item_has_the_fields_of_any_other_item_in_their_order(accept: str) -> None:
+    node = ApiNode()
+    lease = node.ask("POST", "/v1/leases", b'{"ttl": 30}', content_type="application/json").content["lease"]
+    node.ask("PUT", "/v1/kv/a", b"\x80", content_type="a/b")
+    node.ask("PUT", f"/v1/kv/%FF?lease={lease}", b"")
+    everything = queries.Scan(b"", None, {})
+    rows = [
+        row
+        for machine in map(node.router.machines.get, node.router.shards())
+        for row in machine.query(everything).rows
+    ]
+    expected = [
+        item_fields(row, "msgpack" in accept, row.key) for row in sorted(rows, key=lambda row: row.key)
+    ]
+    answer = node.ask("GET", "/v1/kv", accept=accept)
+    listed = answer.lines[:-1] if "ndjson" in accept else answer.content["items"]
+    first = [("type", "item")] if "ndjson" in accept else []
+    assert [list(item.items()) for item in listed] == [[*first, *item.items()] for item in expected]
+    assert [(item.get("content_type"), item["lease"]) for item in listed] == [("a/b", None), (None, lease)]
 
 
 def test_count_only_counts() -> None:
