@@ -128,7 +128,8 @@ class Bridge:
         self._namespaces[address], self._queues[address] = own, Queue()
 
     def run(self) -> None:
-        print(json.dumps({"namespaces": {a: _path(own) for a, own in self._namespaces.items()}}), flush=True)
+        namespaces = {**self._namespaces, "bridge": self._middle}
+        print(json.dumps({"namespaces": {a: _path(own) for a, own in namespaces.items()}}), flush=True)
         poll = select.epoll()
         poll.register(sys.stdin.fileno(), select.EPOLLIN | select.EPOLLHUP)
         receivers = {queue.socket.fileno(): address for address, queue in self._queues.items()}

@@ -15,3 +15,10 @@ def checked_out(revision: str, scratch: Path) -> Path:
     source = Path(tempfile.mkdtemp(dir=scratch, prefix="source-"))
     subprocess.run(["tar", "-x", "-C", str(source)], input=packed.stdout, check=True)
     return source
+
+
+def source_of(name: str, scratch: Path) -> Path:
+    """The directory with the package of `ours`, of another checkout, or of a revision."""
+    if name == "ours":
+        return PROJECT
+    return Path(name).resolve() if Path(name, "kvstore").is_dir() else checked_out(name, scratch)
