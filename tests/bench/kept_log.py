@@ -3,8 +3,9 @@
     python -m tests.bench.kept_log --full-budget [--budget-mib 256]
     python -m tests.bench.kept_log --rate 084be0b9
 
-Needs Go. `--full-budget` stops a member, and puts until the others keep nine tenths of their budget. Then it
-restarts one of those, and lets the member return. It prints each phase's time and each node's peak memory.
+Needs Go. `--full-budget` stops a member, and puts until the others keep their budget but for one
+segment, which leaves room for entries that are not applied. Then it restarts one of those, and lets the
+member return. It prints each phase's time and each node's peak memory.
 
 `--rate` runs this checkout and a revision, or another checkout, at once. They take turns of half a second
 under 64 callers, first healthy, and then each with a member away. It prints the median of the pairs' ratios,
@@ -21,6 +22,7 @@ from functools import partial
 from pathlib import Path
 
 from chaos.targets.local import LocalCluster
+from kvstore.base.config.settings import Storage
 from tests.bench.etcd_compare import machine
 from tests.bench.load import Load
 from tests.bench.processes import cpu_s, peak_rss_mib, reset_peak_rss
@@ -31,8 +33,7 @@ KEYS = 10_000
 TURN_S = 0.5
 WARM_UP_PAIRS = 2
 WAIT_S = 1800
-FULL_SHARE = 0.9
-"""Beyond its budget a node gives the member up, and keeps nothing."""
+SEGMENT_BYTES = Storage().wal_segment_bytes
 
 Put = Callable[[LocalCluster, float], float]
 """Puts for so many seconds, and returns the rate."""
@@ -49,7 +50,7 @@ def full_budget(put: Put, scratch: Path, shards: int, budget_mib: int) -> None:
         def fill() -> bool:
             put(cluster, 2 * TURN_S)
             kept = max(cluster.metrics(name)["kv_wal_kept_bytes"] for name in cluster.running())
-            return kept >= FULL_SHARE * budget_mib * MIB
+            return kept >= budget_mib * MIB - SEGMENT_BYTES
 
         phase(cluster, "the budget is full", fill)
         print(f"  it has {cluster.metrics('n1')['kv_raft_proposals_committed_total']:,.0f} entries")
