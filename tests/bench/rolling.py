@@ -77,11 +77,13 @@ class Ours(NetworkedCluster):
             return False
         return True
 
-    def replace(self, lost: str) -> str:
-        new = self.join()
-        self.wait_until(lambda: self.is_serving(new), 60, f"{new} has not joined")
-        self._kv.fetch("DELETE", f"/v1/nodes/{lost}?dead=1", timeout=60)
-        return new
+    def remove(self, lost: str) -> None:
+        def is_accepted() -> bool:
+            with suppress(KvError):
+                return bool(self._kv.fetch("DELETE", f"/v1/nodes/{lost}?dead=1"))
+            return False
+
+        self.wait_until(is_accepted, 60, f"{lost} cannot be removed", POLL_S)
 
     def is_level(self, name: str) -> bool:
         asked, following = (each for each in self.running() if each != name)
@@ -128,11 +130,10 @@ class Theirs(Etcd):
                 return True
         return False
 
-    def replace(self, lost: str) -> str:
+    def remove(self, lost: str) -> None:
         members = self._call(self.running()[0], "cluster/member/list", {})["members"]
         self._change_members("remove", {"ID": next(each["ID"] for each in members if each["name"] == lost)})
         del self.peer[lost]
-        return self.join()
 
     def is_level(self, name: str) -> bool:
         def applied(each: str) -> int:
@@ -228,12 +229,13 @@ class Trial:
             else:
                 cluster.kill(name)
                 cluster.wipe(name)
+                cluster.remove(name)
                 received_before, snapshots_before, missed_from = 0, 0, missed_from - self._key_count
             began, cpu_before = time.monotonic(), sum(cpu_s(cluster.pid(each)) for each in others)
             if kind == "restart":
                 cluster.start(name)
             else:
-                name = cluster.replace(name)
+                name = cluster.join()
             self._wait_until_level(name)
             took_s, missed_count = time.monotonic() - began, len(writes) - missed_from
             received = self._received_bytes(name) - received_before
