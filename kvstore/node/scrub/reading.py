@@ -27,13 +27,16 @@ from kvstore.store.machine import Machine
 
 THREAD: Final = "scrub"
 URGENT, BACKGROUND = 2, 100
-"""After each step, an urgent or a background scrub pauses for this many times the step's duration."""
+"""After each step, an urgent or a background scrub pauses for this many times the step's duration. An
+urgent one only has to leave the GIL to the event loop, so its hashing counts as part of the pause."""
 REST_S_MAX: Final = 0.8
 """The longest pause. On a busy node a step seems long because it waits for the event loop, and multiplying
 that time would stall the scrub."""
 
-Reading = Generator[bytes | None, None, None]
-"""A generator that reads a tablet. It yields None after each step, and its result at the end."""
+HASHING: Final = True
+Reading = Generator[bytes | bool | None, None, None]
+"""A generator that reads a tablet. It yields None after each step, and its result at the end. It yields
+`HASHING` within a step whose remainder only hashes, which releases the GIL."""
 
 
 def is_damage(error: BaseException) -> bool:
@@ -46,10 +49,15 @@ async def paced(runtime: Runtime, reading: Reading, rest_times: int, is_wanted: 
     returns False."""
     while is_wanted():
         began_at = runtime.now()
-        result: bytes | None = await in_thread(runtime, partial(next, reading), thread=THREAD)
-        if result is not None:
+        result = await in_thread(runtime, partial(next, reading), thread=THREAD)
+        if isinstance(result, bytes):
             return result
-        await sleep(runtime, min(REST_S_MAX, rest_times * (runtime.now() - began_at)))
+        held_s = runtime.now() - began_at
+        if result is HASHING:
+            await in_thread(runtime, partial(next, reading), thread=THREAD)
+        took_s = runtime.now() - began_at
+        rest_s = rest_times * held_s - (took_s - held_s) if rest_times == URGENT else rest_times * took_s
+        await sleep(runtime, min(REST_S_MAX, max(0.0, rest_s)))
     await in_thread(runtime, reading.close, thread=THREAD)
     raise Unavailable("the scrub was interrupted")
 
@@ -78,6 +86,8 @@ def digest(tablets: Tablets, path: str, entries: Sequence[Entry]) -> Reading:
             # Leave out the Raft configuration. If the cluster was founded by nodes of different releases,
             # they may have encoded the same configuration differently.
             compared = (pair for pair in page if pair[0] != keys.CONFIGURATION)
-            content.update(b"".join(map(msgspec.msgpack.encode, compared)))
+            encoded = b"".join(map(msgspec.msgpack.encode, compared))
+            yield HASHING
+            content.update(encoded)
             yield None
     yield content.digest()
