@@ -102,8 +102,7 @@ class _Holds(NamedTuple):
 
     @classmethod
     def read(cls, get: Get, clock_ms: int) -> _Holds:
-        change_readers = _named_pins(get, clock_ms, keys.CHANGE_READER_PINS)
-        return cls(_all_pins(get, clock_ms), change_readers, key_space_of(get(keys.ETCD)))
+        return cls(_all_pins(get, clock_ms), change_reader_pins(get, clock_ms), key_space_of(get(keys.ETCD)))
 
     def is_due(
         self,
@@ -341,6 +340,10 @@ def _unnamed_pins(get: Get, clock_ms: int) -> Pins:
     return {revision: until_ms for revision, until_ms in pins.items() if clock_ms < until_ms}
 
 
+def change_reader_pins(get: Get, clock_ms: int) -> NamedPins:
+    return _named_pins(get, clock_ms, keys.CHANGE_READER_PINS)
+
+
 def _named_pins(get: Get, clock_ms: int, record_key: bytes = keys.NAMED_PINS) -> NamedPins:
     record = get(record_key)
     pins = {} if record is None else _decode_named_pins(record)
@@ -375,7 +378,7 @@ def pin_named(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> 
 
 def pin_changes(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> None:
     """Sets or releases the pin of a change reader, as the op `PinChanges` describes."""
-    pins = _named_pins(batch.get, batch.clock_ms, keys.CHANGE_READER_PINS) if name else {}
+    pins = change_reader_pins(batch.get, batch.clock_ms) if name else {}
     pins.pop(name, None)
     if name and length_ms and len(pins) < PINS_MAX:
         pins[name] = revision, batch.clock_ms + length_ms

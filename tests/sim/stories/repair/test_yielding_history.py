@@ -279,6 +279,21 @@ def test_a_full_disk_drops_nothing_early_that_a_change_reader_has_not_read(start
 
 
 @pytest.mark.slow
+def test_a_change_reader_that_a_full_disk_has_cut_off_keeps_no_new_history() -> None:
+    script = _started(nodes=1, revisions=8)
+    change_reader = followed(script, reads=False)
+    script.run(1.0)
+    change_reader.kill()
+    _overwrite(script, 20)
+    leave_free(script.cluster, N1, FREE_BYTES_MIN - 1)
+    script.run(5.0)
+    script.cluster.machines[N1].files.capacity_bytes = None
+    script.run(3.0)
+    assert not _overwrite(script, 30)
+    assert _machine(script).revision - _machine(script).compacted < 15
+
+
+@pytest.mark.slow
 def test_a_change_reader_starts_although_its_pin_cannot_be_written() -> None:
     script = _started(nodes=1)
     change_reader = followed(script, reads=False)
