@@ -26,7 +26,7 @@ def dial(
     places = look_up(*address, timeout_s)
     *names, last = server_names(address[0], has_tls=tls is not None)
     for name in names:
-        with suppress(ssl.SSLCertVerificationError):
+        with suppress(ssl.SSLError):
             return _dial_any(places, timeout_s, tls, name)
     return _dial_any(places, timeout_s, tls, last)
 

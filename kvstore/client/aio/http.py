@@ -125,9 +125,9 @@ class Connections:
         async with time_limit(clock, until, SLOW_NAME.detail):
             addresses = await self._resolve(host.strip("[]"), int(port), is_fresh)
         failure = OSError("its name stands for no address")
-        attempts = list(product(addresses, server_names(host.strip("[]"), has_tls=self._tls is not None)))
-        for number, ((family, kind, protocol, _, address_info), name) in enumerate(attempts):
-            share_s = (until - clock.time()) / (len(attempts) - number)
+        names = server_names(host.strip("[]"), has_tls=self._tls is not None)
+        for (number, (family, kind, protocol, _, address_info)), name in product(enumerate(addresses), names):
+            share_s = (until - clock.time()) / (len(addresses) - number)
             self.admit(self.count())
             made = socket.socket(family, kind, protocol)
             made.setblocking(False)

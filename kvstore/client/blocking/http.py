@@ -237,11 +237,11 @@ class Pool:
         host, _, port = address.rpartition(":")
         addresses = self._resolve(host.strip("[]"), int(port), timeout_s, is_fresh)
         failure = OSError("its name stands for no address")
-        attempts = list(product(addresses, server_names(host.strip("[]"), has_tls=self._tls is not None)))
-        for number, ((family, kind, protocol, _, address_info), name) in enumerate(attempts):
+        names = server_names(host.strip("[]"), has_tls=self._tls is not None)
+        for (number, (family, kind, protocol, _, address_info)), name in product(enumerate(addresses), names):
             made = socket.socket(family, kind, protocol)
             try:
-                made.settimeout(max(0.001, (deadline - now_s()) / (len(attempts) - number)))
+                made.settimeout(max(0.001, (deadline - now_s()) / (len(addresses) - number)))
                 made.connect(address_info)
                 made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if self._tls is not None:

@@ -169,7 +169,7 @@ class Target:
             for each in server_names(self._host, has_tls=has_tls)
         )
         for dial in dials:
-            with suppress(ssl.SSLCertVerificationError):
+            with suppress(ssl.SSLError):
                 return await dial.run(timeout_s)
         return await last.run(timeout_s)
 

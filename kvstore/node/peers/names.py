@@ -18,7 +18,7 @@ class PeerNames(AbstractResolver):
     def __init__(self) -> None:
         self._names: dict[str, Name] = {}
         self._passed: dict[str, str] = {}
-        """For each host, the address that came first in the latest dial that timed out."""
+        """For each host, the address that came first in the latest dial that failed."""
 
     async def look_up(self, address: str, timeout_s: float) -> str | None:
         """Start or join a look-up for `host:port`, and wait until it has ended or has run for `timeout_s`.
@@ -38,7 +38,7 @@ class PeerNames(AbstractResolver):
         return self._in_order(host)[0]
 
     def pass_over(self, address: str, first: str) -> None:
-        """Begin later dials with the address behind `first`. One that accepts connections and then hangs
+        """Begin later dials with the address behind `first`. One that accepts connections and then fails
         would otherwise win every race."""
         self._passed[_host_of(address)] = first
 
