@@ -126,6 +126,8 @@ tests:
       - {series: 'kv_quarantined_replicas{job="kvstore", instance="n1"}', values: "1x100"}
       - {series: 'kv_raft_replication_lag_entries{job="kvstore", instance="n1", shard="3", peer="n2"}', values: "20000+100x100"}
       - {series: 'kv_raft_replication_lag_entries{job="kvstore", instance="n1", shard="4", peer="n2"}', values: "20000-100x100"}
+      - {series: 'kv_apply_delay_seconds{job="kvstore", instance="n1", shard="3"}', values: "30x100"}
+      - {series: 'kv_apply_delay_seconds{job="kvstore", instance="n1", shard="4"}', values: "30x12 0.2x88"}
       - {series: 'kv_state_hash_mismatches{job="kvstore", instance="n1", shard="3"}', values: "1x100"}
       - {series: 'kv_tablet_disputed{job="kvstore", instance="n1", shard="3"}', values: "1x100"}
       - {series: 'kv_txn_oldest_intent_seconds{job="kvstore", instance="n1", shard="3"}', values: "0+15x100"}
@@ -137,6 +139,7 @@ tests:
         exp_samples:
           - {labels: '{alertname="KvstoreReplicaQuarantined"}', value: 1}
           - {labels: '{alertname="KvstoreReplicaFallsBehind", shard="3"}', value: 1}
+          - {labels: '{alertname="KvstoreReplicaAppliesLate", shard="3"}', value: 1}
           - {labels: '{alertname="KvstoreReplicasDisputed", shard="3"}', value: 1}
           - {labels: '{alertname="KvstoreReplicasDiffer", shard="3"}', value: 1}
           - {labels: '{alertname="KvstoreTransactionStuck", shard="3"}', value: 1}

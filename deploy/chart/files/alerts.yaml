@@ -131,6 +131,13 @@ groups:
         annotations:
           summary: "{{ $labels.peer }} cannot keep up with shard {{ $labels.shard }}"
 
+      - alert: KvstoreReplicaAppliesLate
+        expr: kv_apply_delay_seconds > 5
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} applies the writes of shard {{ $labels.shard }} late: check its CPU and disk"
+
       - alert: KvstoreLeadersKeepMoving
         expr: |
           increase(kv_raft_leader_changes_total[15m]) > 4 * count without (shard) (kv_raft_has_leader)

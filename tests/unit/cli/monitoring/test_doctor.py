@@ -306,6 +306,13 @@ def test_a_replica_is_behind_if_it_does_not_catch_up(before: int, now: int, stat
     assert ("n2" in found.found) == (state == FAILED)
 
 
+@pytest.mark.parametrize(("delay_s", "state"), [(0.3, OK), (35, WARNING)])
+def test_a_long_apply_delay_is_a_warning(delay_s: float, state: str) -> None:
+    sample = survey(f'kv_apply_delay_seconds{{shard="0"}} {delay_s}\n')
+    found = findings(sample, sample)["lag"]
+    assert (found.state, "by 35 s" in found.found) == (state, state == WARNING)
+
+
 def test_syncs_are_evaluated_by_recent_samples() -> None:
     slow_once = sync_buckets(100, 50)
     assert findings(survey(slow_once), survey(slow_once))["syncs"].state == OK
