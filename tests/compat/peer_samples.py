@@ -228,6 +228,7 @@ GROWN: list[peer.PeerMessage] = [
         True,
         167,
         2.25,
+        1500,
     ),
     peer.IndexRequest(11, SHARD, A, TERM, (b"\x93",)),
     peer.IndexReply(11, LogIndex(0), "wrong-route", B, TERM, (b"\x94",)),

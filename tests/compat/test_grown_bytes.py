@@ -114,6 +114,12 @@ def test_messages_of_the_sixth_release_are_not_dated() -> None:
     assert [decode(bytes.fromhex(each))[0].sent_at for each in (heartbeat, envelope)] == [None, None]
 
 
+def test_raft_messages_of_the_eighth_release_report_no_apply_delay() -> None:
+    lines = map(str.split, GOLDEN.read_text().splitlines())
+    [old], [new] = (decode(bytes.fromhex(frame)) for name, frame in lines if name == "RaftMessages")
+    assert old == replace(new, apply_delay_ms=0)
+
+
 def test_a_status_of_the_sixth_to_eighth_release_lacks_the_later_fields() -> None:
     lines = map(str.split, GOLDEN.read_text().splitlines())
     [sixth], [seventh], [eighth], [new] = (

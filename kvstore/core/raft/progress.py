@@ -25,6 +25,7 @@ class ProgressState(Enum):
 
 class Progress:
     __slots__ = (
+        "apply_delay_s",
         "commit_sent",
         "inflight",
         "inflight_bytes",
@@ -56,6 +57,8 @@ class Progress:
         lost."""
         self.is_active = True
         """The member replied since the last quorum check. A new member gets one period of grace."""
+        self.apply_delay_s = 0.0
+        """How far behind the member is in applying, by its latest reply."""
         self.round = 0
         """The highest confirmation round (see `rounds.py`) that the member has echoed in a reply in this
         term."""

@@ -17,6 +17,7 @@ from kvstore.core.wire.peer import DiskNearlyFull
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
+from kvstore.node.replication.succession import lag_s
 from kvstore.types import NodeId, ReplicaId, node_of
 
 log = logging.getLogger(__name__)
@@ -79,6 +80,7 @@ class FullNodes:
         able = [
             each for each in core.configuration.voters if is_able(each) and each not in replica.damaged_peers
         ]
+        able = [each for each in able if not lag_s(core, each)] or able
         if able and core.transfer_target is None:
             # Choosing by shard spreads the leaderships over the nodes. Adding the time makes a retry pick
             # another node.

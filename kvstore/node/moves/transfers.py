@@ -7,6 +7,7 @@ from kvstore.core.wire import peer
 from kvstore.node.disk.full_nodes import FullNodes
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.routing.router import Router
+from kvstore.node.replication.succession import lag_s
 from kvstore.types import NodeId, ShardId, node_of
 
 
@@ -37,7 +38,8 @@ class Transfers:
             others = [voter for voter in others if voter not in replica.damaged_peers] or others
             others = [voter for voter in others if node_of(voter) not in self._host.full_nodes] or others
             if others:
-                core.transfer_leadership(max(others, key=lambda voter: core.progress[voter].match))
+                best = max(others, key=lambda voter: (-lag_s(core, voter), core.progress[voter].match))
+                core.transfer_leadership(best)
                 self._host.mark_dirty(replica)
 
     def _transfer(self, shard: ShardId, to: NodeId) -> None:
@@ -45,9 +47,13 @@ class Transfers:
         if replica is None or not replica.core.is_leader or to in self._host.lanes.broken:
             return
         voters = replica.core.configuration.voters
-        for voter in (
-            each for each in voters if replica.core.keeps_up(each) and each not in replica.damaged_peers
-        ):
+        for voter in voters:
+            if (
+                not replica.core.keeps_up(voter)
+                or lag_s(replica.core, voter)
+                or voter in replica.damaged_peers
+            ):
+                continue
             if node_of(voter) == to and not self._full_nodes.shuns(to, map(node_of, voters)):
                 replica.core.transfer_leadership(voter)
                 self._host.mark_dirty(replica)

@@ -268,7 +268,8 @@ class Script:
                 return message
             passed = [change(source, target, each) for each in message.messages]
             kept = tuple(each for each in passed if each is not None)
-            return peer.RaftMessages(message.shard, kept, promise_ms=message.promise_ms) if kept else None
+            told = {"promise_ms": message.promise_ms, "apply_delay_ms": message.apply_delay_ms}
+            return peer.RaftMessages(message.shard, kept, **told) if kept else None
 
         self.network.sift = changed
 
