@@ -212,7 +212,7 @@ LEVELS: Final = (
     ),
     Level(
         release="0.9.0",
-        messages=(peer.HistoryAllowance, peer.LogNeeds),
+        messages=(peer.HistoryAllowance, peer.LogNeeds, peer.Renewing),
         ops=commands.parts_of_level(8),
         queries=queries.names_of_level(8),
     ),

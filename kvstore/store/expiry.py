@@ -22,7 +22,7 @@ from kvstore.store.format import keys
 from kvstore.store.format.records import CHANGE_EXPIRE
 from kvstore.store.kv import mvcc
 from kvstore.store.kv.attachments import find_lease, set_lease_deadline
-from kvstore.store.kv.ops import Expire, ExpireResult
+from kvstore.store.kv.ops import Expire, ExpireResult, ExpireUntil
 from kvstore.store.leases.apply import expire_lease
 from kvstore.store.leases.ends import expire_tombstone
 from kvstore.store.locks.queue import expire_claim, expire_entry
@@ -40,19 +40,21 @@ EXPIRED_MAX: Final = 1000
 Handler = Callable[[WriteBatch, int, bytes], bool | Steps[bool]]
 
 
+@applies(ExpireUntil)
 @applies(ExpireAndNotify)
 @applies(Expire)
 def apply_expire(batch: WriteBatch, op: Expire) -> Steps[ExpireResult]:
     if op.term != batch.term:
         return ExpireResult(OK, batch.revision, 0, False)
     limit = min(op.limit, EXPIRED_MAX)
+    until_ms = min(op.until_ms, batch.clock_ms) if isinstance(op, ExpireUntil) else batch.clock_ms
     due: list[bytes] = []
     following: int | None = None
     # No deadline is stored before the cached key `batch.deadlines.start`, so scan from there. An earlier
     # start would make the engine step over the tombstones of deleted deadlines.
     for record_key, _ in batch.scan(batch.deadlines.start, keys.DEADLINE_END):
         due_ms = deadlines.parts(record_key)[0]
-        if due_ms > batch.clock_ms or len(due) == limit:
+        if due_ms > until_ms or len(due) == limit:
             following = due_ms
             break
         due.append(record_key)
@@ -62,7 +64,8 @@ def apply_expire(batch: WriteBatch, op: Expire) -> Steps[ExpireResult]:
     expired_keys: list[bytes] = []
     for record_key in due:
         due_ms, kind, subject = deadlines.parts(record_key)
-        if (yield from steps_of(_HANDLERS[kind](batch, due_ms, subject))):
+        is_extended = kind == deadlines.LEASE and _extend_lease(batch, due_ms, subject, until_ms)
+        if is_extended or (yield from steps_of(_HANDLERS[kind](batch, due_ms, subject))):
             done += 1
             if kind == deadlines.KEY:
                 expired_keys.append(subject)
@@ -70,9 +73,9 @@ def apply_expire(batch: WriteBatch, op: Expire) -> Steps[ExpireResult]:
             batch.deadlines.note(due_ms)
         if batch.spend():
             yield
-    if isinstance(op, ExpireAndNotify):
+    if isinstance(op, ExpireAndNotify | ExpireUntil):
         publish_expired(batch, expired_keys)
-    return ExpireResult(OK, batch.revision, done, following is not None and following <= batch.clock_ms)
+    return ExpireResult(OK, batch.revision, done, following is not None and following <= until_ms)
 
 
 def _expire_key(batch: WriteBatch, due_ms: int, key: bytes) -> bool:
@@ -85,12 +88,17 @@ def _expire_key(batch: WriteBatch, due_ms: int, key: bytes) -> bool:
     return True
 
 
-def _expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool | Steps[bool]:
+def _extend_lease(batch: WriteBatch, due_ms: int, lease_id: bytes, until_ms: int) -> bool:
+    """Moves the deadline of a lease that outages keep alive beyond `until_ms`."""
     lease = find_lease(batch, lease_id)
-    if lease is not None and (ends_ms := lease.ends_ms(outages.total_ms(batch))) > batch.clock_ms:
-        batch.remove_deadline(due_ms, deadlines.LEASE, lease_id)
-        set_lease_deadline(batch, lease_id, lease._replace(is_extended=True), ends_ms)
-        return True
+    if lease is None or (ends_ms := lease.ends_ms(outages.total_ms(batch))) <= until_ms:
+        return False
+    batch.remove_deadline(due_ms, deadlines.LEASE, lease_id)
+    set_lease_deadline(batch, lease_id, lease._replace(is_extended=True), ends_ms)
+    return True
+
+
+def _expire_lease(batch: WriteBatch, due_ms: int, lease_id: bytes) -> bool | Steps[bool]:
     if lease_id.startswith(ETCD_TAG):
         return etcd_leases.expire(batch, lease_id)
     return expire_lease(batch, due_ms, lease_id)

@@ -140,6 +140,7 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.DeleteAllowance(1 << 20, 1 << 22, False, True),
     peer.HistoryAllowance(1 << 20),
     peer.LogNeeds(((ShardId(3), Term(2), LogIndex(41)),)),
+    peer.Renewing(SHARD, 250),
     AuditRequest(7, 50, "flush"),
     AuditReply(
         7, 60, (AuditLine(1_772_373_900_000, "redis flushdb", "ann", "::1", {"database": "0"}, "ok"),)

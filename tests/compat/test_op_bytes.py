@@ -12,7 +12,7 @@ from kvstore.store.counters.ops import StrictCharge
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdAdvance, EtcdCountingShrink, EtcdCountingTxn
 from kvstore.store.key_index.ops import IndexKeys
-from kvstore.store.kv.ops import LowerHistoryBound, PutOptions, RangeOptions
+from kvstore.store.kv.ops import ExpireUntil, LowerHistoryBound, PutOptions, RangeOptions
 from kvstore.store.leases.ops import Grant
 from kvstore.store.locks.ops import Poll, Wait
 from kvstore.store.outages import Outage
@@ -137,6 +137,11 @@ LOWERED_OPS: dict[str, commands.Op] = {
     "lowered-bound": LowerHistoryBound(9_000),
     "lowered-replace": commands.put(b"k", b"w"),
 }
+UNTIL_OPS: dict[str, commands.Op] = {
+    "until-put": commands.put(b"k", b"v", ttl_ms=1),
+    "until-spares": ExpireUntil(1, 100, 0),
+    "until-expires": ExpireUntil(1, 100, 1 << 40),
+}
 STRICT_OPS: dict[str, commands.Op] = {
     "strict-charge": StrictCharge(1, 300, (op_samples.ANN,), strict=(b"p",)),
     "strict-no-room": StrictCharge(
@@ -183,6 +188,7 @@ def current() -> dict[str, str]:
         OUTAGE_OPS,
         WAIT_OPS,
         LOWERED_OPS,
+        UNTIL_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

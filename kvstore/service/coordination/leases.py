@@ -78,6 +78,7 @@ class Leasing:
         self._guard = backend.guard
         self._router = backend.router
         self._leases = backend.leases
+        self._renewing = backend.renewing
         self._grants = backend.lease_grants
 
     async def grant(self, context: Context, ttl_ms: int, lease_id: bytes | None = None) -> Granted:
@@ -128,10 +129,11 @@ class Leasing:
         return await self._renew(context, lease_ids)
 
     async def _renew(self, context: Context, lease_ids: Sequence[bytes]) -> list[Renewal | KvError]:
-        verdicts = await self._grants.authorize_all(context, lease_ids, writes=True)
-        pairs = list(zip(lease_ids, verdicts, strict=True))
-        allowed = [(lease_id, verdict) for lease_id, verdict in pairs if isinstance(verdict, int)]
-        renewed = iter(await self._leases.renew(allowed, context.deadline))
+        with self._renewing(lease_ids):
+            verdicts = await self._grants.authorize_all(context, lease_ids, writes=True)
+            pairs = list(zip(lease_ids, verdicts, strict=True))
+            allowed = [(lease_id, verdict) for lease_id, verdict in pairs if isinstance(verdict, int)]
+            renewed = iter(await self._leases.renew(allowed, context.deadline))
         outcomes = (next(renewed) if isinstance(verdict, int) else verdict for verdict in verdicts)
         return [outcome or LeaseNotFound(_NO_LEASE) for outcome in outcomes]
 

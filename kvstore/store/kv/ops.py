@@ -28,6 +28,7 @@ COMPACT_HISTORY: Final = 60
 SEPARATE_VALUES: Final = 104
 BOUND_HISTORY: Final = 105
 LOWER_HISTORY_BOUND: Final = 135
+EXPIRE_UNTIL: Final = 140
 EXPIRE: Final = 6
 TOUCH: Final = 62
 EXPIRING_INCR: Final = 63
@@ -203,6 +204,13 @@ class Expire(BaseOp[ExpireResult], frozen=True, tag=EXPIRE):
     SPEC = Spec(level=0, runs=Runs.ALWAYS)
     term: Positive
     limit: Positive
+
+
+class ExpireUntil(Expire, frozen=True, tag=EXPIRE_UNTIL):
+    """Spares what is due after `until_ms`, and publishes Redis' event `expired` where that is wanted."""
+
+    SPEC = Spec(level=8, runs=Runs.ALWAYS)
+    until_ms: Count
 
 
 class CompactResult(Ok):

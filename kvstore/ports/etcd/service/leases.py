@@ -17,7 +17,7 @@ from kvstore.ports.etcd.service.space import Space
 from kvstore.rules.access.grants import ADMIN
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
-from kvstore.service.lease_grants import may_read
+from kvstore.service.lease_grants import is_restricted, may_read
 from kvstore.store.etcd.ops import EtcdRenew, EtcdRenewGeneration, EtcdRevoke, EtcdRevokeGeneration
 from kvstore.store.etcd.space import PREFIX, TAG, lease_id, lease_number
 from kvstore.store.leases.apply import REVOKED
@@ -73,7 +73,13 @@ class EtcdLeases:
         token."""
         self._guard.authenticate_again(context)
         self._guard.require_user(context)
-        await self._space.open(context.deadline)
+        if self._space.is_open and not is_restricted(context.caller):
+            return await self._renew(context, numbers)  # It reads nothing, so it enters the log at once.
+        with self._backend.renewing(map(lease_id, numbers[:1])):  # All of etcd's leases have one home.
+            await self._space.open(context.deadline)
+            return await self._renew(context, numbers)
+
+    async def _renew(self, context: Context, numbers: Sequence[int]) -> list[Lease | Denied]:
         stored_ids = [lease_id(each) for each in numbers]
         verdicts = await self._backend.lease_grants.authorize_all(context, stored_ids, writes=True)
         outcomes: dict[int, Lease | Denied] = {}

@@ -12,10 +12,10 @@ from kvstore.node.replication.read_waiters import ReadWaiters
 from kvstore.node.replication.replica import Replica
 from kvstore.node.watch import positions
 from kvstore.node.watch.feed import Feed, LogCursor
-from kvstore.store import commands, expiry
+from kvstore.store import expiry
 from kvstore.store.format import records
 from kvstore.store.kv import attachments, mvcc
-from kvstore.store.kv.ops import EXPIRING_INCR, TOUCH, Expire, Touch
+from kvstore.store.kv.ops import EXPIRE_UNTIL, EXPIRING_INCR, TOUCH, Expire, ExpireUntil, Touch
 from kvstore.store.leases import ops as lease_commands
 from kvstore.store.ops import OPS, DeclaredOp
 from kvstore.store.results import Result
@@ -35,11 +35,11 @@ def expires_early() -> Iterator[None]:
     def early(batch: Any, op: Expire) -> Any:
         batch.clock_ms += AHEAD_MS
         try:
-            return (yield from carry_out(batch, op))
+            return (yield from carry_out(batch, Expire(op.term, op.limit)))
         finally:
             batch.clock_ms -= AHEAD_MS
 
-    with patch.dict(OPS, {commands.EXPIRE: DeclaredOp(Expire, early)}):
+    with patch.dict(OPS, {EXPIRE_UNTIL: DeclaredOp(ExpireUntil, early)}):
         yield
 
 

@@ -37,6 +37,8 @@ NOT_BY_CLIENTS = {
     "redis.ShrinkAndTouch": "it takes the place of WriteAndTouch only on a full disk",
     "redis.DropStaged": "it deletes only hidden records, after a refusal",
     "etcd.EtcdShrink": "from feature level 3 on, EtcdLargeShrink takes its place",
+    "kv.Expire": "from feature level 8 on, ExpireUntil takes its place",
+    "redis.ExpireAndNotify": "from feature level 8 on, ExpireUntil takes its place",
     "outages.": "leaders propose it after the faults",
     "locks.Wait": "it differs from Enter only for waiters, which no copy has",
     "locks.Poll": "it differs from Enter only for waiters, which no copy has",
@@ -163,7 +165,7 @@ def put(user: User) -> None:
     user.http("PUT", f"/v1/kv/{user.name('k', 12)}" + f"?ttl={user.ttl_s()}" * user.maybe(), user.value())
 
 
-@causes("kv", "Expire")
+@causes("kv", "ExpireUntil")
 def put_briefly(user: User) -> None:
     user.http("PUT", f"/v1/kv/{user.name('brief')}?ttl={BRIEF_S}", user.value())
 
@@ -409,11 +411,10 @@ def redis_large_command(user: User) -> None:
     user.redis(0, "MULTI", *(f"GETSET part{number} {user.value() * 100}" for number in range(9)), "EXEC")
 
 
-@causes("redis", "ExpireAndNotify")
+@causes("kv", "ExpireUntil")
 def redis_write_briefly(user: User) -> None:
     key = user.name("brief", 2)
     user.redis(1, f"SADD {key} a", f"EXPIRE {key} {BRIEF_S} NX")
-    # Rarely, because from then on no shard with a database uses the op `Expire`.
     if user.rng.random() < 0.1:
         user.redis(1, f"CONFIG SET notify-keyspace-events {user.rng.choice(('Ex', 'KEA', ''))}")
 

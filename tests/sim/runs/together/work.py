@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvstore.cli import exit_codes
-from kvstore.store.kv.ops import EXPIRE
+from kvstore.store.kv.ops import EXPIRE, EXPIRE_UNTIL
 from kvstore.types import node_of
 from tests.sim.clients.backup_clients import SHORT_PIN_MS
 from tests.sim.runs.copies.scenario import found, stop
@@ -103,7 +103,7 @@ class Expiry(Part):
             self._count += 1
 
     def is_active(self) -> bool:
-        return self._has_changed(self.harm.proposed[EXPIRE])
+        return self._has_changed(self.harm.proposed[EXPIRE] + self.harm.proposed[EXPIRE_UNTIL])
 
     def finish(self) -> None:
         if left := self.site.json("GET", "/v1/kv?prefix=brief")["items"]:

@@ -17,9 +17,9 @@ from kvstore.node.replication.calls import ReadAnswer, ReadCall, WriteCall
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.replica_clock import FOLLOWED_PACE
 from kvstore.node.replication.shard_clocks import ShardClocks
-from kvstore.store import commands, deadlines, expiry
+from kvstore.store import deadlines, expiry
 from kvstore.store.format import keys
-from kvstore.store.kv.ops import Expire
+from kvstore.store.kv.ops import EXPIRE_UNTIL, Expire, ExpireUntil
 from kvstore.store.ops import OPS, DeclaredOp
 from kvstore.store.write_batch import WriteBatch
 from kvstore.types import Term
@@ -300,7 +300,7 @@ def _expire_by_the_proposer_s_opinion(patch: pytest.MonkeyPatch) -> None:
     def unpinned(shard: Any, command: bytes, deadline: float, done: Any) -> WriteCall:
         return WriteCall(shard, deadline, done, command=command, identified=True)
 
-    patch.setitem(OPS, commands.EXPIRE, DeclaredOp(Expire, apply_expire))
+    patch.setitem(OPS, EXPIRE_UNTIL, DeclaredOp(ExpireUntil, apply_expire))
     patch.setattr(node_expiry, "pinned_call", unpinned)
 
 

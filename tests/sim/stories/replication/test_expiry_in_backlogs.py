@@ -1,0 +1,130 @@
+"""Expiry at a leader that never has applied everything."""
+
+import json
+
+import pytest
+
+from kvstore import levels
+from kvstore.core.wire import peer
+from tests.sim.clients.access_clients import bearer
+from tests.sim.stages import secured
+from tests.sim.stages.script import N1, N2, N3, Script
+from tests.sim.world import slow_apply
+
+BYTES_PER_S = 10_000
+TTL_S = 3
+
+
+def started(level=levels.EXPIRY_IN_BACKLOGS):
+    script = Script()
+    for machine in script.cluster.machines.values():
+        machine.supported = level
+    script.start()
+    script.run(2.0)
+    script.lead(N1)
+    return script
+
+
+def load(script, delay_s, *slow):
+    """Keeps the apply delay of N1, and of the other slow nodes, at about `delay_s`."""
+
+    def put(_=None):
+        script.cluster.request(N1, "PUT", "/v1/kv/bulk", {"KV-Timeout": "30s"}, bytes(1000), put)
+
+    for name in (N1, *slow):
+        slow_apply.slow_down(script.process(name), BYTES_PER_S)
+    for _ in range(int(delay_s * BYTES_PER_S / 1000)):
+        put()
+        script.run(0.005)
+
+
+def grant(script, name):
+    body = json.dumps({"id": name, "ttl": TTL_S}).encode()
+    assert script.ask(N1, "POST", "/v1/leases", body, secured.JSON).status == 201
+    return script.world.now + TTL_S
+
+
+def exists(script, name):
+    return script.ask(N1, "GET", f"/v1/leases/{name}").status == 200
+
+
+@pytest.mark.parametrize(("level", "value"), [(8, None), pytest.param(7, "1", marks=pytest.mark.slow)])
+def test_a_key_expires_during_a_bulk_load(level, value):
+    script = started(level)
+    script.ask(N1, "PUT", "/v1/kv/a?ttl=1s", b"1")
+    load(script, 0.8)
+    script.run(3.0)
+    assert script.value(N1, "a") == value
+    script.check()
+
+
+def check_a_renewal_in_time_wins(script, via, *slow):
+    due_at = grant(script, "kept")
+    grant(script, "left")
+    load(script, 0.8, *slow)
+    script.run(due_at - 0.05 - script.world.now)
+    renewal = script.ask(via, "PUT", "/v1/leases/kept/keepalive")
+    assert renewal.status == 200, "expiry has overtaken a renewal"
+    assert exists(script, "kept")
+    assert not exists(script, "left")
+
+
+def test_a_renewal_wins_that_waits_at_the_leader():
+    check_a_renewal_in_time_wins(started(), N1)
+
+
+def test_so_does_one_that_waits_at_a_follower():
+    check_a_renewal_in_time_wins(started(), N2, N2)
+
+
+@pytest.mark.slow
+def test_so_does_one_whose_read_is_forwarded():
+    script = started()
+    slow_apply.slow_down(script.process(N2), 100)
+    script.put(N1, "lag", "x" * 5000)
+    check_a_renewal_in_time_wins(script, N2)
+
+
+@pytest.mark.slow
+def test_so_does_one_that_must_be_authorized_first():
+    script = secured.secured()
+    script.run(2.0)
+    script.lead(N1)
+    script.cluster.headers = bearer(secured.ANN)
+    due_at = grant(script, "kept")
+    script.cluster.headers = bearer(secured.ROOT)
+    load(script, 0.8, N2)
+    script.run(due_at - 0.05 - script.world.now)
+    assert script.ask(N2, "PUT", "/v1/leases/kept/keepalive", b"", bearer(secured.ANN)).status == 200
+
+
+@pytest.mark.slow
+def test_a_renewal_counts_although_the_backlog_outlasts_its_timeout():
+    script = started()
+    due_at = grant(script, "kept")
+    script.run(TTL_S - 0.5)
+    slow_apply.slow_down(script.process(N1), BYTES_PER_S)
+    script.send(N1, "PUT", "/v1/kv/large", bytes(2 * BYTES_PER_S))
+    script.run(0.1)
+    assert script.ask(N1, "PUT", "/v1/leases/kept/keepalive", b"", {"KV-Timeout": "1s"}).status == 504
+    script.run(due_at + 2.5 - script.world.now)
+    assert exists(script, "kept")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fate", ["dies", "hangs"])
+def test_a_node_that_is_lost_during_a_renewal_holds_expiry_up_only_briefly(fate):
+    script = started()
+    grant(script, "kept")
+    script.ask(N1, "PUT", "/v1/kv/a?ttl=1500ms", b"1")
+    script.run(1.2)
+    script.network.sift = lambda _source, _target, each: None if type(each) is peer.ForwardWrite else each
+    script.send(N3, "PUT", "/v1/leases/kept/keepalive")
+    script.run(0.5)
+    assert script.value(N1, "a") == "1"
+    if fate == "dies":
+        script.kill(N3)
+    else:
+        script.process(N3).runtime.paused_until = script.world.now + 60
+    script.run(0.3 if fate == "dies" else 2.0)
+    assert script.value(N1, "a") is None
