@@ -28,6 +28,7 @@ class Transfers:
 
     def hand_over(self) -> None:
         """Transfer every leadership to a peer before a clean stop, to avoid election timeouts."""
+        self._host.succession.is_stopping = True
         for replica in self._host.replicas.values():
             core = replica.core
             if not core.is_leader:

@@ -9,7 +9,7 @@ answer within the default timeout: the same load would slow its successor.
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from kvstore import levels
 from kvstore.core.raft import Core
@@ -23,6 +23,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+STOPPING_S: Final = 1e6
+"""What a node reports once it has handed over to stop, so that no leadership comes back to it."""
+
 
 def lag_s(core: Core, member: ReplicaId) -> float:
     """On a leader: the member's apply delay if it lags, and else 0."""
@@ -33,11 +36,13 @@ def lag_s(core: Core, member: ReplicaId) -> float:
 class Succession:
     def __init__(self, host: Host) -> None:
         self._host = host
+        self.is_stopping = False
         self._retry_at: dict[ShardId, float] = {}
         """Writes wait during a transfer, so one that has failed is not repeated at once."""
 
     def report_ms(self, follower: Replica) -> int:
-        return int(follower.lag.delay_s * 1000) if self._host.features.has(levels.APPLY_DELAYS) else 0
+        delay_s = STOPPING_S if self.is_stopping else follower.lag.delay_s
+        return int(delay_s * 1000) if delay_s and self._host.features.has(levels.APPLY_DELAYS) else 0
 
     def may_propose(self, leader: Replica) -> bool:
         """A new leader that lags keeps writes in its queue until its followers have replied. From there they
