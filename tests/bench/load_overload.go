@@ -3,6 +3,7 @@ package main
 
 import (
 	"bufio"
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -33,6 +34,24 @@ func atRate(perS int, seconds float64, start func(number int)) {
 	}
 }
 
+const batchPuts = 200
+
+var batches sync.Map
+
+// batchOf returns a batch of puts with a TTL, whose keys begin with the prefix. It counts as one put.
+func batchOf(prefix string, value []byte) []byte {
+	if known, ok := batches.Load(prefix); ok {
+		return known.([]byte)
+	}
+	body := []byte(`{"ops":[`)
+	for i := range batchPuts {
+		body = fmt.Appendf(body, `{"op":"put","key":"%s/%d","value":"%s","ttl":3600},`, prefix, i, value)
+	}
+	body = append(body[:len(body)-1], "]}"...)
+	batches.Store(prefix, body)
+	return body
+}
+
 // plainPutter puts on a connection of its own, and replaces that after a timeout, as client libraries do.
 func plainPutter(api, address string, value []byte) func(key string) error {
 	var connection net.Conn
@@ -42,6 +61,10 @@ func plainPutter(api, address string, value []byte) func(key string) error {
 		if api == "redis" {
 			request[0] = fmt.Appendf(nil, "*3\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$%d\r\n", len(key), key, len(value))
 			request = append(request, []byte("\r\n"))
+		} else if api == "batches" {
+			request[1] = batchOf(key, value)
+			head := "POST /v1/batch HTTP/1.1\r\nHost: %s\r\nKV-Timeout: %dms\r\nContent-Length: %d\r\n\r\n"
+			request[0] = fmt.Appendf(nil, head, address, putDeadline.Milliseconds(), len(request[1]))
 		} else {
 			head := "PUT /v1/kv/%s HTTP/1.1\r\nHost: %s\r\nKV-Timeout: %dms\r\nContent-Length: %d\r\n\r\n"
 			request[0] = fmt.Appendf(nil, head, key, address, putDeadline.Milliseconds(), len(value))
@@ -56,6 +79,10 @@ func plainPutter(api, address string, value []byte) func(key string) error {
 		answer, err := http.ReadResponse(reader, nil)
 		if err != nil {
 			return false, err
+		}
+		if api == "batches" {
+			results, err := io.ReadAll(answer.Body)
+			return bytes.Count(results, []byte(`"revision"`)) == batchPuts, err
 		}
 		_, err = io.Copy(io.Discard, answer.Body)
 		return answer.StatusCode < 300, err

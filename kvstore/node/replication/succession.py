@@ -53,9 +53,10 @@ class Succession:
         return leader.core.has_committed_in_term
 
     def hand_over_if_slow(self, replica: Replica) -> None:
-        """Call this for a replica that lags."""
         host, core, now = self._host, replica.core, self._host.runtime.now()
-        if not (core.has_committed_in_term and host.features.has(levels.APPLY_DELAYS)):
+        if not (
+            replica.lag.is_lagging and core.has_committed_in_term and host.features.has(levels.APPLY_DELAYS)
+        ):
             return
         if replica.has_applied_earlier_terms and replica.lag.delay_s < host.settings.request_s:
             return

@@ -63,6 +63,8 @@ def batch(exchange: Exchange) -> None:
     if len(request.body) > service.backend.limits.batch_bytes_max:
         service.backend.guard.check_bytes("the body", "batch_bytes_max", len(request.body))
     value_bytes = api.integer_of(exchange.query, "value_bytes", 0, api.INT64_MAX) if exchange.query else None
+    if service.batches.may_be_overloaded:
+        _check_load(exchange)
     puts = bodies.plain_puts(request.headers, request.body)
     if puts and service.batches.try_puts_then(exchange, puts, partial(_on_puts_done, exchange)):
         return
@@ -76,6 +78,14 @@ def batch(exchange: Exchange) -> None:
     else:
         service.batches.acknowledge(exchange, body.shards)
         exchange.reply({"results": []})
+
+
+def _check_load(exchange: Exchange) -> None:
+    ops = exchange.body(Batch, 'an object with a list "ops"').ops
+    exchange.service.batches.check_count(len(ops))
+    if all(type(op) is BatchPut for op in ops):
+        keys = (bytes_of(op.key, op.key_b64, "key", f"$.ops[{at}]") for at, op in enumerate(ops))
+        exchange.service.batches.check_load(exchange, keys, len(exchange.request.body))
 
 
 def key_op_of(exchange: Exchange, op: BatchOp, where: str) -> Operation:

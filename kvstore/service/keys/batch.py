@@ -11,7 +11,7 @@ even if shards have split since.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
@@ -107,6 +107,19 @@ class Batches:
         """Run puts without options faster than `run_then`. Returns False, and does nothing, if any of them
         might be refused; the caller then uses `run_then`, which reports why."""
         return BulkPuts().start(self._backend, context, puts, done)
+
+    @property
+    def may_be_overloaded(self) -> bool:
+        return self._backend.overload is not None and self._backend.overload.is_refusing
+
+    def check_load(self, context: Context, keys: Iterable[bytes], byte_count: int) -> None:
+        """Refuse a whole batch of puts if the shards of all its keys would. Raises: Overloaded."""
+        backend = self._backend
+        assert backend.overload is not None
+        backend.guard.require_user(context)
+        shards = sorted(set(map(backend.router.shard_map.shard_of, keys)))
+        if refusal := backend.overload.refusal(shards, byte_count, context.deadline):
+            raise refusal
 
     def check_count(self, count: int) -> None:
         """Refuse a batch with too many operations. A port may call this early, before it converts them."""

@@ -73,7 +73,7 @@ class Stop(Part):
                 if self.site.goes_on(HAND_OVER_S) and process.runtime.is_alive:
                     self.cluster.kill(name, power_loss=False)
                     self.site.program.spawn(partial(self._start_later, name))
-                process.node.health.is_leaving = False
+                process.node.health.is_leaving = process.node.host.succession.is_stopping = False
 
     def _start_later(self, name: str) -> None:
         """An early start would hide an outage."""

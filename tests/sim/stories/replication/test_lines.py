@@ -1,0 +1,169 @@
+"""Small writes at a leader that can apply only 100 of them a second."""
+
+import json
+from collections import Counter
+from unittest.mock import patch
+
+import pytest
+from msgspec.structs import replace
+
+from kvstore import levels
+from kvstore.node.replication.overload import adds_data
+from kvstore.store import commands
+from kvstore.store.ops import OPS, Runs
+from kvstore.store.queues.ops import COMPLETE
+from kvstore.store.txn.ops import PREPARE, Txn
+from tests.sim.stages.script import N1, N2, SHARD, Script
+from tests.sim.stages.secured import JSON
+from tests.sim.world import slow_apply
+from tests.sim.world.redis_link import Link
+
+VALUE = bytes(1000)
+CAPACITY = 100
+SECOND = {"KV-Timeout": "1s"}
+
+
+def started(level=levels.WRITE_LINES, **limits):
+    script = Script(edit=lambda config: replace(config, limits=replace(config.limits, **limits)))
+    for machine in script.cluster.machines.values():
+        machine.supported = level
+    script.start()
+    script.run(2.0)
+    script.lead(N1)
+    slow_apply.slow_down(script.process(N1), CAPACITY * (len(VALUE) + 20))
+    return script
+
+
+def offer(script, load, seconds, headers=SECOND, via=N1):
+    puts = []
+    for number in range(int(load * CAPACITY * seconds)):
+        puts.append(script.send(via, "PUT", f"/v1/kv/{number % 50}", VALUE, headers))
+        script.run(1 / (load * CAPACITY))
+    return puts
+
+
+def outcomes(puts):
+    return Counter(200 if each.status == 201 else each.status for each in puts)
+
+
+def check_five_times_the_load(via):
+    script = started()
+    offer(script, 5, 2.0, via=via)
+    puts = offer(script, 5, 2.0, via=via)
+    script.run(1.0)
+    assert outcomes(puts)[200] >= 0.8 * 2 * CAPACITY, f"too few finish in time: {outcomes(puts)}"
+    assert outcomes(puts).keys() == {200, 429}
+    script.run(1.0)
+    assert script.put(N1, "later", "v", KV_Timeout="20ms").status == 201
+    script.run(0.2)
+    assert not script.process(N1).node.host.overload.lines
+    script.check()
+
+
+def test_at_five_times_the_load_most_of_the_capacity_is_used_and_no_backlog_is_left():
+    check_five_times_the_load(N1)
+
+
+@pytest.mark.slow
+def test_also_if_the_writes_are_forwarded():
+    check_five_times_the_load(N2)
+
+
+@pytest.mark.slow
+def test_refused_writes_are_absent():
+    script = started()
+    puts = offer(script, 5, 2.0)
+    script.run(3.0)
+    assert outcomes(puts)[429]
+    assert script.replica(N1).machine.revision == len(puts) - outcomes(puts)[429]
+
+
+@pytest.mark.slow
+def test_below_the_feature_level_nothing_is_refused():
+    assert 429 not in outcomes(offer(started(levels.WRITE_LINES - 1), 5, 2.0))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limits", [{}, {"shard_queue_ops_max": 100}], ids=["short", "beyond the bound"])
+def test_a_burst_that_just_fits_into_its_deadline_is_served_whole_and_in_order(limits):
+    script = started(**limits)
+    puts = offer(script, 5, 1.1, {"KV-Timeout": "5s"})
+    script.run(5.0)
+    assert [json.loads(each.response.body).get("revision") for each in puts] == [*range(1, len(puts) + 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stall", ["tablet", "disks", "process"])
+def test_one_stall_refuses_nothing(stall):
+    script = started()
+    slow_apply.recover(script.process(N1))
+    puts = offer(script, 1, 0.5)
+    if stall == "disks":
+        for machine in script.cluster.machines.values():
+            machine.disk.hung_until = script.world.now + 1.5
+    elif stall == "process":
+        script.process(N1).runtime.paused_until = script.world.now + 0.9
+    with patch.object(script.replica(N1).machine.engine, "is_stalled", lambda: stall == "tablet"):
+        puts += offer(script, 1, 3.0, {"KV-Timeout": "500ms"})
+    puts += offer(script, 1, 1.0)
+    script.run(1.0)
+    assert 429 not in outcomes(puts)
+    assert 504 in outcomes(puts) or stall == "process"
+
+
+@pytest.mark.slow
+def test_small_writes_renewals_deletes_and_redis_pass_an_overload():
+    script, replies = started(), []
+    link = Link(script.process(N2), script.world.rng, replies.append)
+    script.ask(N1, "POST", "/v1/leases", b'{"id": "l", "ttl": 60}', JSON)
+    offer(script, 5, 3.0)
+    link.send(["SET", "r", "v" * 5000])
+    others = [
+        script.send(N2, "PUT", "/v1/kv/small", b"v", SECOND),
+        script.send(N2, "PUT", "/v1/leases/l/keepalive", b"", SECOND),
+        script.send(N2, "DELETE", "/v1/kv/1", b"", SECOND),
+    ]
+    assert outcomes(offer(script, 5, 1.5))[429]
+    assert (outcomes(others), replies) == ({200: 3}, ["OK"])
+
+
+@pytest.mark.slow
+def test_a_batch_of_puts_is_refused_as_a_whole_and_a_mixed_one_in_part():
+    script = started()
+    offer(script, 5, 2.0)
+    put = {"op": "put", "key": "a", "value": "v" * 2000}
+    whole, mixed = (
+        script.send(N1, "POST", "/v1/batch", json.dumps({"ops": ops}).encode(), {"KV-Timeout": "200ms"})
+        for ops in ([put], [put, {"op": "get", "key": "b"}])
+    )
+    script.run(1.0)
+    assert (whole.status, mixed.status) == (429, 200)
+    assert json.loads(mixed.response.body)["results"][0]["status"] == 429
+
+
+@pytest.mark.slow
+def test_a_key_does_not_expire_while_the_put_that_renews_it_waits():
+    script = started()
+    script.ask(N1, "PUT", "/v1/kv/a?ttl=1s", b"1")
+    offer(script, 5, 0.8, {"KV-Timeout": "5s"})
+    assert script.ask(N1, "PUT", "/v1/kv/a?ttl=10s", b"2").status == 200
+
+
+@pytest.mark.slow
+def test_waiting_writes_follow_the_leadership():
+    script = started()
+    puts = offer(script, 5, 0.8, {"KV-Timeout": "5s"})
+    assert script.process(N1).node.host.overload.lines[SHARD].waiting
+    script.lead(N2)
+    script.run(2.0)
+    assert outcomes(puts) == {200: len(puts)}
+    assert script.replica(N2).machine.revision == len(puts)
+
+
+def test_only_the_writes_of_clients_that_add_data_wait():
+    put = commands.put(b"k", b"v")
+    assert adds_data(commands.encode(None, [Txn([], [put], [])]))
+    assert not adds_data(commands.encode(None, [Txn([], [put, [COMPLETE]], [])]))
+    assert not adds_data(commands.encode(None, [Txn([], [commands.delete(b"k")], [])]))
+    passing = [code for code, op in OPS.items() if Runs.ON_FULL_DISK in op.shape.SPEC.runs]
+    assert not adds_data(commands.encode(None, [[code] for code in (PREPARE, *passing)]))
