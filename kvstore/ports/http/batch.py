@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, TypedDict
 
@@ -10,6 +10,7 @@ import msgspec
 
 from kvstore.base.encoding import api, bodies
 from kvstore.base.encoding.bodies import Batch, BatchDelete, BatchGet, BatchIncr, BatchOp, BatchPut, bytes_of
+from kvstore.base.runtime.promises import Promise, then
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.exchange import REPLAYED, Exchange
@@ -63,8 +64,38 @@ def batch(exchange: Exchange) -> None:
     if len(request.body) > service.backend.limits.batch_bytes_max:
         service.backend.guard.check_bytes("the body", "batch_bytes_max", len(request.body))
     value_bytes = api.integer_of(exchange.query, "value_bytes", 0, api.INT64_MAX) if exchange.query else None
-    if service.batches.may_be_overloaded:
-        _check_load(exchange)
+    if service.batches.may_wait and (turn := _turn_of(exchange)) is not None:
+        then(
+            _run_after(turn, exchange, value_bytes), lambda _, error: exchange.fail(error) if error else None
+        )
+    else:
+        _run(exchange, value_bytes)
+
+
+def _turn_of(exchange: Exchange) -> Promise[None] | None:
+    request, batches = exchange.request, exchange.service.batches
+    ops: Sequence[Any] = bodies.plain_puts(request.headers, request.body)
+    if not ops:
+        ops = exchange.body(Batch, 'an object with a list "ops"').ops
+        if not all(type(op) is BatchPut for op in ops):
+            return None
+    batches.check_count(len(ops))
+    keys = (
+        op.key
+        if type(op.key) is bytes
+        else bytes_of(op.key, getattr(op, "key_b64", None), "key", f"$.ops[{position}]")
+        for position, op in enumerate(ops)
+    )
+    return batches.turn(exchange, keys, len(request.body))
+
+
+async def _run_after(turn: Promise[None], exchange: Exchange, value_bytes: int | None) -> None:
+    await turn
+    _run(exchange, value_bytes)
+
+
+def _run(exchange: Exchange, value_bytes: int | None) -> None:
+    request, service = exchange.request, exchange.service
     puts = bodies.plain_puts(request.headers, request.body)
     if puts and service.batches.try_puts_then(exchange, puts, partial(_on_puts_done, exchange)):
         return
@@ -78,14 +109,6 @@ def batch(exchange: Exchange) -> None:
     else:
         service.batches.acknowledge(exchange, body.shards)
         exchange.reply({"results": []})
-
-
-def _check_load(exchange: Exchange) -> None:
-    ops = exchange.body(Batch, 'an object with a list "ops"').ops
-    exchange.service.batches.check_count(len(ops))
-    if all(type(op) is BatchPut for op in ops):
-        keys = (bytes_of(op.key, op.key_b64, "key", f"$.ops[{at}]") for at, op in enumerate(ops))
-        exchange.service.batches.check_load(exchange, keys, len(exchange.request.body))
 
 
 def key_op_of(exchange: Exchange, op: BatchOp, where: str) -> Operation:

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
-from kvstore.base.runtime.promises import then
+from kvstore.base.runtime.promises import Promise, then
 from kvstore.errors import Denied, InvalidArgument, ShardSealed, TooLarge
 from kvstore.levels import LONG_KEYS
 from kvstore.node.replication.calls import Answer, ReadAnswer, in_doubt
@@ -109,17 +109,21 @@ class Batches:
         return BulkPuts().start(self._backend, context, puts, done)
 
     @property
-    def may_be_overloaded(self) -> bool:
-        return self._backend.overload is not None and self._backend.overload.is_refusing
+    def may_wait(self) -> bool:
+        """Whether some shard that this node leads is behind in applying."""
+        return self._backend.overload is not None and bool(self._backend.overload.lines)
 
-    def check_load(self, context: Context, keys: Iterable[bytes], byte_count: int) -> None:
-        """Refuse a whole batch of puts if the shards of all its keys would. Raises: Overloaded."""
+    def turn(self, context: Context, keys: Iterable[bytes], byte_count: int) -> Promise[None] | None:
+        """`Overload.turn`, for a batch that only puts these keys."""
         backend = self._backend
         assert backend.overload is not None
         backend.guard.require_user(context)
-        shards = sorted(set(map(backend.router.shard_map.shard_of, keys)))
-        if refusal := backend.overload.refusal(shards, byte_count, context.deadline):
-            raise refusal
+        shard_map, shards = backend.router.shard_map, set[ShardId]()
+        for shard in map(shard_map.shard_of, keys):
+            shards.add(shard)
+            if len(shards) == shard_map.count or shard not in backend.overload.lines:
+                break
+        return backend.overload.turn(sorted(shards), byte_count, context.deadline)
 
     def check_count(self, count: int) -> None:
         """Refuse a batch with too many operations. A port may call this early, before it converts them."""

@@ -6,19 +6,27 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from tests.sim.world.cluster import Process
 
+SLICE_S = 0.04
 
-def slow_down(process: Process, bytes_per_s: float) -> None:
-    """Each replica applies one entry at a time, and first waits in proportion to its size."""
+
+def slow_down(process: Process, bytes_per_s: float, shard: int | None = None) -> None:
+    """Each replica, or that of `shard`, applies one entry at a time, in slices that last as its size asks."""
     host, due_at = process.node.host, dict[Replica, float]()
+
+    def work_on(replica: Replica) -> None:
+        if (left_s := due_at.get(replica, 0.0) - host.runtime.now()) > 0:
+            replica.slice_count += 1
+            host.runtime.call_later(min(left_s + 1e-4, SLICE_S), work_on, replica)
+        else:
+            host.mark_dirty(replica)
 
     def apply_slice(replica: Replica) -> bool:
         now = host.runtime.now()
-        if not replica.committed:
+        if not replica.committed or shard not in (None, replica.shard):
             return Host._apply_slice(host, replica)
         if replica not in due_at:
-            wait_s = len(replica.committed[0].payload) / bytes_per_s
-            due_at[replica] = now + wait_s
-            host.runtime.call_later(wait_s + 1e-4, host.mark_dirty, replica)
+            due_at[replica] = now + len(replica.committed[0].payload) / bytes_per_s
+            work_on(replica)
         if now < due_at[replica]:
             return False
         limits, applied = replica.limits, replica.machine.applied

@@ -2,7 +2,7 @@
 
 | read | the follower must be |
 |---|---|
-| stale, or of a watch | *fit*: a sound voter that is neither cut off nor held up by its disk |
+| stale, or of a watch | *fit*: a sound voter that is neither cut off nor held up by its disk or its backlog |
 | linearizable | *current*: also keeping up with its leader, and neither of the two is disputed |
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from kvstore import levels
 from kvstore.node.replication.calls import ReadCall
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.lag import LAG_S
@@ -40,7 +41,9 @@ class FollowerReads:
             follower.core.is_voter
             and follower.may.serve
             and not self._leaders.is_cut_off(follower)
-            and not (follower.lag.is_lagging and self._waits_for_disk(follower))
+            and not (
+                follower.lag.is_lagging and (self._waits_for_disk(follower) or self._applies_late(follower))
+            )
         )
 
     def keeps_up(self, follower: Replica) -> bool:
@@ -53,3 +56,10 @@ class FollowerReads:
         """Lag from a slow link does not count: asking the leader for the changes would send them over that
         link twice."""
         return follower.core.leader is not None and self._host.log.busy_s(self._host.runtime.now()) > LAG_S
+
+    def _applies_late(self, follower: Replica) -> bool:
+        core = follower.core
+        has_backlog = (
+            follower.machine.applied < min(core.commit, core.synced) and not follower.may_defer_apply
+        )
+        return has_backlog and core.leader is not None and self._host.features.has(levels.APPLY_DELAYS)

@@ -83,13 +83,21 @@ def test_below_the_feature_level_nothing_is_refused():
     assert 429 not in outcomes(offer(started(levels.WRITE_LINES - 1), 5, 2.0))
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("limits", [{}, {"shard_queue_ops_max": 100}], ids=["short", "beyond the bound"])
-def test_a_burst_that_just_fits_into_its_deadline_is_served_whole_and_in_order(limits):
-    script = started(**limits)
+def check_a_burst_is_served(script):
     puts = offer(script, 5, 1.1, {"KV-Timeout": "5s"})
     script.run(5.0)
-    assert [json.loads(each.response.body).get("revision") for each in puts] == [*range(1, len(puts) + 1)]
+    revisions = [json.loads(each.response.body).get("revision") for each in puts]
+    assert revisions == [*range(1, len(puts) + 1)], "writes were refused or reordered"
+
+
+@pytest.mark.slow
+def test_a_burst_that_just_fits_into_its_deadline_is_served_whole_and_in_order():
+    check_a_burst_is_served(started())
+
+
+@pytest.mark.slow
+def test_also_beyond_the_bound_of_the_line():
+    check_a_burst_is_served(started(shard_queue_ops_max=100))
 
 
 @pytest.mark.slow
@@ -109,6 +117,24 @@ def test_one_stall_refuses_nothing(stall):
     script.run(1.0)
     assert 429 not in outcomes(puts)
     assert 504 in outcomes(puts) or stall == "process"
+
+
+@pytest.mark.slow
+def test_nor_does_one_long_entry():
+    script = started()
+    script.send(N1, "PUT", "/v1/kv/long", 2 * CAPACITY * VALUE)
+    puts = offer(script, 0.1, 4.0, {"KV-Timeout": "500ms"})
+    assert outcomes(puts).keys() == {200, 504}
+
+
+@pytest.mark.slow
+def test_a_leader_that_needs_a_second_for_an_entry_is_protected_too():
+    script = started()
+    for _ in range(8):
+        puts = [script.send(N1, "PUT", f"/v1/kv/{each}", VALUE, SECOND) for each in range(2 * CAPACITY)]
+        script.run(1.0)
+    assert outcomes(puts)[429]
+    assert script.replica(N1).lag.delay_s < 1
 
 
 @pytest.mark.slow

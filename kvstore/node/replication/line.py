@@ -1,0 +1,154 @@
+"""The writes that wait before the log of a leader that is behind in applying.
+
+They enter the log in order, at the pace of applying. That alone makes none of them finish later.
+
+The shard is *overloaded* once a write has reached its deadline in the line. From then on the smallest writes
+go first, and those that would finish late are refused at once. A leader that applies nothing at all has a
+stall, which says nothing about its load. Its writes enter the log as if there were no line.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from kvstore.errors import Overloaded
+from kvstore.node.replication.lag import LAG_S
+from kvstore.node.replication.replica import Replica
+
+DELAY_S: Final = 0.2
+"""The apply delay that a line aims at. It covers a few ticks, so the leader never runs out of entries."""
+PACE_TICKS: Final = 10
+"""The pace is the mean of this many ticks in which entries were finished."""
+
+
+class Waiting(NamedTuple):
+    """Either `start` or `refuse` is called, once."""
+
+    byte_count: int
+    deadline: float
+    arrived_at: float
+    start: Callable[[], None]
+    refuse: Callable[[Overloaded], None]
+
+    @property
+    def size(self) -> int:
+        """Writes count as equally large within a factor of two."""
+        return self.byte_count.bit_length()
+
+
+class Pace:
+    """How fast a replica applies while it has entries."""
+
+    def __init__(self, replica: Replica) -> None:
+        self._replica = replica
+        self.bytes_per_s = 0.0
+        """0 until an entry has been finished."""
+        self.steady_since = math.inf
+        """Since when entries are being finished, without a stall."""
+        self._samples: deque[tuple[int, float]] = deque(maxlen=PACE_TICKS)
+        """The bytes that were applied by each tick, and the time that they took."""
+        self._worked_s = self._idle_s = 0.0
+        """For how long the replica has applied without finishing an entry, and has not applied at all."""
+        self._applied_bytes, self._slice_count = replica.applied_bytes, replica.slice_count
+
+    @property
+    def is_stalled(self) -> bool:
+        return self._idle_s >= DELAY_S
+
+    def on_tick(self, passed_s: float, now: float) -> None:
+        replica = self._replica
+        byte_count, self._applied_bytes = replica.applied_bytes - self._applied_bytes, replica.applied_bytes
+        has_worked, self._slice_count = replica.slice_count > self._slice_count, replica.slice_count
+        self._idle_s = 0.0 if has_worked else self._idle_s + passed_s
+        self._worked_s += passed_s * has_worked
+        if self.is_stalled:
+            self.steady_since = math.inf
+        if not (byte_count and self._worked_s):
+            return
+        worked_s, self._worked_s = self._worked_s, 0.0
+        self.steady_since = min(self.steady_since, now - min(worked_s, DELAY_S))
+        if not replica.lag.delay_s:
+            # It has run out of entries, so it is at least this fast.
+            if byte_count <= self.bytes_per_s * worked_s:
+                return
+            self._samples.clear()
+        self._samples.append((byte_count, worked_s))
+        counts, times_s = zip(*self._samples, strict=True)
+        self.bytes_per_s = sum(counts) / sum(times_s)
+
+
+class Line:
+    def __init__(self, replica: Replica, now: float) -> None:
+        self.replica = replica
+        self.waiting: deque[Waiting] = deque()
+        self._bytes_by_size: Counter[int] = Counter()
+        self._pace = Pace(replica)
+        self._credit_bytes = 0.0
+        """How much more may enter the log before the next tick."""
+        self._overloaded_until = self._ticked_at = now
+
+    def is_overloaded(self, now: float) -> bool:
+        return now < self._overloaded_until
+
+    def offer(self, write: Waiting, now: float) -> None:
+        self._add(write, now)
+        while self.waiting and (self._credit_bytes > 0 or (self._is_full and not self.is_overloaded(now))):
+            self._start_next()
+
+    def on_tick(self, now: float) -> None:
+        pace, delay_s = self._pace, self.replica.lag.delay_s
+        passed_s, self._ticked_at = now - self._ticked_at, now
+        pace.on_tick(passed_s, now)
+        if any(each.deadline <= now and each.arrived_at >= pace.steady_since for each in self.waiting):
+            self._overloaded_until = now + LAG_S
+        if self.is_overloaded(now):
+            self._shed(now)
+        # Beyond the aim, less enters the log than is applied. Below it, more does.
+        work_s = min(DELAY_S, passed_s * DELAY_S / delay_s) if delay_s else DELAY_S
+        self._credit_bytes = min(0.0, self._credit_bytes) + pace.bytes_per_s * work_s
+        if (pace.is_stalled and not self.is_overloaded(now)) or not (delay_s or pace.bytes_per_s):
+            self._credit_bytes = math.inf
+        while self.waiting and (self._credit_bytes > 0 or self.waiting[0].deadline <= now):
+            self._start_next()
+
+    def start_all(self) -> None:
+        while self.waiting:
+            self._start_next()
+
+    @property
+    def _is_full(self) -> bool:
+        """The whole line must fit into the shard's queue, beside the writes that have passed it."""
+        limits, byte_count = self.replica.limits, self._bytes_by_size.total()
+        return 2 * len(self.waiting) > limits.queue_ops_max or 2 * byte_count > limits.queue_bytes_max
+
+    def _add(self, write: Waiting, now: float) -> None:
+        if self.is_overloaded(now) and (self._is_full or self._would_be_late(write, now)):
+            self._overloaded_until = now + LAG_S
+            detail = f"shard {self.replica.shard} gets more writes than it can apply in time"
+            write.refuse(Overloaded(detail, retry_after=1))
+        else:
+            self.waiting.append(write)
+            self._bytes_by_size[write.size] += write.byte_count
+
+    def _would_be_late(self, write: Waiting, now: float) -> bool:
+        """Half of a write's time is kept for the error of this estimate, and for its way here and back."""
+        ahead_bytes = sum(count for size, count in self._bytes_by_size.items() if size <= write.size)
+        spare_s = (write.deadline - now) / 2 - self.replica.lag.delay_s
+        return spare_s <= 0 or ahead_bytes > spare_s * self._pace.bytes_per_s
+
+    def _shed(self, now: float) -> None:
+        writes = sorted(self.waiting, key=lambda each: each.size)
+        self.waiting.clear()
+        self._bytes_by_size.clear()
+        for write in writes:
+            self._add(write, now)
+
+    def _start_next(self) -> None:
+        write = self.waiting.popleft()
+        self._bytes_by_size[write.size] -= write.byte_count
+        # What starts without credit is not owed, or the line would stand still long after the backlog.
+        self._credit_bytes = max(0.0, self._credit_bytes) - write.byte_count
+        write.start()
