@@ -10,7 +10,8 @@ from kvstore.base.http.messages import Response
 from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.base.runtime.protocols import Lane
 from kvstore.server.process import HAND_OVER_S
-from kvstore.types import NodeId
+from kvstore.types import NodeId, node_of
+from tests.sim.world import slow_apply
 from tests.sim.world.cluster import SimCluster
 from tests.sim.world.network import Link
 
@@ -19,6 +20,8 @@ PACKET_BYTES = 1400
 BACKLOG_BYTES = 4 << 20
 CATCH_UP_S = 10.0
 """A thin link needs this long for the backlog."""
+SLOW_BYTES_PER_S = 5000
+FAILOVER_S = 3.0
 WASTE_MAX = 1.3
 """A node that catches up may be sent this multiple of its backlog."""
 
@@ -307,6 +310,43 @@ class RollingRestart(ThinLink):
         return json.loads((await self._ask(name, "GET", f"/v1/nodes/{name}/can-stop")).body).get("can_stop")
 
 
+class SlowApply(Lasting):
+    """A follower has the whole log, and needs a minute to apply it. Then its leader stops or dies."""
+
+    mark_s = 8.0
+    stays_ready = True
+
+    async def prepare(self) -> None:
+        self._shard = self.rng.choice(self.cluster.shard_map.shards)
+        leader = self.cluster.leader_of(self._shard)
+        voters = leader.node.host.replicas[self._shard].core.configuration.voters
+        self.sick = self.rng.choice([each for each in map(node_of, voters) if each != leader.name])
+        self.others = [name for name in self.cluster.node_ids() if name != self.sick]
+
+    async def run(self) -> None:
+        target = f"/v1/kv/{self.cluster.key_in(self._shard, 'backlog')}"
+        slow_apply.slow_down(self.cluster.processes[self.sick], SLOW_BYTES_PER_S, self._shard)
+        for _ in range(60):
+            await self._ask(self.others[0], "PUT", target, bytes(SLOW_BYTES_PER_S))
+        await self.world.sleep(2.0)
+        leader = self.cluster.leader_of(self._shard)
+        self.excused.add(leader.name)
+        if stops := self._draw("stops", True, False):
+            leader.node.health.is_leaving = True
+            leader.node.transfers.hand_over()
+            await self.world.sleep(HAND_OVER_S)
+        self.cluster.kill(leader.name, power_loss=False)
+        await self.world.sleep(0.01)
+        began, via = self.world.now, next(name for name in self.others if name != leader.name)
+        response = await self._ask(via, "PUT", target)
+        if response.status != 200 or self.world.now - began > (USUAL_PUT_S if stops else FAILOVER_S):
+            self.failures.append(f"writes wait for the backlog of {self.sick}")
+        self.cluster.start(leader.name)
+
+    def end(self) -> None:
+        slow_apply.recover(self.cluster.processes[self.sick])
+
+
 FAULTS: dict[str, type[Lasting]] = {
     "healthy": Healthy,
     "thin_link": ThinLink,
@@ -323,6 +363,7 @@ FAULTS: dict[str, type[Lasting]] = {
     "hung_disk": HungDisk,
     "cut_off_node": CutOffNode,
     "lagging_node": LaggingNode,
+    "slow_apply": SlowApply,
 }
 
 

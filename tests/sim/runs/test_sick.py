@@ -9,7 +9,7 @@ from tests.sim.runs.aim import Aim
 from tests.sim.runs.scenario import FAULT_PHASE_S
 from tests.sim.runs.sick import Sick
 
-SLOW = ("hung_node", "hung_disk", "cut_off_node")
+SLOW = ("hung_node", "hung_disk", "cut_off_node", "slow_apply")
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from random import Random
 from kvstore.core.raft.quorum import majority
 from kvstore.types import NodeId, ShardId, node_of
 from tests.sim.runs.together.site import Site
+from tests.sim.world import slow_apply
 from tests.sim.world.threads import sleep
 
 NODES_MIN = {
@@ -18,6 +19,7 @@ NODES_MIN = {
     "one_after_another": 1,
     "slow_disks": 1,
     "hung_disks": 1,
+    "slow_apply": 1,
     "split": 1,
     "cut_off_leader": 3,
     "lost_majority": 3,
@@ -25,6 +27,7 @@ NODES_MIN = {
     "transfers": 3,
 }
 """Each trouble is a method of `Troubles`, and needs this many nodes. `move` needs one without a replica."""
+LOAD_BYTES = 1000
 AFTERMATH_S = 1.0
 """Requests that a trouble has held up arrive within this time after it."""
 
@@ -104,6 +107,26 @@ class Troubles:
         for name in names:
             self._cluster.machines[name].disk.hung_until = self._world.now + seconds
         sleep(seconds)
+
+    def slow_apply(self) -> None:
+        """Loaders keep the leader, or all nodes, from ever having applied everything. The shard serves."""
+        cluster, names = self._cluster, self._rng.choice(([self._leader()], self._cluster.node_ids()))
+        until, via = self._world.now + 2 * self._length_s(), self._rng.choice(cluster.node_ids())
+        target = f"/v1/kv/{cluster.key_in(self._shard(), 'bulk')}"
+
+        def load(_: object = None) -> None:
+            if self._world.now < until:
+                cluster.request(
+                    via, "PUT", target, {}, bytes(LOAD_BYTES), lambda _: self._world.after(0.01, load)
+                )
+
+        for name in names:
+            slow_apply.slow_down(cluster.processes[name], 20 * LOAD_BYTES)
+        for number in range(self._rng.choice((4, 10, 30))):
+            self._world.after(0.02 * number, load)
+        sleep(until - self._world.now)
+        for name in names:
+            slow_apply.recover(cluster.processes[name])
 
     def split(self) -> None:
         """Half of the splits meet an outage, at about the time of the seal."""

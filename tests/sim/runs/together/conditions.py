@@ -13,6 +13,7 @@ from kvstore.types import NodeId, node_of
 from tests.sim.faults.lasting import BrokenPair, SlowDisk
 from tests.sim.runs.together.harm import COLD, FRESH_S
 from tests.sim.runs.together.part import Part
+from tests.sim.world import slow_apply
 from tests.sim.world.bad_blocks import DAMAGED, RIGHT, WRONG, mark_of
 
 FREE_BYTES_MIN = 16 << 20
@@ -137,6 +138,20 @@ class Stalled(Condition):
                     if node_of(each.me) == name and each.led_term is None:
                         stall.enter_context(patch.object(each.machine.engine, "is_stalled", lambda: True))
                 self._last_a_while(f"the followers on {name} are stalled", name, lasts_s=(1.0, 4.0))
+
+
+class SlowApply(Condition):
+    """Again and again, a node applies slowly, whether it leads or follows."""
+
+    share = 0.2
+
+    def run(self) -> None:
+        name = self.site.some_node()
+        while self.site.goes_on(self.rng.uniform(0.5, 6)):
+            if process := self.cluster.processes.get(name):
+                slow_apply.slow_down(process, self.rng.choice((300, 3_000)))
+                self._last_a_while(f"{name} applies slowly", name, lasts_s=(2.0, 8.0))
+                slow_apply.recover(process)
 
 
 class BrokenLink(Condition):

@@ -74,6 +74,7 @@ PARTS: dict[str, type[Part]] = {
     "full": conditions.Full,
     "slow": conditions.Slow,
     "stalled": conditions.Stalled,
+    "slow_apply": conditions.SlowApply,
     "broken_link": conditions.BrokenLink,
     "damage": conditions.DamagedBlock,
     "wrong_value": conditions.WrongValue,
