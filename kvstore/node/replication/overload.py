@@ -42,13 +42,15 @@ class Overload:
         self._host = host
         self.lines: dict[ShardId, Line] = {}
         """Only the leaders that are behind in applying have one."""
+        self._starting: Call | None = None
         self._passes: set[tuple[ShardId, float]] = set()
         """The requests that have had their `turn`. Their writes are known by shard and deadline."""
 
     def holds(self, replica: Replica, call: Call) -> bool:
         """Whether the write must not enter the log now. It then has failed, or will be proposed again."""
         line, now = self.lines.get(replica.shard), self._host.runtime.now()
-        if line is None or (replica.shard, call.deadline) in self._passes or not adds_data(call.payload):
+        has_waited = call is self._starting or (replica.shard, call.deadline) in self._passes
+        if line is None or has_waited or not adds_data(call.payload):
             return False
         start = partial(self._propose, replica, call)
         line.offer(Waiting(len(call.payload), call.deadline, now, start, call.fail), now)
@@ -96,7 +98,9 @@ class Overload:
 
     def _propose(self, replica: Replica, call: Call) -> None:
         if self._leads(replica):
-            self._host.propose(replica, call, has_waited=True)
+            self._starting = call
+            self._host.propose(replica, call)
+            self._starting = None
         else:
             replica.reroute(call)
 
