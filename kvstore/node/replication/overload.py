@@ -23,7 +23,7 @@ from kvstore.store.leases.ops import Grant, GrantTo
 from kvstore.store.ops import OPS, Packed, Runs
 from kvstore.store.queues.ops import COMPLETE, Enqueue
 from kvstore.store.txn.ops import TXN, Txn
-from kvstore.types import META_SHARD, ShardId
+from kvstore.types import META_SHARD, ShardId, Term
 
 if TYPE_CHECKING:
     from kvstore.node.replication.host import Host
@@ -52,7 +52,7 @@ class Overload:
         has_waited = call is self._starting or (replica.shard, call.deadline) in self._passes
         if line is None or has_waited or not adds_data(call.payload):
             return False
-        start = partial(self._propose, replica, call)
+        start = partial(self._propose, replica, replica.led_term, call)
         line.offer(Waiting(len(call.payload), call.deadline, now, start, call.fail), now)
         return True
 
@@ -96,8 +96,8 @@ class Overload:
         if self._passes:
             self._passes = {each for each in self._passes if each[1] > now and each[0] in self.lines}
 
-    def _propose(self, replica: Replica, call: Call) -> None:
-        if self._leads(replica):
+    def _propose(self, replica: Replica, term: Term | None, call: Call) -> None:
+        if self._leads(replica) and replica.led_term == term:
             self._starting = call
             self._host.propose(replica, call)
             self._starting = None

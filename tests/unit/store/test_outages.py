@@ -7,6 +7,7 @@ import pytest
 from kvstore.store import commands
 from kvstore.store.etcd.ops import EtcdRenew
 from kvstore.store.etcd.space import lease_id
+from kvstore.store.kv.ops import ExpireUntil
 from kvstore.store.leases import ops as leases
 from kvstore.store.locks import ops as locks
 from kvstore.store.outages import Outage
@@ -82,3 +83,14 @@ def test_keys_and_delays_run_on_behind_many_extended_jobs(tablet):
     assert tablet.get(b"k") is None
     taken = next(each for _ in range(5) if (each := tablet.run(TAKE)[0]) != queues.TAKE_AGAIN)
     assert [queues.TakenRow(*row).item for row in taken[2]] == [[b"delayed"]]
+
+
+def test_an_expiry_spares_a_lease_that_an_outage_keeps_beyond_its_time(tablet):
+    ends_ms = tablet.clock_ms + TTL_MS + 500
+    _, is_held = lease(tablet)
+    tablet.run(Outage(500))
+    tablet.clock_ms = ends_ms + 1000
+    tablet.run(ExpireUntil(tablet.term, 10, ends_ms - 1))
+    assert is_held()
+    tablet.run(ExpireUntil(tablet.term, 10, ends_ms))
+    assert not is_held()
