@@ -103,5 +103,7 @@ def dead(role: Role) -> None:
             )
         return
     uptime.wait(hold.key, silent_at, role.ttl_s + LATE_S, QUEUE_EDGES_S if role.kind == "job" else EDGES_S)
+    if role.troubles.backlog_s:
+        sleep(role.troubles.backlog_s)
     if hold.is_held():
         role.fail(f"a holder that died at {silent_at:.2f} still has its hold")

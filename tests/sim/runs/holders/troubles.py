@@ -27,7 +27,7 @@ NODES_MIN = {
     "transfers": 3,
 }
 """Each trouble is a method of `Troubles`, and needs this many nodes. `move` needs one without a replica."""
-LOAD_BYTES = 1000
+LOAD_BYTES, LOADS_PER_S = 1000, 20
 AFTERMATH_S = 1.0
 """Requests that a trouble has held up arrive within this time after it."""
 
@@ -39,6 +39,9 @@ class Troubles:
         self._key = b""
         self.calm_since = 0.0
         """Infinite during a trouble."""
+        self.backlog_s = 0.0
+        """By how much expiry may be late now: it waits for one round of the loaders, and applies behind
+        another."""
 
     def strike(self, kind: str, key: bytes) -> None:
         """Aims a trouble at the key's shard, and returns when it is over."""
@@ -49,7 +52,7 @@ class Troubles:
             sleep(0.1)
         sleep(AFTERMATH_S)
         self._world.note("calm")
-        self.calm_since = self._world.now
+        self.calm_since, self.backlog_s = self._world.now, 0.0
 
     def wait_for_calm(self) -> float:
         while self.calm_since == math.inf:
@@ -121,8 +124,10 @@ class Troubles:
                 )
 
         for name in names:
-            slow_apply.slow_down(cluster.processes[name], 20 * LOAD_BYTES)
-        for number in range(self._rng.choice((4, 10, 30))):
+            slow_apply.slow_down(cluster.processes[name], LOADS_PER_S * LOAD_BYTES)
+        loader_count = self._rng.choice((4, 10, 30))
+        self.backlog_s = 2 * loader_count / LOADS_PER_S
+        for number in range(loader_count):
             self._world.after(0.02 * number, load)
         sleep(until - self._world.now)
         for name in names:

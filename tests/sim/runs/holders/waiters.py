@@ -54,7 +54,7 @@ def hung(role: Role) -> None:
     bound_s = max(role.ttl_s, *ttls_s) * (1 if is_in_step else 2) + LATE_S
     while waiter.is_alive() and "living" not in line.fences:
         late_s = role.uptime.counted_s_min(line.key, silent_at) - bound_s
-        if late_s > (0.0 if troubles.calm_since <= silent_at else PICKUP_S):
+        if late_s > (0.0 if troubles.calm_since <= silent_at else PICKUP_S + troubles.backlog_s):
             role.fail(f"the living waiter is not served behind {count} that hang since {silent_at:.2f}")
             return
         holders = line.holders()
