@@ -9,6 +9,7 @@ from kvstore.core.raft import Core, progress, replication
 from kvstore.core.raft.progress import Progress, ProgressState
 from kvstore.node import safety
 from kvstore.node.health import Check
+from kvstore.node.moves import transfers
 from kvstore.node.parts.readiness import ReplicaReadiness
 from kvstore.node.replication.lag import Lag
 from kvstore.node.snapshots.transfer import Flow
@@ -66,7 +67,7 @@ def lag_not_noticed() -> Iterator[None]:
     sign="wait for a transfer",
 )
 def transfer_ignores_lag() -> Iterator[None]:
-    with patch.object(Core, "keeps_up", lambda self, member: True):
+    with patch.object(Core, "keeps_up", lambda *_: True), patch.object(transfers, "lag_s", lambda *_: 0.0):
         yield
 
 
