@@ -102,10 +102,13 @@ async def test_a_peer_is_reached_behind_two_addresses_that_accept_and_hang(dns, 
 async def test_a_peer_is_reached_behind_an_address_that_accepts_and_closes(dns, tmp_path):
     dns.records[NAME], made = ["127.0.0.2", "127.0.0.1"], Certificates(tmp_path)
     ours, theirs = speaking(N1, made.node("n1")), speaking(N2, made.node("n2"))
-    async with running(theirs), running(ours):
-        async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.2", theirs.port):
-            ours.links.set_addresses({N2: f"{NAME}:{theirs.port}"})
-            await until(lambda: ours.links.is_connected(N2))
+    async with (
+        running(theirs),
+        running(ours),
+        await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.2", theirs.port),
+    ):
+        ours.links.set_addresses({N2: f"{NAME}:{theirs.port}"})
+        await until(lambda: ours.links.is_connected(N2))
 
 
 @pytest.mark.parametrize("dialler", DIALLERS)

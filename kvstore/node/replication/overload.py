@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvstore import levels
 from kvstore.base.runtime.promises import Promise
-from kvstore.node.replication.calls import Call
+from kvstore.node.replication.calls import WriteCall
 from kvstore.node.replication.line import Line, Waiting
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
@@ -42,18 +42,18 @@ class Overload:
         self._host = host
         self.lines: dict[ShardId, Line] = {}
         """Only the leaders that are behind in applying have one."""
-        self._starting: Call | None = None
+        self._starting: WriteCall | None = None
         self._passes: set[tuple[ShardId, float]] = set()
         """The requests that have had their `turn`. Their writes are known by shard and deadline."""
 
-    def holds(self, replica: Replica, call: Call) -> bool:
+    def holds(self, replica: Replica, call: WriteCall) -> bool:
         """Whether the write must not enter the log now. It then has failed, or will be proposed again."""
         line, now = self.lines.get(replica.shard), self._host.runtime.now()
         has_waited = call is self._starting or (replica.shard, call.deadline) in self._passes
-        if line is None or has_waited or not adds_data(call.payload):
+        if line is None or has_waited or not adds_data(call.command):
             return False
         start = partial(self._propose, replica, replica.led_term, call)
-        line.offer(Waiting(len(call.payload), call.deadline, now, start, call.fail), now)
+        line.offer(Waiting(len(call.command), call.deadline, now, start, call.fail), now)
         return True
 
     def turn(self, shards: Collection[ShardId], byte_count: int, deadline: float) -> Promise[None] | None:
@@ -96,7 +96,7 @@ class Overload:
         if self._passes:
             self._passes = {each for each in self._passes if each[1] > now and each[0] in self.lines}
 
-    def _propose(self, replica: Replica, term: Term | None, call: Call) -> None:
+    def _propose(self, replica: Replica, term: Term | None, call: WriteCall) -> None:
         if self._leads(replica) and replica.led_term == term:
             self._starting = call
             self._host.propose(replica, call)
