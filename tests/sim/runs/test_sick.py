@@ -38,3 +38,9 @@ def test_a_decision_arrives_although_the_links_of_its_relay_went_silent_too():
 @pytest.mark.always
 def test_a_transaction_that_admission_refuses_succeeds_when_retried(seed):
     assert not run_seed(seed, kind=Sick).failures
+
+
+@pytest.mark.slow
+@pytest.mark.always
+def test_a_small_budget_for_the_kept_log_makes_no_snapshot_begin_again():
+    assert not run_seed(11000014, kind=Sick).failures
