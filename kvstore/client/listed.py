@@ -14,6 +14,8 @@ class _Listed(msgspec.Struct, kw_only=True, gc=False):
 
     key: bytes
     value: bytes = b""
+    value_b64: None = None
+    """Only JSON has it, so a page with it is left to the general decoder."""
     revision: int
     create_revision: int = 0
     version: int = 0
@@ -40,6 +42,6 @@ def page_of(body: bytes) -> tuple[list[Item], str | None, str | None] | None:
     """Return the items, the cursor and the position, or None if `body` is not such a page in MessagePack."""
     try:
         page = _decode(body)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
     return msgspec.convert(page.items, list[Item], from_attributes=True), page.next, page.pos

@@ -87,6 +87,8 @@ class AsyncClient(BaseClient[Scan, Watch, Lock]):
     queues = awaited(Commands.queues)
 
     def _set_up_coalescing(self, is_direct: bool) -> None:
+        if is_direct:
+            from kvstore.client import eager  # noqa: F401 - so that no call holds up the event loop with an import
         self._call = Coalescer(self._driver).call  # type: ignore[method-assign, assignment]
 
     async def __aenter__(self) -> AsyncClient:

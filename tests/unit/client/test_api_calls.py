@@ -73,6 +73,11 @@ def test_a_page_in_msgpack_has_all_fields_without_a_loop_in_python(fields, expec
     assert page == ([replace(Item(b"\xff", b"", 7, 5, 2), **expected)], "c", "p")
 
 
+def test_a_page_that_a_proxy_has_converted_from_json_keeps_its_values() -> None:
+    body = codec.pack({"items": [{"key": b"k", "value_b64": "gA==", "revision": 7}]})
+    assert page_in(body, codec.MSGPACK).items[0].value == b"\x80"
+
+
 def test_a_page_may_come_as_json() -> None:
     body = {"items": [{"key": "k", "value_b64": "gA==", "revision": 7}], "next": None, "pos": "p"}
     assert page_in(json.dumps(body).encode(), "application/json") == (
@@ -82,7 +87,11 @@ def test_a_page_may_come_as_json() -> None:
     )
 
 
-@pytest.mark.parametrize("body", [b"", codec.pack({}), codec.pack({"items": [{"key": b"k"}]})])
+@pytest.mark.parametrize(
+    "body",
+    [b"", codec.pack({}), codec.pack({"items": [{"key": b"k"}]}), b"\x81\xa1x" + b"\x91" * 100_000],
+    ids=len,
+)
 def test_a_page_that_violates_the_api_is_garbled(body: bytes) -> None:
     with pytest.raises(codec.Garbled):
         page_in(body, codec.MSGPACK)
