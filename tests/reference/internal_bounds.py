@@ -230,7 +230,6 @@ base.tls.transport: RECORD_BYTES_MAX
 core.raft.progress: WINDOW_BYTES_MIN
 core.wal.reclaim: READ_BYTES_MAX
 core.wal.wal: PIECES_MAX
-core.wal.recovery: INVENTORY_BYTES_MAX
 core.wal.segment: IDENTITY_BYTES_MAX
 core.wire.peer: FRAME_BYTES_MAX
 core.wire.scrub_messages: DETAIL_CHARS_MAX

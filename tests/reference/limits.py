@@ -237,6 +237,11 @@ GROUPS = {
             "storage.free_bytes_min",
             "without a majority that has room, writes that add data get 507 `disk-full`",
         ),
+        (
+            "old log that a node keeps for members that are behind",
+            "storage.kept_log_bytes_max",
+            "the oldest is deleted, and a member that needs it gets a snapshot",
+        ),
         ("the id of a backup", "store.restore.ops:BACKUP_ID_BYTES_MAX", "400 `invalid-argument`"),
         (
             "timelines that a shard remembers",

@@ -107,7 +107,6 @@ FAKES: dict[str, tuple[str, ...]] = {
     ),
     "nothing (the simulated network speaks no TLS)": (
         "kvstore.server.certificates",
-        "kvstore.base.tls",
         "kvstore.base.tls.certificates",
         "kvstore.base.tls.client",
         "kvstore.base.tls.dates",
