@@ -15,6 +15,7 @@ const connection = {
   sentinelCommandTimeout: 1000,
   connectTimeout: 1000,
   sentinelReconnectStrategy: () => 1000,
+  retryStrategy: () => 1000,
 };
 const report = (error) => console.error(error.message);
 
