@@ -126,7 +126,7 @@ node.replication.replica: DEFER_ENTRIES_MAX DEFER_BYTES_MAX COPYING_COMMANDS_MAX
 node.replication.state_hashes: SENT_MAX
 node.replication.vitals: SYNCS_MIN
 base.runtime.batching: WRITES_MIN
-node.scrub.exchange: RUNNING_MAX WAITING_MAX
+node.scrub.exchange: LOADED_BYTES_MAX RUNNING_MAX WAITING_MAX
 node.scrub.reading: REST_S_MAX
 node.settings_of: LINK_CHECK_MS_MIN
 node.snapshots.sender: WAITING_MAX

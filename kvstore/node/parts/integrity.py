@@ -38,7 +38,7 @@ class Integrity:
             replication.router.shard_map,
             replicas.snapshots.sender.drop,
         )
-        self.scrubs = ScrubExchange(host, self.scrubber)
+        self.scrubs = ScrubExchange(host, self.scrubber, replicas.writer)
         period_s = storage.scrub_s if storage.scrub_compares else 0
         self.scheduler = ComparisonScheduler(
             host, status, self._state_hashes, self.scrubber, self.scrubs, period_s

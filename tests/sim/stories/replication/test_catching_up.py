@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from tests.sim.stages.script import N1, N2, N3, Script
+from tests.sim.world import slow_apply
 
 SEGMENT = 65_536
 VALUE = "v" * 4000
@@ -73,6 +74,21 @@ def test_a_returning_member_gets_the_log_and_its_lag_costs_no_memory():
     assert catch_up(script) == 0
     script.run(4.0)
     assert [node(script, name).wal.kept_bytes for name in (N1, N2, N3)] == [0, 0, 0]
+
+
+@pytest.mark.parametrize(("loaded_bytes_max", "state"), [(1 << 20, "intact"), (10_000, "unchecked")])
+def test_a_comparison_reads_back_evicted_entries_up_to_a_bound(monkeypatch, loaded_bytes_max, state):
+    monkeypatch.setattr("kvstore.node.scrub.exchange.LOADED_BYTES_MAX", loaded_bytes_max)
+    script = started()
+    slow_apply.slow_down(script.process(N3), bytes_per_s=1000)
+    script.fill(N1, 50, "backlog", VALUE)
+    script.run(0.5)
+    answer = {"run": None, "replicas": None}
+    while answer["replicas"] is None:
+        body = json.dumps({"run": answer["run"]}).encode()
+        answer = json.loads(script.ask(N1, "POST", "/v1/shards/0/verify", body).body)
+    assert script.replica(N3).machine.applied < script.replica(N3).core.log.evicted_index
+    assert {each["node"]: each["state"] for each in answer["replicas"]}[N3] == state
 
 
 def test_a_healthy_cluster_reads_no_log():
