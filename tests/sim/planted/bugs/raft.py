@@ -19,6 +19,7 @@ from kvstore.node.disk.tablets import Tablets
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing.router import Router
+from kvstore.node.replication.succession import Succession
 from kvstore.store.machine import Machine
 from kvstore.types import LogIndex
 from tests.sim.planted.plant import planted
@@ -527,5 +528,9 @@ def leader_with_hung_disk_stays() -> Iterator[None]:
         finally:
             core.log.flights = flights
 
-    with patch.object(leader, "tick", patient), patch.object(Core, "give_way", lambda self: None):
+    with (
+        patch.object(leader, "tick", patient),
+        patch.object(Core, "give_way", lambda self: None),
+        patch.object(Succession, "hand_over_if_slow", lambda self, replica: None),
+    ):
         yield
