@@ -193,16 +193,17 @@ def test_a_streamed_scan_counts_among_the_answers_and_a_large_one_waits_for_room
     monkeypatch.setattr(answer_budget, "SMALL_BYTES", 1 << 18)
     script = filled(scan_page_bytes=1 << 18)
     budget, counted = script.process(N1).api.service.backend.answers, []
-    item_fields = ranges.item_fields
+    encode_line = ranges._encode_line
 
-    def noted(*arguments: Any) -> dict[str, Any]:
-        counted.append(budget.held_bytes)
-        return item_fields(*arguments)
+    def noted(line: Any) -> bytes:
+        if isinstance(line, ranges._Line):
+            counted.append(budget.held_bytes)
+        return encode_line(line)
 
     def status(query: str) -> int:
         return script.ask(N1, "GET", f"/v1/kv?{query}", b"", {"Accept": "application/x-ndjson"}).status
 
-    monkeypatch.setattr(ranges, "item_fields", noted)
+    monkeypatch.setattr(ranges, "_encode_line", noted)
     assert status("prefix=k") == 200
     assert len(counted) == len(KEYS)
     assert min(counted) >= len(VALUE)
