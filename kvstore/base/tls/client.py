@@ -9,11 +9,13 @@ from typing import Any
 
 from kvstore.base.tls.certificates import client_context
 from kvstore.base.tls.failures import describe_tls_error, speaks_plain
+from kvstore.base.tls.names import server_names
 from kvstore.base.tls.renewal import ClientFiles
 
 
 class ClientTls:
     WOULD_BLOCK = (ssl.SSLWantReadError, ssl.SSLWantWriteError)
+    server_names = staticmethod(server_names)
 
     def __init__(self, next_context: Callable[[], ssl.SSLContext], certificate: str | None = None) -> None:
         """`certificate` is the file to name if a server refuses this side."""

@@ -15,7 +15,6 @@ from weakref import WeakKeyDictionary, WeakSet
 from kvstore.base import forks
 from kvstore.base.forks import now_s
 from kvstore.base.interruptions import ignoring, is_from_signal
-from kvstore.base.tls.names import server_names
 from kvstore.client.transport.exchange import (
     CLOSED,
     QUIET,
@@ -126,7 +125,7 @@ class Pool:
                 addresses = yield from self._retry(lambda: look_up.poll(int(port)), CONNECT_S_MAX)
         except OSError as error:
             return _probe_failure(error)
-        for each, name in product(addresses, server_names(host, has_tls=self._tls is not None)):
+        for each, name in product(addresses, self._tls.server_names(host) if self._tls else [host]):
             try:
                 return (yield from self._poll_at(each, name, send))
             except (OSError, ValueError) as error:
@@ -235,9 +234,10 @@ class Pool:
         """Resolve the host and try each of its addresses, all within the timeout. Raises OSError."""
         deadline = now_s() + timeout_s
         host, _, port = address.rpartition(":")
-        addresses = self._resolve(host.strip("[]"), int(port), timeout_s, is_fresh)
+        host = host.strip("[]")
+        addresses = self._resolve(host, int(port), timeout_s, is_fresh)
         failure = OSError("its name stands for no address")
-        names = server_names(host.strip("[]"), has_tls=self._tls is not None)
+        names = self._tls.server_names(host) if self._tls else [host]
         for (number, (family, kind, protocol, _, address_info)), name in product(enumerate(addresses), names):
             made = socket.socket(family, kind, protocol)
             try:
