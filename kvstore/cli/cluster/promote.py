@@ -20,6 +20,7 @@ from kvstore.errors import OutcomeUnknown, ReadTimeout, Unavailable
 
 STEP_S = 30.0
 NEXT_CUT_S = 2.5
+"""How long to wait for a newer cut. If one comes, the source still runs, and the command warns."""
 OLD_CUT_S = 30.0
 
 
