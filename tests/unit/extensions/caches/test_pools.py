@@ -26,6 +26,7 @@ from kvstore.extensions.caches import EXTENSION
 from kvstore.extensions.caches import pools as caches_module
 from kvstore.extensions.caches.pools import Pools, weight_of
 from kvstore.node.features import SUPPORTED
+from kvstore.node.replication.calls import UnloggedCall
 from kvstore.node.watch import Watches
 from kvstore.service.documents.copy import DocumentCopy
 from kvstore.store import commands
@@ -255,7 +256,7 @@ def test_memory_stays_below_the_capacity(policy: str, size: int) -> None:
     def put(number: int) -> None:
         key = b"key-%020d" % number
         request = CacheRequest("pages", 0, (CachedPut(key, rng.randbytes(size)), CachedGet(key)))
-        caches._serve(replica, request, 0)
+        caches._serve(replica, UnloggedCall(SHARD, 0.0, None, request=request, is_write=True, handler=None))
 
     put(0)
     gc.collect()
