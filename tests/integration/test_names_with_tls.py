@@ -17,8 +17,7 @@ from tests.support.certificates import Certificates
 from tests.support.gateway import backend, gateway, to
 from tests.support.http_socket import get, status_of, until
 from tests.support.names import Dns
-from tests.unit.node.peers.linked_nodes import N1, N2, running
-from tests.unit.node.peers.test_tls import speaking
+from tests.unit.node.peers.linked_nodes import N1, N2, running, speaking
 
 pytestmark = pytest.mark.slow
 

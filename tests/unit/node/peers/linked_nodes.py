@@ -6,9 +6,10 @@ from contextlib import asynccontextmanager
 from random import Random
 
 from kvstore.base.runtime.protocols import Lane
+from kvstore.base.tls.certificates import Certificate, PemFiles
 from kvstore.core.wire.peer import Hello
 from kvstore.node.peers.handshake import Addresses, Handshake
-from kvstore.node.peers.links import LinkSettings, PeerLinks
+from kvstore.node.peers.links import LinkSettings, LinkTls, PeerLinks
 from kvstore.types import NodeId
 from tests.support.steady_clock import ignore_stalls
 
@@ -56,6 +57,13 @@ class Node:
 
     def knows(self, *others: "Node") -> None:
         self.links.set_addresses({other.node: f"127.0.0.1:{other.port}" for other in others})
+
+
+def speaking(node: NodeId, files: PemFiles, *, takes_plain: bool = False) -> Node:
+    made = Node(node)
+    certificate = Certificate(files, is_mutual=True)
+    made.links._tls = LinkTls(lambda: certificate.shown, "demo", takes_plain)
+    return made
 
 
 @asynccontextmanager

@@ -6,24 +6,15 @@ from pathlib import Path
 import pytest
 
 from kvstore.base.runtime.protocols import Lane
-from kvstore.base.tls.certificates import Certificate, PemFiles
-from kvstore.node.peers.links import LinkTls
 from kvstore.types import NodeId
 from tests.support.certificates import Certificates
 from tests.support.http_socket import until
-from tests.unit.node.peers.linked_nodes import N1, N2, Node, running
+from tests.unit.node.peers.linked_nodes import N1, N2, Node, running, speaking
 
 
 @pytest.fixture
 def made(tmp_path: Path) -> Certificates:
     return Certificates(tmp_path / "certs")
-
-
-def speaking(node: NodeId, files: PemFiles, *, takes_plain: bool = False) -> Node:
-    made = Node(node)
-    certificate = Certificate(files, is_mutual=True)
-    made.links._tls = LinkTls(lambda: certificate.shown, "demo", takes_plain)
-    return made
 
 
 def is_encrypted(node: Node, peer: NodeId) -> bool:
