@@ -1,6 +1,7 @@
 """The writes that wait before the log of a leader that is behind in applying.
 
-They enter the log in order, at the pace of applying. That alone makes none of them finish later.
+They enter the log in order, at the pace of applying. That alone makes none of them finish later. But other
+writes pass the line, and may keep up the backlog by themselves. So they take some of the line along.
 
 The shard is *overloaded* once a write has reached its deadline in the line. From then on the smallest writes
 go first, and those that would finish late are refused at once. A leader that applies nothing at all has a
@@ -22,6 +23,8 @@ DELAY_S: Final = 0.2
 """The apply delay that a line aims at. It covers a few ticks, so the leader never runs out of entries."""
 PACE_TICKS: Final = 10
 """The pace is the mean of this many ticks in which entries were finished."""
+PASSED_TIMES: Final = 4
+"""For each byte that passes the line, so many more may leave it, unless the shard is overloaded."""
 
 
 class Waiting(NamedTuple):
@@ -88,6 +91,8 @@ class Line:
         self._pace = Pace(replica)
         self._credit_bytes = 0.0
         """How much more may enter the log before the next tick."""
+        self._passed_bytes = 0
+        """Of the writes that have passed the line since the last tick."""
         self._overloaded_until = self._ticked_at = now
 
     def is_overloaded(self, now: float) -> bool:
@@ -97,6 +102,9 @@ class Line:
         self._add(write, now)
         while self.waiting and (self._credit_bytes > 0 or (self._is_full and not self.is_overloaded(now))):
             self._start_next()
+
+    def note_passed(self, byte_count: int) -> None:
+        self._passed_bytes += byte_count
 
     def on_tick(self, now: float) -> None:
         pace, delay_s = self._pace, self.replica.lag.delay_s
@@ -109,6 +117,10 @@ class Line:
         # Beyond the aim, less enters the log than is applied. Below it, more does.
         work_s = min(DELAY_S, passed_s * DELAY_S / delay_s) if delay_s else DELAY_S
         self._credit_bytes = min(0.0, self._credit_bytes) + pace.bytes_per_s * work_s
+        passed_bytes, self._passed_bytes = self._passed_bytes, 0
+        # Writes that would be late must stay, or an overload would never be noticed.
+        if self.waiting and now + delay_s < self.waiting[0].deadline and not self.is_overloaded(now):
+            self._credit_bytes += PASSED_TIMES * passed_bytes
         if (pace.is_stalled and not self.is_overloaded(now)) or not (delay_s or pace.bytes_per_s):
             self._credit_bytes = math.inf
         while self.waiting and (self._credit_bytes > 0 or self.waiting[0].deadline <= now):

@@ -50,7 +50,10 @@ class Overload:
         """Whether the write must not enter the log now. It then has failed, or will be proposed again."""
         line, now = self.lines.get(replica.shard), self._host.runtime.now()
         has_waited = call is self._starting or (replica.shard, call.deadline) in self._passes
-        if line is None or has_waited or not adds_data(call.command):
+        if line is None or has_waited:
+            return False
+        if not adds_data(call.command):
+            line.note_passed(len(call.command))
             return False
         start = partial(self._propose, replica, replica.led_term, call)
         line.offer(Waiting(len(call.command), call.deadline, now, start, call.fail), now)

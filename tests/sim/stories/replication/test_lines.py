@@ -153,6 +153,38 @@ def test_small_writes_renewals_deletes_and_redis_pass_an_overload():
     assert (outcomes(others), replies) == ({200: 3}, ["OK"])
 
 
+def delete_batch(script, then=lambda _: None):
+    """Takes a fiftieth of a second to apply."""
+    body = json.dumps({"ops": [{"op": "delete", "key": f"{each:0>100}"} for each in range(20)]})
+    script.cluster.request(N1, "POST", "/v1/batch", {}, body.encode(), then)
+
+
+@pytest.mark.slow
+def test_callers_that_keep_up_a_backlog_of_deletes_do_not_starve_the_line():
+    def go_on(_=None):
+        delete_batch(script, go_on)
+
+    script = started()
+    for _ in range(50):
+        go_on()
+        script.run(0.002)
+    puts = offer(script, 0.4, 10.0, {"KV-Timeout": "3s"})
+    script.run(3.0)
+    assert outcomes(puts) == {200: len(puts)}
+
+
+@pytest.mark.slow
+def test_an_overload_is_noticed_beside_many_deletes():
+    script, puts = started(), []
+    for _ in range(120):
+        delete_batch(script)
+        puts += offer(script, 3, 0.06)
+    script.run(1.0)
+    last = outcomes(puts[-2 * 3 * CAPACITY :])
+    assert last.keys() == {200, 429}
+    assert last[200] > CAPACITY
+
+
 @pytest.mark.slow
 def test_a_batch_of_puts_is_refused_as_a_whole_and_a_mixed_one_in_part():
     script = started()
