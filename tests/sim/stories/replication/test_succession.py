@@ -126,6 +126,17 @@ def test_a_request_gives_a_slow_replica_the_leadership_only_when_it_has_caught_u
 
 
 @pytest.mark.slow
+def test_a_node_that_has_stopped_keeps_no_shard_awake_and_can_lead_again():
+    script = started()
+    stop(script, N1)
+    script.run(3.0)
+    assert script.replica(script.leader()).core.quiet
+    script.restart(N1)
+    script.run(3.0)
+    script.lead(N1)
+
+
+@pytest.mark.slow
 def test_a_leader_whose_tablet_hangs_hands_over_after_the_default_timeout():
     script = started()
     with patch.object(script.replica(N1).machine.engine, "is_stalled", lambda: True):
