@@ -2,7 +2,7 @@
 
 What is in the log must be applied, even if its caller has given up, and everything else waits behind it. So a
 leader that is behind in applying has a line (`line.py`) for the writes that add data. Renewals, releases and
-the node's own ops pass it.
+the node's own ops pass it. Deletes of ranges wait in it too, but are never refused.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ from kvstore.node.replication.calls import WriteCall
 from kvstore.node.replication.line import Line, Waiting
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
-from kvstore.store.etcd.ops import EtcdTxn
-from kvstore.store.kv.ops import Incr, Put
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.ops import EtcdShrink, EtcdTxn
+from kvstore.store.kv.ops import DELETE_RANGE, Incr, Put
 from kvstore.store.leases.ops import Grant, GrantTo
 from kvstore.store.ops import OPS, Packed, Runs
-from kvstore.store.queues.ops import COMPLETE, Enqueue
+from kvstore.store.queues.ops import COMPLETE, PURGE, Enqueue
 from kvstore.store.txn.ops import TXN, Txn
 from kvstore.types import META_SHARD, ShardId, Term
 
@@ -35,6 +36,7 @@ _ADDING: Final = frozenset(
     and Runs.ON_FULL_DISK not in op.shape.SPEC.runs
 )
 """Redis' ops are not among them: its commands wait in a queue of their own."""
+_ETCD_SHRINKING: Final = frozenset(code for code, op in OPS.items() if issubclass(op.shape, EtcdShrink))
 
 
 class Overload:
@@ -52,11 +54,14 @@ class Overload:
         has_waited = call is self._starting or (replica.shard, call.deadline) in self._passes
         if line is None or has_waited:
             return False
-        if not adds_data(call.command):
+        start = partial(self._propose, replica, replica.led_term, call)
+        if adds_data(call.command):
+            line.offer(Waiting(len(call.command), call.deadline, now, start, call.fail), now)
+        elif not line.is_overloaded(now) and deletes_range(call.command):
+            line.offer(Waiting(len(call.command), call.deadline, now, start, lambda _: start()), now)
+        else:
             line.note_passed(len(call.command))
             return False
-        start = partial(self._propose, replica, replica.led_term, call)
-        line.offer(Waiting(len(call.command), call.deadline, now, start, call.fail), now)
         return True
 
     def turn(self, shards: Collection[ShardId], byte_count: int, deadline: float) -> Promise[None] | None:
@@ -114,6 +119,18 @@ class Overload:
 def adds_data(command: bytes) -> bool:
     """Whether the command is a client's, and adds data."""
     return any(op[0] in _ADDING or (op[0] == TXN and _txn_adds(op)) for op in commands.decode(command)[1])
+
+
+def deletes_range(command: bytes) -> bool:
+    """Such a command is much work in few bytes. If it passed the line, a few callers could starve that."""
+    return any(
+        op[0] in (DELETE_RANGE, PURGE) or (op[0] in _ETCD_SHRINKING and _tree_deletes_range(op[1]))
+        for op in commands.decode(command)[1]
+    )
+
+
+def _tree_deletes_range(root: Packed) -> bool:
+    return any(isinstance(each, tree.Delete) and each.range_end for each in tree.walk(root))
 
 
 def _txn_adds(packed: Packed) -> bool:

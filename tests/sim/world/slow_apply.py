@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from tests.sim.world.cluster import Process
@@ -9,7 +11,9 @@ from tests.sim.world.cluster import Process
 SLICE_S = 0.04
 
 
-def slow_down(process: Process, bytes_per_s: float, shard: int | None = None) -> None:
+def slow_down(
+    process: Process, bytes_per_s: float, shard: int | None = None, size_of: Callable[[bytes], int] = len
+) -> None:
     """Each replica, or that of `shard`, applies one entry at a time, in slices that last as its size asks."""
     host, due_at = process.node.host, dict[Replica, float]()
 
@@ -25,7 +29,7 @@ def slow_down(process: Process, bytes_per_s: float, shard: int | None = None) ->
         if not replica.committed or shard not in (None, replica.shard):
             return Host._apply_slice(host, replica)
         if replica not in due_at:
-            due_at[replica] = now + len(replica.committed[0].payload) / bytes_per_s
+            due_at[replica] = now + size_of(replica.committed[0].payload) / bytes_per_s
             work_on(replica)
         if now < due_at[replica]:
             return False

@@ -8,8 +8,10 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore import levels
-from kvstore.node.replication.overload import adds_data
+from kvstore.node.replication.overload import adds_data, deletes_range
 from kvstore.store import commands
+from kvstore.store.etcd import tree
+from kvstore.store.etcd.ops import EtcdLargeShrink
 from kvstore.store.ops import OPS, Runs
 from kvstore.store.queues.ops import COMPLETE
 from kvstore.store.txn.ops import PREPARE, Txn
@@ -174,6 +176,27 @@ def test_callers_that_keep_up_a_backlog_of_deletes_do_not_starve_the_line():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("load", [0.2, 3])
+def test_nor_do_deletes_of_ranges_which_are_never_refused(load):
+    def go_on(response=None):
+        statuses.add(response.status if response else 200)
+        script.cluster.request(N1, "DELETE", "/v1/kv?prefix=old/&confirm=*", {}, b"", go_on)
+
+    def size_of(payload):
+        return len(payload) + 5 * len(VALUE) * payload.count(b"old/")
+
+    script, statuses = started(), set()
+    slow_apply.slow_down(script.process(N1), CAPACITY * len(VALUE), size_of=size_of)
+    for _ in range(12):
+        go_on()
+        script.run(0.02)
+    puts = offer(script, load, 6.0, {"KV-Timeout": "2s"})
+    script.run(2.0)
+    assert statuses == {200}
+    assert outcomes(puts)[429] if load > 1 else outcomes(puts) == {200: len(puts)}
+
+
+@pytest.mark.slow
 def test_an_overload_is_noticed_beside_many_deletes():
     script, puts = started(), []
     for _ in range(120):
@@ -225,3 +248,9 @@ def test_only_the_writes_of_clients_that_add_data_wait():
     assert not adds_data(commands.encode(None, [Txn([], [commands.delete(b"k")], [])]))
     passing = [code for code, op in OPS.items() if Runs.ON_FULL_DISK in op.shape.SPEC.runs]
     assert not adds_data(commands.encode(None, [[code] for code in (PREPARE, *passing)]))
+
+
+@pytest.mark.parametrize(("range_end", "waits"), [(b"", False), (b"l", True)])
+def test_a_delete_of_etcd_waits_only_if_it_has_a_range(range_end, waits):
+    root = tree.Txn([], [tree.Delete(b"k", range_end)], [])
+    assert deletes_range(commands.encode(None, [EtcdLargeShrink(root)])) == waits
