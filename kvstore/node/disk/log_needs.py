@@ -33,6 +33,8 @@ class Needs:
         self._inherited: WeakKeyDictionary[Replica, tuple[Term, LogIndex]] = WeakKeyDictionary()
         """What was needed when a leader's term began. It stands for the members that have not answered."""
         self._lacks: deque[Counter[NodeId]] = deque(maxlen=TREND_ROUNDS + 1)
+        self._measured: set[tuple[ShardId, Term]] = set()
+        """The leaderships that the last of `_lacks` covers."""
         host.register({LogNeeds: self._on_needs})
 
     def announce(self) -> None:
@@ -42,6 +44,7 @@ class Needs:
             return
         lines: dict[NodeId, list[tuple[ShardId, Term, LogIndex]]] = {}
         lacks = Counter({host.me: -sum(fetch.copied_bytes for fetch in self._fetches())})
+        measured, self._measured = self._measured, set()
         for replica in host.replicas.values():
             core = replica.core
             if replica.lag.is_lagging:
@@ -53,10 +56,16 @@ class Needs:
                 needs = {node_of(peer.replica): self._need_of(replica, peer) for peer in core.peers}
                 served = (index for index in needs.values() if index >= core.log.base_index)
                 replica.hear_need(min(served, default=core.commit))
+                if core.checked_commits[0]:
+                    self._measured.add((replica.shard, core.term))
+                # A new leader's first figures stand for the earlier ones, or each lack would seem to grow.
+                rounds = [lacks] if (replica.shard, core.term) in measured else [*self._lacks, lacks]
                 for peer in core.peers:
                     node = node_of(peer.replica)
                     lines.setdefault(node, []).append((replica.shard, core.term, replica.needed_from))
-                    lacks[node] += _lack_of(replica, peer, needs[node])
+                    lack = _lack_of(replica, peer, needs[node])
+                    for figures in rounds:
+                        figures[node] += lack
         self._lacks.append(lacks)
         for node, each in lines.items():
             host.post(node, Lane.CONTROL, LogNeeds(tuple(each)))

@@ -74,7 +74,7 @@ class Away(Scenario):
             self.failures.append(f"{absent} has needed {count} snapshots")
         self._run_for(1.0)
         for process in cluster.processes.values():
-            if process.node.replicas.snapshots.pins():
+            if process.node.replicas.snapshots.sender.pins():
                 self.failures.append(f"{process.name} keeps a checkpoint")
         self._is_writing = False
 

@@ -122,6 +122,18 @@ def test_the_status_says_how_much_a_member_lacks_and_whether_it_gains():
     assert behind() is None
 
 
+@pytest.mark.slow
+def test_a_member_gains_also_in_the_first_seconds_of_a_leader():
+    script = with_absent_n3(600)
+    script.network.throttle([(N2, N3)], mbit_s=3)
+    script.kill(N1)
+    script.restart(N3)
+    script.run_until(lambda: script.replica(N3).core.commit > 20, 9.0, "n3 gets entries")
+    script.run(3.1)
+    behind = json.loads(script.ask(N2, "GET", "/v1/cluster").body)["behind"]
+    assert {each["node"]: each["gaining"] for each in behind}[N3]
+
+
 def test_the_next_leader_has_the_log_too():
     script = with_absent_n3()
     script.lead(N2)
@@ -172,6 +184,33 @@ def test_the_log_that_is_written_during_a_slow_snapshot_is_kept():
     assert node(script, N1).replicas.snapshots.pins() == pins
     script.run(90.0)
     assert catch_up(script) == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("segments", [0, 1])
+def test_beyond_the_budget_the_log_after_a_snapshot_stays_until_it_is_sent(segments):
+    script = Script(
+        edit=lambda old: replace(old, snapshot=replace(old.snapshot, bytes_per_s=20_000, chunk_bytes=4096))
+    )
+    script.cluster.maintenance = replace(TINY_MEMORY, kept_bytes_max=segments * SEGMENT)
+    script.start()
+    script.lead(N1)
+    script.kill(N3)
+    script.fill(N1, 60, "missed", VALUE)
+    script.run(4.0)
+    script.restart(N3)
+    sender = node(script, N1).replicas.snapshots.sender
+    script.run_until(lambda: bool(sender.pins()), 5.0, "a snapshot is offered")
+    script.fill(N1, 200, "meanwhile", VALUE)
+    script.run_until(lambda: node(script, N3).replicas.snapshots.installed, 60.0, "it is installed")
+    script.network.delays[N1, N3] = 0.4
+    script.run(3.0)
+    assert not sender.pins(), "the checkpoint has gone"
+    script.network.delays.clear()
+    assert catch_up(script) == 1
+    script.run(4.0)
+    assert node(script, N1).wal.kept_bytes == 0
+    assert node(script, N1).wal.segment_count <= 2
 
 
 @pytest.mark.slow

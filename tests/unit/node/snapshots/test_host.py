@@ -171,7 +171,7 @@ class TestMaking:
         script.mend()
         script.run_until(lambda: bool(snapshots(script).pins()), 5.0, "a snapshot is offered")
         wait_for_install(script)
-        script.run_until(lambda: not snapshots(script).pins(), 0.5, "the checkpoint is dropped")
+        script.run_until(lambda: not snapshots(script).sender.pins(), 0.5, "the checkpoint is dropped")
 
     def test_pitfall_13_without_space_no_snapshot_is_made_and_the_node_goes_on(self, script: Script) -> None:
         _fail_checkpoint(script, DiskFull("no space"))
