@@ -111,6 +111,22 @@ def test_a_renewal_counts_although_the_backlog_outlasts_its_timeout():
     assert exists(script, "kept")
 
 
+def test_an_early_renewal_is_answered_by_a_read_that_takes_most_of_its_timeout():
+    script = started()
+    assert script.ask(N1, "POST", "/v1/leases", b'{"id": "kept", "ttl": 600}', secured.JSON).status == 201
+    slow_apply.slow_down(script.process(N1), BYTES_PER_S)
+
+    def delete(_=None):  # Deletes pass the line, so the whole backlog is in the log.
+        script.cluster.request(N1, "DELETE", "/v1/kv/" + "k" * 1000, {}, b"", delete)
+
+    for _ in range(7):
+        delete()
+        script.run(0.005)
+    script.run(1.0)
+    assert script.replica(N1).lag.delay_s > 0.5
+    assert script.ask(N1, "PUT", "/v1/leases/kept/keepalive", b"", {"KV-Timeout": "1s"}).status == 200
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("fate", ["dies", "hangs"])
 def test_a_node_that_is_lost_during_a_renewal_holds_expiry_up_only_briefly(fate):
