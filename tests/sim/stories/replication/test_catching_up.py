@@ -6,6 +6,7 @@ import logging
 import pytest
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.world import slow_apply
@@ -310,6 +311,32 @@ def test_a_slow_follower_fills_its_log_before_it_applies():
     script.run_until(lambda: follower.core.last_index == leader.core.last_index, 5.0, "its log is full")
     assert follower.machine.applied == applied
     assert catch_up(script) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("level", "pause_s"), [(levels.KEPT_LOG - 1, 0.1), (levels.KEPT_LOG, 1.3)])
+def test_a_follower_whose_log_is_never_full_applies_all_the_same(level, pause_s):
+    script = Script()
+    for machine in script.cluster.machines.values():
+        machine.supported = level
+    script.start()
+    script.run(2.0)
+    script.lead(N1)
+    follower, leader = script.replica(N3), script.replica(N1).core
+    leader.settings = replace(leader.settings, append_bytes_max=len(VALUE), inflight_messages_max=8)
+    follower.limits = follower.limits._replace(committed_bytes_max=len(VALUE))
+    follower.machine.engine.is_stalled = lambda: True
+    script.part(N3)
+    script.fill(N1, 300, "missed", VALUE)
+    script.network.throttle([(N1, N3)], 2)
+    script.mend()
+    script.run(2.5)
+    assert follower.lag.is_lagging and follower.core.is_sated
+    applied = follower.machine.applied
+    del follower.machine.engine.is_stalled
+    script.run(pause_s)
+    assert follower.core.last_index < leader.commit
+    assert follower.machine.applied > applied
 
 
 @pytest.mark.slow
