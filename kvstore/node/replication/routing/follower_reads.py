@@ -2,7 +2,8 @@
 
 | read | the follower must be |
 |---|---|
-| stale, or of a watch | *fit*: a sound voter that is neither cut off nor held up by its disk or its backlog |
+| stale | *fit*: a sound voter that is neither cut off nor held up by its disk |
+| of a watch | fit, and not held up by its backlog |
 | linearizable | *current*: also keeping up with its leader, and neither of the two is disputed |
 """
 
@@ -41,13 +42,22 @@ class FollowerReads:
             follower.core.is_voter
             and follower.may.serve
             and not self._leaders.is_cut_off(follower)
-            and not (
-                follower.lag.is_lagging and (self._waits_for_disk(follower) or self._applies_late(follower))
-            )
+            and not (follower.lag.is_lagging and self._waits_for_disk(follower))
         )
 
     def keeps_up(self, follower: Replica) -> bool:
         return not follower.lag.is_lagging and not self.is_out_of_space(follower)
+
+    def applies_late(self, follower: Replica) -> bool:
+        """Whether it lags by entries that are in its log, and has a leader to ask instead."""
+        core = follower.core
+        return (
+            follower.lag.is_lagging
+            and follower.machine.applied < min(core.commit, core.synced)
+            and not follower.may_defer_apply
+            and core.leader is not None
+            and self._host.features.has(levels.APPLY_DELAYS)
+        )
 
     def is_out_of_space(self, follower: Replica) -> bool:
         return follower.is_out_of_space or self._host.log.is_disk_full
@@ -56,10 +66,3 @@ class FollowerReads:
         """Lag from a slow link does not count: asking the leader for the changes would send them over that
         link twice."""
         return follower.core.leader is not None and self._host.log.busy_s(self._host.runtime.now()) > LAG_S
-
-    def _applies_late(self, follower: Replica) -> bool:
-        core = follower.core
-        has_backlog = (
-            follower.machine.applied < min(core.commit, core.synced) and not follower.may_defer_apply
-        )
-        return has_backlog and core.leader is not None and self._host.features.has(levels.APPLY_DELAYS)

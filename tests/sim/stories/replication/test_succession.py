@@ -6,6 +6,7 @@ import pytest
 
 from kvstore import levels
 from kvstore.core.raft.messages import TimeoutNow
+from kvstore.node.watch.source import ChangeSource
 from kvstore.server.process import HAND_OVER_S
 from kvstore.types import META_SHARD
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script
@@ -164,3 +165,23 @@ def test_below_the_feature_level_no_delay_is_reported():
     script = with_backlog(N2, level=levels.APPLY_DELAYS - 1)
     script.put(N1, "a", "1")
     assert not any(each.apply_delay_s for each in script.replica(N1).core.peers)
+
+
+@pytest.mark.parametrize("fate", ["hangs", "is cut off"])
+def test_a_follower_that_lags_answers_stale_reads_without_its_leader(fate):
+    script = with_backlog(N3)
+    if fate == "hangs":
+        script.process(N1).runtime.paused_until = script.world.now + 60
+    else:
+        script.part(N3)
+    assert script.get(N3, "k0", "stale", KV_Timeout="200ms").status == 200
+
+
+def test_it_leaves_its_watches_to_the_leader():
+    script = with_backlog(N3)
+    script.put(N1, "a", "1")
+    pages = []
+    source = ChangeSource(SHARD, script.process(N3).node.router, script.process(N3).runtime)
+    source.read(script.replica(N1).machine.revision, {}, lambda page, _: pages.append(page), wait=False)
+    script.run(0.1)
+    assert pages and pages[0] is not None
