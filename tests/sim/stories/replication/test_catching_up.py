@@ -331,7 +331,8 @@ def test_a_follower_whose_log_is_never_full_applies_all_the_same(level, pause_s)
     script.network.throttle([(N1, N3)], 2)
     script.mend()
     script.run(2.5)
-    assert follower.lag.is_lagging and follower.core.is_sated
+    assert follower.lag.is_lagging
+    assert follower.core.is_sated
     applied = follower.machine.applied
     del follower.machine.engine.is_stalled
     script.run(pause_s)

@@ -184,4 +184,5 @@ def test_it_leaves_its_watches_to_the_leader():
     source = ChangeSource(SHARD, script.process(N3).node.router, script.process(N3).runtime)
     source.read(script.replica(N1).machine.revision, {}, lambda page, _: pages.append(page), wait=False)
     script.run(0.1)
-    assert pages and pages[0] is not None
+    assert pages
+    assert pages[0] is not None
