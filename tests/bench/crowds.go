@@ -52,10 +52,10 @@ var (
 
 // Each function gathers a crowd, and returns the function that lets it act.
 var crowds = map[string]func() func(){
-	"etcd/watches": etcdWatches, "etcd/lists": etcdLists, "etcd/mutex": etcdMutex,
+	"etcd/watches": etcdWatches, "etcd/lists": etcdLists, "etcd/ranges": etcdRanges, "etcd/mutex": etcdMutex,
 	"etcd/connects": etcdConnects, "etcd/gets": etcdGets, "etcd/leases": etcdLeases,
 	"http/watches": httpWatches, "http/lists": httpLists, "http/mutex": httpLock, "http/polls": httpPolls,
-	"http/connects": httpConnects, "http/gets": httpGets, "http/leases": httpLeases,
+	"http/ranges": httpRanges, "http/connects": httpConnects, "http/gets": httpGets, "http/leases": httpLeases,
 	"redis/watches": redisMessages, "redis/lists": redisLists, "redis/mutex": redisToken, "redis/polls": redisPops,
 	"redis/connects": redisConnects, "redis/gets": redisGets, "redis/leases": redisExpiries,
 }
@@ -170,6 +170,13 @@ func etcdLists() func() {
 	})
 }
 
+func etcdRanges() func() {
+	clients := fillEtcd(listedCount+*count, sharedCount)
+	return all(func(i int) {
+		expect(len(must(clients[i%sharedCount].Get(ctx, key(i), clientv3.WithRange(key(i+listedCount)))).Kvs), listedCount)
+	})
+}
+
 func etcdMutex() func() {
 	clients := fillEtcd(0, sharedCount)
 	mutexes := gather(*count, func(i int) *concurrency.Mutex {
@@ -268,6 +275,15 @@ func httpLists() func() {
 	links := fillHTTP(listedCount, *count)
 	return all(func(i int) {
 		page := links[i].request("GET", "/v1/kv?limit=1000&prefix="+prefix, "KV-Timeout: 60s\r\n", "").response()
+		expect(bytes.Count(must(io.ReadAll(page.Body)), []byte(value)), listedCount)
+	})
+}
+
+func httpRanges() func() {
+	links := fillHTTP(listedCount+*count, *count)
+	return all(func(i int) {
+		target := "/v1/kv?limit=1000&start=" + key(i) + "&end=" + key(i+listedCount)
+		page := links[i].request("GET", target, "KV-Timeout: 60s\r\n", "").response()
 		expect(bytes.Count(must(io.ReadAll(page.Body)), []byte(value)), listedCount)
 	})
 }

@@ -9,7 +9,8 @@ longest wait is given for three phases: while the crowd gathers, acts and leaves
 node while the crowd acts, and `memory` the highest peak of a node.
 
     watches   watches see 300 deletes; etcd's share 100 connections. Redis: subscribers get 30 messages
-    lists     callers list 1,000 keys. Redis: a hash
+    lists     callers list the same 1,000 keys. Redis: a hash
+    ranges    each caller lists another range of 1,000 keys. Redis has no ranges of keys
     mutex     sessions each take Go's Mutex once. HTTP: a lock. Redis: a token in a list
     connects  clients connect, and get a key
     logins    the same with TLS and a login
@@ -43,6 +44,7 @@ from tests.support.certificates import Certificates
 COUNTS = {
     "watches": 10_000,
     "lists": 1000,
+    "ranges": 1000,
     "mutex": 500,
     "connects": 2000,
     "logins": 2000,
@@ -52,6 +54,7 @@ COUNTS = {
 }
 APIS = {"etcd": "etcd", "etcd-port": "etcd", "http": "http", "redis": "redis"}
 """The protocol of each store."""
+MISSING = {("polls", "etcd"), ("ranges", "redis")}
 SETTLE_S = 1.0
 """The pause after a crowd has gathered, and after it has left."""
 
@@ -82,7 +85,7 @@ def main() -> None:
     load = Load(options.directory / "kvstore-bench", 0)
     program, has_failed = load.build("crowds", "crowds.go"), False
     for row in options.rows:
-        for name in (each for each in options.stores if (row, APIS[each]) != ("polls", "etcd")):
+        for name in (each for each in options.stores if (row, APIS[each]) not in MISSING):
             count = options.count or COUNTS[row]
             with tempfile.TemporaryDirectory(dir=options.directory, prefix="crowds-") as scratch:
                 place = Path(scratch)

@@ -1,11 +1,11 @@
 """Requests a minute of the gateway beside nginx, or beside another commit.
 
-    python -m tests.bench.gateway_rate [--against da47dc07]
+    python -m tests.bench.gateway_rate [--against da47dc07] [--nodes 3 --shards 4]
     python -m tests.bench.gateway_rate --revision 097fbee5
 
 The first runs one and two workers. Requests come in turn from 10,000 clients, whose addresses a trusted proxy
 gives in X-Forwarded-For. Each has a limit that it does not reach. `local` counts in a sliding log in each
-worker (`address_limit`), and `shared` in one in a store of one node, which is asked for every request. nginx
+worker (`address_limit`), and `shared` in one in a store of `--nodes`, which is asked for every request. nginx
 has no sliding window, and counts by `limit_req`. Load, backend and store share the cores with the proxy. With
 `--against`, two workers of this tree and of that commit take turns, each with a store of its own tree.
 
@@ -85,6 +85,8 @@ def main() -> None:
     parser.add_argument("--revision", metavar="COMMIT", help="compare the cost of a plain request instead")
     parser.add_argument("--against", metavar="COMMIT", help="compare the rates with those of a commit")
     parser.add_argument("--rounds", type=int, help="default: 12 with --revision, 5 with --against")
+    parser.add_argument("--nodes", type=int, default=1, help="of the store")
+    parser.add_argument("--shards", type=int, default=1)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
@@ -105,7 +107,7 @@ def compare_nginx(directory: Path, backend: int, options: argparse.Namespace) ->
             theirs = per_minute(port)
         print(f"{workers} worker(s)  nginx   {theirs:12,.0f}", flush=True)
         for counting in COUNTINGS:
-            with limiting(directory, ROOT, backend, workers, counting) as (port, _):
+            with limiting(directory, ROOT, backend, workers, counting, options) as (port, _):
                 ours = per_minute(port)
             ratios = f"{ours / theirs:.2f} of nginx, {ours / MARK_PER_MINUTE:.2f} of the mark"
             print(f"{workers} worker(s)  {counting:7} {ours:12,.0f}  {ratios}", flush=True)
@@ -117,7 +119,7 @@ def compare_trees(directory: Path, backend: int, options: argparse.Namespace) ->
         runs: dict[str, list[tuple[float, ...]]] = {name: [] for name in trees}
         with ExitStack() as stack:
             running = {
-                name: stack.enter_context(limiting(directory, tree, backend, 2, counting))
+                name: stack.enter_context(limiting(directory, tree, backend, 2, counting, options))
                 for name, tree in trees.items()
             }
             for port, _ in running.values():
@@ -144,19 +146,20 @@ def load(directory: Path, port: int, connections: int, seconds: int) -> tuple[fl
 
 @contextmanager
 def limiting(
-    directory: Path, tree: Path, backend: int, workers: int, counting: str
+    directory: Path, tree: Path, backend: int, workers: int, counting: str, options: argparse.Namespace
 ) -> Iterator[tuple[int, list[int]]]:
     """Runs a gateway that limits each client. Yields its port, and all process ids, the store's too."""
     with ExitStack() as stack:
         limit, pids = f"address_limit: {LIMIT}", []
         if counting == "shared":
-            cluster = stack.enter_context(LocalCluster(Path(tempfile.mkdtemp(dir=directory)), 1, 1))
+            place = Path(tempfile.mkdtemp(dir=directory))
+            cluster = stack.enter_context(LocalCluster(place, options.nodes, options.shards))
             cluster.python_path = [tree]
             cluster.start()
             cluster.wait_until_served(120)
             with Client(cluster.client["n1"]) as client:
                 client.fetch("PUT", "/v1/limits/policies/clients", {"by": "ip", "rate": LIMIT})
-            limit, pids = f"store: ['{cluster.client['n1']}']", [cluster.pid("n1")]
+            limit, pids = f"store: {[*cluster.client.values()]}", [*map(cluster.pid, cluster.names)]
         more = f"trusted_proxies: [127.0.0.1]\n{limit}"
         port, pid = stack.enter_context(gateway(directory, tree, backend, workers, more))
         children = subprocess.run(["pgrep", "-P", str(pid)], capture_output=True, check=False).stdout
