@@ -44,7 +44,7 @@ class ChangeSource:
 
     @property
     def heard_at(self) -> float:
-        replica = self._router.local_for_watches(self.shard)
+        replica = self._router.local(self.shard)
         if replica is None:
             return self._heard_at
         # A local leader counts as fresh, because it steps down soon after losing its quorum.
@@ -52,7 +52,7 @@ class ChangeSource:
 
     def newest(self) -> int | None:
         """Return the local replica's revision, or None if this node has no replica of the shard."""
-        replica = self._router.local_for_watches(self.shard)
+        replica = self._router.local(self.shard)
         return None if replica is None else replica.machine.revision
 
     def read(
@@ -71,7 +71,7 @@ class ChangeSource:
 
         With `prev` or an `ordinal`, the page may end inside a revision. It leaves out the first `ordinal`
         changes, unless it comes from another node below `levels.REVISIONS_IN_PARTS`."""
-        replica = self._router.local_for_watches(self.shard)
+        replica = self._router.local(self.shard)
         if (ordinal or "prev" in options) and (
             replica is not None or self._router.level >= levels.REVISIONS_IN_PARTS
         ):
