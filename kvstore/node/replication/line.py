@@ -5,7 +5,8 @@ writes pass the line, and may keep up the backlog by themselves. So they take so
 
 The shard is *overloaded* once a write has reached its deadline in the line. From then on the smallest writes
 go first, and those that would finish late are refused at once. A leader that applies nothing at all has a
-stall, which says nothing about its load. Its writes enter the log as if there were no line.
+stall, which says nothing about its load. Its writes enter the log as if there were no line, except those that
+are past their deadline.
 """
 
 from __future__ import annotations
@@ -15,7 +16,8 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from kvstore.errors import Overloaded
+from kvstore import phrases
+from kvstore.errors import KvError, OutcomeUnknown, Overloaded
 from kvstore.node.replication.lag import LAG_S
 from kvstore.node.replication.replica import Replica
 
@@ -23,18 +25,20 @@ DELAY_S: Final = 0.2
 """The apply delay that a line aims at. It covers a few ticks, so the leader never runs out of entries."""
 PACE_TICKS: Final = 10
 """The pace is the mean of this many ticks in which entries were finished."""
+STALLS_APART_S: Final = 5.0
+"""A late tick is a stall of the whole process. Late ticks closer than this are a sign of its load."""
 PASSED_TIMES: Final = 4
 """For each byte that passes the line, so many more may leave it, unless the shard is overloaded."""
 
 
 class Waiting(NamedTuple):
-    """Either `start` or `refuse` is called, once."""
+    """Either `start` or `fail` is called, once."""
 
     byte_count: int
     deadline: float
     arrived_at: float
     start: Callable[[], None]
-    refuse: Callable[[Overloaded], None]
+    fail: Callable[[KvError], None]
 
     @property
     def size(self) -> int:
@@ -56,12 +60,18 @@ class Pace:
         self._worked_s = self._idle_s = 0.0
         """For how long the replica has applied without finishing an entry, and has not applied at all."""
         self._applied_bytes, self._slice_count = replica.applied_bytes, replica.slice_count
+        self._late_tick_at = -math.inf
 
     @property
     def is_stalled(self) -> bool:
         return self._idle_s >= DELAY_S
 
     def on_tick(self, passed_s: float, now: float) -> None:
+        if passed_s >= DELAY_S:
+            late_tick_at, self._late_tick_at = self._late_tick_at, now
+            if now - late_tick_at > STALLS_APART_S:
+                self.steady_since = now + DELAY_S  # What was sent during the stall is still being read.
+                return
         replica = self._replica
         byte_count, self._applied_bytes = replica.applied_bytes - self._applied_bytes, replica.applied_bytes
         has_worked, self._slice_count = replica.slice_count > self._slice_count, replica.slice_count
@@ -72,7 +82,8 @@ class Pace:
         if not (byte_count and self._worked_s):
             return
         worked_s, self._worked_s = self._worked_s, 0.0
-        self.steady_since = min(self.steady_since, now - min(worked_s, DELAY_S))
+        if self.steady_since == math.inf:
+            self.steady_since = now - min(worked_s, DELAY_S)
         if not replica.lag.delay_s:
             # It has run out of entries, so it is at least this fast.
             if byte_count <= self.bytes_per_s * worked_s:
@@ -101,7 +112,7 @@ class Line:
     def offer(self, write: Waiting, now: float) -> None:
         self._add(write, now)
         while self.waiting and (self._credit_bytes > 0 or (self._is_full and not self.is_overloaded(now))):
-            self._start_next()
+            self._start_next(now)
 
     def note_passed(self, byte_count: int) -> None:
         self._passed_bytes += byte_count
@@ -124,11 +135,11 @@ class Line:
         if (pace.is_stalled and not self.is_overloaded(now)) or not (delay_s or pace.bytes_per_s):
             self._credit_bytes = math.inf
         while self.waiting and (self._credit_bytes > 0 or self.waiting[0].deadline <= now):
-            self._start_next()
+            self._start_next(now)
 
-    def start_all(self) -> None:
+    def start_all(self, now: float) -> None:
         while self.waiting:
-            self._start_next()
+            self._start_next(now)
 
     @property
     def _is_full(self) -> bool:
@@ -140,7 +151,7 @@ class Line:
         if self.is_overloaded(now) and (self._is_full or self._would_be_late(write, now)):
             self._overloaded_until = now + LAG_S
             detail = f"shard {self.replica.shard} gets more writes than it can apply in time"
-            write.refuse(Overloaded(detail, retry_after=1))
+            write.fail(Overloaded(detail, retry_after=1))
         else:
             self.waiting.append(write)
             self._bytes_by_size[write.size] += write.byte_count
@@ -158,9 +169,13 @@ class Line:
         for write in writes:
             self._add(write, now)
 
-    def _start_next(self) -> None:
+    def _start_next(self, now: float) -> None:
         write = self.waiting.popleft()
         self._bytes_by_size[write.size] -= write.byte_count
+        if write.deadline <= now:
+            shard = self.replica.shard
+            write.fail(OutcomeUnknown(f"shard {shard} did not commit the write {phrases.PAST_DEADLINE}"))
+            return
         # What starts without credit is not owed, or the line would stand still long after the backlog.
         self._credit_bytes = max(0.0, self._credit_bytes) - write.byte_count
         write.start()

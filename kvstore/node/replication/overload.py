@@ -67,7 +67,7 @@ class Overload:
     def turn(self, shards: Collection[ShardId], byte_count: int, deadline: float) -> Promise[None] | None:
         """Lets a request that adds data wait before its writes are built, which for a batch takes as long as
         applying them. Returns None unless all its shards have a line here. The promise may fail with
-        Overloaded."""
+        Overloaded or OutcomeUnknown."""
         if not shards or not all(shard in self.lines for shard in shards):
             return None
         shard = max(shards, key=lambda each: len(self.lines[each].waiting))
@@ -77,8 +77,8 @@ class Overload:
             self._passes.add((shard, deadline))
             turn.resolve(None)
 
-        refuse = partial(turn.settle, None)
-        self.lines[shard].offer(Waiting(byte_count // len(shards), deadline, now, start, refuse), now)
+        fail = partial(turn.settle, None)
+        self.lines[shard].offer(Waiting(byte_count // len(shards), deadline, now, start, fail), now)
         return turn
 
     def oldest_at(self, shard: ShardId, now: float) -> float:
@@ -96,7 +96,7 @@ class Overload:
         for shard, line in list(self.lines.items()):
             if not self._leads(line.replica):
                 del self.lines[shard]
-                line.start_all()
+                line.start_all(now)
                 continue
             line.on_tick(now)
             if not (line.waiting or line.is_overloaded(now) or line.replica.lag.delay_s):

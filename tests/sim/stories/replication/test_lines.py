@@ -121,6 +121,17 @@ def test_one_stall_refuses_nothing(stall):
     assert 504 in outcomes(puts) or stall == "process"
 
 
+def test_nor_does_a_pause_of_a_leader_that_has_a_line():
+    script = started()
+    puts = offer(script, 5, 0.2) + offer(script, 0.5, 0.1)
+    assert script.process(N1).node.host.overload.lines[SHARD].waiting
+    script.process(N1).runtime.paused_until = script.world.now + 0.9
+    puts += offer(script, 0.5, 2.0)
+    script.run(1.0)
+    assert outcomes(puts).keys() == {200, 504}
+    assert script.replica(N1).machine.revision < len(puts), "writes entered the log after their deadline"
+
+
 @pytest.mark.slow
 def test_nor_does_one_long_entry():
     script = started()
