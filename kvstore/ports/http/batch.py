@@ -10,8 +10,9 @@ import msgspec
 
 from kvstore.base.encoding import api, bodies
 from kvstore.base.encoding.bodies import Batch, BatchDelete, BatchGet, BatchIncr, BatchOp, BatchPut, bytes_of
-from kvstore.base.runtime.promises import Promise, then
-from kvstore.errors import InvalidArgument
+from kvstore.base.runtime.promises import Promise
+from kvstore.errors import InvalidArgument, KvError, Overloaded
+from kvstore.levels import WRITE_LINES
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import OpResult, item_fields, outcome_fields
@@ -64,12 +65,32 @@ def batch(exchange: Exchange) -> None:
     if len(request.body) > service.backend.limits.batch_bytes_max:
         service.backend.guard.check_bytes("the body", "batch_bytes_max", len(request.body))
     value_bytes = api.integer_of(exchange.query, "value_bytes", 0, api.INT64_MAX) if exchange.query else None
-    if service.batches.may_wait and (turn := _turn_of(exchange)) is not None:
-        then(
-            _run_after(turn, exchange, value_bytes), lambda _, error: exchange.fail(error) if error else None
-        )
+    start = partial(_start, exchange, value_bytes)
+    if service.backend.view.feature_level() < WRITE_LINES:
+        start(None)
     else:
-        _run(exchange, value_bytes)
+        service.batches.queue.add(exchange, len(request.body), partial(_adds_data, exchange), start)
+
+
+def _adds_data(exchange: Exchange) -> bool:
+    try:
+        ops = exchange.body(Batch, 'an object with a list "ops"').ops
+    except KvError:
+        return False  # `_run` reports it.
+    return any(isinstance(op, BatchPut | BatchIncr) for op in ops)
+
+
+def _start(exchange: Exchange, value_bytes: int | None, refusal: Overloaded | None) -> None:
+    if refusal is None:
+        exchange.answer_by(_run_in_turn(exchange, value_bytes))
+    else:
+        exchange.fail(refusal)
+
+
+async def _run_in_turn(exchange: Exchange, value_bytes: int | None) -> None:
+    if exchange.service.batches.may_wait and (turn := _turn_of(exchange)) is not None:
+        await turn
+    _run(exchange, value_bytes)
 
 
 def _turn_of(exchange: Exchange) -> Promise[None] | None:
@@ -87,11 +108,6 @@ def _turn_of(exchange: Exchange) -> Promise[None] | None:
         for position, op in enumerate(ops)
     )
     return batches.turn(exchange, keys, len(request.body))
-
-
-async def _run_after(turn: Promise[None], exchange: Exchange, value_bytes: int | None) -> None:
-    await turn
-    _run(exchange, value_bytes)
 
 
 def _run(exchange: Exchange, value_bytes: int | None) -> None:
@@ -140,6 +156,7 @@ def key_op_of(exchange: Exchange, op: BatchOp, where: str) -> Operation:
 
 
 def _on_puts_done(exchange: Exchange, done: BulkPuts) -> None:
+    exchange.service.batches.queue.note_outcomes(done.outcomes)
     results: list[Any] = []
     created_count = replaced_count = 0
     for outcome in done.outcomes:
@@ -167,6 +184,7 @@ def _on_done(
     if done is None:
         exchange.fail(error)
     else:
+        exchange.service.batches.queue.note_outcomes(done.outcomes)
         results = partial(_results, exchange.wants_msgpack, ops, value_bytes, done)
         content, head = {"results": _counted(exchange, ops, results())}, REPLAYED if done.replayed else b""
         send_results(exchange, content, results, len(ops), done.held, head, done.clock_ms)

@@ -28,6 +28,7 @@ from kvstore.service.audit import with_token_audit
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, Done
 from kvstore.service.guard import UNDERSCORE
+from kvstore.service.keys.batch_queue import BatchQueue
 from kvstore.service.keys.bulk_puts import BulkPuts, KeyValue
 from kvstore.service.keys.key_ops import (
     Get,
@@ -71,6 +72,7 @@ class BatchResult:
 class Batches:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self.queue = BatchQueue(backend.runtime)
 
     def run_then(self, context: Context, ops: Sequence[Operation], done: Done[BatchResult]) -> None:
         """Run a batch. An op that is too large or lacks a grant fails while the others run. A malformed op

@@ -2,6 +2,7 @@
 
 import json
 from collections import Counter
+from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
@@ -9,6 +10,8 @@ from msgspec.structs import replace
 
 from kvstore import levels
 from kvstore.node.replication.overload import adds_data, deletes_range
+from kvstore.ports.http import batch
+from kvstore.service.keys import batch_queue
 from kvstore.store import commands
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdLargeShrink
@@ -231,6 +234,53 @@ def test_a_batch_of_puts_is_refused_as_a_whole_and_a_mixed_one_in_part():
     script.run(1.0)
     assert (whole.status, mixed.status) == (429, 200)
     assert json.loads(mixed.response.body)["results"][0]["status"] == 429
+
+
+@contextmanager
+def slow_building(script):
+    """N2 needs 10 ms to build a batch, and its event loop does nothing else meanwhile."""
+    runtime, run = script.process(N2).runtime, batch._run
+
+    def run_slowly(*arguments):
+        runtime.paused_until = runtime.busy_until = max(script.world.now, runtime.busy_until) + 0.01
+        run(*arguments)
+
+    with patch.object(batch, "_run", run_slowly):
+        yield
+
+
+def send_batches(script, count, ops, headers=SECOND):
+    body = json.dumps({"ops": ops}).encode()
+    return [script.send(N2, "POST", "/v1/batch", body, headers) for _ in range(count)]
+
+
+LARGE_PUT = {"op": "put", "key": "a", "value": "v" * 3 * len(VALUE)}
+LARGE_DELETE = {"op": "delete", "key": "k" * len(VALUE)}
+
+
+@pytest.mark.parametrize("ops", [[LARGE_PUT], [LARGE_PUT, {"op": "get", "key": "b"}]], ids=["puts", "mixed"])
+def test_a_follower_refuses_a_crowd_of_batches_unbuilt_and_serves_others_meanwhile(ops):
+    script = started()
+    with slow_building(script):
+        crowd = send_batches(script, 400, ops)
+        deletes = send_batches(script, 1, 3 * [LARGE_DELETE])
+        script.run(0.1)
+        others = [script.send(N2, "PUT", "/v1/kv/small", b"v")]
+        others += send_batches(script, 1, [{"op": "put", "key": "b", "value": "v"}], {})
+        script.run(3.0)
+    assert outcomes(others + deletes) == {200: 3}
+    assert outcomes(crowd).keys() == {200, 429}
+    assert outcomes(crowd)[429] > len(crowd) / 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("waiting_max", "timeout"), [(batch_queue.WAITING_MAX, "400ms"), (10, "5s")])
+def test_neither_the_wait_for_building_nor_its_bound_causes_an_error(waiting_max, timeout):
+    script = started()
+    with slow_building(script), patch.object(batch_queue, "WAITING_MAX", waiting_max):
+        crowd = send_batches(script, 60, [{"op": "put", "key": "a", "value": "v"}], {"KV-Timeout": timeout})
+        script.run(2.0)
+    assert {json.loads(each.response.body)["results"][0]["status"] for each in crowd} == {200, 201}
 
 
 @pytest.mark.slow

@@ -1,0 +1,64 @@
+"""The batches that wait until this node has time to build their writes.
+
+Building a batch's writes takes as long as applying them, and a leader on another node refuses only what has
+been built. A crowd's batches would keep the event loop from all other requests, so they are built in slices.
+
+Like a wait in the socket, this one does not count against the timeout, and by itself it causes no error. But
+once a leader refuses writes as overloaded, the batches that have waited long are refused here, unbuilt.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from kvstore.base.runtime.protocols import Runtime
+from kvstore.base.runtime.turns import Backlog
+from kvstore.errors import Overloaded
+from kvstore.node.replication.lag import LAG_S
+from kvstore.service.context import Context
+
+WAITING_MAX: Final = 4096
+"""Further batches are built at once, so that the rest of a crowd waits in its sockets."""
+
+
+class BatchQueue:
+    def __init__(self, runtime: Runtime) -> None:
+        self._now = runtime.now
+        self._backlog = Backlog(runtime)
+        self._waiting_count = 0
+        self._overloaded_until = -math.inf
+
+    def add(
+        self,
+        context: Context,
+        byte_count: int,
+        adds_data: Callable[[], bool],
+        done: Callable[[Overloaded | None], None],
+    ) -> None:
+        """Call `done` now or later, with None if it is to build the batch. Neither callback may raise.
+
+        Batches of different sizes take turns, so a small one does not wait behind a crowd of large ones."""
+        added_at, timeout_s = self._now(), context.deadline - context.started_s
+
+        def step() -> None:
+            self._waiting_count -= 1
+            now = self._now()
+            if now < self._overloaded_until and now - added_at > timeout_s / 2 and adds_data():
+                self._overloaded_until = now + LAG_S
+                done(Overloaded("this node gets more batches than can be applied in time", retry_after=1))
+            else:
+                context.started_s += now - added_at
+                done(None)
+
+        self._waiting_count += 1
+        if self._waiting_count > WAITING_MAX:
+            step()
+        else:
+            self._backlog.run(step, byte_count.bit_length())
+
+    def note_outcomes(self, outcomes: Iterable[object]) -> None:
+        """Call this for each batch that has run."""
+        if Overloaded in map(type, outcomes):
+            self._overloaded_until = self._now() + LAG_S
