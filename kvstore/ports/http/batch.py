@@ -159,10 +159,13 @@ def _on_puts_done(exchange: Exchange, done: BulkPuts) -> None:
     exchange.service.batches.queue.note_outcomes(done.outcomes)
     results: list[Any] = []
     created_count = replaced_count = 0
+    failures: dict[int, Any] = {}  # The puts of a refused command share one error, so it is formatted once.
     for outcome in done.outcomes:
         if type(outcome) is not PutResult:
-            results.append(fields := outcome_fields(b"", outcome, False))
-            _count(exchange, "put", fields["status"], 1)
+            if id(outcome) not in failures:
+                failures[id(outcome)] = outcome_fields(b"", outcome, False)
+            results.append(failures[id(outcome)])
+            _count(exchange, "put", results[-1]["status"], 1)
         elif outcome.created:
             created_count += 1
             results.append(_PlainPutResult(201, outcome.revision, outcome.version, True))

@@ -236,6 +236,16 @@ def test_a_batch_of_puts_is_refused_as_a_whole_and_a_mixed_one_in_part():
     assert json.loads(mixed.response.body)["results"][0]["status"] == 429
 
 
+def test_the_error_of_a_forwarded_batch_is_formatted_once():
+    script = started()
+    offer(script, 5, 2.0)
+    with patch.object(batch, "outcome_fields", wraps=batch.outcome_fields) as formatting:
+        [refused] = send_batches(script, 1, 3 * [LARGE_PUT], {"KV-Timeout": "200ms"})
+        script.run(0.5)
+    assert [each["status"] for each in json.loads(refused.response.body)["results"]] == 3 * [429]
+    assert formatting.call_count == 1
+
+
 @contextmanager
 def slow_building(script):
     """N2 needs 10 ms to build a batch, and its event loop does nothing else meanwhile."""
