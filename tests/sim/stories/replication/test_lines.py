@@ -246,6 +246,17 @@ def test_the_error_of_a_forwarded_batch_is_formatted_once():
     assert formatting.call_count == 1
 
 
+def test_a_follower_that_lags_applies_two_slices_in_a_pass():
+    script = started()
+    host, follower = script.process(N2).node.host, script.replica(N2)
+    follower.limits = follower.limits._replace(apply_bytes_max=1)
+    with patch.object(follower.machine.engine, "is_stalled", lambda: True):
+        offer(script, 0.5, 1.5)
+    pass_count, applied = host.pass_count, follower.machine.applied
+    script.run(0.03)
+    assert follower.machine.applied - applied > 1.5 * (host.pass_count - pass_count)
+
+
 @contextmanager
 def slow_building(script):
     """N2 needs 10 ms to build a batch, and its event loop does nothing else meanwhile."""
