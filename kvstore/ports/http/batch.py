@@ -11,7 +11,7 @@ import msgspec
 from kvstore.base.encoding import api, bodies
 from kvstore.base.encoding.bodies import Batch, BatchDelete, BatchGet, BatchIncr, BatchOp, BatchPut, bytes_of
 from kvstore.base.runtime.promises import Promise
-from kvstore.errors import InvalidArgument, KvError, Overloaded
+from kvstore.errors import InvalidArgument, KvError
 from kvstore.levels import WRITE_LINES
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.exchange import REPLAYED, Exchange
@@ -67,9 +67,10 @@ def batch(exchange: Exchange) -> None:
     value_bytes = api.integer_of(exchange.query, "value_bytes", 0, api.INT64_MAX) if exchange.query else None
     start = partial(_start, exchange, value_bytes)
     if service.backend.view.feature_level() < WRITE_LINES:
-        start(None)
+        start(0.0)
     else:
-        service.batches.queue.add(exchange, len(request.body), partial(_adds_data, exchange), start)
+        timeout_s, adds_data = exchange.deadline - exchange.started_s, partial(_adds_data, exchange)
+        service.batches.queue.add(len(request.body), timeout_s, adds_data, start, exchange.fail)
 
 
 def _adds_data(exchange: Exchange) -> bool:
@@ -80,11 +81,9 @@ def _adds_data(exchange: Exchange) -> bool:
     return any(isinstance(op, BatchPut | BatchIncr) for op in ops)
 
 
-def _start(exchange: Exchange, value_bytes: int | None, refusal: Overloaded | None) -> None:
-    if refusal is None:
-        exchange.answer_by(_run_in_turn(exchange, value_bytes))
-    else:
-        exchange.fail(refusal)
+def _start(exchange: Exchange, value_bytes: int | None, waited_s: float) -> None:
+    exchange.started_s += waited_s  # The wait does not count against the timeout.
+    exchange.answer_by(_run_in_turn(exchange, value_bytes))
 
 
 async def _run_in_turn(exchange: Exchange, value_bytes: int | None) -> None:

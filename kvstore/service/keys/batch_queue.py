@@ -17,7 +17,6 @@ from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.turns import Backlog
 from kvstore.errors import Overloaded
 from kvstore.node.replication.lag import LAG_S
-from kvstore.service.context import Context
 
 WAITING_MAX: Final = 4096
 """Further batches are built at once, so that the rest of a crowd waits in its sockets."""
@@ -32,25 +31,25 @@ class BatchQueue:
 
     def add(
         self,
-        context: Context,
         byte_count: int,
+        timeout_s: float,
         adds_data: Callable[[], bool],
-        done: Callable[[Overloaded | None], None],
+        start: Callable[[float], None],
+        refuse: Callable[[Overloaded], None],
     ) -> None:
-        """Call `done` now or later, with None if it is to build the batch. Neither callback may raise.
+        """Call `start` with the seconds that the batch has waited, or else `refuse`. No callback may raise.
 
         Batches of different sizes take turns, so a small one does not wait behind a crowd of large ones."""
-        added_at, timeout_s = self._now(), context.deadline - context.started_s
+        added_at = self._now()
 
         def step() -> None:
             self._waiting_count -= 1
             now = self._now()
             if now < self._overloaded_until and now - added_at > timeout_s / 2 and adds_data():
                 self._overloaded_until = now + LAG_S
-                done(Overloaded("this node gets more batches than can be applied in time", retry_after=1))
+                refuse(Overloaded("this node gets more batches than can be applied in time", retry_after=1))
             else:
-                context.started_s += now - added_at
-                done(None)
+                start(now - added_at)
 
         self._waiting_count += 1
         if self._waiting_count > WAITING_MAX:
