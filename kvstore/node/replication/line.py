@@ -4,9 +4,9 @@ They enter the log in order, at the pace of applying. That alone makes none of t
 writes pass the line, and may keep up the backlog by themselves. So they take some of the line along.
 
 The shard is *overloaded* once a write has reached its deadline in the line. From then on the smallest writes
-go first, and those that would finish late are refused at once. A leader that applies nothing at all has a
-stall, which says nothing about its load. Its writes enter the log as if there were no line, except those that
-are past their deadline.
+go first, and those that would finish late are refused at once, unless they have much more time than the write
+that missed its deadline. A leader that applies nothing at all has a stall, which says nothing about its load.
+Its writes enter the log as if there were no line, except those that are past their deadline.
 """
 
 from __future__ import annotations
@@ -44,6 +44,30 @@ class Waiting(NamedTuple):
     def size(self) -> int:
         """Writes count as equally large within a factor of two."""
         return self.byte_count.bit_length()
+
+    @property
+    def timeout_s(self) -> float:
+        return self.deadline - self.arrived_at
+
+
+class Missed:
+    """Whose deadlines are being missed. One caller with a short timeout must not get the others refused."""
+
+    def __init__(self) -> None:
+        self.until = -math.inf
+        self._timeout_s = 0.0
+
+    def note(self, timeout_s: float, now: float) -> None:
+        """A write with this timeout was late."""
+        self._timeout_s = max(timeout_s, self._timeout_s if now < self.until else 0.0)
+        self.prolong(now)
+
+    def prolong(self, now: float) -> None:
+        self.until = now + LAG_S
+
+    def concerns(self, timeout_s: float, now: float) -> bool:
+        """Timeouts count as equally long within a factor of two."""
+        return now < self.until and timeout_s <= 2 * self._timeout_s
 
 
 class Pace:
@@ -104,14 +128,16 @@ class Line:
         """How much more may enter the log before the next tick."""
         self._passed_bytes = 0
         """Of the writes that have passed the line since the last tick."""
-        self._overloaded_until = self._ticked_at = now
+        self._missed = Missed()
+        self._ticked_at = now
 
     def is_overloaded(self, now: float) -> bool:
-        return now < self._overloaded_until
+        return now < self._missed.until
 
     def offer(self, write: Waiting, now: float) -> None:
         self._add(write, now)
-        while self.waiting and (self._credit_bytes > 0 or (self._is_full and not self.is_overloaded(now))):
+        may_refuse = self._missed.concerns(write.timeout_s, now)
+        while self.waiting and (self._credit_bytes > 0 or (self._is_full and not may_refuse)):
             self._start_next(now)
 
     def note_passed(self, byte_count: int) -> None:
@@ -121,8 +147,9 @@ class Line:
         pace, delay_s = self._pace, self.replica.lag.delay_s
         passed_s, self._ticked_at = now - self._ticked_at, now
         pace.on_tick(passed_s, now)
-        if any(each.deadline <= now and each.arrived_at >= pace.steady_since for each in self.waiting):
-            self._overloaded_until = now + LAG_S
+        for each in self.waiting:
+            if each.deadline <= now and each.arrived_at >= pace.steady_since:
+                self._missed.note(each.timeout_s, now)
         if self.is_overloaded(now):
             self._shed(now)
         # Beyond the aim, less enters the log than is applied. Below it, more does.
@@ -148,8 +175,8 @@ class Line:
         return 2 * len(self.waiting) > limits.queue_ops_max or 2 * byte_count > limits.queue_bytes_max
 
     def _add(self, write: Waiting, now: float) -> None:
-        if self.is_overloaded(now) and (self._is_full or self._would_be_late(write, now)):
-            self._overloaded_until = now + LAG_S
+        if self._missed.concerns(write.timeout_s, now) and (self._is_full or self._would_be_late(write, now)):
+            self._missed.prolong(now)
             detail = f"shard {self.replica.shard} gets more writes than it can apply in time"
             write.fail(Overloaded(detail, retry_after=1))
         else:

@@ -155,7 +155,7 @@ def key_op_of(exchange: Exchange, op: BatchOp, where: str) -> Operation:
 
 
 def _on_puts_done(exchange: Exchange, done: BulkPuts) -> None:
-    exchange.service.batches.queue.note_outcomes(done.outcomes)
+    exchange.service.batches.queue.note_outcomes(done.outcomes, exchange.deadline - exchange.started_s)
     results: list[Any] = []
     created_count = replaced_count = 0
     failures: dict[int, Any] = {}  # The puts of a refused command share one error, so it is formatted once.
@@ -186,7 +186,7 @@ def _on_done(
     if done is None:
         exchange.fail(error)
     else:
-        exchange.service.batches.queue.note_outcomes(done.outcomes)
+        exchange.service.batches.queue.note_outcomes(done.outcomes, exchange.deadline - exchange.started_s)
         results = partial(_results, exchange.wants_msgpack, ops, value_bytes, done)
         content, head = {"results": _counted(exchange, ops, results())}, REPLAYED if done.replayed else b""
         send_results(exchange, content, results, len(ops), done.held, head, done.clock_ms)

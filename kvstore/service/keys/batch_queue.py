@@ -9,14 +9,13 @@ once a leader refuses writes as overloaded, the batches that have waited long ar
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Iterable
 from typing import Final
 
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.turns import Backlog
 from kvstore.errors import Overloaded
-from kvstore.node.replication.lag import LAG_S
+from kvstore.node.replication.line import Missed
 
 WAITING_MAX: Final = 4096
 """Further batches are built at once, so that the rest of a crowd waits in its sockets."""
@@ -27,7 +26,7 @@ class BatchQueue:
         self._now = runtime.now
         self._backlog = Backlog(runtime)
         self._waiting_count = 0
-        self._overloaded_until = -math.inf
+        self._missed = Missed()
 
     def add(
         self,
@@ -45,8 +44,8 @@ class BatchQueue:
         def step() -> None:
             self._waiting_count -= 1
             now = self._now()
-            if now < self._overloaded_until and now - added_at > timeout_s / 2 and adds_data():
-                self._overloaded_until = now + LAG_S
+            if self._missed.concerns(timeout_s, now) and now - added_at > timeout_s / 2 and adds_data():
+                self._missed.prolong(now)
                 refuse(Overloaded("this node gets more batches than can be applied in time", retry_after=1))
             else:
                 start(now - added_at)
@@ -57,7 +56,7 @@ class BatchQueue:
         else:
             self._backlog.run(step, byte_count.bit_length())
 
-    def note_outcomes(self, outcomes: Iterable[object]) -> None:
+    def note_outcomes(self, outcomes: Iterable[object], timeout_s: float) -> None:
         """Call this for each batch that has run."""
         if Overloaded in map(type, outcomes):
-            self._overloaded_until = self._now() + LAG_S
+            self._missed.note(timeout_s, self._now())

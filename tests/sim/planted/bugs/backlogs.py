@@ -8,7 +8,7 @@ from unittest.mock import patch
 from kvstore import levels
 from kvstore.node.features import SUPPORTED
 from kvstore.node.leases.renewals import Renewals
-from kvstore.node.replication.line import Line
+from kvstore.node.replication.line import Missed
 from kvstore.node.replication.overload import Overload
 from kvstore.node.replication.succession import Succession
 from tests.sim.planted.plant import planted
@@ -77,5 +77,5 @@ def no_write_waits() -> Iterator[None]:
     sign="refused or reordered",
 )
 def refused_too_soon() -> Iterator[None]:
-    with patch.object(Line, "is_overloaded", lambda *_: True):
+    with patch.object(Missed, "concerns", lambda *_: True):
         yield

@@ -105,6 +105,17 @@ def test_also_beyond_the_bound_of_the_line():
     check_a_burst_is_served(started(shard_queue_ops_max=100))
 
 
+@pytest.mark.parametrize("line_ops_max", [2048, 50])
+def test_one_impatient_caller_gets_no_other_refused(line_ops_max):
+    script = started(shard_queue_ops_max=2 * line_ops_max)
+    puts = offer(script, 5, 0.5, {"KV-Timeout": "5s"})
+    impatient = script.send(N1, "PUT", "/v1/kv/impatient", VALUE, {"KV-Timeout": "50ms"})
+    puts += offer(script, 5, 0.5, {"KV-Timeout": "5s"})
+    script.run(5.0)
+    assert impatient.status == 429
+    assert outcomes(puts).keys() == {200}
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("stall", ["tablet", "disks", "process"])
 def test_one_stall_refuses_nothing(stall):
