@@ -39,6 +39,11 @@ class Waiting(NamedTuple):
     arrived_at: float
     start: Callable[[], None]
     fail: Callable[[KvError], None]
+    extended_deadline: Callable[[], float] = lambda: -math.inf
+    """Until when the write may wait although it is late. That does not hold under overload."""
+
+    def has_run_out(self, now: float) -> bool:
+        return self.deadline <= now and self.extended_deadline() <= now
 
     @property
     def size(self) -> int:
@@ -148,7 +153,7 @@ class Line:
         passed_s, self._ticked_at = now - self._ticked_at, now
         pace.on_tick(passed_s, now)
         for each in self.waiting:
-            if each.deadline <= now and each.arrived_at >= pace.steady_since:
+            if each.has_run_out(now) and each.arrived_at >= pace.steady_since:
                 self._missed.note(each.timeout_s, now)
         if self.is_overloaded(now):
             self._shed(now)
@@ -161,7 +166,7 @@ class Line:
             self._credit_bytes += PASSED_TIMES * passed_bytes
         if (pace.is_stalled and not self.is_overloaded(now)) or not (delay_s or pace.bytes_per_s):
             self._credit_bytes = math.inf
-        while self.waiting and (self._credit_bytes > 0 or self.waiting[0].deadline <= now):
+        while self.waiting and (self._credit_bytes > 0 or self.waiting[0].has_run_out(now)):
             self._start_next(now)
 
     def start_all(self, now: float) -> None:
@@ -199,7 +204,7 @@ class Line:
     def _start_next(self, now: float) -> None:
         write = self.waiting.popleft()
         self._bytes_by_size[write.size] -= write.byte_count
-        if write.deadline <= now:
+        if write.has_run_out(now):
             shard = self.replica.shard
             write.fail(OutcomeUnknown(f"shard {shard} did not commit the write {phrases.PAST_DEADLINE}"))
             return

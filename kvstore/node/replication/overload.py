@@ -7,7 +7,7 @@ the node's own ops pass it. Deletes of ranges wait in it too, but are never refu
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -64,21 +64,23 @@ class Overload:
             return False
         return True
 
-    def turn(self, shards: Collection[ShardId], byte_count: int, deadline: float) -> Promise[None] | None:
+    def turn(
+        self, shards: Collection[ShardId], byte_count: int, deadline: Callable[[], float]
+    ) -> Promise[None] | None:
         """Lets a request that adds data wait before its writes are built, which for a batch takes as long as
         applying them. Returns None unless all its shards have a line here. The promise may fail with
-        Overloaded or OutcomeUnknown."""
+        Overloaded or OutcomeUnknown. `deadline` is asked again later, because it may be extended."""
         if not shards or not all(shard in self.lines for shard in shards):
             return None
         shard = max(shards, key=lambda each: len(self.lines[each].waiting))
         turn, now = Promise[None](), self._host.runtime.now()
 
         def start() -> None:
-            self._passes.add((shard, deadline))
+            self._passes.add((shard, deadline()))
             turn.resolve(None)
 
-        fail = partial(turn.settle, None)
-        self.lines[shard].offer(Waiting(byte_count // len(shards), deadline, now, start, fail), now)
+        fail, share_bytes = partial(turn.settle, None), byte_count // len(shards)
+        self.lines[shard].offer(Waiting(share_bytes, deadline(), now, start, fail, deadline), now)
         return turn
 
     def oldest_at(self, shard: ShardId, now: float) -> float:

@@ -88,8 +88,21 @@ def _start(exchange: Exchange, value_bytes: int | None, waited_s: float) -> None
 
 async def _run_in_turn(exchange: Exchange, value_bytes: int | None) -> None:
     if exchange.service.batches.may_wait and (turn := _turn_of(exchange)) is not None:
-        await turn
+        await _wait_for(turn, exchange)
     _run(exchange, value_bytes)
+
+
+async def _wait_for(turn: Promise[None], exchange: Exchange) -> None:
+    """Half of this wait goes into building the batches ahead. Without a line, that would be a wait in the
+    socket, which fails no request. So the batch may take twice its timeout, unless its caller leaves."""
+    request = exchange.request
+    if not turn.is_done:
+        exchange.extra_s = exchange.deadline - exchange.started_s
+        request.on_gone = request.on_end_of_input = partial(setattr, exchange, "extra_s", 0.0)
+    try:
+        await turn
+    finally:
+        request.on_gone = request.on_end_of_input = None
 
 
 def _turn_of(exchange: Exchange) -> Promise[None] | None:

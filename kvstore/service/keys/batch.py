@@ -125,7 +125,7 @@ class Batches:
             shards.add(shard)
             if len(shards) == shard_map.count or shard not in backend.overload.lines:
                 break
-        return backend.overload.turn(sorted(shards), byte_count, context.deadline)
+        return backend.overload.turn(sorted(shards), byte_count, lambda: context.deadline)
 
     def check_count(self, count: int) -> None:
         """Refuse a batch with too many operations. A port may call this early, before it converts them."""

@@ -247,6 +247,22 @@ def test_a_batch_of_puts_is_refused_as_a_whole_and_a_mixed_one_in_part():
     assert json.loads(mixed.response.body)["results"][0]["status"] == 429
 
 
+@pytest.mark.parametrize("do_leave", [False, True])
+def test_late_batches_are_served_unless_their_callers_leave(do_leave):
+    script = started()
+    offer(script, 5, 0.1)
+    body = json.dumps({"ops": [LARGE_PUT]}).encode()
+    batches = [script.send(N1, "POST", "/v1/batch", body, SECOND) for _ in range(40)]
+    script.run(1.0)
+    late = [each for each in batches if not each.is_done]
+    for each in late if do_leave else ():
+        script.cluster.hang_up(N1, each.request)
+    script.run(1.0)
+    assert len(late) > 10
+    assert bool(outcomes(late)[429]) == do_leave
+    assert do_leave or all(json.loads(each.response.body)["results"][0]["status"] == 200 for each in late)
+
+
 def test_the_error_of_a_forwarded_batch_is_formatted_once():
     script = started()
     offer(script, 5, 2.0)
