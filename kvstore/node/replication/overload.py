@@ -2,7 +2,8 @@
 
 What is in the log must be applied, even if its caller has given up, and everything else waits behind it. So a
 leader that is behind in applying has a line (`line.py`) for the writes that add data. Renewals, releases and
-the node's own ops pass it. Deletes of ranges wait in it too, but are never refused.
+the node's own ops pass it. Deletes of ranges wait in it too, but are never refused. Large values
+enter it only under overload.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from kvstore import levels
+from kvstore.base.budget import LARGE_BYTES
 from kvstore.base.runtime.promises import Promise
 from kvstore.node.replication.calls import WriteCall
 from kvstore.node.replication.line import Line, Waiting
@@ -53,6 +55,8 @@ class Overload:
         line, now = self.lines.get(replica.shard), self._host.runtime.now()
         has_waited = call is self._starting or (replica.shard, call.deadline) in self._passes
         if line is None or has_waited:
+            return False
+        if not line.is_overloaded(now) and has_large_ops(call.command):
             return False
         start = partial(self._propose, replica, replica.led_term, call)
         if adds_data(call.command):
@@ -121,6 +125,12 @@ class Overload:
 def adds_data(command: bytes) -> bool:
     """Whether the command is a client's, and adds data."""
     return any(op[0] in _ADDING or (op[0] == TXN and _txn_adds(op)) for op in commands.decode(command)[1])
+
+
+def has_large_ops(command: bytes) -> bool:
+    """Admission paces such writes. It would take their wait in a line for slow applying, and let in ever
+    fewer."""
+    return len(command) > LARGE_BYTES and len(command) > LARGE_BYTES * len(commands.decode(command)[1])
 
 
 def deletes_range(command: bytes) -> bool:

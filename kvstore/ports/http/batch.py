@@ -8,6 +8,7 @@ from typing import Any, TypedDict
 
 import msgspec
 
+from kvstore.base.budget import LARGE_BYTES
 from kvstore.base.encoding import api, bodies
 from kvstore.base.encoding.bodies import Batch, BatchDelete, BatchGet, BatchIncr, BatchOp, BatchPut, bytes_of
 from kvstore.base.runtime.promises import Promise
@@ -112,6 +113,8 @@ def _turn_of(exchange: Exchange) -> Promise[None] | None:
         ops = exchange.body(Batch, 'an object with a list "ops"').ops
         if not all(type(op) is BatchPut for op in ops):
             return None
+    if len(request.body) > LARGE_BYTES * len(ops):
+        return None  # Large values are quick to build.
     batches.check_count(len(ops))
     keys = (
         op.key

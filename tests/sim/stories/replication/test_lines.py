@@ -263,6 +263,27 @@ def test_late_batches_are_served_unless_their_callers_leave(do_leave):
     assert do_leave or all(json.loads(each.response.body)["results"][0]["status"] == 200 for each in late)
 
 
+@pytest.mark.parametrize("is_batch", [False, True])
+def test_a_large_value_passes_the_line_except_under_overload(is_batch):
+    def send_large():
+        value = "v" * 17 * len(VALUE)
+        if not is_batch:
+            return script.send(N1, "PUT", "/v1/kv/large", value.encode(), SECOND)
+        body = json.dumps({"ops": [{"op": "put", "key": "large", "value": value}]}).encode()
+        return script.send(N1, "POST", "/v1/batch", body, SECOND)
+
+    script = started()
+    puts = offer(script, 5, 0.2)
+    large = send_large()
+    script.run_until(lambda: large.is_done, 1.0, "the large put is answered")
+    assert b'"revision"' in large.response.body
+    assert not puts[-1].is_done
+    offer(script, 5, 2.0)
+    large = send_large()
+    offer(script, 5, 0.5)
+    assert b"than it can apply in time" in large.response.body
+
+
 def test_the_error_of_a_forwarded_batch_is_formatted_once():
     script = started()
     offer(script, 5, 2.0)
