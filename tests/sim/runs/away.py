@@ -9,11 +9,13 @@ throughout, and get the verdict of any other seed (`scenario.py`).
 
 from __future__ import annotations
 
+import math
 from random import Random
 from typing import Any
 
 from msgspec.structs import replace
 
+from kvstore.node.replication.host import DEFER_S, HostSettings
 from kvstore.types import NodeId
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.crowd import Stage, gather
@@ -26,6 +28,8 @@ PUT_S = 0.1
 HELD_BYTES_MAX = 4 * VALUE_BYTES / PUT_S
 """Four seconds of writes. The member is away for longer."""
 CATCH_UP_S = 30.0
+BEHIND_S = 2 * DEFER_S
+"""Every follower applies `DEFER_S` late, so under load it may never be level on all shards at once."""
 
 
 class Away(Scenario):
@@ -67,7 +71,7 @@ class Away(Scenario):
         if self._fits:
             self._run_for(rng.choice((0.02, 0.2)))
             self._disturb(rng, others)
-        if not self.world.run_while(lambda: not self._keeps_up(absent), CATCH_UP_S, 0.1):
+        if not any(self._keeps_up(absent) for _ in range(int(CATCH_UP_S / BEHIND_S))):
             self.failures.append(f"{absent} does not catch up while the writes go on")
         node = cluster.processes[absent].node
         if (count := node.replicas.snapshots.installed) > (0 if self._fits else len(node.host.replicas)):
@@ -99,18 +103,26 @@ class Away(Scenario):
         self.cluster.start(name)
 
     def _keeps_up(self, name: NodeId) -> bool:
-        return (
-            all(
-                (leader := self.cluster.leader_of(each.shard)) is not None
-                and each.machine.applied >= leader.node.host.replicas[each.shard].core.commit
-                for each in self.cluster.processes[name].replicas()
+        """Whether the member applies within `BEHIND_S` what is committed now."""
+        process, commits = self.cluster.processes[name], {}
+        for replica in process.replicas():
+            leader = self.cluster.leader_of(replica.shard)
+            commits[replica.shard] = (
+                leader.node.host.replicas[replica.shard].core.commit if leader else math.inf
             )
-            and self.cluster.processes[name].node.is_ready
-        )
+        self.world.run_until(self.world.now + BEHIND_S)
+        is_level = all(each.machine.applied >= commits[each.shard] for each in process.replicas())
+        return is_level and process.node.is_ready
 
     def _run_for(self, seconds: float) -> None:
         self.world.run_until(self.world.now + seconds)
-        for process in self.cluster.processes.values():
-            held = sum(each.core.log.bytes_held for each in process.replicas())
-            if held > HELD_BYTES_MAX:
-                self.failures.append(f"{process.name} holds {held} bytes of log in memory")
+        # A member that catches up receives much at once, and evicts it on its next tick.
+        if not self.world.run_while(lambda: bool(self._over_memory()), HostSettings().tick_s):
+            self.failures += self._over_memory()
+
+    def _over_memory(self) -> list[str]:
+        return [
+            f"{process.name} holds {held} bytes of log in memory"
+            for process in self.cluster.processes.values()
+            if (held := sum(each.core.log.bytes_held for each in process.replicas())) > HELD_BYTES_MAX
+        ]

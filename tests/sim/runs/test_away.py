@@ -13,3 +13,10 @@ def test_a_member_catches_up_with_at_most_one_snapshot_for_each_shard(seed, stat
     outcome = run_seed(seed, kind=Away)
     assert not outcome.failures, report(outcome, FAULT_PHASE_S) + " --away"
     assert outcome.states.get(state)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [13500019, 13500023, 13500038])
+def test_deferred_applying_and_the_entries_of_one_tick_do_not_count_as_lag(seed):
+    outcome = run_seed(seed, kind=Away)
+    assert not outcome.failures, report(outcome, FAULT_PHASE_S) + " --away"
