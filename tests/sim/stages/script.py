@@ -20,6 +20,7 @@ from kvstore.core.raft.messages import Message
 from kvstore.core.wire import peer
 from kvstore.errors import Fatal
 from kvstore.node.boot.identity import Removed
+from kvstore.node.features import SUPPORTED
 from kvstore.node.replication.replica import Replica
 from kvstore.types import NodeId, ShardId
 from tests.sim.checks.invariants import ClusterInvariants
@@ -82,11 +83,14 @@ class Script:
         shards: int = 1,
         edit: Edit = lambda config: config,
         replication: int = 3,
+        level: int = SUPPORTED,
     ) -> None:
         self.world = World(seed)
         self.cluster = SimCluster(self.world, nodes, shards, replication=min(replication, nodes))
         self.cluster.config = edit(self.cluster.config)
         self.cluster.on_exit = self._on_exit
+        for machine in self.cluster.machines.values():
+            machine.supported = level
         self.network = self.cluster.network
         self.exits: list[tuple[NodeId, BaseException]] = []
         """Nodes that stopped by themselves."""

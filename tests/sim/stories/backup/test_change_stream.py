@@ -265,9 +265,7 @@ def test_the_stream_carries_all_that_a_backup_has() -> None:
 
 
 def test_the_stream_is_refused_by_name_below_its_feature_level() -> None:
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = 2
+    script = Script(level=2)
     script.start()
     refused = script.ask(N1, "POST", "/v1/changes", b'{"cluster_id": ""}', JSON)
     assert (refused.status, b"feature level 3" in refused.body) == (501, True)

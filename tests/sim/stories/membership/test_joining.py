@@ -160,8 +160,6 @@ def test_a_node_may_come_to_the_addresses_of_one_that_is_gone_for_good(script: S
 
 
 def test_no_node_joins_before_all_nodes_work_at_the_feature_level() -> None:
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = 0
+    script = Script(level=0)
     script.start()
     assert script.join(N4) == 501

@@ -29,9 +29,7 @@ class Story(Script):
         def edit(config):
             return replace(config, storage=replace(config.storage, **storage))
 
-        super().__init__(nodes=nodes, replication=nodes, edit=edit)
-        for machine in self.cluster.machines.values():
-            machine.supported = level
+        super().__init__(nodes=nodes, replication=nodes, edit=edit, level=level)
         self.runs: dict[int, float] = {}
         """When each comparison of shard 0 began."""
         self.network.sift = self._note

@@ -21,9 +21,7 @@ def without_comparisons(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def started(level: int = 6) -> Script:
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(level=level)
     script.start()
     script.lead(N1)
     script.fill(N1, 3)

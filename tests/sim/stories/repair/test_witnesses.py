@@ -31,9 +31,7 @@ class Story(Rotting):
         def edit(config):
             return replace(config, placement=replace(config.placement, moves_max=moves_max))
 
-        super().__init__(nodes=nodes, replication=nodes, edit=edit)
-        for machine in self.cluster.machines.values():
-            machine.supported = level
+        super().__init__(nodes=nodes, replication=nodes, edit=edit, level=level)
         self.start()
         self.lead(N1)
         self.put(N1, "cold", RIGHT.decode())

@@ -316,9 +316,7 @@ def test_a_slow_follower_fills_its_log_before_it_applies():
 @pytest.mark.slow
 @pytest.mark.parametrize(("level", "pause_s"), [(levels.KEPT_LOG - 1, 0.1), (levels.KEPT_LOG, 1.3)])
 def test_a_follower_whose_log_is_never_full_applies_all_the_same(level, pause_s):
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(level=level)
     script.start()
     script.run(2.0)
     script.lead(N1)

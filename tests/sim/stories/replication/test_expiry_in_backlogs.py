@@ -16,9 +16,7 @@ TTL_S = 3
 
 
 def started(level=levels.EXPIRY_IN_BACKLOGS):
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(level=level)
     script.start()
     script.run(2.0)
     script.lead(N1)

@@ -27,9 +27,7 @@ OLD_LEVEL = levels.SHORT_PROMISES - 1
 
 
 def led_by_n1(level: int = SUPPORTED, **shape) -> Script:
-    script = Script(**shape)
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(**shape, level=level)
     script.start()
     script.lead(N1, *range(shape.get("shards", 1)))
     assert script.put(N1, "a", "old").status == 201

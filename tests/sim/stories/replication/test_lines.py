@@ -29,9 +29,7 @@ SECOND = {"KV-Timeout": "1s"}
 
 
 def started(level=levels.WRITE_LINES, **limits):
-    script = Script(edit=lambda config: replace(config, limits=replace(config.limits, **limits)))
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(edit=lambda config: replace(config, limits=replace(config.limits, **limits)), level=level)
     script.start()
     script.run(2.0)
     script.lead(N1)

@@ -17,9 +17,7 @@ RETRY = {"KV-Session": "s", "KV-Sequence": "0", "KV-Cluster": "unknown"}
 
 def with_outsider(shard=SHARD, level=6):
     """Returns the script, and the shard's leader, its two followers and the node without a replica."""
-    script = Script(nodes=4)
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(nodes=4, level=level)
     script.start()
     script.run(3.0)
     hosts = {name: each.node.host for name, each in script.cluster.processes.items()}

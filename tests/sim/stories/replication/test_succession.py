@@ -17,9 +17,7 @@ BACKLOG_S = 40
 
 
 def started(level=levels.APPLY_DELAYS):
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(level=level)
     script.start()
     script.run(2.0)
     script.lead(N1, SHARD, META_SHARD)

@@ -15,9 +15,7 @@ BOUND = 10 * len(VALUE)
 
 
 def started(shards=1, level=levels.BOUNDED_UNAPPLIED):
-    script = Script(shards=shards)
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(shards=shards, level=level)
     script.start()
     script.lead(N1, *range(shards))
     return script

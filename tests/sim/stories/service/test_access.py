@@ -134,9 +134,7 @@ def test_a_waiting_read_is_not_refused_as_unauthenticated_before_the_users_are_l
 def test_authentication_can_be_retried_until_the_last_node_has_recorded_its_switch_to_tls(
     via, level, early_status
 ):
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(level=level)
     script.start()
     script.run(3.0)
 

@@ -14,9 +14,7 @@ from tests.support.redis_calls import PortClient
 
 
 def _started(level: int = SUPPORTED) -> Script:
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(level=level)
     script.start()
     script.lead(N1)
     return script

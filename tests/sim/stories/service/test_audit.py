@@ -18,9 +18,7 @@ JSON = {"Content-Type": "application/json"}
 
 
 def _started(level: int = SUPPORTED) -> Script:
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(level=level)
     script.start()
     script.lead(N1)
     return script

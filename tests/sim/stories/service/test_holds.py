@@ -13,9 +13,7 @@ DUE, FRESH = {"value": "due", "delay": 12}, {"value": "fresh"}
 
 
 def started(level=7):
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = level
+    script = Script(level=level)
     script.start()
     script.run(1)
     return script

@@ -32,9 +32,7 @@ def upgrade_node(script: Script, name: NodeId, supported: int = 1) -> None:
 @pytest.fixture
 def old() -> Script:
     """A cluster that was founded by a release without feature levels. n1 has been upgraded."""
-    script = Script(nodes=4)
-    for machine in script.cluster.machines.values():
-        machine.supported = 0
+    script = Script(nodes=4, level=0)
     script.start()
     upgrade_node(script, N1)
     return script
@@ -111,9 +109,7 @@ def test_keys_that_users_have_where_the_level_reserves_them_are_named(old: Scrip
 @pytest.mark.slow
 @pytest.mark.parametrize("key", ["_etcd/mine", "_redis/mine"])
 def test_the_prefixes_of_level_2_hold_ordinary_keys_until_it_is_reached(key: str) -> None:
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = 1
+    script = Script(level=1)
     script.start()
     for name in (N1, N2, N3):
         upgrade_node(script, name, 2)
@@ -232,9 +228,7 @@ def test_a_level_that_was_written_before_its_writer_died_is_found_by_the_others(
 
 @pytest.mark.slow
 def test_a_node_whose_join_has_failed_does_not_hold_up_the_upgrade() -> None:
-    script = Script()
-    for machine in script.cluster.machines.values():
-        machine.supported = 1
+    script = Script(level=1)
     script.start()
     for name in (N1, N2, N3):
         upgrade_node(script, name, SUPPORTED)
