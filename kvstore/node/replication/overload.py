@@ -8,7 +8,7 @@ enter it only under overload.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -56,15 +56,16 @@ class Overload:
         has_waited = call is self._starting or (replica.shard, call.deadline) in self._passes
         if line is None or has_waited:
             return False
-        if not line.is_overloaded(now) and has_large_ops(call.command):
+        ops, byte_count = commands.decode(call.command)[1], len(call.command)
+        if not line.is_overloaded(now) and are_large(len(ops), byte_count):
             return False
         start = partial(self._propose, replica, replica.led_term, call)
-        if adds_data(call.command):
-            line.offer(Waiting(len(call.command), call.deadline, now, start, call.fail), now)
-        elif not line.is_overloaded(now) and deletes_range(call.command):
-            line.offer(Waiting(len(call.command), call.deadline, now, start, lambda _: start()), now)
+        if adds_data(ops):
+            line.offer(Waiting(byte_count, call.deadline, now, start, call.fail), now)
+        elif not line.is_overloaded(now) and deletes_range(ops):
+            line.offer(Waiting(byte_count, call.deadline, now, start, lambda _: start()), now)
         else:
-            line.note_passed(len(call.command))
+            line.note_passed(byte_count)
             return False
         return True
 
@@ -122,22 +123,22 @@ class Overload:
         return replica.led_term is not None and self._host.replicas.get(replica.shard) is replica
 
 
-def adds_data(command: bytes) -> bool:
-    """Whether the command is a client's, and adds data."""
-    return any(op[0] in _ADDING or (op[0] == TXN and _txn_adds(op)) for op in commands.decode(command)[1])
+def adds_data(ops: Sequence[Packed]) -> bool:
+    """Whether the ops are a client's, and add data."""
+    return any(op[0] in _ADDING or (op[0] == TXN and _txn_adds(op)) for op in ops)
 
 
-def has_large_ops(command: bytes) -> bool:
+def are_large(op_count: int, byte_count: int) -> bool:
     """Admission paces such writes. It would take their wait in a line for slow applying, and let in ever
     fewer."""
-    return len(command) > LARGE_BYTES and len(command) > LARGE_BYTES * len(commands.decode(command)[1])
+    return byte_count > LARGE_BYTES * max(1, op_count)
 
 
-def deletes_range(command: bytes) -> bool:
+def deletes_range(ops: Sequence[Packed]) -> bool:
     """Such a command is much work in few bytes. If it passed the line, a few callers could starve that."""
     return any(
         op[0] in (DELETE_RANGE, PURGE) or (op[0] in _ETCD_SHRINKING and _tree_deletes_range(op[1]))
-        for op in commands.decode(command)[1]
+        for op in ops
     )
 
 

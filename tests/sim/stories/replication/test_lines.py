@@ -369,16 +369,20 @@ def test_waiting_writes_follow_the_leadership():
     assert script.replica(N2).machine.revision == len(puts)
 
 
+def packed(ops):
+    return commands.decode(commands.encode(None, ops))[1]
+
+
 def test_only_the_writes_of_clients_that_add_data_wait():
     put = commands.put(b"k", b"v")
-    assert adds_data(commands.encode(None, [Txn([], [put], [])]))
-    assert not adds_data(commands.encode(None, [Txn([], [put, [COMPLETE]], [])]))
-    assert not adds_data(commands.encode(None, [Txn([], [commands.delete(b"k")], [])]))
+    assert adds_data(packed([Txn([], [put], [])]))
+    assert not adds_data(packed([Txn([], [put, [COMPLETE]], [])]))
+    assert not adds_data(packed([Txn([], [commands.delete(b"k")], [])]))
     passing = [code for code, op in OPS.items() if Runs.ON_FULL_DISK in op.shape.SPEC.runs]
-    assert not adds_data(commands.encode(None, [[code] for code in (PREPARE, *passing)]))
+    assert not adds_data(packed([[code] for code in (PREPARE, *passing)]))
 
 
 @pytest.mark.parametrize(("range_end", "waits"), [(b"", False), (b"l", True)])
 def test_a_delete_of_etcd_waits_only_if_it_has_a_range(range_end, waits):
     root = tree.Txn([], [tree.Delete(b"k", range_end)], [])
-    assert deletes_range(commands.encode(None, [EtcdLargeShrink(root)])) == waits
+    assert deletes_range(packed([EtcdLargeShrink(root)])) == waits
