@@ -10,6 +10,7 @@ from tests.sim.clients.access_clients import bearer
 from tests.sim.stages import secured
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.world import slow_apply
+from tests.sim.world.redis_link import Link
 
 BYTES_PER_S = 10_000
 TTL_S = 3
@@ -142,3 +143,17 @@ def test_a_node_that_is_lost_during_a_renewal_holds_expiry_up_only_briefly(fate)
         script.process(N3).runtime.paused_until = script.world.now + 60
     script.run(0.3 if fate == "dies" else 2.0)
     assert script.value(N1, "a") is None
+
+
+def test_a_redis_command_that_has_run_in_time_wins_although_its_entry_waits():
+    script, replies = started(), []
+    link = Link(script.process(N2), script.world.rng, replies.append)
+    link.send(["SET", "kept", "1", "EX", TTL_S], ["SET", "left", "1", "EX", TTL_S])
+    due_at = script.world.now + TTL_S
+    load(script, 0.8)
+    script.run(due_at - 0.05 - script.world.now)
+    link.send(["PEXPIRE", "kept", 60_000])
+    script.run(2.0)
+    link.send(["MGET", "kept", "left"])
+    script.run(2.0)
+    assert replies == ["OK", "OK", 1, ["1", None]]
