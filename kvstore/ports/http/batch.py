@@ -8,12 +8,12 @@ from typing import Any, TypedDict
 
 import msgspec
 
-from kvstore.base.budget import LARGE_BYTES
 from kvstore.base.encoding import api, bodies
 from kvstore.base.encoding.bodies import Batch, BatchDelete, BatchGet, BatchIncr, BatchOp, BatchPut, bytes_of
 from kvstore.base.runtime.promises import Promise
 from kvstore.errors import InvalidArgument, KvError
 from kvstore.levels import WRITE_LINES
+from kvstore.node.replication.overload import are_large
 from kvstore.ports.http.answers import send_results
 from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import OpResult, item_fields, outcome_fields
@@ -70,8 +70,13 @@ def batch(exchange: Exchange) -> None:
     if service.backend.view.feature_level() < WRITE_LINES:
         start(0.0)
     else:
-        timeout_s, adds_data = exchange.deadline - exchange.started_s, partial(_adds_data, exchange)
-        service.batches.queue.add(len(request.body), timeout_s, adds_data, start, exchange.fail)
+        adds_data = partial(_adds_data, exchange)
+        service.batches.queue.add(len(request.body), _timeout_s(exchange), adds_data, start, exchange.fail)
+
+
+def _timeout_s(exchange: Exchange) -> float:
+    """The timeout that the caller has asked for, or the default one."""
+    return exchange.deadline - exchange.started_s - exchange.extra_s
 
 
 def _adds_data(exchange: Exchange) -> bool:
@@ -98,7 +103,7 @@ async def _wait_for(turn: Promise[None], exchange: Exchange) -> None:
     socket, which fails no request. So the batch may take twice its timeout, unless its caller leaves."""
     request = exchange.request
     if not turn.is_done:
-        exchange.extra_s = exchange.deadline - exchange.started_s
+        exchange.extra_s = _timeout_s(exchange)
         request.on_gone = request.on_end_of_input = partial(setattr, exchange, "extra_s", 0.0)
     try:
         await turn
@@ -111,9 +116,10 @@ def _turn_of(exchange: Exchange) -> Promise[None] | None:
     ops: Sequence[Any] = bodies.plain_puts(request.headers, request.body)
     if not ops:
         ops = exchange.body(Batch, 'an object with a list "ops"').ops
-        if not all(type(op) is BatchPut for op in ops):
-            return None
-    if len(request.body) > LARGE_BYTES * len(ops):
+        kinds = set(map(type, ops))
+        if BatchGet in kinds or kinds <= {BatchDelete}:
+            return None  # These must be served under overload too.
+    if are_large(len(ops), len(request.body)):
         return None  # Large values are quick to build.
     batches.check_count(len(ops))
     keys = (
@@ -171,7 +177,7 @@ def key_op_of(exchange: Exchange, op: BatchOp, where: str) -> Operation:
 
 
 def _on_puts_done(exchange: Exchange, done: BulkPuts) -> None:
-    exchange.service.batches.queue.note_outcomes(done.outcomes, exchange.deadline - exchange.started_s)
+    exchange.service.batches.queue.note_outcomes(done.outcomes, _timeout_s(exchange))
     results: list[Any] = []
     created_count = replaced_count = 0
     failures: dict[int, Any] = {}  # The puts of a refused command share one error, so it is formatted once.
@@ -202,7 +208,7 @@ def _on_done(
     if done is None:
         exchange.fail(error)
     else:
-        exchange.service.batches.queue.note_outcomes(done.outcomes, exchange.deadline - exchange.started_s)
+        exchange.service.batches.queue.note_outcomes(done.outcomes, _timeout_s(exchange))
         results = partial(_results, exchange.wants_msgpack, ops, value_bytes, done)
         content, head = {"results": _counted(exchange, ops, results())}, REPLAYED if done.replayed else b""
         send_results(exchange, content, results, len(ops), done.held, head, done.clock_ms)

@@ -116,7 +116,7 @@ class Batches:
         return self._backend.overload is not None and bool(self._backend.overload.lines)
 
     def turn(self, context: Context, keys: Iterable[bytes], byte_count: int) -> Promise[None] | None:
-        """`Overload.turn`, for a batch that only puts these keys."""
+        """`Overload.turn`, for a batch that writes these keys and reads none."""
         backend = self._backend
         assert backend.overload is not None
         backend.guard.require_user(context)

@@ -232,24 +232,25 @@ def test_an_overload_is_noticed_beside_many_deletes():
 
 
 @pytest.mark.slow
-def test_a_batch_of_puts_is_refused_as_a_whole_and_a_mixed_one_in_part():
+def test_a_batch_of_writes_is_refused_as_a_whole_and_one_with_gets_in_part():
     script = started()
     offer(script, 5, 2.0)
-    put = {"op": "put", "key": "a", "value": "v" * 2000}
-    whole, mixed = (
+    put, delete = {"op": "put", "key": "a", "value": "v" * 2000}, {"op": "delete", "key": "b"}
+    whole, mixed, deletes = (
         script.send(N1, "POST", "/v1/batch", json.dumps({"ops": ops}).encode(), {"KV-Timeout": "200ms"})
-        for ops in ([put], [put, {"op": "get", "key": "b"}])
+        for ops in ([put, delete], [put, {"op": "get", "key": "b"}], [delete])
     )
     script.run(1.0)
-    assert (whole.status, mixed.status) == (429, 200)
+    assert (whole.status, mixed.status, deletes.status) == (429, 200, 200)
     assert json.loads(mixed.response.body)["results"][0]["status"] == 429
 
 
+@pytest.mark.parametrize("others", [[], [{"op": "delete", "key": "b"}, {"op": "incr", "key": "c"}]])
 @pytest.mark.parametrize("do_leave", [False, True])
-def test_late_batches_are_served_unless_their_callers_leave(do_leave):
+def test_late_batches_are_served_unless_their_callers_leave(do_leave, others):
     script = started()
     offer(script, 5, 0.1)
-    body = json.dumps({"ops": [LARGE_PUT]}).encode()
+    body = json.dumps({"ops": [LARGE_PUT, *others]}).encode()
     batches = [script.send(N1, "POST", "/v1/batch", body, SECOND) for _ in range(40)]
     script.run(1.0)
     late = [each for each in batches if not each.is_done]
