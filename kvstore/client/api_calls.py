@@ -27,8 +27,9 @@ T = TypeVar("T")
 ACCEPT_MSGPACK = ("Accept", codec.MSGPACK)
 JSON_BODY = ("Content-Type", "application/json")
 CONSISTENCIES = ("linearizable", "lease", "stale")
-PAGE_ITEMS = 1000
-"""The number of items that one request of a scan asks for."""
+PAGE_ITEMS = 500
+"""The number of items that one request of a scan asks for. A page must arrive within one attempt, so larger
+ones would fail on thin links."""
 
 
 class Page(NamedTuple):
