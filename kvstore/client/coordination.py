@@ -489,6 +489,11 @@ class HeldClaim:
         return self.why_lost is not None or (not self._is_over and self.remaining_s <= 0)
 
     @property
+    def loss(self) -> KvError:
+        """Why a lost claim is lost, also if its renewals have not noticed that yet."""
+        return self.why_lost or LockLost(_MOVED if self.is_left_behind else "its time ran out")
+
+    @property
     def has_lapsed(self) -> bool:
         """Whether the TTL has passed while renewals failed. After an outage, the store may still have the
         claim."""
@@ -611,7 +616,5 @@ def lease_claim(granted: Granted, sent_at: float, clock: Callable[[], float]) ->
 
 def lost(claim: HeldClaim, name: str | bytes, what: str) -> KvError:
     """Return the error that reports a lost claim."""
-    unnoticed = _MOVED if claim.is_left_behind else "its time ran out"
-    reason = unnoticed if claim.why_lost is None else claim.why_lost.detail
     kind = LeaseNotFound if what == "lease" else LockLost
-    return kind(f"{what} {name!r} was lost: {reason}")
+    return kind(f"{what} {name!r} was lost: {claim.loss.detail}")

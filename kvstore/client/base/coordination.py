@@ -107,7 +107,7 @@ class BaseRenewer(forks.PerProcess, Generic[Flag]):
         is_lost = self.claim.is_lost
         if is_lost:
             self._report_loss()
-        self._claim.end(self._claim.why_lost)
+        self._claim.end(self._claim.loss if is_lost else None)
         self.owner = None
         return not is_lost
 

@@ -75,13 +75,14 @@ class BaseLock(Generic[Held]):
         """Record a result of `acquire`."""
         self._owners[held] = caller
         held._renewer.owner = self._queue.key, caller
-        self._acquired[self._queue.key, caller] = held._renewer
+        # A task's result or traceback may hold the renewer. As a key, the task would keep both for ever.
+        self._acquired[self._queue.key, id(caller)] = held._renewer
 
     def _lapsed(self, caller: object) -> Any:
         """Return the renewer of the caller's oldest lost hold, behind which it would otherwise queue, or
         None. The loss of its latest hold may not have been reported yet."""
         owner = self._queue.key, caller
-        found = (*self._driver.lapsed.copy(), self._acquired.get(owner))
+        found = (*self._driver.lapsed.copy(), self._acquired.get((self._queue.key, id(caller))))
         return next((each for each in found if each and each.owner == owner and each.claim.has_lapsed), None)
 
     def _latest(self, caller: object) -> list[Held]:

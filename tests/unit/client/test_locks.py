@@ -9,6 +9,7 @@ import os
 import socket
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
 from unittest.mock import create_autospec
@@ -573,6 +574,29 @@ def test_lost_permits_are_released_when_their_owner_acquires_again(kv, quick_lap
     for lost in [kv.semaphore("jobs", 2, ttl=1).acquire().lost for _ in range(2)]:
         until(lost.is_set)
     assert all([kv.semaphore("jobs", 2, ttl=600).acquire(blocking=False) for _ in range(2)])
+
+
+async def test_a_loss_that_acquiring_again_has_found_is_raised_by_the_release(akv, quick_lapse):
+    slots = akv.semaphore("jobs", 2, ttl=600)
+    first = await slots.acquire()
+    first._renewer.claim._until = 0.0  # The renewer sleeps, and has not noticed.
+    await slots.acquire()
+    with pytest.raises(LockLost):
+        await first.release()
+
+
+async def test_a_task_that_has_released_its_hold_is_freed_with_it(akv):
+    async def work():
+        held = await akv.lock("jobs").acquire()
+        await held.release()
+        return held
+
+    task = asyncio.create_task(work())
+    await task
+    task = weakref.ref(task)
+    await akv.get("a")
+    gc.collect()
+    assert task() is None
 
 
 @pytest.mark.slow
