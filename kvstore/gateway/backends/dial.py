@@ -25,9 +25,9 @@ HEAD_START_S: Final = 0.25
 
 class Dial:
     """`open_at` connects to an address, given the time for which the connection may be reused, and a function
-    to call when a TLS handshake begins. A handshake's head start is the address's whole share of the timeout,
-    because a busy backend would otherwise get several for each request. With TLS an abandoned address is
-    still tried: its next owner has no certificate."""
+    to call when a TLS handshake begins. A busy backend must not get several handshakes for each request. So
+    a handshake's head start is the address's whole share of the timeout, and lasts while the address is known
+    to complete others. With TLS an abandoned address is still tried: its next owner has no certificate."""
 
     def __init__(
         self,
@@ -69,7 +69,10 @@ class Dial:
         while True:
             addresses = self._name.addresses(first)
             share_s = timeout_s / 2 / max(1, len(addresses))
-            has_head_start = any(self._clock.time() < at + share_s for at in self._handshakes.values())
+            has_head_start = any(
+                self._clock.time() < at + share_s or self._name.has_accepted(each, self._port, timeout_s / 2)
+                for each, at in self._handshakes.items()
+            )
             if not has_head_start and (address := next(filter(self._may_try, addresses), None)):
                 self._tried.add(address)
                 attempt = asyncio.create_task(self._try(address))  # noqa: TID251 - `run` cancels it
@@ -84,7 +87,7 @@ class Dial:
                 try:
                     return attempt.result()
                 except OSError as error:
-                    if isinstance(error, ssl.SSLError) or (error.errno in SHORTAGES and not self._attempts):
+                    if (isinstance(error, ssl.SSLError) or error.errno in SHORTAGES) and not self._attempts:
                         raise
                     self._error = error
 

@@ -40,6 +40,7 @@ class BackendName:
         """How many answers in a row were the same. Enough of them show that the order is fixed."""
         self._stale_at_s = math.inf
         """Infinite while DNS fails, because a longer wait would not help then."""
+        self._accepted_at_s: dict[tuple[str, int], float] = {}
         self._refused_since_s: dict[tuple[str, int], float] = {}
         self._probes: dict[tuple[str, int], asyncio.Task[None]] = {}
         self.abandoned: set[tuple[str, int]] = set()
@@ -72,7 +73,11 @@ class BackendName:
         """Wait until the latest look-up has ended, or has run for `patience_s`. Raises: OSError."""
         await self._name.wait(self._name.began_s + patience_s)
 
+    def has_accepted(self, address: str, port: int, within_s: float) -> bool:
+        return self._loop.time() < self._accepted_at_s.get((address, port), -math.inf) + within_s
+
     def on_accepted(self, address: str, port: int) -> None:
+        self._accepted_at_s[address, port] = self._loop.time()
         self._refused_since_s.pop((address, port), None)
 
     def on_refused(self, address: str, port: int) -> None:
@@ -113,6 +118,7 @@ class BackendName:
         self.abandoned.clear()
         self._stale_at_s = self._loop.time() + FRESH_S
         found = self._name.addresses
+        self._accepted_at_s = {place: at for place, at in self._accepted_at_s.items() if place[0] in found}
         if len(found) > len(before) or len(self._firsts) == len(before):
             self._samples_left = SAMPLES * len(found)
         self._repeat_count = self._repeat_count + 1 if found == before else 1

@@ -351,6 +351,39 @@ async def test_no_address_races_a_handshake_within_its_share_of_the_timeout(dns,
     assert tried == ["a"]
 
 
+@pytest.mark.parametrize("is_busy", [True, False])
+async def test_after_its_share_a_handshake_is_raced_unless_its_address_completes_others(dns, is_busy):
+    loop, tried = asyncio.get_running_loop(), []
+    name = BackendName(loop, "shop.test")
+
+    async def open_at(address, _, on_handshake):
+        tried.append(address)
+        on_handshake()
+        if is_busy:
+            name.on_accepted(address, 1)
+        await asyncio.sleep(0.2 if is_busy or address != "0" else 600)
+        return Mock()
+
+    dns.answer = [str(number) for number in range(10_000)]  # Each has a share of 30 ms.
+    await Dial(name, 1, open_at, loop, has_tls=True).run(600)
+    assert (tried == ["0"]) == is_busy
+
+
+async def test_a_wrong_certificate_at_one_address_does_not_end_the_handshake_of_another(dns):
+    loop, has_failed, good = asyncio.get_running_loop(), asyncio.Event(), Mock()
+
+    async def open_at(address, *_):
+        if address == "b":
+            has_failed.set()
+            raise ssl.SSLError
+        await has_failed.wait()
+        await asyncio.sleep(0.01)
+        return good
+
+    dns.answer = ["a", "b"]
+    assert await Dial(BackendName(loop, "shop.test"), 1, open_at, loop, has_tls=True).run(0.01) is good
+
+
 async def test_of_two_connections_that_open_together_one_is_closed(dns):
     loop, opened, both = asyncio.get_running_loop(), [], asyncio.Barrier(2)
 
