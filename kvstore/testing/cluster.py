@@ -42,7 +42,7 @@ class Cluster:
     """Runs during a `with` block. The nodes are called n1, n2, …, and each holds all data."""
 
     def __init__(self, server: ForkServer, node_count: int, ports: Sequence[str] = ()) -> None:
-        if unknown := [each for each in ports if each not in PORT_SETTINGS]:
+        if unknown := [each for each in ports if each not in tuple(PORT_SETTINGS)]:
             raise ValueError(f'kv_ports takes "redis" and "etcd", got {unknown[0]!r}')
         self.nodes = [f"n{number + 1}" for number in range(node_count)]
         """The ids of the nodes."""

@@ -115,6 +115,8 @@ def _run(
             patch.setenv("KVCTL_CONTEXT", "")
             if "KVGATEWAY_STORE" in os.environ:
                 patch.setenv("KVGATEWAY_STORE", endpoints)
+            if "redis" in ports:
+                patch.setenv("REDIS_URL", cluster.redis_urls[0])
             for name in _CREDENTIALS:
                 patch.delenv(name, raising=False)
         _ranks[endpoints] = rank

@@ -76,7 +76,7 @@ def test_each_test_has_an_empty_node(tmp_path):
 
 PORTS = """
 import json, urllib.request
-import pytest, redis
+import os, pytest, redis
 from kvstore.testing import Cluster
 
 pytestmark = pytest.mark.kv_ports("etcd")
@@ -88,6 +88,7 @@ def etcd_put(address):
 @pytest.mark.kv_ports("redis")
 def test_both(kv_cluster: Cluster):
     assert [redis.Redis.from_url(each).incr("a") for each in kv_cluster.redis_urls] == [1, 2, 3]
+    assert os.environ["REDIS_URL"] == kv_cluster.redis_urls[0]
     assert len({etcd_put(each) for each in kv_cluster.etcd_endpoints}) == 3
 
 def test_the_module(kv_module_node):
