@@ -139,9 +139,13 @@ class Line:
     def is_overloaded(self, now: float) -> bool:
         return now < self._missed.until
 
+    def is_overloaded_for(self, timeout_s: float, now: float) -> bool:
+        """For a write with much more time than those that are late, all is as without an overload."""
+        return self._missed.concerns(timeout_s, now)
+
     def offer(self, write: Waiting, now: float) -> None:
         self._add(write, now)
-        may_refuse = self._missed.concerns(write.timeout_s, now)
+        may_refuse = self.is_overloaded_for(write.timeout_s, now)
         while self.waiting and (self._credit_bytes > 0 or (self._is_full and not may_refuse)):
             self._start_next(now)
 
@@ -162,7 +166,8 @@ class Line:
         self._credit_bytes = min(0.0, self._credit_bytes) + pace.bytes_per_s * work_s
         passed_bytes, self._passed_bytes = self._passed_bytes, 0
         # Writes that would be late must stay, or an overload would never be noticed.
-        if self.waiting and now + delay_s < self.waiting[0].deadline and not self.is_overloaded(now):
+        first = self.waiting[0] if self.waiting else None
+        if first and now + delay_s < first.deadline and not self.is_overloaded_for(first.timeout_s, now):
             self._credit_bytes += PASSED_TIMES * passed_bytes
         if (pace.is_stalled and not self.is_overloaded(now)) or not (delay_s or pace.bytes_per_s):
             self._credit_bytes = math.inf
@@ -180,7 +185,8 @@ class Line:
         return 2 * len(self.waiting) > limits.queue_ops_max or 2 * byte_count > limits.queue_bytes_max
 
     def _add(self, write: Waiting, now: float) -> None:
-        if self._missed.concerns(write.timeout_s, now) and (self._is_full or self._would_be_late(write, now)):
+        may_refuse = self.is_overloaded_for(write.timeout_s, now)
+        if may_refuse and (self._is_full or self._would_be_late(write, now)):
             self._missed.prolong(now)
             detail = f"shard {self.replica.shard} gets more writes than it can apply in time"
             write.fail(Overloaded(detail, retry_after=1))

@@ -57,12 +57,13 @@ class Overload:
         if line is None or has_waited:
             return False
         ops, byte_count = commands.decode(call.command)[1], len(call.command)
-        if not line.is_overloaded(now) and are_large(len(ops), byte_count):
+        is_overloaded = line.is_overloaded_for(call.deadline - now, now)
+        if not is_overloaded and are_large(len(ops), byte_count):
             return False
         start = partial(self._propose, replica, replica.led_term, call)
         if adds_data(ops):
             line.offer(Waiting(byte_count, call.deadline, now, start, call.fail), now)
-        elif not line.is_overloaded(now) and deletes_range(ops):
+        elif not is_overloaded and deletes_range(ops):
             line.offer(Waiting(byte_count, call.deadline, now, start, lambda _: start()), now)
         else:
             line.note_passed(byte_count)

@@ -185,14 +185,21 @@ def delete_batch(script, then=lambda _: None):
 
 
 @pytest.mark.slow
-def test_callers_that_keep_up_a_backlog_of_deletes_do_not_starve_the_line():
+@pytest.mark.parametrize("has_impatient_caller", [False, True])
+def test_callers_that_keep_up_a_backlog_of_deletes_do_not_starve_the_line(has_impatient_caller):
     def go_on(_=None):
         delete_batch(script, go_on)
+
+    def hurry():
+        script.send(N1, "PUT", "/v1/kv/impatient", b"v", {"KV-Timeout": "30ms"})
+        script.world.after(0.07, hurry)
 
     script = started()
     for _ in range(50):
         go_on()
         script.run(0.002)
+    if has_impatient_caller:
+        hurry()
     puts = offer(script, 0.4, 10.0, {"KV-Timeout": "3s"})
     script.run(3.0)
     assert outcomes(puts) == {200: len(puts)}
