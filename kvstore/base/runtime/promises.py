@@ -131,6 +131,15 @@ def sleep(runtime: Runtime, delay_s: float) -> Promise[None]:
     return promise
 
 
+def ends_within(runtime: Runtime, promise: Promise[Any], limit_s: float) -> Promise[bool]:
+    """Tell whether the promise is settled in time. Its work goes on in either case."""
+    has_ended: Promise[bool] = Promise()
+    timer = runtime.call_later(max(0.0, limit_s), has_ended.resolve, False)
+    has_ended.on_done(lambda _: timer.cancel())
+    promise.on_done(lambda _: has_ended.resolve(True))
+    return has_ended
+
+
 def in_thread(runtime: Runtime, work: Callable[[], T], *, thread: str) -> Promise[T]:
     promise: Promise[T] = Promise()
     runtime.in_thread(work, promise.settle, thread=thread)

@@ -6,6 +6,7 @@ import pytest
 
 from kvstore import levels
 from kvstore.core.wire import peer
+from kvstore.store.leases.ops import HOME_PREFIX
 from tests.sim.clients.access_clients import bearer
 from tests.sim.stages import secured
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -157,3 +158,43 @@ def test_a_redis_command_that_has_run_in_time_wins_although_its_entry_waits():
     link.send(["MGET", "kept", "left"])
     script.run(2.0)
     assert replies == ["OK", "OK", 1, ["1", None]]
+
+
+@pytest.mark.slow
+def test_a_renewal_that_waits_for_another_shard_holds_expiry_up_only_briefly():
+    script = Script(shards=2)
+    script.start()
+    script.run(2.0)
+    script.lead(N1, 0, 1)
+    shard_of = script.cluster.shard_map.shard_of
+    names = {shard_of(HOME_PREFIX + each.encode()): each for each in "abcdefgh"}
+    for name in names.values():
+        assert (
+            script.ask(N1, "POST", "/v1/leases", json.dumps({"id": name, "ttl": 60}).encode()).status == 201
+        )
+    key = next(each for each in "abcdefgh" if shard_of(each.encode()) == 0)
+    script.network.sift = lambda _source, _target, each: None if getattr(each, "shard", 0) == 1 else each
+    body = json.dumps({"leases": list(names.values())}).encode()
+    renewal = script.send(N2, "POST", "/v1/leases/keepalive", body, {"KV-Timeout": "20s"})
+    script.ask(N1, "PUT", f"/v1/kv/{key}?ttl=1s", b"1")
+    script.run(3.0)
+    assert not renewal.is_done
+    assert script.value(N1, key) is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("slow", "delay_s"), [(N1, 2.0), (N2, 0.7)])
+def test_a_renewal_wins_that_takes_long_because_of_a_backlog_at_either_end(slow, delay_s):
+    script = secured.secured()
+    script.run(2.0)
+    script.lead(N1)
+    script.cluster.headers = bearer(secured.ANN)
+    due_at = grant(script, "kept")
+    script.cluster.headers = bearer(secured.ROOT)
+    script.run(due_at - 0.3 - script.world.now)
+    slow_apply.slow_down(script.process(slow), BYTES_PER_S)
+    for number in range(80):  # Deletes pass the line, so the backlog stays.
+        script.world.after(max(0, number / 10 - delay_s), script.send, N1, "DELETE", "/v1/kv/" + "k" * 980)
+    script.run(0.25)
+    headers = {**bearer(secured.ANN), "KV-Timeout": "20s"}
+    assert script.ask(slow, "PUT", "/v1/leases/kept/keepalive", b"", headers).status == 200
