@@ -50,6 +50,7 @@ class Idle:
         self.cluster.request(name, "PUT", f"/v1/kv/{key}?ttl={TTL_S}s", {"KV-Timeout": "1s"}, b"1", done)
 
     def _turn(self) -> None:
+        self._excuse_stopped_shards()
         for shard in self._keys:
             leader = self.cluster.leader_of(shard)
             if leader is not None:
@@ -64,7 +65,12 @@ class Idle:
         replicas = (process.node.host.replicas.get(shard) for process in self.cluster.processes.values())
         return any(replica is not None and replica.machine.query(query) is not None for replica in replicas)
 
+    def _excuse_stopped_shards(self) -> None:
+        """An upgrade may still be restarting nodes. A shard's clock stops while its only replica is down."""
+        self._kept &= {shard for each in self.cluster.processes.values() for shard in each.node.host.replicas}
+
     def _look_early(self) -> None:
+        self._excuse_stopped_shards()
         gone = [shard for shard in sorted(self._kept) if not self._is_there(shard)]
         self.failures += [f"life of a key in idle shard {shard} ended too soon" for shard in gone]
 
