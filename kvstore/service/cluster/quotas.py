@@ -9,7 +9,7 @@ from typing import Any, Final, Required, TypedDict
 import msgspec
 
 from kvstore import levels
-from kvstore.base.runtime.promises import sleep, spawn
+from kvstore.base.runtime.promises import ends_within, sleep, spawn
 from kvstore.errors import InvalidArgument, KvError, NotFound, Overloaded, ReadTimeout, ShardSealed
 from kvstore.node.features import QUOTAS_KEY
 from kvstore.node.meta.records import MetaRecords
@@ -59,7 +59,8 @@ class GroupRow(InSpace, total=False):
 
 class Usage(TypedDict):
     """The space under a prefix, and its largest `groups`. If `complete` is false, time has run out and all
-    numbers are too low. `disks` has the nodes that answer, whatever the prefix."""
+    numbers are too low. `disks` has the nodes that answer, whatever the prefix. It is empty if time runs
+    out first."""
 
     complete: bool
     bytes: int
@@ -168,7 +169,8 @@ class Quotas:
             fields_of(group, "prefix") | {"bytes": use.bytes, "keys": use.keys}
             for group, use in _largest(groups, GROUPS_MAX)
         ]
-        disks = disk_uses((await survey).measures)
+        has_survey = await ends_within(self._runtime, survey, until_s - self._runtime.now())
+        disks = disk_uses(survey.result().measures) if has_survey else {}
         return Usage(complete=not todo, bytes=total.bytes, keys=total.keys, groups=rows, disks=disks)
 
 
