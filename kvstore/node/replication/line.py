@@ -161,9 +161,11 @@ class Line:
                 self._missed.note(each.timeout_s, now)
         if self.is_overloaded(now):
             self._shed(now)
-        # Beyond the aim, less enters the log than is applied. Below it, more does.
-        work_s = min(DELAY_S, passed_s * DELAY_S / delay_s) if delay_s else DELAY_S
-        self._credit_bytes = min(0.0, self._credit_bytes) + pace.bytes_per_s * work_s
+        # Beyond the aim, less enters the log than is applied. Below it, the log is filled up to the aim. That
+        # is counted in bytes, because the delay shows new entries only some ticks later.
+        work_s = min(DELAY_S, passed_s * DELAY_S / max(DELAY_S, delay_s))
+        room_bytes = pace.bytes_per_s * DELAY_S - self._backlog_bytes
+        self._credit_bytes = min(0.0, self._credit_bytes) + max(pace.bytes_per_s * work_s, room_bytes)
         passed_bytes, self._passed_bytes = self._passed_bytes, 0
         # Writes that would be late must stay, or an overload would never be noticed.
         first = self.waiting[0] if self.waiting else None
@@ -177,6 +179,11 @@ class Line:
     def start_all(self, now: float) -> None:
         while self.waiting:
             self._start_next(now)
+
+    @property
+    def _backlog_bytes(self) -> int:
+        replica, core = self.replica, self.replica.core
+        return replica.queue_bytes + core.log.bytes_between(replica.machine.applied, core.last_index)
 
     @property
     def _is_full(self) -> bool:
