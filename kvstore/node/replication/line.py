@@ -208,11 +208,13 @@ class Line:
         return spare_s <= 0 or ahead_bytes > spare_s * self._pace.bytes_per_s
 
     def _shed(self, now: float) -> None:
-        writes = sorted(self.waiting, key=lambda each: each.size)
+        """The writes that the overload concerns are sorted by size. The others keep their places."""
+        writes = [(each, self.is_overloaded_for(each.timeout_s, now)) for each in self.waiting]
+        smallest = iter(sorted((each for each, is_hit in writes if is_hit), key=lambda each: each.size))
         self.waiting.clear()
         self._bytes_by_size.clear()
-        for write in writes:
-            self._add(write, now)
+        for write, is_hit in writes:
+            self._add(next(smallest) if is_hit else write, now)
 
     def _start_next(self, now: float) -> None:
         write = self.waiting.popleft()

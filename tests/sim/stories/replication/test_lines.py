@@ -206,6 +206,25 @@ def test_callers_that_keep_up_a_backlog_of_deletes_do_not_starve_the_line(has_im
 
 
 @pytest.mark.slow
+def test_smaller_writes_overtake_no_patient_ones_for_an_impatient_callers_sake():
+    def go_on(_=None):
+        script.cluster.request(N1, "PUT", "/v1/kv/small", {}, bytes(300), go_on)
+
+    def hurry():
+        script.send(N1, "PUT", "/v1/kv/impatient", b"v", {"KV-Timeout": "30ms"})
+        script.world.after(0.07, hurry)
+
+    script = started()
+    for _ in range(200):
+        go_on()
+        script.run(0.001)
+    hurry()
+    puts = offer(script, 0.2, 6.0, {"KV-Timeout": "3s"})
+    script.run(3.0)
+    assert outcomes(puts) == {200: len(puts)}
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("load", [0.2, 3])
 def test_nor_do_deletes_of_ranges_which_are_never_refused(load):
     def go_on(response=None):
