@@ -6,10 +6,10 @@ off belongs to the first user that uses it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final
 
-from kvstore.base.runtime.promises import gather, spawn
+from kvstore.base.runtime.promises import Promise, gather, spawn
 from kvstore.node.leases.deletion import shards_with_keys
 from kvstore.node.replication.routing.parts import Part, ask_by_key, ask_shards
 from kvstore.node.replication.routing.router import Router
@@ -61,9 +61,14 @@ async def uses_of(router: Router, lease_ids: Sequence[bytes], deadline: float) -
 
 
 async def leases_with_keys_outside(
-    router: Router, uses: Mapping[bytes, LeaseUse], bounds: list[bytes], deadline: float
+    router: Router,
+    uses: Mapping[bytes, LeaseUse],
+    bounds: list[bytes],
+    deadline: float,
+    on_elsewhere: Callable[[Promise[Any]], None] | None = None,
 ) -> list[bytes]:
-    """Returns the leases that have a key in none of the ranges that begin and end at `bounds`.
+    """Returns the leases that have a key in none of the ranges that begin and end at `bounds`. `on_elsewhere`
+    gets the search of the shards that are not their homes.
 
     Raises: KvError."""
     by_shard: dict[ShardId, list[tuple[bytes, int]]] = {}
@@ -83,5 +88,9 @@ async def leases_with_keys_outside(
 
         await ask_shards(router, [registered], read)
 
-    await gather(map(spawn, map(search, by_shard)))
+    searches = {shard: spawn(search(shard)) for shard in by_shard}
+    homes = {router.shard_of(HOME_PREFIX + lease_id) for lease_id in uses}
+    if on_elsewhere and (elsewhere := [each for shard, each in searches.items() if shard not in homes]):
+        on_elsewhere(gather(elsewhere))
+    await gather(searches.values())
     return outside

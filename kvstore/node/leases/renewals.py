@@ -4,28 +4,24 @@ A renewal reads before it writes, and behind a backlog a read takes long. So eac
 how old its oldest unfinished renewal is: when one begins, and at every tick until none is left. The leader
 expires only what was due before then (`expiry.py`).
 
-A renewal may also wait for another shard, which has lost its majority. That must not stop expiry here. So
-while this shard has no backlog, a renewal holds expiry up only for `CALM_S`.
+A renewal must not hold expiry up while it waits for another shard, which may have lost its majority.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from typing import Any, NamedTuple
 
 from kvstore import levels
+from kvstore.base.runtime.promises import Promise, ends_within
 from kvstore.core.wire.peer import Renewing
 from kvstore.node.replication.host import Host
+from kvstore.node.replication.lag import LAG_S
 from kvstore.node.replication.routing.descendants import holders_of
 from kvstore.node.replication.routing.router import Router
 from kvstore.store.leases.ops import HOME_PREFIX
-from kvstore.types import NodeId, ShardId, node_of
-
-BACKLOG_S: Final = 0.3
-"""An apply delay above this is a backlog. Any follower defers applying for nearly as long."""
-CALM_S: Final = 5 * BACKLOG_S
-"""A renewal asks its shard up to five times in a row, if its caller's rights must be checked."""
+from kvstore.types import NodeId, ShardId
 
 
 class _Notice(NamedTuple):
@@ -42,29 +38,36 @@ class Renewals:
         """The home shards of each request here and the time of its arrival, oldest first."""
         self._announced: set[ShardId] = set()
         self._notices: dict[tuple[ShardId, NodeId], _Notice] = {}
-        self._backlog_at: dict[ShardId, float] = {}
-        """When a shard with renewals last had a backlog, if that was within `CALM_S`."""
         host.register({Renewing: self._on_notice})
 
     @contextmanager
-    def running(self, lease_ids: Iterable[bytes]) -> Iterator[None]:
-        """Enter this as soon as a request to renew these leases has arrived."""
+    def running(self, lease_ids: Iterable[bytes]) -> Iterator[Callable[[Promise[Any]], None]]:
+        """Enter this as soon as a request to renew leases has arrived, once for each home shard. Give the
+        function that it yields any work of other shards that the renewal needs. If that is slow, the renewal
+        no longer counts."""
         request, homes = object(), {self._router.shard_of(HOME_PREFIX + each) for each in lease_ids}
         if self._host.features.has(levels.EXPIRY_IN_BACKLOGS):
             self._unfinished[request] = homes, self._host.runtime.now()
             for shard in sorted(homes - self._announced):
                 self._announced.add(shard)
                 self._tell(shard, 0)
+
+        def await_elsewhere(work: Promise[Any]) -> None:
+            ends_within(self._host.runtime, work, LAG_S).on_done(end_if_late)
+
+        def end_if_late(in_time: Promise[bool]) -> None:
+            if not in_time.result():
+                self._unfinished.pop(request, None)
+
         try:
-            yield
+            yield await_elsewhere
         finally:
             self._unfinished.pop(request, None)
 
     def oldest_at(self, shard: ShardId, now: float) -> float:
         """On a leader: when the shard's oldest unfinished renewal arrived, or `now` if there is none."""
         notices = (self._notices.get((shard, node)) for node in (self._host.me, *self._host.peers))
-        oldest = min((each.arrived_at for each in notices if each is not None), default=now)
-        return oldest if shard in self._backlog_at else max(oldest, now - CALM_S)
+        return min((each.arrived_at for each in notices if each is not None), default=now)
 
     def sweep(self) -> None:
         """Called on each tick. A node that is lost or hangs holds expiry up only briefly."""
@@ -83,18 +86,6 @@ class Renewals:
         for (shard, node), notice in list(self._notices.items()):
             if now - notice.heard_at > host.settings.lapse_s or not self._router.reaches(node):
                 del self._notices[shard, node]
-            elif self._delay_s(shard, node) > BACKLOG_S:
-                self._backlog_at[shard] = now
-        self._backlog_at = {shard: at for shard, at in self._backlog_at.items() if now - at < CALM_S}
-
-    def _delay_s(self, shard: ShardId, node: NodeId) -> float:
-        """The apply delay that the renewals of a node meet, there or at this leader."""
-        if (replica := self._host.replicas.get(shard)) is None:
-            return 0.0
-        there = [
-            each.apply_delay_s for member, each in replica.core.progress.items() if node_of(member) == node
-        ]
-        return max([replica.lag.delay_s, *there])
 
     def _tell(self, shard: ShardId, age_ms: int | None) -> None:
         if (leader := self._router.leader_node(shard)) is not None:

@@ -6,11 +6,12 @@ With authentication on, every user may grant leases, and `lease_grants.py` says 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain
 from typing import Final, NamedTuple
 
 from kvstore import levels
 from kvstore.base.encoding import api
-from kvstore.base.runtime.promises import Promise, prefetched, spawn
+from kvstore.base.runtime.promises import Promise, gather, prefetched, spawn
 from kvstore.errors import Conflict, IdempotencyMismatch, InvalidArgument, KvError, LeaseNotFound, NotFound
 from kvstore.node.leases.deletion import shards_with_keys
 from kvstore.node.leases.owners import owners_of
@@ -126,11 +127,19 @@ class Leasing:
         for index, lease_id in enumerate(lease_ids):
             if not LEASE_ID.fullmatch(lease_id):
                 check_lease_id(lease_id, f"$.leases[{index}]")
-        return await self._renew(context, lease_ids)
+        by_home: dict[ShardId, list[bytes]] = {}
+        for lease_id in lease_ids:
+            by_home.setdefault(self._leases.home_of(lease_id), []).append(lease_id)
+        parts = await gather([spawn(self._renew(context, each)) for each in by_home.values()])
+        outcomes = dict(zip(chain(*by_home.values()), chain(*parts), strict=True))
+        return [outcomes[lease_id] for lease_id in lease_ids]
 
     async def _renew(self, context: Context, lease_ids: Sequence[bytes]) -> list[Renewal | KvError]:
-        with self._renewing(lease_ids):
-            verdicts = await self._grants.authorize_all(context, lease_ids, writes=True)
+        """The leases must have the same home shard, whose expiry waits meanwhile."""
+        with self._renewing(lease_ids) as on_elsewhere:
+            verdicts = await self._grants.authorize_all(
+                context, lease_ids, writes=True, on_elsewhere=on_elsewhere
+            )
             pairs = list(zip(lease_ids, verdicts, strict=True))
             allowed = [(lease_id, verdict) for lease_id, verdict in pairs if isinstance(verdict, int)]
             renewed = iter(await self._leases.renew(allowed, context.deadline))

@@ -17,9 +17,9 @@ def put(script: Script, node: str, target: str, content: object) -> None:
     assert answer.status == 200, answer.body
 
 
-def secured() -> Script:
+def secured(shards: int = 1) -> Script:
     """A cluster with authentication on, in which ann may read `a`."""
-    script = Script()
+    script = Script(shards=shards)
     script.start()
     script.cluster.headers = bearer(ROOT)
     put(script, N1, "/v1/auth", {"mode": "on", "admin": {"name": "root", "tokens": hashes(ROOT)}})

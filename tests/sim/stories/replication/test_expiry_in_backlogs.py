@@ -161,25 +161,29 @@ def test_a_redis_command_that_has_run_in_time_wins_although_its_entry_waits():
 
 
 @pytest.mark.slow
-def test_a_renewal_that_waits_for_another_shard_holds_expiry_up_only_briefly():
-    script = Script(shards=2)
-    script.start()
+@pytest.mark.parametrize("lost", ["another lease", "its key"])
+def test_a_renewal_that_waits_for_another_shard_holds_expiry_up_only_briefly(lost):
+    script = secured.secured(shards=2)
+    secured.put(script, N1, "/v1/roles/reader", {"grants": ["read ann/", "write ann/"]})
     script.run(2.0)
     script.lead(N1, 0, 1)
-    shard_of = script.cluster.shard_map.shard_of
-    names = {shard_of(HOME_PREFIX + each.encode()): each for each in "abcdefgh"}
-    for name in names.values():
-        assert (
-            script.ask(N1, "POST", "/v1/leases", json.dumps({"id": name, "ttl": 60}).encode()).status == 201
-        )
-    key = next(each for each in "abcdefgh" if shard_of(each.encode()) == 0)
+    cluster, ann = script.cluster, bearer(secured.ANN)
+    homes = {cluster.shard_map.shard_of(HOME_PREFIX + each.encode()): each for each in "abcdefgh"}
+    for name in homes.values():
+        body = json.dumps({"id": name, "ttl": 60}).encode()
+        assert script.ask(N1, "POST", "/v1/leases", body, ann).status == 201
+    if lost == "its key":
+        del homes[1]
+        target = f"/v1/kv/{cluster.key_in(1, 'ann/')}?lease={homes[0]}"
+        assert script.ask(N1, "PUT", target, b"1", ann).status == 201
     script.network.sift = lambda _source, _target, each: None if getattr(each, "shard", 0) == 1 else each
-    body = json.dumps({"leases": list(names.values())}).encode()
-    renewal = script.send(N2, "POST", "/v1/leases/keepalive", body, {"KV-Timeout": "20s"})
-    script.ask(N1, "PUT", f"/v1/kv/{key}?ttl=1s", b"1")
-    script.run(3.0)
+    body = json.dumps({"leases": list(homes.values())}).encode()
+    renewal = script.send(N2, "POST", "/v1/leases/keepalive", body, {**ann, "KV-Timeout": "20s"})
+    key = cluster.key_in(0, "ann/")
+    assert script.ask(N1, "PUT", f"/v1/kv/{key}?ttl=1s", b"1", ann).status == 201
+    script.run(1.5)
     assert not renewal.is_done
-    assert script.value(N1, key) is None
+    assert script.ask(N1, "GET", f"/v1/kv/{key}", b"", ann).status == 404
 
 
 @pytest.mark.slow
