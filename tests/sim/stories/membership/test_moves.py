@@ -51,11 +51,9 @@ def test_an_only_replica_moves() -> None:
 
 
 def test_a_move_ends_although_the_leader_always_has_entries_to_apply() -> None:
-    def write() -> None:
+    def write(_answer: object = None) -> None:
         if not story.has_swapped():
-            if len(replica.committed) < 4:
-                story.ask(leader.name, "PUT", "/v1/kv/key-1", b"v")
-            story.world.after(0.02, write)
+            story.cluster.request(leader.name, "PUT", "/v1/kv/key-1", {}, b"v", write)
 
     def has_swapped() -> bool:
         assert replica.machine.applied < replica.core.commit
@@ -66,7 +64,9 @@ def test_a_move_ends_although_the_leader_always_has_entries_to_apply() -> None:
         story = MoveStory()
         leader = story.leader()
         replica = leader.node.host.replicas[SHARD]
-        write()
+        for _ in range(4):
+            write()
+            story.run(0.02)
         story.run(1.0)
         story.set_placement(story.goal)
         story.until(has_swapped)
