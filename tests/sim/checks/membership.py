@@ -27,6 +27,9 @@ class Membership:
         self._left: dict[tuple[ShardId, ReplicaId], tuple[int, Configuration]] = {}
         """For each former member: the first configuration without it, and that configuration's index."""
         self._voted: set[tuple[ShardId, ReplicaId]] = set()
+        self._demoted: set[tuple[ShardId, ReplicaId]] = set()
+        """Only faults demote voters. The balancer then plans without them, and cannot know that a fault gives
+        them their votes back."""
         self._durable: dict[tuple[ShardId, ReplicaId], LogIndex] = {}
         """The highest commit index that each replica has had on disk."""
         self._complete_at: dict[ShardId, float] = {}
@@ -83,7 +86,10 @@ class Membership:
         may_double = len(before.voters) == 1 or {*configuration.voters} == {*before.voters}
         if _doubled_count(configuration) and not may_double:
             raise InvariantViolated(f"a machine has two votes in shard {shard}: {configuration.voters}")
-        gone = {*before.voters} - {*configuration.members()}
+        self._demoted.update((shard, each) for each in configuration.learners if each in before.voters)
+        gone = {each for each in before.voters if (shard, each) not in self._demoted} - {
+            *configuration.members()
+        }
         had = len(before.voters) - _doubled_count(before)
         wanted = min(had, *(factor for factor, at in self._believed_at.items() if at >= since))
         if gone and len(configuration.voters) < wanted:

@@ -435,6 +435,8 @@ class Scenario:
         manners = [each for each in MANNERS if self.aim.has(f"limp: {each}", by_seed=by_seed)]
         if self.failures or self.errors or not manners or self.cluster.config.replication == 1:
             return
+        if self._has_two_voters() and not self._wait_for_members(lambda: not self._has_two_voters()):
+            self.failures.append("a shard keeps only two voters")
         limp = Limp(self.faults, rng, manners)
         limp.begin()
         self.world.run_while(lambda: not limp.is_over(), LIMP_S + SETTLE_S, LOOK_S)
@@ -443,6 +445,11 @@ class Scenario:
             self.failures.append(failure)
         limp.end()
         self._heal()
+
+    def _has_two_voters(self) -> bool:
+        """The balancer adds voters one by one, and a shard on its way from one to three survives no fault."""
+        replicas = (each for process in self.cluster.processes.values() for each in process.replicas())
+        return any(each.core.is_leader and len(each.core.configuration.voters) == 2 for each in replicas)
 
     def _check_zones(self) -> None:
         """Only for a new cluster, because an upgraded one keeps its placement."""

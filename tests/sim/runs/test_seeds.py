@@ -46,6 +46,7 @@ FULL_LENGTH_CORPUS = {
     1823: "the wait for a drained node ignored that its 16.5 MB take 165 s at that limit",
     4164009: "the simulator's pauses of apply kept a new replica from catching up",
     4164095: "undated appends that arrived after the upgrade to level 6 made a stale read seem younger",
+    4164493: "a fault gave a voter its vote back after the balancer had planned without it",
 }
 """Seeds that once failed with the whole fault phase."""
 RARE = (82, 84, 89, 607, 833)
