@@ -68,7 +68,7 @@ async def leases_with_keys_outside(
     on_elsewhere: Callable[[Promise[Any]], None] | None = None,
 ) -> list[bytes]:
     """Returns the leases that have a key in none of the ranges that begin and end at `bounds`. `on_elsewhere`
-    gets the search of the shards that are not their homes.
+    needs leases of one home shard, and gets the search of the other shards.
 
     Raises: KvError."""
     by_shard: dict[ShardId, list[tuple[bytes, int]]] = {}
@@ -89,8 +89,9 @@ async def leases_with_keys_outside(
         await ask_shards(router, [registered], read)
 
     searches = {shard: spawn(search(shard)) for shard in by_shard}
-    homes = {router.shard_of(HOME_PREFIX + lease_id) for lease_id in uses}
-    if on_elsewhere and (elsewhere := [each for shard, each in searches.items() if shard not in homes]):
-        on_elsewhere(gather(elsewhere))
+    if on_elsewhere and searches:
+        home = router.shard_of(HOME_PREFIX + next(iter(uses)))
+        if elsewhere := [each for shard, each in searches.items() if shard != home]:
+            on_elsewhere(gather(elsewhere))
     await gather(searches.values())
     return outside

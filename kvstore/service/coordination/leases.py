@@ -6,12 +6,11 @@ With authentication on, every user may grant leases, and `lease_grants.py` says 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain
 from typing import Final, NamedTuple
 
 from kvstore import levels
 from kvstore.base.encoding import api
-from kvstore.base.runtime.promises import Promise, gather, prefetched, spawn
+from kvstore.base.runtime.promises import Promise, prefetched, spawn
 from kvstore.errors import Conflict, IdempotencyMismatch, InvalidArgument, KvError, LeaseNotFound, NotFound
 from kvstore.node.leases.deletion import shards_with_keys
 from kvstore.node.leases.owners import owners_of
@@ -130,8 +129,15 @@ class Leasing:
         by_home: dict[ShardId, list[bytes]] = {}
         for lease_id in lease_ids:
             by_home.setdefault(self._leases.home_of(lease_id), []).append(lease_id)
-        parts = await gather([spawn(self._renew(context, each)) for each in by_home.values()])
-        outcomes = dict(zip(chain(*by_home.values()), chain(*parts), strict=True))
+        parts = [spawn(self._renew(context, each)) for each in by_home.values()]
+        outcomes: dict[bytes, Renewal | KvError] = {}
+        for ids, part in zip(by_home.values(), parts, strict=True):
+            try:
+                outcomes.update(zip(ids, await part, strict=True))
+            except KvError as error:
+                if all(each.error for each in parts):
+                    raise  # Nothing was renewed, and a client may try another node.
+                outcomes.update(dict.fromkeys(ids, error))
         return [outcomes[lease_id] for lease_id in lease_ids]
 
     async def _renew(self, context: Context, lease_ids: Sequence[bytes]) -> list[Renewal | KvError]:

@@ -184,6 +184,12 @@ def test_a_renewal_that_waits_for_another_shard_holds_expiry_up_only_briefly(los
     script.run(1.5)
     assert not renewal.is_done
     assert script.ask(N1, "GET", f"/v1/kv/{key}", b"", ann).status == 404
+    script.run_until(lambda: renewal.is_done, 20.0, "the renewal is answered")
+    if lost == "its key":
+        assert renewal.status in (503, 504)
+    else:
+        results = json.loads(renewal.response.body)["results"]
+        assert {each["lease"] for each in results if each["status"] == 200} == {homes[0]}
 
 
 @pytest.mark.slow
