@@ -1,7 +1,8 @@
 """The writes that wait before the log of a leader that is behind in applying.
 
-They enter the log in order, at the pace of applying. That alone makes none of them finish later. But other
-writes pass the line, and may keep up the backlog by themselves. So they take some of the line along.
+They enter the log in order, and so fast that the leader never runs out of entries. That alone makes none of
+them finish later. But other writes pass the line, and may keep up the backlog by themselves. So they take
+some of the line along.
 
 The shard is *overloaded* once a write has reached its deadline in the line. From then on the smallest writes
 go first, and those that would finish late are refused at once, unless they have much more time than the write
@@ -41,6 +42,8 @@ class Waiting(NamedTuple):
     fail: Callable[[KvError], None]
     extended_deadline: Callable[[], float] = lambda: -math.inf
     """Until when the write may wait although it is late. That does not hold under overload."""
+    is_paced: bool = True
+    """False if admission paces the write. It then uses no credit, and its deadline begins no overload."""
 
     def has_run_out(self, now: float) -> bool:
         return self.deadline <= now and self.extended_deadline() <= now
@@ -131,8 +134,8 @@ class Line:
         self._pace = Pace(replica)
         self._credit_bytes = 0.0
         """How much more may enter the log before the next tick."""
-        self._passed_bytes = 0
-        """Of the writes that have passed the line since the last tick."""
+        self._started_bytes = self._passed_bytes = 0
+        """Of the writes that have left the line since the last tick, and of those that have passed it."""
         self._missed = Missed()
         self._ticked_at = now
 
@@ -152,12 +155,19 @@ class Line:
     def note_passed(self, byte_count: int) -> None:
         self._passed_bytes += byte_count
 
+    def on_applied(self, now: float) -> None:
+        """If the leader has run out of entries, it gets as much again as it has had since the tick. The pace
+        is then too low, as when large values follow deletes, which are much work in few bytes."""
+        if self.waiting and not self._backlog_bytes:
+            self._credit_bytes = max(1, self._started_bytes)
+            self._start_on_credit(now)
+
     def on_tick(self, now: float) -> None:
         pace, delay_s = self._pace, self.replica.lag.delay_s
         passed_s, self._ticked_at = now - self._ticked_at, now
         pace.on_tick(passed_s, now)
         for each in self.waiting:
-            if each.has_run_out(now) and each.arrived_at >= pace.steady_since:
+            if each.is_paced and each.has_run_out(now) and each.arrived_at >= pace.steady_since:
                 self._missed.note(each.timeout_s, now)
         if self.is_overloaded(now):
             self._shed(now)
@@ -166,15 +176,14 @@ class Line:
         work_s = min(DELAY_S, passed_s * DELAY_S / max(DELAY_S, delay_s))
         room_bytes = pace.bytes_per_s * DELAY_S - self._backlog_bytes
         self._credit_bytes = min(0.0, self._credit_bytes) + max(pace.bytes_per_s * work_s, room_bytes)
-        passed_bytes, self._passed_bytes = self._passed_bytes, 0
+        passed_bytes, self._passed_bytes, self._started_bytes = self._passed_bytes, 0, 0
         # Writes that would be late must stay, or an overload would never be noticed.
         first = self.waiting[0] if self.waiting else None
         if first and now + delay_s < first.deadline and not self.is_overloaded_for(first.timeout_s, now):
             self._credit_bytes += PASSED_TIMES * passed_bytes
         if (pace.is_stalled and not self.is_overloaded(now)) or not (delay_s or pace.bytes_per_s):
             self._credit_bytes = math.inf
-        while self.waiting and (self._credit_bytes > 0 or self.waiting[0].has_run_out(now)):
-            self._start_next(now)
+        self._start_on_credit(now)
 
     def start_all(self, now: float) -> None:
         while self.waiting:
@@ -216,6 +225,10 @@ class Line:
         for write, is_hit in writes:
             self._add(next(smallest) if is_hit else write, now)
 
+    def _start_on_credit(self, now: float) -> None:
+        while self.waiting and (self._credit_bytes > 0 or self.waiting[0].has_run_out(now)):
+            self._start_next(now)
+
     def _start_next(self, now: float) -> None:
         write = self.waiting.popleft()
         self._bytes_by_size[write.size] -= write.byte_count
@@ -224,5 +237,6 @@ class Line:
             write.fail(OutcomeUnknown(f"shard {shard} did not commit the write {phrases.PAST_DEADLINE}"))
             return
         # What starts without credit is not owed, or the line would stand still long after the backlog.
-        self._credit_bytes = max(0.0, self._credit_bytes) - write.byte_count
+        self._credit_bytes = max(0.0, self._credit_bytes) - write.byte_count * write.is_paced
+        self._started_bytes += write.byte_count
         write.start()

@@ -2,8 +2,8 @@
 
 What is in the log must be applied, even if its caller has given up, and everything else waits behind it. So a
 leader that is behind in applying has a line (`line.py`) for the writes that add data. Renewals, releases and
-the node's own ops pass it. Deletes of ranges wait in it too, but are never refused. Large values
-enter it only under overload.
+the node's own ops pass it. Deletes and large values do not overtake what waits in it. Under overload, deletes
+pass, and large values wait like small ones.
 """
 
 from __future__ import annotations
@@ -15,16 +15,15 @@ from typing import TYPE_CHECKING, Final
 from kvstore import levels
 from kvstore.base.budget import LARGE_BYTES
 from kvstore.base.runtime.promises import Promise
-from kvstore.node.replication.calls import WriteCall
+from kvstore.node.replication.calls import NO_OP, WriteCall
 from kvstore.node.replication.line import Line, Waiting
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
-from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdShrink, EtcdTxn
-from kvstore.store.kv.ops import DELETE_RANGE, Incr, Put
+from kvstore.store.kv.ops import Delete, DeleteRange, Incr, Put
 from kvstore.store.leases.ops import Grant, GrantTo
 from kvstore.store.ops import OPS, Packed, Runs
-from kvstore.store.queues.ops import COMPLETE, PURGE, Enqueue
+from kvstore.store.queues.ops import COMPLETE, Enqueue, Purge
 from kvstore.store.txn.ops import TXN, Txn
 from kvstore.types import META_SHARD, ShardId, Term
 
@@ -38,7 +37,9 @@ _ADDING: Final = frozenset(
     and Runs.ON_FULL_DISK not in op.shape.SPEC.runs
 )
 """Redis' ops are not among them: its commands wait in a queue of their own."""
-_ETCD_SHRINKING: Final = frozenset(code for code, op in OPS.items() if issubclass(op.shape, EtcdShrink))
+_DELETING: Final = frozenset(
+    code for code, op in OPS.items() if issubclass(op.shape, Delete | DeleteRange | Purge | EtcdShrink)
+)
 
 
 class Overload:
@@ -47,27 +48,33 @@ class Overload:
         self.lines: dict[ShardId, Line] = {}
         """Only the leaders that are behind in applying have one."""
         self._starting: WriteCall | None = None
-        self._passes: set[tuple[ShardId, float]] = set()
-        """The requests that have had their `turn`. Their writes are known by shard and deadline."""
+        self._passes: dict[tuple[ShardId, float], int] = {}
+        """The requests that have had their `turn`, and the tick in which they asked for it. Their writes are
+        known by shard and deadline."""
 
     def holds(self, replica: Replica, call: WriteCall) -> bool:
         """Whether the write must not enter the log now. It then has failed, or will be proposed again."""
         line, now = self.lines.get(replica.shard), self._host.runtime.now()
-        has_waited = call is self._starting or (replica.shard, call.deadline) in self._passes
-        if line is None or has_waited:
+        if line is None or call is self._starting:
+            return False
+        if (tick := self._passes.get((replica.shard, call.deadline))) is not None:
+            call.waiting_tick = tick
             return False
         ops, byte_count = commands.decode(call.command)[1], len(call.command)
         is_overloaded = line.is_overloaded_for(call.deadline - now, now)
-        if not is_overloaded and are_large(len(ops), byte_count):
-            return False
+        adds, deletes = adds_data(ops), bool(ops) and only_deletes(ops)
         start = partial(self._propose, replica, replica.led_term, call)
-        if adds_data(ops):
-            line.offer(Waiting(byte_count, call.deadline, now, start, call.fail), now)
-        elif not is_overloaded and deletes_range(ops):
-            line.offer(Waiting(byte_count, call.deadline, now, start, lambda _: start()), now)
+        if adds and (is_overloaded or not are_large(len(ops), byte_count)):
+            write = Waiting(byte_count, call.deadline, now, start, call.fail)
+        elif line.waiting and not is_overloaded and (adds or deletes or call.command == NO_OP):
+            # It only keeps its place, and starts where another write would be refused. Admission's probe must
+            # do so too, or the large values that it overtakes would count as blocked.
+            write = Waiting(byte_count, call.deadline, now, start, lambda _: start(), is_paced=deletes)
         else:
-            line.note_passed(byte_count)
+            line.note_passed(0 if adds else byte_count)
             return False
+        call.waiting_tick = self._host.ticks.count
+        line.offer(write, now)
         return True
 
     def turn(
@@ -79,10 +86,10 @@ class Overload:
         if not shards or not all(shard in self.lines for shard in shards):
             return None
         shard = max(shards, key=lambda each: len(self.lines[each].waiting))
-        turn, now = Promise[None](), self._host.runtime.now()
+        turn, now, tick = Promise[None](), self._host.runtime.now(), self._host.ticks.count
 
         def start() -> None:
-            self._passes.add((shard, deadline()))
+            self._passes[shard, deadline()] = tick
             turn.resolve(None)
 
         fail, share_bytes = partial(turn.settle, None), byte_count // len(shards)
@@ -100,6 +107,10 @@ class Overload:
         if is_wanted and leader.shard not in self.lines:
             self.lines[leader.shard] = Line(leader, now)
 
+    def on_applied(self, replica: Replica) -> None:
+        if (line := self.lines.get(replica.shard)) is not None:
+            line.on_applied(self._host.runtime.now())
+
     def sweep(self, now: float) -> None:
         for shard, line in list(self.lines.items()):
             if not self._leads(line.replica):
@@ -110,7 +121,9 @@ class Overload:
             if not (line.waiting or line.is_overloaded(now) or line.replica.lag.delay_s):
                 del self.lines[shard]
         if self._passes:
-            self._passes = {each for each in self._passes if each[1] > now and each[0] in self.lines}
+            self._passes = {
+                key: tick for key, tick in self._passes.items() if key[1] > now and key[0] in self.lines
+            }
 
     def _propose(self, replica: Replica, term: Term | None, call: WriteCall) -> None:
         if self._leads(replica) and replica.led_term == term:
@@ -130,21 +143,17 @@ def adds_data(ops: Sequence[Packed]) -> bool:
 
 
 def are_large(op_count: int, byte_count: int) -> bool:
-    """Admission paces such writes. It would take their wait in a line for slow applying, and let in ever
-    fewer."""
+    """Admission paces such writes. If a line did so too, the two would throttle each other."""
     return byte_count > LARGE_BYTES * max(1, op_count)
 
 
-def deletes_range(ops: Sequence[Packed]) -> bool:
-    """Such a command is much work in few bytes. If it passed the line, a few callers could starve that."""
-    return any(
-        op[0] in (DELETE_RANGE, PURGE) or (op[0] in _ETCD_SHRINKING and _tree_deletes_range(op[1]))
-        for op in ops
-    )
+def only_deletes(ops: Sequence[Packed]) -> bool:
+    return all(op[0] in _DELETING or (op[0] == TXN and _txn_only_deletes(op)) for op in ops)
 
 
-def _tree_deletes_range(root: Packed) -> bool:
-    return any(isinstance(each, tree.Delete) and each.range_end for each in tree.walk(root))
+def _txn_only_deletes(packed: Packed) -> bool:
+    txn = Txn(*packed[1:])
+    return only_deletes([*txn.then, *txn.otherwise])
 
 
 def _txn_adds(packed: Packed) -> bool:

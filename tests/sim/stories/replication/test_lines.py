@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore import levels
-from kvstore.node.replication.overload import adds_data, deletes_range
+from kvstore.node.replication.overload import adds_data, only_deletes
 from kvstore.ports.http import batch
 from kvstore.service.keys import batch_queue
 from kvstore.store import commands
@@ -178,6 +178,12 @@ def test_small_writes_renewals_deletes_and_redis_pass_an_overload():
     assert (outcomes(others), replies) == ({200: 3}, ["OK"])
 
 
+def hurry(script):
+    """One caller keeps missing its short deadline."""
+    script.send(N1, "PUT", "/v1/kv/impatient", b"v", {"KV-Timeout": "30ms"})
+    script.world.after(0.07, lambda: hurry(script))
+
+
 def delete_batch(script, then=lambda _: None):
     """Takes a fiftieth of a second to apply."""
     body = json.dumps({"ops": [{"op": "delete", "key": f"{each:0>100}"} for each in range(20)]})
@@ -190,16 +196,12 @@ def test_callers_that_keep_up_a_backlog_of_deletes_do_not_starve_the_line(has_im
     def go_on(_=None):
         delete_batch(script, go_on)
 
-    def hurry():
-        script.send(N1, "PUT", "/v1/kv/impatient", b"v", {"KV-Timeout": "30ms"})
-        script.world.after(0.07, hurry)
-
     script = started()
     for _ in range(50):
         go_on()
         script.run(0.002)
     if has_impatient_caller:
-        hurry()
+        hurry(script)
     puts = offer(script, 0.4, 10.0, {"KV-Timeout": "3s"})
     script.run(3.0)
     assert outcomes(puts) == {200: len(puts)}
@@ -210,15 +212,11 @@ def test_smaller_writes_overtake_no_patient_ones_for_an_impatient_callers_sake()
     def go_on(_=None):
         script.cluster.request(N1, "PUT", "/v1/kv/small", {}, bytes(300), go_on)
 
-    def hurry():
-        script.send(N1, "PUT", "/v1/kv/impatient", b"v", {"KV-Timeout": "30ms"})
-        script.world.after(0.07, hurry)
-
     script = started()
     for _ in range(200):
         go_on()
         script.run(0.001)
-    hurry()
+    hurry(script)
     puts = offer(script, 0.2, 6.0, {"KV-Timeout": "3s"})
     script.run(3.0)
     assert outcomes(puts) == {200: len(puts)}
@@ -289,7 +287,7 @@ def test_late_batches_are_served_unless_their_callers_leave(do_leave, others):
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
-def test_a_large_value_passes_the_line_except_under_overload(is_batch):
+def test_a_large_value_keeps_its_place_and_is_refused_under_overload(is_batch):
     def send_large():
         value = "v" * 17 * len(VALUE)
         if not is_batch:
@@ -302,7 +300,7 @@ def test_a_large_value_passes_the_line_except_under_overload(is_batch):
     large = send_large()
     script.run_until(lambda: large.is_done, 1.0, "the large put is answered")
     assert b'"revision"' in large.response.body
-    assert not puts[-1].is_done
+    assert puts[-1].is_done
     offer(script, 5, 2.0)
     large = send_large()
     offer(script, 5, 0.5)
@@ -409,7 +407,7 @@ def test_only_the_writes_of_clients_that_add_data_wait():
     assert not adds_data(packed([[code] for code in (PREPARE, *passing)]))
 
 
-@pytest.mark.parametrize(("range_end", "waits"), [(b"", False), (b"l", True)])
-def test_a_delete_of_etcd_waits_only_if_it_has_a_range(range_end, waits):
-    root = tree.Txn([], [tree.Delete(b"k", range_end)], [])
-    assert deletes_range(packed([EtcdLargeShrink(root)])) == waits
+def test_only_deletes_keep_their_place():
+    delete, root = commands.delete(b"k"), tree.Txn([], [tree.Delete(b"k", b"l")], [])
+    assert only_deletes(packed([delete, Txn([], [delete], []), EtcdLargeShrink(root)]))
+    assert not only_deletes(packed([Txn([], [delete, [COMPLETE]], [])]))
