@@ -74,6 +74,7 @@ from kvstore.store.splits.copier import Copier
 from kvstore.store.splits.ops import Seal
 from kvstore.store.txn import ops as txn_commands
 from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, Term
+from tests.support.fake_runtime import FakeTimer
 from tests.support.packed_queries import encoded_answer
 from tests.support.sim_files import SimFiles
 
@@ -607,7 +608,7 @@ class StubRuntime:
         self.tick_s = 0.0
         """How far the clock advances on each reading; simulates slow work."""
         self._turns: list[Callable[[], None]] = []
-        self._timers: list[tuple[float, int, Callable[[], None]]] = []
+        self._timers: list[tuple[float, int, FakeTimer]] = []
         self._timer_count = 0
 
     def now(self) -> float:
@@ -620,9 +621,11 @@ class StubRuntime:
     def call_soon(self, callback: Callable[..., None], *args: Any) -> None:
         self._turns.append(lambda: callback(*args))
 
-    def call_later(self, delay_s: float, callback: Callable[..., None], *args: Any) -> None:
+    def call_later(self, delay_s: float, callback: Callable[..., None], *args: Any) -> FakeTimer:
         self._timer_count += 1
-        heapq.heappush(self._timers, (self.time_s + delay_s, self._timer_count, lambda: callback(*args)))
+        timer = FakeTimer(callback, args)
+        heapq.heappush(self._timers, (self.time_s + delay_s, self._timer_count, timer))
+        return timer
 
     def in_thread(self, work: Callable[[], Any], done: Done, *, thread: str) -> None:
         def run() -> None:
@@ -646,8 +649,9 @@ class StubRuntime:
         end = self.time_s + seconds
         self.turn()
         while self._timers and self._timers[0][0] <= end:
-            self.time_s, _, callback = heapq.heappop(self._timers)
-            callback()
+            self.time_s, _, timer = heapq.heappop(self._timers)
+            if not timer.is_cancelled:
+                timer.callback(*timer.args)
             self.turn()
         self.time_s = end
 
