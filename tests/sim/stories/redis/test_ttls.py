@@ -2,7 +2,7 @@
 
 from tests.sim.stages.redis_channels import Client
 from tests.sim.stages.redis_stages import RedisScript
-from tests.sim.stages.script import N1, N2
+from tests.sim.stages.script import N1, N2, N3
 
 AT_THE_LEADER = "EVAL", "return redis.call('pttl', 'lock')", 0
 
@@ -23,3 +23,15 @@ def test_a_ttl_never_rises_at_one_node():
         client.received.clear()
     assert seen == sorted(seen, reverse=True)
     assert seen[0] - seen[-1] > 1800
+
+
+def test_a_follower_that_has_not_heard_the_clock_since_its_start_serves_no_expired_key():
+    script = RedisScript()
+    Client(script, N1)("SET lock me PX 400")
+    script.run(0.1)
+    script.kill(N2)
+    script.run(0.1)
+    script.kill(N3)
+    script.run(0.3)
+    script.restart(N2)
+    assert Client(script, N2)("GET lock") is None
