@@ -2,7 +2,7 @@
 
 They enter the log in order, and so fast that the leader never runs out of entries. That alone makes none of
 them finish later. But other writes pass the line, and may keep up the backlog by themselves. So they take
-some of the line along.
+some of the line along. A write that is about to miss its deadline goes first.
 
 The shard is *overloaded* once a write has reached its deadline in the line. From then on the smallest writes
 go first, and those that would finish late are refused at once, unless they have much more time than the write
@@ -40,13 +40,21 @@ class Waiting(NamedTuple):
     arrived_at: float
     start: Callable[[], None]
     fail: Callable[[KvError], None]
-    extended_deadline: Callable[[], float] = lambda: -math.inf
-    """Until when the write may wait although it is late. That does not hold under overload."""
+    extended_deadline: Callable[[], float] | None = None
+    """For an unbuilt batch: until when it may wait although it is late, except under overload."""
     is_paced: bool = True
     """False if admission paces the write. It then uses no credit, and its deadline begins no overload."""
 
     def has_run_out(self, now: float) -> bool:
-        return self.deadline <= now and self.extended_deadline() <= now
+        return self.deadline <= now and (self.extended_deadline is None or self.extended_deadline() <= now)
+
+    def is_urgent(self, delay_s: float, now: float) -> bool:
+        """Whether it would finish in the last quarter of its timeout, even if it entered the log now."""
+        return self.has_run_out(now + delay_s + self.timeout_s / 4)
+
+    @property
+    def command_bytes(self) -> int:
+        return self.byte_count if self.extended_deadline is None else 0
 
     @property
     def size(self) -> int:
@@ -131,13 +139,14 @@ class Line:
         self.replica = replica
         self.waiting: deque[Waiting] = deque()
         self._bytes_by_size: Counter[int] = Counter()
+        self._command_bytes = 0
         self._pace = Pace(replica)
         self._credit_bytes = 0.0
         """How much more may enter the log before the next tick."""
         self._started_bytes = self._passed_bytes = 0
         """Of the writes that have left the line since the last tick, and of those that have passed it."""
         self._missed = Missed()
-        self._ticked_at = now
+        self._ticked_at = self._batch_came_at = now
 
     def is_overloaded(self, now: float) -> bool:
         return now < self._missed.until
@@ -147,6 +156,8 @@ class Line:
         return self._missed.concerns(timeout_s, now)
 
     def offer(self, write: Waiting, now: float) -> None:
+        if write.extended_deadline is not None:
+            self._batch_came_at = now
         self._add(write, now)
         may_refuse = self.is_overloaded_for(write.timeout_s, now)
         while self.waiting and (self._credit_bytes > 0 or (self._is_full and not may_refuse)):
@@ -167,8 +178,12 @@ class Line:
         passed_s, self._ticked_at = now - self._ticked_at, now
         pace.on_tick(passed_s, now)
         for each in self.waiting:
-            if each.is_paced and each.has_run_out(now) and each.arrived_at >= pace.steady_since:
+            # A late batch is tolerated in a burst, but not if new ones still come after twice its timeout.
+            is_missed = each.has_run_out(now) or self._batch_came_at - each.arrived_at > 2 * each.timeout_s
+            if is_missed and each.is_paced and each.arrived_at >= pace.steady_since:
                 self._missed.note(each.timeout_s, now)
+        # Batches may be late, so a write behind a burst of them would run out first.
+        self.waiting = deque(sorted(self.waiting, key=lambda each: not each.is_urgent(delay_s, now)))
         if self.is_overloaded(now):
             self._shed(now)
         # Beyond the aim, less enters the log than is applied. Below it, the log is filled up to the aim. That
@@ -197,7 +212,7 @@ class Line:
     @property
     def _is_full(self) -> bool:
         """The whole line must fit into the shard's queue, beside the writes that have passed it."""
-        limits, byte_count = self.replica.limits, self._bytes_by_size.total()
+        limits, byte_count = self.replica.limits, self._command_bytes
         return 2 * len(self.waiting) > limits.queue_ops_max or 2 * byte_count > limits.queue_bytes_max
 
     def _add(self, write: Waiting, now: float) -> None:
@@ -209,6 +224,7 @@ class Line:
         else:
             self.waiting.append(write)
             self._bytes_by_size[write.size] += write.byte_count
+            self._command_bytes += write.command_bytes
 
     def _would_be_late(self, write: Waiting, now: float) -> bool:
         """Half of a write's time is kept for the error of this estimate, and for its way here and back."""
@@ -222,6 +238,7 @@ class Line:
         smallest = iter(sorted((each for each, is_hit in writes if is_hit), key=lambda each: each.size))
         self.waiting.clear()
         self._bytes_by_size.clear()
+        self._command_bytes = 0
         for write, is_hit in writes:
             self._add(next(smallest) if is_hit else write, now)
 
@@ -232,6 +249,7 @@ class Line:
     def _start_next(self, now: float) -> None:
         write = self.waiting.popleft()
         self._bytes_by_size[write.size] -= write.byte_count
+        self._command_bytes -= write.command_bytes
         if write.has_run_out(now):
             shard = self.replica.shard
             write.fail(OutcomeUnknown(f"shard {shard} did not commit the write {phrases.PAST_DEADLINE}"))

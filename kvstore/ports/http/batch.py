@@ -99,11 +99,11 @@ async def _run_in_turn(exchange: Exchange, value_bytes: int | None) -> None:
 
 
 async def _wait_for(turn: Promise[None], exchange: Exchange) -> None:
-    """Half of this wait goes into building the batches ahead. Without a line, that would be a wait in the
-    socket, which fails no request. So the batch may take twice its timeout, unless its caller leaves."""
+    """Without a line, up to two thirds of this wait would be spent in the socket, which fails no request. So
+    the batch may take four times its timeout, unless its caller leaves."""
     request = exchange.request
     if not turn.is_done:
-        exchange.extra_s = _timeout_s(exchange)
+        exchange.extra_s = 3 * _timeout_s(exchange)
         request.on_gone = request.on_end_of_input = partial(setattr, exchange, "extra_s", 0.0)
     try:
         await turn

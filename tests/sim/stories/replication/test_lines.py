@@ -107,7 +107,7 @@ def test_also_beyond_the_bound_of_the_line():
 def test_one_impatient_caller_gets_no_other_refused(line_ops_max):
     script = started(shard_queue_ops_max=2 * line_ops_max)
     puts = offer(script, 5, 0.5, {"KV-Timeout": "5s"})
-    impatient = script.send(N1, "PUT", "/v1/kv/impatient", VALUE, {"KV-Timeout": "50ms"})
+    impatient = script.send(N1, "PUT", "/v1/kv/impatient", VALUE, {"KV-Timeout": "5ms"})
     puts += offer(script, 5, 0.5, {"KV-Timeout": "5s"})
     script.run(5.0)
     assert impatient.status == 429
@@ -180,7 +180,7 @@ def test_small_writes_renewals_deletes_and_redis_pass_an_overload():
 
 def hurry(script):
     """One caller keeps missing its short deadline."""
-    script.send(N1, "PUT", "/v1/kv/impatient", b"v", {"KV-Timeout": "30ms"})
+    script.send(N1, "PUT", "/v1/kv/impatient", b"v", {"KV-Timeout": "5ms"})
     script.world.after(0.07, lambda: hurry(script))
 
 
@@ -284,6 +284,33 @@ def test_late_batches_are_served_unless_their_callers_leave(do_leave, others):
     assert len(late) > 10
     assert bool(outcomes(late)[429]) == do_leave
     assert do_leave or all(json.loads(each.response.body)["results"][0]["status"] == 200 for each in late)
+
+
+def test_a_burst_of_batches_may_take_three_timeouts_and_puts_go_on_meanwhile():
+    script = started()
+    offer(script, 5, 0.1)
+    body = json.dumps({"ops": [LARGE_PUT]}).encode()
+    batches = [script.send(N1, "POST", "/v1/batch", body, SECOND) for _ in range(90)]
+    puts = offer(script, 0.1, 3.0)
+    script.run(1.0)
+    assert outcomes(puts + batches).keys() == {200}
+    assert {json.loads(each.response.body)["results"][0]["status"] for each in batches} == {200, 201}
+
+
+@pytest.mark.slow
+def test_a_lasting_crowd_of_batches_is_refused_after_two_timeouts():
+    def go_on(response=None):
+        statuses.add(response.status if response else 200)
+        script.world.after(0.1, lambda: script.cluster.request(N1, "POST", "/v1/batch", SECOND, body, go_on))
+
+    script, statuses, body = started(), set(), json.dumps({"ops": [LARGE_PUT]}).encode()
+    offer(script, 5, 0.1)
+    for _ in range(90):
+        go_on()
+    script.run(2.0)
+    assert statuses == {200}
+    script.run(0.6)
+    assert statuses == {200, 429}
 
 
 @pytest.mark.parametrize("is_batch", [False, True])
