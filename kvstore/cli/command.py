@@ -293,7 +293,14 @@ class Root(LazyGroup):
     def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
         _check_repeats(context, args)
         with _escaping_errors():
-            return super().parse_args(context, args)
+            try:
+                return super().parse_args(context, args)
+            except click.NoSuchOption as error:
+                from kvstore.cli import habits
+
+                if meant := habits.FORM_OPTIONS.get(error.option_name):
+                    error.possibilities = [meant]
+                raise
 
     def invoke(self, context: click.Context) -> Any:
         take_globals(context)

@@ -42,6 +42,7 @@ class Cluster:
     """Runs during a `with` block. The nodes are called n1, n2, …, and each holds all data."""
 
     def __init__(self, server: ForkServer, node_count: int, ports: Sequence[str] = ()) -> None:
+        # A list of names, given in place of a name, cannot be looked up in a dict.
         if unknown := [each for each in ports if each not in tuple(PORT_SETTINGS)]:
             raise ValueError(f'kv_ports takes "redis" and "etcd", got {unknown[0]!r}')
         self.nodes = [f"n{number + 1}" for number in range(node_count)]

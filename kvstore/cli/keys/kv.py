@@ -191,6 +191,8 @@ def _delete_range(settings: Settings, prefix: bytes, yes: bool) -> None:
         deleted = client.delete_range(prefix)
     _report(settings, {"deleted": deleted}, None, has_prev=False)
     settings.hint(f"deleted {deleted} key(s)")
+    if not deleted and prefix.endswith(b"*"):
+        settings.hint("* is not a wildcard: give the prefix without it")
 
 
 def _report(settings: Settings, fields: dict[str, Any], prev: Item | None, *, has_prev: bool) -> None:

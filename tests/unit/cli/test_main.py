@@ -290,6 +290,7 @@ def test_a_word_of_another_tool_suggests_the_closest_command(run, typed, meant):
         ("list --prefix=f/", "Did you mean 'ls PREFIX'?"),
         ("get a -w json", "Did you mean 'get KEY -o json'?"),
         ("get a --json", "Did you mean '-o json'?"),
+        ("--json ls", "Did you mean '-o json'?"),
         ("limit apply nope.yaml", "Error: nope.yaml: No such file or directory"),
         ("help expalin", "Did you mean 'explain'?"),
         ("help get more", "get has no further commands."),

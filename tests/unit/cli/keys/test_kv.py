@@ -201,3 +201,11 @@ def test_an_unknown_outcome_exits_6_and_says_what_to_do(run: Run, cluster: LiveC
     assert "may have happened" in unknown.stderr
     assert "next: read the key back" in unknown.stderr
     assert unknown.stdout == ""
+
+
+@pytest.mark.parametrize("words", [("fruit/*",), ("--prefix", "fruit/*", "--yes")])
+def test_a_delete_says_that_a_star_is_no_wildcard(run: Run, monkeypatch, words) -> None:
+    monkeypatch.setattr("kvstore.cli.output.is_interactive", lambda **_: True)
+    run("put", "fruit/a", "1")
+    assert "* is not a wildcard" in run("del", *words).stderr
+    assert run("get", "fruit/a").stdout == "1"
