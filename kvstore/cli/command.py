@@ -299,7 +299,7 @@ class Root(LazyGroup):
                 from kvstore.cli import habits
 
                 if meant := habits.FORM_OPTIONS.get(error.option_name):
-                    error.possibilities = [meant]
+                    raise click.UsageError(f"{error.message} Did you mean {meant!r}?", context) from None
                 raise
 
     def invoke(self, context: click.Context) -> Any:
