@@ -58,7 +58,8 @@ class Routing:
 
     def start(self, call: RequestCall) -> None:
         replica = None if call.is_write else self._router.local(call.shard)
-        if replica is None:
+        # After a start, a replica's clock lacks the time that it was away, until it hears the leader's.
+        if replica is None or self._router.clock_of(call.shard) is None:
             self._router.dispatch(call)
         else:
             read(self._backend, replica, call, self._large)

@@ -1,5 +1,7 @@
 """A follower estimates the shard's clock from messages, which take varying times."""
 
+import pytest
+
 from tests.sim.stages.redis_channels import Client
 from tests.sim.stages.redis_stages import RedisScript
 from tests.sim.stages.script import N1, N2, N3
@@ -25,7 +27,8 @@ def test_a_ttl_never_rises_at_one_node():
     assert seen[0] - seen[-1] > 1800
 
 
-def test_a_follower_that_has_not_heard_the_clock_since_its_start_serves_no_expired_key():
+@pytest.mark.parametrize(("command", "reply"), [("GET lock", None), ("KEYS *", []), ("DBSIZE", 0)])
+def test_a_follower_that_has_not_heard_the_clock_since_its_start_serves_no_expired_key(command, reply):
     script = RedisScript()
     Client(script, N1)("SET lock me PX 400")
     script.run(0.1)
@@ -34,4 +37,4 @@ def test_a_follower_that_has_not_heard_the_clock_since_its_start_serves_no_expir
     script.kill(N3)
     script.run(0.3)
     script.restart(N2)
-    assert Client(script, N2)("GET lock") is None
+    assert Client(script, N2)(command) == reply

@@ -6,7 +6,6 @@ only if those keys are still unchanged. A *mark* is a savepoint: a position in t
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable
 from itertools import islice
 from typing import Final
@@ -83,9 +82,7 @@ class Overlay:
         transaction may be visible in other shards already, while the snapshot lacks its writes."""
         self._receivers: dict[bytes, int] = {}
         self._may_publish: bool | tuple[int, ...] = False
-        self._doubt_ms: float = CLOCK_DOUBT_MS if replica.led_term is None else 0
-        if backend.router.clock_of(replica.shard) is None:
-            self._doubt_ms = math.inf  # After a start, the clock lacks the time that the node was away.
+        self._doubt_ms = CLOCK_DOUBT_MS if replica.led_term is None else 0
         self.now_ms = self.wall_ms = 0
         self.read_clocks()
 
