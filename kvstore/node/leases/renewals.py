@@ -4,12 +4,13 @@ A renewal reads before it writes, and behind a backlog a read takes long. So eac
 how old its oldest unfinished renewal is: when one begins, and at every tick until none is left. The leader
 expires only what was due before then (`expiry.py`).
 
-A renewal must not hold expiry up while it waits for another shard, which may have lost its majority.
+A renewal that waits long for another shard is *blocked*. That shard may have lost its majority, which must
+not stop expiry here. So a blocked renewal counts only while this shard has a backlog.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -30,34 +31,41 @@ class _Notice(NamedTuple):
     heard_at: float
 
 
+class _Group(NamedTuple):
+    """The renewals of which one notice tells."""
+
+    shard: ShardId
+    are_blocked: bool
+
+
 class Renewals:
     def __init__(self, host: Host, router: Router) -> None:
         self._host = host
         self._router = router
-        self._unfinished: dict[object, tuple[set[ShardId], float]] = {}
-        """The home shards of each request here and the time of its arrival, oldest first."""
-        self._announced: set[ShardId] = set()
-        self._notices: dict[tuple[ShardId, NodeId], _Notice] = {}
+        self._unfinished: dict[object, tuple[_Group, float]] = {}
+        """Each request here, with the time of its arrival, oldest first."""
+        self._announced: set[_Group] = set()
+        self._notices: dict[tuple[_Group, NodeId], _Notice] = {}
         host.register({Renewing: self._on_notice})
 
     @contextmanager
-    def running(self, lease_ids: Iterable[bytes]) -> Iterator[Callable[[Promise[Any]], None]]:
-        """Enter this as soon as a request to renew leases has arrived, once for each home shard. Give the
-        function that it yields any work of other shards that the renewal needs. If that is slow, the renewal
-        no longer counts."""
-        request, homes = object(), {self._router.shard_of(HOME_PREFIX + each) for each in lease_ids}
+    def running(self, lease_id: bytes) -> Iterator[Callable[[Promise[Any]], None]]:
+        """Enter this as soon as a request to renew leases has arrived, with one lease of each home shard.
+        Give the function that it yields any work of other shards that the renewal needs."""
+        request, now = object(), self._host.runtime.now()
+        group = _Group(self._router.shard_of(HOME_PREFIX + lease_id), are_blocked=False)
         if self._host.features.has(levels.EXPIRY_IN_BACKLOGS):
-            self._unfinished[request] = homes, self._host.runtime.now()
-            for shard in sorted(homes - self._announced):
-                self._announced.add(shard)
-                self._tell(shard, 0)
+            self._unfinished[request] = group, now
+            if group not in self._announced:
+                self._announced.add(group)
+                self._tell(group, 0)
 
         def await_elsewhere(work: Promise[Any]) -> None:
-            ends_within(self._host.runtime, work, LAG_S).on_done(end_if_late)
+            ends_within(self._host.runtime, work, LAG_S).on_done(block_if_late)
 
-        def end_if_late(in_time: Promise[bool]) -> None:
-            if not in_time.result():
-                self._unfinished.pop(request, None)
+        def block_if_late(in_time: Promise[bool]) -> None:
+            if not in_time.result() and request in self._unfinished:
+                self._unfinished[request] = group._replace(are_blocked=True), now
 
         try:
             yield await_elsewhere
@@ -66,34 +74,36 @@ class Renewals:
 
     def oldest_at(self, shard: ShardId, now: float) -> float:
         """On a leader: when the shard's oldest unfinished renewal arrived, or `now` if there is none."""
-        notices = (self._notices.get((shard, node)) for node in (self._host.me, *self._host.peers))
+        host = self._host
+        groups = {_Group(shard, are_blocked=False), _Group(shard, are_blocked=shard in host.overload.lines)}
+        notices = (self._notices.get((group, node)) for group in groups for node in (host.me, *host.peers))
         return min((each.arrived_at for each in notices if each is not None), default=now)
 
     def sweep(self) -> None:
         """Called on each tick. A node that is lost or hangs holds expiry up only briefly."""
         host, now = self._host, self._host.runtime.now()
-        oldest: dict[ShardId, float] = {}
-        for homes, arrived_at in self._unfinished.values():
-            for home in homes:
-                oldest.setdefault(home, arrived_at)
-        ages_ms: dict[ShardId, int] = {}
-        for home, arrived_at in oldest.items():
-            for shard in holders_of(self._router.shard_map, home):
-                ages_ms.setdefault(shard, int((now - arrived_at) * 1000))
-        for shard in sorted(self._announced | ages_ms.keys()):
-            self._tell(shard, ages_ms.get(shard))
+        oldest: dict[_Group, float] = {}
+        for group, arrived_at in self._unfinished.values():
+            oldest.setdefault(group, arrived_at)
+        ages_ms: dict[_Group, int] = {}
+        for group, arrived_at in oldest.items():
+            for shard in holders_of(self._router.shard_map, group.shard):
+                ages_ms.setdefault(group._replace(shard=shard), int((now - arrived_at) * 1000))
+        # The blocked ones come first, so that a renewal that has become one is always in some notice.
+        for group in sorted(self._announced | ages_ms.keys(), reverse=True):
+            self._tell(group, ages_ms.get(group))
         self._announced = set(ages_ms)
-        for (shard, node), notice in list(self._notices.items()):
+        for (group, node), notice in list(self._notices.items()):
             if now - notice.heard_at > host.settings.lapse_s or not self._router.reaches(node):
-                del self._notices[shard, node]
+                del self._notices[group, node]
 
-    def _tell(self, shard: ShardId, age_ms: int | None) -> None:
-        if (leader := self._router.leader_node(shard)) is not None:
-            self._host.send_control(leader, Renewing(shard, age_ms))
+    def _tell(self, group: _Group, age_ms: int | None) -> None:
+        if (leader := self._router.leader_node(group.shard)) is not None:
+            self._host.send_control(leader, Renewing(group.shard, age_ms, group.are_blocked))
 
     def _on_notice(self, node: NodeId, notice: Renewing) -> None:
-        now = self._host.runtime.now()
+        group, now = _Group(notice.shard, notice.are_blocked), self._host.runtime.now()
         if notice.age_ms is None:
-            self._notices.pop((notice.shard, node), None)
+            self._notices.pop((group, node), None)
         elif notice.shard in self._host.replicas:
-            self._notices[notice.shard, node] = _Notice(now - notice.age_ms / 1000, now)
+            self._notices[group, node] = _Notice(now - notice.age_ms / 1000, now)

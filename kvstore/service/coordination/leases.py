@@ -142,7 +142,7 @@ class Leasing:
 
     async def _renew(self, context: Context, lease_ids: Sequence[bytes]) -> list[Renewal | KvError]:
         """The leases must have the same home shard, whose expiry waits meanwhile."""
-        with self._renewing(lease_ids) as on_elsewhere:
+        with self._renewing(lease_ids[0]) as on_elsewhere:
             verdicts = await self._grants.authorize_all(
                 context, lease_ids, writes=True, on_elsewhere=on_elsewhere
             )

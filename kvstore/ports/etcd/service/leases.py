@@ -75,7 +75,7 @@ class EtcdLeases:
         self._guard.require_user(context)
         if self._space.is_open and not is_restricted(context.caller):
             return await self._renew(context, numbers)  # It reads nothing, so it enters the log at once.
-        with self._backend.renewing(map(lease_id, numbers[:1])):  # All of etcd's leases have one home.
+        with self._backend.renewing(lease_id(numbers[0])):  # All of etcd's leases have one home.
             await self._space.open(context.deadline)
             return await self._renew(context, numbers)
 

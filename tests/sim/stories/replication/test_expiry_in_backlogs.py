@@ -160,18 +160,45 @@ def test_a_redis_command_that_has_run_in_time_wins_although_its_entry_waits():
     assert replies == ["OK", "OK", 1, ["1", None]]
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("lost", ["another lease", "its key"])
-def test_a_renewal_that_waits_for_another_shard_holds_expiry_up_only_briefly(lost):
+def two_secured_leases(ttl_s):
+    """Also returns the name of Ann's lease in each shard."""
     script = secured.secured(shards=2)
     secured.put(script, N1, "/v1/roles/reader", {"grants": ["read ann/", "write ann/"]})
     script.run(2.0)
     script.lead(N1, 0, 1)
-    cluster, ann = script.cluster, bearer(secured.ANN)
-    homes = {cluster.shard_map.shard_of(HOME_PREFIX + each.encode()): each for each in "abcdefgh"}
+    homes = {script.cluster.shard_map.shard_of(HOME_PREFIX + each.encode()): each for each in "abcdefgh"}
     for name in homes.values():
-        body = json.dumps({"id": name, "ttl": 60}).encode()
-        assert script.ask(N1, "POST", "/v1/leases", body, ann).status == 201
+        body = json.dumps({"id": name, "ttl": ttl_s}).encode()
+        assert script.ask(N1, "POST", "/v1/leases", body, bearer(secured.ANN)).status == 201
+    return script, homes
+
+
+@pytest.mark.slow
+def test_a_renewal_wins_that_waits_for_another_shard_while_its_own_has_a_backlog():
+    def put(_=None):
+        cluster.request(N1, "PUT", f"/v1/kv/{cluster.key_in(0, 'ann/')}", ann, bytes(1000), put)
+
+    script, homes = two_secured_leases(TTL_S)
+    cluster, ann, due_at = script.cluster, bearer(secured.ANN), script.world.now + TTL_S
+    target = f"/v1/kv/{cluster.key_in(1, 'ann/')}?lease={homes[0]}"
+    assert script.ask(N1, "PUT", target, b"1", ann).status == 201
+    slow_apply.slow_down(script.process(N1), 2 * BYTES_PER_S, shard=0)
+    for _ in range(6):
+        put()
+        script.run(0.01)
+    script.run(due_at - 0.5 - script.world.now)
+    back_at = script.world.now + 2.5
+    script.network.sift = lambda _source, _target, each: (
+        None if getattr(each, "shard", 0) == 1 and script.world.now < back_at else each
+    )
+    assert script.ask(N2, "PUT", f"/v1/leases/{homes[0]}/keepalive", b"", ann).status == 200
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", ["another lease", "its key"])
+def test_a_renewal_that_waits_for_another_shard_holds_expiry_up_only_briefly(lost):
+    script, homes = two_secured_leases(60)
+    cluster, ann = script.cluster, bearer(secured.ANN)
     if lost == "its key":
         del homes[1]
         target = f"/v1/kv/{cluster.key_in(1, 'ann/')}?lease={homes[0]}"
