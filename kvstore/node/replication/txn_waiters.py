@@ -2,7 +2,8 @@
 
 A write whose result was LOCKED had no effect. It waits at the leader, and is proposed again in order of
 arrival when locks are released. Meanwhile its keys are *claimed*: a later prepare that needs them must wait
-or fail. Otherwise a steady stream of transactions could starve the write.
+or fail. Otherwise a steady stream of transactions could starve the write. One that meets a lock for the
+second time keeps its claims until it is answered, because prepares also arrive while it is in the log.
 
 A prepare that is still behind other writes after half of its timeout leaves the line. Otherwise, if the line
 took longer than the timeout, each prepare would reach the front with no time left for its other shards, and
@@ -37,6 +38,10 @@ class _HeldWrite(NamedTuple):
     shared: set[bytes]
     exclusive: set[bytes]
 
+    @property
+    def is_prepare(self) -> bool:
+        return bool(self.ops) and self.ops[0][0] == txn_commands.PREPARE
+
 
 class _Claims:
     """The keys that blocked writes are waiting for."""
@@ -66,6 +71,9 @@ class TxnWaiters:
         self._writes: list[_HeldWrite] = []
         self._reads: list[_HeldRead] = []
         self._claims = _Claims()
+        self._freed: set[WriteCall] = set()
+        self._starving: list[_HeldWrite] = []
+        """The writes other than prepares that have been blocked again after they were freed."""
         self._leaves_at: dict[WriteCall, float] = {}
         """For each waiting prepare, the time by which it must have reached the front of the line."""
         self._byte_count = 0
@@ -92,7 +100,11 @@ class TxnWaiters:
             self._byte_count += len(call.command)
             ops = commands.decode(call.command)[1]
             held = _HeldWrite(call, ops, *keys_of(ops))
-            self._writes.append(held)
+            place = len(self._writes)
+            if call in self._freed and not held.is_prepare:
+                self._starving.append(held)
+                place = next((at for at, each in enumerate(self._writes) if each.is_prepare), place)
+            self._writes.insert(place, held)
             self._claims.add(held)
 
     def hold_read(self, call: ReadCall[Any], writers: frozenset[bytes]) -> None:
@@ -108,13 +120,15 @@ class TxnWaiters:
     def must_yield(self, call: WriteCall) -> bool:
         """Whether `call` is a prepare that needs claimed keys. If so, this method has failed the call, or has
         queued it if the prepare is allowed to wait."""
-        if not self._writes:
+        starving = self._starving_claims() if self._starving else None
+        if not (self._writes or starving):
             return False
         ops = commands.decode(call.command)[1]
         prepare = txn_commands.transaction_of(ops[0]) if ops else None
         if not isinstance(prepare, txn_commands.Prepare):
             return False
-        if not self._claims.forbid(*keys_of(ops)):
+        keys = keys_of(ops)
+        if not (self._claims.forbid(*keys) or (starving and starving.forbid(*keys))):
             return False
         if prepare.waits:
             self.hold_write(call)
@@ -129,14 +143,16 @@ class TxnWaiters:
     def take_free(self, intents: Intents) -> tuple[list[WriteCall], list[ReadCall[Any]]]:
         """Remove and return the writes and the reads that are no longer blocked."""
         self._releases_seen = intents.releases
-        writes, kept, claims = [], [], _Claims()
+        writes, kept, claims, starving = [], [], _Claims(), self._starving_claims()
         for held in self._writes:
-            if claims.forbid(held.shared, held.exclusive) or intents.holds_up(held.ops):
+            yields = held.is_prepare and starving.forbid(held.shared, held.exclusive)
+            if yields or claims.forbid(held.shared, held.exclusive) or intents.holds_up(held.ops):
                 kept.append(held)
             else:
                 writes.append(held.call)
             claims.add(held)
         self._keep_writes(kept)
+        self._freed = {call for call in (*self._freed, *writes) if call.done is not None}
         reads = [held.call for held in self._reads if not any(map(intents.is_prepared, held.writers))]
         if reads:
             self._reads = [held for held in self._reads if any(map(intents.is_prepared, held.writers))]
@@ -166,6 +182,13 @@ class TxnWaiters:
         self._reads = [held for held in self._reads if held.call.done is not None]
         self._keep_writes([held for held in self._writes if held.call.done is not None])
 
+    def _starving_claims(self) -> _Claims:
+        self._starving = [held for held in self._starving if held.call.done is not None]
+        claims = _Claims()
+        for held in self._starving:
+            claims.add(held)
+        return claims
+
     def _shed_prepares(self, now: float) -> None:
         known, self._leaves_at = self._leaves_at, {}
         ahead = _Claims()
@@ -173,7 +196,7 @@ class TxnWaiters:
             call = held.call
             if call.done is None:
                 continue
-            if held.ops and held.ops[0][0] == txn_commands.PREPARE:
+            if held.is_prepare:
                 leaves_at = self._leaves_at[call] = known.get(call, (now + call.deadline) / 2)
                 if now >= leaves_at and ahead.forbid(held.shared, held.exclusive):
                     call.fail(TxnConflict("too many transactions wait for a key of this one"))
