@@ -2,7 +2,7 @@
 
 They enter the log in order, and so fast that the leader never runs out of entries. That alone makes none of
 them finish later. But other writes pass the line, and may keep up the backlog by themselves. So they take
-some of the line along. A write that is about to miss its deadline goes first.
+some of the line along. A write that is about to miss its deadline passes waiting batches.
 
 The shard is *overloaded* once a write has reached its deadline in the line. From then on the smallest writes
 go first, and those that would finish late are refused at once, unless they have much more time than the write
@@ -48,9 +48,12 @@ class Waiting(NamedTuple):
     def has_run_out(self, now: float) -> bool:
         return self.deadline <= now and (self.extended_deadline is None or self.extended_deadline() <= now)
 
-    def is_urgent(self, delay_s: float, now: float) -> bool:
-        """Whether it would finish in the last quarter of its timeout, even if it entered the log now."""
-        return self.has_run_out(now + delay_s + self.timeout_s / 4)
+    def rank(self, entered_at: float) -> float:
+        """Lower ranks may go first: the writes that have little time to spare, and among batches the small
+        ones. A node that builds batches can have ticks that are `LAG_S` late."""
+        if self.deadline - entered_at > min(self.timeout_s / 2, LAG_S):
+            return math.inf
+        return 0 if self.extended_deadline is None else self.size
 
     @property
     def command_bytes(self) -> int:
@@ -146,7 +149,9 @@ class Line:
         self._started_bytes = self._passed_bytes = 0
         """Of the writes that have left the line since the last tick, and of those that have passed it."""
         self._missed = Missed()
-        self._ticked_at = self._batch_came_at = now
+        self._batch_came_at: dict[int, float] = {}
+        """When the last batch of each size was offered."""
+        self._ticked_at = now
 
     def is_overloaded(self, now: float) -> bool:
         return now < self._missed.until
@@ -157,7 +162,7 @@ class Line:
 
     def offer(self, write: Waiting, now: float) -> None:
         if write.extended_deadline is not None:
-            self._batch_came_at = now
+            self._batch_came_at[write.size] = now
         self._add(write, now)
         may_refuse = self.is_overloaded_for(write.timeout_s, now)
         while self.waiting and (self._credit_bytes > 0 or (self._is_full and not may_refuse)):
@@ -178,12 +183,12 @@ class Line:
         passed_s, self._ticked_at = now - self._ticked_at, now
         pace.on_tick(passed_s, now)
         for each in self.waiting:
-            # A late batch is tolerated in a burst, but not if new ones still come after twice its timeout.
-            is_missed = each.has_run_out(now) or self._batch_came_at - each.arrived_at > 2 * each.timeout_s
+            # A late batch is tolerated in a burst, but not if others like it still come after two timeouts.
+            is_lasting = self._batch_came_at.get(each.size, -math.inf) - each.arrived_at > 2 * each.timeout_s
+            is_missed = is_lasting or each.has_run_out(now)
             if is_missed and each.is_paced and each.arrived_at >= pace.steady_since:
                 self._missed.note(each.timeout_s, now)
-        # Batches may be late, so a write behind a burst of them would run out first.
-        self.waiting = deque(sorted(self.waiting, key=lambda each: not each.is_urgent(delay_s, now)))
+        self._let_pass_batches(now + delay_s)
         if self.is_overloaded(now):
             self._shed(now)
         # Beyond the aim, less enters the log than is applied. Below it, the log is filled up to the aim. That
@@ -231,6 +236,14 @@ class Line:
         ahead_bytes = sum(count for size, count in self._bytes_by_size.items() if size <= write.size)
         spare_s = (write.deadline - now) / 2 - self.replica.lag.delay_s
         return spare_s <= 0 or ahead_bytes > spare_s * self._pace.bytes_per_s
+
+    def _let_pass_batches(self, entered_at: float) -> None:
+        """Batches may be late, so the writes behind a burst of them would run out. The first batch keeps its
+        place, so that none waits for ever."""
+        writes = list(self.waiting)
+        first = next((at for at, each in enumerate(writes) if each.extended_deadline), len(writes))
+        writes[first + 1 :] = sorted(writes[first + 1 :], key=lambda each: each.rank(entered_at))
+        self.waiting = deque(writes)
 
     def _shed(self, now: float) -> None:
         """The writes that the overload concerns are sorted by size. The others keep their places."""

@@ -47,7 +47,6 @@ class Overload:
         self._host = host
         self.lines: dict[ShardId, Line] = {}
         """Only the leaders that are behind in applying have one."""
-        self._starting: WriteCall | None = None
         self._passes: dict[tuple[ShardId, float], int] = {}
         """The requests that have had their `turn`, and the tick in which they asked for it. Their writes are
         known by shard and deadline."""
@@ -55,7 +54,8 @@ class Overload:
     def holds(self, replica: Replica, call: WriteCall) -> bool:
         """Whether the write must not enter the log now. It then has failed, or will be proposed again."""
         line, now = self.lines.get(replica.shard), self._host.runtime.now()
-        if line is None or call is self._starting:
+        # A write waits only once, also if it then meets a transaction's lock.
+        if line is None or call.waiting_tick:
             return False
         if (tick := self._passes.get((replica.shard, call.deadline))) is not None:
             call.waiting_tick = tick
@@ -82,7 +82,7 @@ class Overload:
     ) -> Promise[None] | None:
         """Lets a request that adds data wait before its writes are built, which for a batch takes as long as
         applying them. Returns None unless all its shards have a line here. The promise may fail with
-        Overloaded or OutcomeUnknown. `deadline` is asked again later, because it may be extended."""
+        Overloaded or OutcomeUnknown. `deadline` is asked again later, because the wait may not count."""
         if not shards or not all(shard in self.lines for shard in shards):
             return None
         shard = max(shards, key=lambda each: len(self.lines[each].waiting))
@@ -127,9 +127,7 @@ class Overload:
 
     def _propose(self, replica: Replica, term: Term | None, call: WriteCall) -> None:
         if self._leads(replica) and replica.led_term == term:
-            self._starting = call
             self._host.propose(replica, call)
-            self._starting = None
         else:
             replica.reroute(call)
 

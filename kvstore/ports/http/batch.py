@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, TypedDict
 
@@ -93,25 +93,35 @@ def _start(exchange: Exchange, value_bytes: int | None, waited_s: float) -> None
 
 
 async def _run_in_turn(exchange: Exchange, value_bytes: int | None) -> None:
-    if exchange.service.batches.may_wait and (turn := _turn_of(exchange)) is not None:
-        await _wait_for(turn, exchange)
+    if exchange.service.batches.may_wait:
+        await _wait_for_turn(exchange)
     _run(exchange, value_bytes)
 
 
-async def _wait_for(turn: Promise[None], exchange: Exchange) -> None:
-    """Without a line, up to two thirds of this wait would be spent in the socket, which fails no request. So
-    the batch may take four times its timeout, unless its caller leaves."""
-    request = exchange.request
+async def _wait_for_turn(exchange: Exchange) -> None:
+    """Without a line, much of this wait would be spent in the socket, which fails no request. So it does not
+    count against the timeout, unless the caller leaves."""
+    request, now, is_awaited = exchange.request, exchange.service.backend.runtime.now, True
+
+    def deadline() -> float:
+        exchange.extra_s = now() - exchange.started_s if is_awaited else 0.0
+        return exchange.deadline
+
+    def on_gone() -> None:
+        nonlocal is_awaited
+        is_awaited = False
+
+    if (turn := _turn_of(exchange, deadline)) is None:
+        return
     if not turn.is_done:
-        exchange.extra_s = 3 * _timeout_s(exchange)
-        request.on_gone = request.on_end_of_input = partial(setattr, exchange, "extra_s", 0.0)
+        request.on_gone = request.on_end_of_input = on_gone
     try:
         await turn
     finally:
         request.on_gone = request.on_end_of_input = None
 
 
-def _turn_of(exchange: Exchange) -> Promise[None] | None:
+def _turn_of(exchange: Exchange, deadline: Callable[[], float]) -> Promise[None] | None:
     request, batches = exchange.request, exchange.service.batches
     ops: Sequence[Any] = bodies.plain_puts(request.headers, request.body)
     if not ops:
@@ -128,7 +138,7 @@ def _turn_of(exchange: Exchange) -> Promise[None] | None:
         else bytes_of(op.key, getattr(op, "key_b64", None), "key", f"$.ops[{position}]")
         for position, op in enumerate(ops)
     )
-    return batches.turn(exchange, keys, len(request.body))
+    return batches.turn(exchange, keys, len(request.body), deadline)
 
 
 def _run(exchange: Exchange, value_bytes: int | None) -> None:

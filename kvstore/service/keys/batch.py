@@ -115,7 +115,9 @@ class Batches:
         """Whether some shard that this node leads is behind in applying."""
         return self._backend.overload is not None and bool(self._backend.overload.lines)
 
-    def turn(self, context: Context, keys: Iterable[bytes], byte_count: int) -> Promise[None] | None:
+    def turn(
+        self, context: Context, keys: Iterable[bytes], byte_count: int, deadline: Callable[[], float]
+    ) -> Promise[None] | None:
         """`Overload.turn`, for a batch that writes these keys and reads none."""
         backend = self._backend
         assert backend.overload is not None
@@ -125,7 +127,7 @@ class Batches:
             shards.add(shard)
             if len(shards) == shard_map.count or shard not in backend.overload.lines:
                 break
-        return backend.overload.turn(sorted(shards), byte_count, lambda: context.deadline)
+        return backend.overload.turn(sorted(shards), byte_count, deadline)
 
     def check_count(self, count: int) -> None:
         """Refuse a batch with too many operations. A port may call this early, before it converts them."""

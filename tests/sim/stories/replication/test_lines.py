@@ -3,6 +3,7 @@
 import json
 from collections import Counter
 from contextlib import contextmanager
+from functools import partial
 from unittest.mock import patch
 
 import pytest
@@ -286,15 +287,44 @@ def test_late_batches_are_served_unless_their_callers_leave(do_leave, others):
     assert do_leave or all(json.loads(each.response.body)["results"][0]["status"] == 200 for each in late)
 
 
-def test_a_burst_of_batches_may_take_three_timeouts_and_puts_go_on_meanwhile():
-    script = started()
+def test_a_burst_of_batches_may_take_many_timeouts_and_small_writes_go_on_meanwhile():
+    script, puts = started(), []
     offer(script, 5, 0.1)
-    body = json.dumps({"ops": [LARGE_PUT]}).encode()
-    batches = [script.send(N1, "POST", "/v1/batch", body, SECOND) for _ in range(90)]
-    puts = offer(script, 0.1, 3.0)
+    large, small = (json.dumps({"ops": [op]}).encode() for op in (LARGE_PUT, {**LARGE_PUT, "value": "v"}))
+    batches = [script.send(N1, "POST", "/v1/batch", large, SECOND) for _ in range(150)]
+    for _ in range(10):
+        batches.append(script.send(N1, "POST", "/v1/batch", small, SECOND))
+        puts += offer(script, 0.04, 0.5)
+        assert all(each.is_done for each in batches[150:-1])
     script.run(1.0)
     assert outcomes(puts + batches).keys() == {200}
     assert {json.loads(each.response.body)["results"][0]["status"] for each in batches} == {200, 201}
+
+
+@pytest.mark.slow
+def test_transactions_that_pass_the_line_starve_no_put_of_their_key():
+    def go_on(method, target, body, response=None):
+        statuses.add(response.status if response else 200)
+        again = partial(go_on, method, target, body)
+        script.world.after(0.002, script.cluster.request, N1, method, target, JSON, body, again)
+
+    script, statuses = Script(shards=2), set()
+    script.start()
+    script.run(2.0)
+    script.lead(N1, 0, 1)
+    slow_apply.slow_down(script.process(N1), CAPACITY * len(VALUE), shard=0)
+    keys = [script.cluster.key_in(shard, "hot") for shard in (0, 1)]
+    txn = json.dumps({"then": [{"op": "put", "key": key, "value": "1"} for key in keys]}).encode()
+    for _ in range(70):
+        go_on("PUT", f"/v1/kv/{script.cluster.key_in(0, 'bulk')}", VALUE)
+        script.run(0.003)
+    for _ in range(2):
+        go_on("POST", "/v1/txn", txn)
+        script.run(0.05)
+    script.run(0.4)
+    go_on("PUT", f"/v1/kv/{keys[0]}", b"v")
+    script.run(20.0)
+    assert statuses == {200, 201}
 
 
 @pytest.mark.slow
