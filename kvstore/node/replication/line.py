@@ -2,7 +2,7 @@
 
 They enter the log in order, and so fast that the leader never runs out of entries. That alone makes none of
 them finish later. But other writes pass the line, and may keep up the backlog by themselves. So they take
-some of the line along. A write that is about to miss its deadline passes waiting batches.
+some of the line along. A write that would miss its deadline behind batches passes them.
 
 The shard is *overloaded* once a write has reached its deadline in the line. From then on the smallest writes
 go first, and those that would finish late are refused at once, unless they have much more time than the write
@@ -44,16 +44,11 @@ class Waiting(NamedTuple):
     """For an unbuilt batch: until when it may wait although it is late, except under overload."""
     is_paced: bool = True
     """False if admission paces the write. It then uses no credit, and its deadline begins no overload."""
+    left_bytes: int = 0
+    """How much had left the line when the write came."""
 
     def has_run_out(self, now: float) -> bool:
         return self.deadline <= now and (self.extended_deadline is None or self.extended_deadline() <= now)
-
-    def rank(self, entered_at: float) -> float:
-        """Lower ranks may go first: the writes that have little time to spare, and among batches the small
-        ones. A node that builds batches can have ticks that are `LAG_S` late."""
-        if self.deadline - entered_at > min(self.timeout_s / 2, LAG_S):
-            return math.inf
-        return 0 if self.extended_deadline is None else self.size
 
     @property
     def command_bytes(self) -> int:
@@ -148,6 +143,8 @@ class Line:
         """How much more may enter the log before the next tick."""
         self._started_bytes = self._passed_bytes = 0
         """Of the writes that have left the line since the last tick, and of those that have passed it."""
+        self._left_bytes = 0
+        """Of all writes that have left the line."""
         self._missed = Missed()
         self._batch_came_at: dict[int, float] = {}
         """When the last batch of each size was offered."""
@@ -163,7 +160,7 @@ class Line:
     def offer(self, write: Waiting, now: float) -> None:
         if write.extended_deadline is not None:
             self._batch_came_at[write.size] = now
-        self._add(write, now)
+        self._add(write._replace(left_bytes=self._left_bytes), now)
         may_refuse = self.is_overloaded_for(write.timeout_s, now)
         while self.waiting and (self._credit_bytes > 0 or (self._is_full and not may_refuse)):
             self._start_next(now)
@@ -188,7 +185,7 @@ class Line:
             is_missed = is_lasting or each.has_run_out(now)
             if is_missed and each.is_paced and each.arrived_at >= pace.steady_since:
                 self._missed.note(each.timeout_s, now)
-        self._let_pass_batches(now + delay_s)
+        self._let_pass_batches(now)
         if self.is_overloaded(now):
             self._shed(now)
         # Beyond the aim, less enters the log than is applied. Below it, the log is filled up to the aim. That
@@ -237,13 +234,27 @@ class Line:
         spare_s = (write.deadline - now) / 2 - self.replica.lag.delay_s
         return spare_s <= 0 or ahead_bytes > spare_s * self._pace.bytes_per_s
 
-    def _let_pass_batches(self, entered_at: float) -> None:
-        """Batches may be late, so the writes behind a burst of them would run out. The first batch keeps its
-        place, so that none waits for ever."""
-        writes = list(self.waiting)
-        first = next((at for at, each in enumerate(writes) if each.extended_deadline), len(writes))
-        writes[first + 1 :] = sorted(writes[first + 1 :], key=lambda each: each.rank(entered_at))
-        self.waiting = deque(writes)
+    def _let_pass_batches(self, now: float) -> None:
+        """Batches may be late, so the writes behind a burst of them would run out. Those go first, but behind
+        the oldest batch, so that it does not wait for ever."""
+        ahead_bytes, first, passing, others = 0, list[Waiting](), list[Waiting](), list[Waiting]()
+        for each in self.waiting:
+            if not (first and first[-1].extended_deadline):
+                first.append(each)
+            elif each.extended_deadline is None and self._must_pass(each, ahead_bytes, now):
+                passing.append(each)
+            else:
+                others.append(each)
+            ahead_bytes += each.byte_count
+        self.waiting = deque(first + passing + others)
+
+    def _must_pass(self, write: Waiting, ahead_bytes: int, now: float) -> bool:
+        """Whether it would be late in its place, if the line goes on as it has since the write came. That is
+        decided late, but a node that builds batches can have ticks that are `LAG_S` apart."""
+        spare_s = write.deadline - now - self.replica.lag.delay_s
+        if spare_s > min(write.timeout_s / 2, LAG_S):
+            return False
+        return ahead_bytes * (now - write.arrived_at) > spare_s * (self._left_bytes - write.left_bytes)
 
     def _shed(self, now: float) -> None:
         """The writes that the overload concerns are sorted by size. The others keep their places."""
@@ -270,4 +281,5 @@ class Line:
         # What starts without credit is not owed, or the line would stand still long after the backlog.
         self._credit_bytes = max(0.0, self._credit_bytes) - write.byte_count * write.is_paced
         self._started_bytes += write.byte_count
+        self._left_bytes += write.byte_count
         write.start()

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, TypedDict
+from typing import Any, Final, TypedDict
 
 import msgspec
 
@@ -25,6 +25,9 @@ from kvstore.service.keys.key_ops import Get, Operation, ttl_ms
 from kvstore.store.kv.ops import Delete, Incr, Item, Put, PutOptions, PutResult
 
 routes = Routes()
+
+SMALL_BYTES: Final = 2 << 10
+"""A batch up to this size is built at once. Its writes then wait like single ones, and can pass a burst."""
 
 
 class BatchResults(TypedDict):
@@ -93,7 +96,7 @@ def _start(exchange: Exchange, value_bytes: int | None, waited_s: float) -> None
 
 
 async def _run_in_turn(exchange: Exchange, value_bytes: int | None) -> None:
-    if exchange.service.batches.may_wait:
+    if exchange.service.batches.may_wait and len(exchange.request.body) > SMALL_BYTES:
         await _wait_for_turn(exchange)
     _run(exchange, value_bytes)
 

@@ -27,6 +27,8 @@ from tests.sim.world.redis_link import Link
 VALUE = bytes(1000)
 CAPACITY = 100
 SECOND = {"KV-Timeout": "1s"}
+LARGE_PUT = {"op": "put", "key": "a", "value": "v" * 3 * len(VALUE)}
+LARGE_DELETE = {"op": "delete", "key": "k" * len(VALUE)}
 
 
 def started(level=levels.WRITE_LINES, **limits):
@@ -302,6 +304,27 @@ def test_a_burst_of_batches_may_take_many_timeouts_and_small_writes_go_on_meanwh
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("ops", [None, [LARGE_PUT]], ids=["puts", "smaller batches"])
+def test_a_crowd_that_is_just_in_time_does_not_pass_a_batch(ops):
+    def go_on(response=None):
+        statuses.add(response.status if response else 200)
+        script.cluster.request(N1, *request, {"KV-Timeout": "2s"}, body, go_on)
+
+    script, statuses = started(), set()
+    request = ("POST", "/v1/batch") if ops else ("PUT", "/v1/kv/a")
+    body = json.dumps({"ops": ops}).encode() if ops else 3 * VALUE
+    for _ in range(48):
+        go_on()
+        script.run(0.01)
+    for _ in range(5):
+        larger = json.dumps({"ops": 2 * [LARGE_PUT]}).encode()
+        batches = [script.send(N1, "POST", "/v1/batch", larger, {"KV-Timeout": "2s"}) for _ in range(3)]
+        script.run(2.0)
+        assert outcomes(batches) == {200: 3}
+    assert statuses <= {200, 201}
+
+
+@pytest.mark.slow
 def test_transactions_that_pass_the_line_starve_no_put_of_their_key():
     def go_on(method, target, body, response=None):
         statuses.add(response.status if response else 200)
@@ -401,10 +424,6 @@ def slow_building(script):
 def send_batches(script, count, ops, headers=SECOND):
     body = json.dumps({"ops": ops}).encode()
     return [script.send(N2, "POST", "/v1/batch", body, headers) for _ in range(count)]
-
-
-LARGE_PUT = {"op": "put", "key": "a", "value": "v" * 3 * len(VALUE)}
-LARGE_DELETE = {"op": "delete", "key": "k" * len(VALUE)}
 
 
 @pytest.mark.parametrize("ops", [[LARGE_PUT], [LARGE_PUT, {"op": "get", "key": "b"}]], ids=["puts", "mixed"])
