@@ -51,7 +51,12 @@ FULL_LENGTH_CORPUS = {
 """Seeds that once failed with the whole fault phase."""
 RARE = (82, 84, 89, 607, 833)
 """Seeds that reach what 1 to 50 do not: a changed or rebuilt group, a damaged replica, a full disk."""
-RARE_STATES = {"replica rebuilt": "rot", "joint configuration": "members", "disk full": "disk_full"}
+RARE_STATES = {
+    "replica rebuilt": "rot",
+    "joint configuration": "members",
+    "disk full": "disk_full",
+    "leader changed under a snapshot": "late_snapshot",
+}
 """States that few seeds reach, each with the fault that leads to it. A change of the product may turn all
 `SEEDS` away from one. Then runs with only that fault reach it."""
 SEEDS = sorted({*range(1, 51), *CORPUS, *RARE})
