@@ -54,8 +54,7 @@ class Overload:
     def holds(self, replica: Replica, call: WriteCall) -> bool:
         """Whether the write must not enter the log now. It then has failed, or will be proposed again."""
         line, now = self.lines.get(replica.shard), self._host.runtime.now()
-        # A write waits only once, also if it then meets a transaction's lock.
-        if line is None or call.waiting_tick:
+        if line is None or call.waiting_tick:  # A write waits only once.
             return False
         if (tick := self._passes.get((replica.shard, call.deadline))) is not None:
             call.waiting_tick = tick
