@@ -77,7 +77,7 @@ def test_a_stall_of_the_node_costs_no_sender_its_reservation():
     scene = Scene()
     first, _ = scene.reserve(250), scene.reserve(200)
     scene.runtime.time_s += 10
-    scene.runtime._timers.pop()[2]()
+    scene.runtime._timers.pop()[2].callback()
     assert first.state is State.GRANTED
 
 
