@@ -77,7 +77,8 @@ def test_a_stall_of_the_node_costs_no_sender_its_reservation():
     scene = Scene()
     first, _ = scene.reserve(250), scene.reserve(200)
     scene.runtime.time_s += 10
-    scene.runtime._timers.pop()[2].callback()
+    timer = scene.runtime._timers.pop()[2]
+    timer.callback(*timer.args)
     assert first.state is State.GRANTED
 
 
