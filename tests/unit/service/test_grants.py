@@ -89,7 +89,7 @@ def acknowledge(service: Service, context: Any) -> None:
 
 def wait_for_turn(service: Service, context: Any) -> None:
     service.backend.overload = SimpleNamespace(lines={}, turn=lambda *_: None)
-    service.batches.turn(context, [KEY], 1)
+    service.batches.turn(context, [KEY], 1, lambda: context.deadline)
 
 
 def open_watch(service: Service, context: Any) -> Any:
