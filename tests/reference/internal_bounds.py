@@ -170,7 +170,6 @@ base.runtime.open_files: CONNECTIONS_MIN SPARE_TABLES_MAX
 base.runtime.stacks: DEPTH_MAX
 base.runtime.systemd: STATUS_CHARS_MAX
 service.keys.batch: HISTORY_READS_MAX
-service.keys.batch_queue: WAITING_MAX
 ports.etcd.service.ranges: COUNTS_MAX REVISIONS_MIN
 ports.etcd.lean.queue: BATCH_CALLS_MAX
 node.replication.routing.forwarded_gets: GETS_MAX BYTES_MAX

@@ -72,7 +72,7 @@ class BatchResult:
 class Batches:
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
-        self.queue = BatchQueue(backend.runtime)
+        self.queue = BatchQueue(backend.runtime, backend.limits.connections_max)
 
     def run_then(self, context: Context, ops: Sequence[Operation], done: Done[BatchResult]) -> None:
         """Run a batch. An op that is too large or lacks a grant fails while the others run. A malformed op

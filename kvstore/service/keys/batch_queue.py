@@ -10,22 +10,20 @@ once a leader refuses writes as overloaded, the batches that have waited long ar
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import Final
 
 from kvstore.base.runtime.protocols import Runtime
 from kvstore.base.runtime.turns import Backlog
 from kvstore.errors import Overloaded
 from kvstore.node.replication.line import Missed
 
-WAITING_MAX: Final = 4096
-"""Further batches are built at once, so that the rest of a crowd waits in its sockets."""
-
 
 class BatchQueue:
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, waiting_max: int) -> None:
+        """Batches beyond `waiting_max` are built at once, which can make the running ones late. So it should
+        allow one for each connection."""
         self._now = runtime.now
         self._backlog = Backlog(runtime)
-        self._waiting_count = 0
+        self._waiting_count, self._waiting_max = 0, waiting_max
         self._missed = Missed()
 
     def add(
@@ -51,7 +49,7 @@ class BatchQueue:
                 start(now - added_at)
 
         self._waiting_count += 1
-        if self._waiting_count > WAITING_MAX:
+        if self._waiting_count > self._waiting_max:
             step()
         else:
             self._backlog.run(step, byte_count.bit_length())

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from kvstore import levels
 from kvstore.node.replication.overload import adds_data, only_deletes
 from kvstore.ports.http import batch
-from kvstore.service.keys import batch_queue
 from kvstore.store import commands
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.ops import EtcdLargeShrink
@@ -442,12 +441,13 @@ def test_a_follower_refuses_a_crowd_of_batches_unbuilt_and_serves_others_meanwhi
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("waiting_max", "timeout"), [(batch_queue.WAITING_MAX, "400ms"), (10, "5s")])
-def test_neither_the_wait_for_building_nor_its_bound_causes_an_error(waiting_max, timeout):
-    script = started()
-    with slow_building(script), patch.object(batch_queue, "WAITING_MAX", waiting_max):
-        crowd = send_batches(script, 60, [{"op": "put", "key": "a", "value": "v"}], {"KV-Timeout": timeout})
-        script.run(2.0)
+@pytest.mark.parametrize(("count", "connections_max", "timeout"), [(4300, 5000, "400ms"), (60, 10, "5s")])
+def test_neither_the_wait_for_building_nor_its_bound_causes_an_error(count, connections_max, timeout):
+    script = started(connections_max=connections_max)
+    ops = [{"op": "put", "key": "a", "value": "v"}]
+    with slow_building(script):
+        crowd = send_batches(script, count, ops, {"KV-Timeout": timeout})
+        script.run(2.0 + count / 100)
     assert {json.loads(each.response.body)["results"][0]["status"] for each in crowd} == {200, 201}
 
 
