@@ -55,8 +55,8 @@ class Lock(BaseLock[Held]):
             if blocking:
                 raise
             return None
-        held._renewer.holder = held
         self._own(held, caller)
+        held._renewer.holder = held  # No call may follow: a signal's handler could raise in it.
         return held
 
     def release(self) -> None:

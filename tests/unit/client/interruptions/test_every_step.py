@@ -84,6 +84,11 @@ def test_all_calls_survive_a_sample_of_strikes(address, strike):
     assert sum(run(address, name, how, f"{SEED}{name}{strike}", 89) for name in NAMES)
 
 
+@pytest.mark.slow
+def test_an_acquire_that_is_interrupted_at_any_step_leaves_the_lock_free(address):
+    assert strikes.strike_threads(address, "use_acquire", strikes.TimeLimit, SEED, 1)
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", NAMES)
