@@ -20,6 +20,7 @@ from tests.sim.stages.script import N1, Pending, Script
 PACKED = {"Accept": "application/msgpack", "Content-Type": "application/msgpack"}
 SOURCE_ID = "5" * 32
 SOURCE_CLOCK_MS = 1_000_000
+STEP_TIMEOUT_S = 6.0
 
 
 def content_of(response: Response) -> Any:
@@ -131,7 +132,7 @@ class Mirror:
         if self._pending is None:
             self._pending = self._send(self._queue[0]) if self._queue else None
             self._sent_at = self._standby.world.now
-        elif self._pending.is_done or self._standby.world.now > self._sent_at + 6:
+        elif self._pending.is_done or self._standby.world.now > self._sent_at + STEP_TIMEOUT_S:
             response, self._pending = self._pending.response, None
             self._on_answer({} if response is None else content_of(response))
 

@@ -26,7 +26,7 @@ from tests.sim.stages.bank import JSON, OPENING, Bank, incr, put
 from tests.sim.stages.copied_standby import NAMES, all_at, copied, etcd, redis_row
 from tests.sim.stages.redis_stages import NIL, OK, bulk
 from tests.sim.stages.script import N1, N2, N3, Script
-from tests.sim.stages.standby import SOURCE_CLOCK_MS, SOURCE_ID, Mirror, Standby, cut, keys
+from tests.sim.stages.standby import SOURCE_CLOCK_MS, SOURCE_ID, STEP_TIMEOUT_S, Mirror, Standby, cut, keys
 
 
 @pytest.mark.slow
@@ -369,8 +369,10 @@ def test_a_standby_that_is_promoted_at_a_random_moment_has_exactly_its_cut(seed:
     run(3.0)
     last = mirror.cuts[standby.promote()["cut_ms"]]
     run(1.5)
-    assert mirror.is_refused
     assert last.begun_ms > transfers[-1][2] - 9000, "the mirror did not resume"
+    if not mirror.is_refused:
+        run(STEP_TIMEOUT_S)  # Its last step went to the node that was killed.
+    assert mirror.is_refused
     assert source.cluster.shard_map.sealed
     found = standby.listed()
     present = {number for number in range(len(transfers)) if f"t{number}" in found}
