@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from kvstore.base.http.messages import Response
 from kvstore.types import NodeId, ShardId
 from tests.sim.runs.newcomer import NAME as NEWCOMER
+from tests.sim.runs.waits import FETCH_S_MAX
 
 if TYPE_CHECKING:
     from tests.sim.faults.drawn import Faults
@@ -22,6 +23,8 @@ LIMP_S = 15.0
 """Long enough for a leader to detect the fault and be replaced, and for a request to be answered."""
 SETTLE_S = 2.5
 """Delay between the start of the fault and the first request."""
+LASTS_S = SETTLE_S + LIMP_S + FETCH_S_MAX
+"""The fault must outlast the wait, which is longer while a voter fetches snapshots."""
 ASK_AGAIN_S = 1.0
 
 
@@ -63,10 +66,10 @@ class Limp:
             other = self.rng.choice([name for name in others if name in self.cluster.machines])
             network.cut |= {(self.lame, other), (other, self.lame)}
         elif self.manner == "hung disk":
-            self.cluster.machines[self.lame].disk.hung_until = self.world.now + LIMP_S + SETTLE_S
+            self.cluster.machines[self.lame].disk.hung_until = self.world.now + LASTS_S
             self.cluster.machines[self.lame].disk.hung_thread = "wal"
         elif self.lame in self.cluster.processes:
-            self.cluster.processes[self.lame].runtime.paused_until = self.world.now + LIMP_S + SETTLE_S
+            self.cluster.processes[self.lame].runtime.paused_until = self.world.now + LASTS_S
         self.faults.fired[f"limp: {self.manner}"] = 1
         self.world.note(f"limp: {self.manner} {self.lame}")
         self.world.after(SETTLE_S, self._ask)

@@ -439,7 +439,7 @@ class Scenario:
             self.failures.append("a shard keeps only two voters")
         limp = Limp(self.faults, rng, manners)
         limp.begin()
-        self.world.run_while(lambda: not limp.is_over(), LIMP_S + SETTLE_S, LOOK_S)
+        wait_while(self.cluster, lambda: not limp.is_over(), LIMP_S + SETTLE_S, LOOK_S)
         failure = limp.failure()
         if failure is not None:
             self.failures.append(failure)

@@ -41,6 +41,7 @@ FULL_LENGTH_CORPUS = {
     754: "the simulated network repeated a forwarded write to its receiver's next process",
     779: "the verdict came while a snapshot of 20 MB was still being fetched at its limit of 100 kB/s",
     1017: "the simulator's pauses of apply kept two new replicas from applying their own promotions",
+    1190: "a lasting fault made the majority need a voter that still fetched four snapshots at 100 kB/s",
     1657: "the verdict came before a slow watch could read a snapshot that was just installed",
     1821: "the wait for a change ignored that four copies of the meta shard share a limit of 100 kB/s",
     1823: "the wait for a drained node ignored that its 16.5 MB take 165 s at that limit",
