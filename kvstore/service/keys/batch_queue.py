@@ -23,6 +23,9 @@ class BatchQueue:
         allow one for each connection."""
         self._now = runtime.now
         self._backlog = Backlog(runtime)
+        # The port reads in a slice of its own. If this one were as long, a turn of the event loop would build
+        # more writes than it applies, and they would wait where their timeout counts.
+        self._backlog.slice_s /= 2
         self._waiting_count, self._waiting_max = 0, waiting_max
         self._missed = Missed()
 
