@@ -9,12 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.base import forks
 from kvstore.client import coalesce
 from kvstore.client.aio.driver import Driver, event
+from kvstore.client.aio.listening import ListeningClock, time_limit
 from kvstore.client.coalesce import (
     NO_SHARD,
     CoalescingQueue,
@@ -53,6 +54,11 @@ class Coalescer(forks.PerProcess):
         """Forget the parent's requests, which are not in flight in this process."""
         self._queues = CoalescingQueues(self._driver.core)
         self._unrouted = asyncio.Semaphore(UNROUTED_MAX)
+        vars(self).pop("clock", None)
+
+    @cached_property
+    def clock(self) -> ListeningClock:
+        return ListeningClock(self._driver.check_loop())
 
     def call(self, call: Operation[T] | ApiCall[T], within: Duration | None) -> Awaitable[T]:
         """Send a call, sharing a request with concurrent calls if possible. The result must be awaited at
@@ -101,7 +107,9 @@ class Coalescer(forks.PerProcess):
         return core.is_routing and core.routes.shard_of(call.key) is None
 
     async def _call_unrouted(self, call: Operation[T], limit_s: float) -> T:
-        """Wait for a slot for less than a quarter of the timeout. The routes usually come in that time."""
+        """Wait for a slot for less than a quarter of the timeout. The routes usually come in that time.
+
+        Starting a large burst blocks the event loop. If that counted, each call would open a connection."""
         slots, loop = self._unrouted, asyncio.get_running_loop()
         if not slots.locked():
             async with slots:
@@ -114,10 +122,14 @@ class Coalescer(forks.PerProcess):
             return self._driver.call_within(call.as_call(), limit_s - lost_s)
 
         with suppress(TimeoutError):
-            async with asyncio.timeout((limit_s - ATTEMPT_S_MIN) / 4) as waiting, slots:
-                waiting.reschedule(None)
+            with self.clock as clock:
+                async with time_limit(clock, clock.time() + (limit_s - ATTEMPT_S_MIN) / 4):
+                    await slots.acquire()
+            try:
                 if self._lacks_route(call):
                     return await send_alone()
+            finally:
+                slots.release()
         return await (send_alone() if self._lacks_route(call) else self.call(call, limit_s))
 
     async def _go_first(

@@ -32,7 +32,7 @@ from kvstore.errors import Unavailable
 from tests.support.client_script import Script, known_core
 from tests.support.first_release import omit_ttls
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
-from tests.support.virtual_client import VirtualLoop
+from tests.support.virtual_client import VirtualConnections, VirtualLoop
 
 
 @pytest.fixture
@@ -454,6 +454,23 @@ def test_a_burst_without_routes_has_its_whole_timeout(monkeypatch, timeout_s, an
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         assert all(runner.run(burst()))
+
+
+def test_a_burst_that_blocks_the_event_loop_still_waits_for_its_routes(cluster):
+    async def burst():
+        loop, sends = asyncio.get_running_loop(), []
+        async with AsyncClient(*cluster.endpoints, timeout=5) as kv:
+            VirtualConnections.of(kv, cluster, lambda: sends.append(None) or 0.01, lambda node, keys: False)
+
+            async def put(number):
+                loop.jump(0.002)
+                await kv.put(str(number), "v")
+
+            await asyncio.gather(*map(put, range(1000)))
+        return len(sends)
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(burst()) < 3 * UNROUTED_MAX
 
 
 def test_a_burst_without_routes_ends_within_its_timeout_if_no_node_accepts_connections():
