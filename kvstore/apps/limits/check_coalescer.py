@@ -11,12 +11,13 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import Callable
+from functools import cached_property
 from typing import Any, Final, Literal, cast
 
 from kvstore.apps.breaker import SILENCE_S, CircuitBreaker
 from kvstore.client.aio.coalesce import Coalescer
 from kvstore.client.aio.driver import Driver, event
-from kvstore.client.aio.listening import Timer, time_limit
+from kvstore.client.aio.listening import ListeningClock, Timer, time_limit
 from kvstore.client.batch import BATCH_BYTES_MAX
 from kvstore.client.coalesce import (
     NO_SHARD,
@@ -60,6 +61,10 @@ class CheckCoalescer(Coalescer):
         self._quickest_s = math.inf
         self._round_trip_s = math.inf
         """The quickest answer before the present burst. Within one, a slow node looks like a far one."""
+
+    @cached_property
+    def clock(self) -> ListeningClock:
+        return ListeningClock(self._driver.check_loop())
 
     def combine(self, combiner: Combiner, call: bytes, limit_s: float) -> asyncio.Future[Any]:
         queue = self._queue

@@ -9,13 +9,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from kvstore.base import forks
 from kvstore.client import coalesce
 from kvstore.client.aio.driver import Driver, event
-from kvstore.client.aio.listening import ListeningClock, time_limit
+from kvstore.client.aio.listening import ResponseTimer
 from kvstore.client.coalesce import (
     NO_SHARD,
     CoalescingQueue,
@@ -54,11 +54,6 @@ class Coalescer(forks.PerProcess):
         """Forget the parent's requests, which are not in flight in this process."""
         self._queues = CoalescingQueues(self._driver.core)
         self._unrouted = asyncio.Semaphore(UNROUTED_MAX)
-        vars(self).pop("clock", None)
-
-    @cached_property
-    def clock(self) -> ListeningClock:
-        return ListeningClock(self._driver.check_loop())
 
     def call(self, call: Operation[T] | ApiCall[T], within: Duration | None) -> Awaitable[T]:
         """Send a call, sharing a request with concurrent calls if possible. The result must be awaited at
@@ -109,7 +104,8 @@ class Coalescer(forks.PerProcess):
     async def _call_unrouted(self, call: Operation[T], limit_s: float) -> T:
         """Wait for a slot for less than a quarter of the timeout. The routes usually come in that time.
 
-        Starting a large burst blocks the event loop. If that counted, each call would open a connection."""
+        It counts from the next turn of the event loop, because starting a large burst can take longer. Each
+        call would then open a connection."""
         slots, loop = self._unrouted, asyncio.get_running_loop()
         if not slots.locked():
             async with slots:
@@ -122,9 +118,12 @@ class Coalescer(forks.PerProcess):
             return self._driver.call_within(call.as_call(), limit_s - lost_s)
 
         with suppress(TimeoutError):
-            with self.clock as clock:
-                async with time_limit(clock, clock.time() + (limit_s - ATTEMPT_S_MIN) / 4):
+            async with asyncio.timeout(None) as waiting:
+                timer = ResponseTimer(loop, (limit_s - ATTEMPT_S_MIN) / 4, lambda: waiting.reschedule(0))
+                try:
                     await slots.acquire()
+                finally:
+                    timer.cancel()
             try:
                 if self._lacks_route(call):
                     return await send_alone()
