@@ -72,8 +72,7 @@ class BaseLock(Generic[Held]):
         return self._options._replace(wait_s=wait_s)
 
     def _own(self, held: Held, caller: object) -> None:
-        """Record a result of `acquire`. The strong reference comes last, so that a hold is dropped, and thus
-        released, if a signal's handler raises before the caller has it."""
+        """Record a result of `acquire`."""
         held._renewer.owner = self._queue.key, caller
         # A task's result or traceback may hold the renewer. As a key, the task would keep both for ever.
         self._acquired[self._queue.key, id(caller)] = held._renewer

@@ -55,8 +55,12 @@ class Lock(BaseLock[Held]):
             if blocking:
                 raise
             return None
-        self._own(held, caller)
-        held._renewer.holder = held  # No call may follow: a signal's handler could raise in it.
+        try:
+            held._renewer.holder = held
+            self._own(held, caller)
+        except BaseException:  # A signal's handler may raise here.
+            self._abandon([held])
+            raise
         return held
 
     def release(self) -> None:
@@ -109,6 +113,7 @@ class Lock(BaseLock[Held]):
         with self._driver.lock:
             for held in holds:
                 self._blocks.forget(held)
+                self._owners.pop(held, None)
                 held._abandon()
 
     def __call__(self, function: F) -> F:

@@ -89,6 +89,24 @@ def test_an_acquire_that_is_interrupted_at_any_step_leaves_the_lock_free(address
     assert strikes.strike_threads(address, "use_acquire", strikes.TimeLimit, SEED, 1)
 
 
+@pytest.mark.parametrize("is_recorded", [False, True])
+def test_an_interrupted_acquire_leaves_the_lock_free_while_its_exception_is_kept(address, is_recorded):
+    def interrupted(held, caller):
+        if is_recorded:
+            own(held, caller)
+        raise TimeLimit
+
+    with Client(address, timeout=60) as kv:
+        lock = kv.lock("job")
+        own, lock._own = lock._own, interrupted
+        with pytest.raises(TimeLimit) as kept:
+            lock.acquire()
+        del lock._own
+        lock.acquire(wait=20)
+        lock.release()
+        assert kept.tb
+
+
 @pytest.mark.soak
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("name", NAMES)
