@@ -61,6 +61,10 @@ class StaleClient(Client):
         return self._wrong + [
             f"{what} misses a write of {min(missed):.3f}"
             for current_at, count, what in self._reads
-            if (missed := [at for at, value in increments if at < current_at and value > count])
+            if (missed := [at for at, value in increments if value > count and self._due_at(at) < current_at])
             and min(missed) > self._dated_since
         ]
+
+    def _due_at(self, written_at: float) -> float:
+        """A leader whose clock has jumped dates its messages too late, until it hears its peers' clocks."""
+        return written_at + sum(seconds for at, seconds in self.cluster.clock_jumps if at <= written_at)

@@ -38,6 +38,7 @@ CORPUS = {
 """Seeds that once failed. Any change of the product alters a seed's run, so each bug has its own test too."""
 FULL_LENGTH_CORPUS = {
     297: "the simulator's pauses of apply held a new voter to the pace of the clients, so its move was late",
+    562: "a jump of the leader's clock hid the time on a slow link from the age of a stale read",
     754: "the simulated network repeated a forwarded write to its receiver's next process",
     779: "the verdict came while a snapshot of 20 MB was still being fetched at its limit of 100 kB/s",
     1017: "the simulator's pauses of apply kept two new replicas from applying their own promotions",
