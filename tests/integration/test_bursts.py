@@ -65,10 +65,13 @@ def test_a_burst_on_all_ports_is_served_or_refused_by_name_and_gives_the_budget_
         cluster.start()
         cluster.wait_until_served(60)
         wait_until_answering(cluster.redis["n1"])
-        with grpc.insecure_channel(cluster.etcd["n1"]) as channel, ThreadPoolExecutor(90) as pool:
+        with grpc.insecure_channel(cluster.etcd["n1"]) as channel, ThreadPoolExecutor(300) as pool:
             put, ways = channel.unary_unary("/etcdserverpb.KV/Put"), [by_http, by_redis, by_grpc]
-            outcomes = list(pool.map(lambda way: way(), ways * 30))
-            assert all(each == "OK" or "requests_bytes_max" in each for each in outcomes), set(outcomes)
+            # The calls of gRPC come last, when the others have usually filled the budget.
+            outcomes = list(pool.map(lambda way: way(), [by_http, by_redis] * 120 + [by_grpc] * 60))
+            # etcd's clients compare the text exactly. The metric below shows that the budget refused them.
+            unnamed = {each for each in outcomes if "requests_bytes_max" not in each}
+            assert unnamed <= {"OK", "etcdserver: too many requests"}
             assert "OK" in outcomes
             assert [way() for way in ways] == ["OK"] * 3
         samples = dict(line.rsplit(" ", 1) for line in ask("GET", "/metrics")[1].splitlines())
