@@ -8,7 +8,7 @@ from pathlib import Path
 
 from kvstore.base.config import Config
 from kvstore.files import OsFiles
-from kvstore.node.boot import refusal
+from kvstore.node.boot import migration, refusal
 from kvstore.node.boot.founding import in_force
 from kvstore.node.boot.identity import DirectoryRefused, peek
 from kvstore.node.disk.tablets import check_kind
@@ -27,6 +27,8 @@ def warnings_for(config: Config, me: NodeId, data: str) -> list[str]:
     identity = peek(files, data, config.cluster, me, config.file)
     if identity is not None:
         found += in_force(config, identity)[1]
+        if migration.is_outdated(identity):
+            found.append(migration.describe(identity, data))
         for tablet in path.glob("tablets/*"):
             check_kind(files, str(tablet), config.storage.engine)
     return [each for each in found if each]

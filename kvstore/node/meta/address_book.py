@@ -14,6 +14,18 @@ from kvstore.node.replication.host import Host
 from kvstore.types import NodeId
 
 
+def load_addresses(addresses: Addresses, identity: DirectoryIdentity, config: Config) -> None:
+    """Fill the address book from the data directory and the configuration, and add our own address."""
+    me, kept = identity.node, identity.addresses
+    if identity.is_member and not any(each.node == me for each in kept):
+        # The peers may have heard a version 1 that was never saved, so the present address gets a higher one.
+        kept += (peer.NodeAddress(me, 1, "", ""),)
+    named = (peer.NodeAddress(NodeId(each.id), 0, each.peer, each.client) for each in config.nodes)
+    addresses.merge((*kept, *named), me=me)
+    mine = config.node(me)
+    addresses.announce(me, mine.peer, config.own_client or mine.client)
+
+
 class AddressBook:
     """`config` is the configuration as in the file. `on_change` is called when an address has changed."""
 
@@ -35,18 +47,6 @@ class AddressBook:
         self.tls_speakers: set[NodeId] = {host.me} if config.tls.client is not None else set()
         """The nodes whose client port uses TLS, according to their last handshake."""
         host.register({peer.AddressBook: lambda node, book: self.learn(book.addresses)})
-
-    def load(self, identity: DirectoryIdentity) -> None:
-        """Fill the address book from the data directory and the configuration, and add our own address."""
-        kept = identity.addresses
-        if identity.is_member and not any(each.node == self._host.me for each in kept):
-            # An older release saved no address book, but announced version 1 of our address to the peers.
-            # Record that version, so that our current address gets a higher one.
-            kept += (peer.NodeAddress(self._host.me, 1, "", ""),)
-        named = (peer.NodeAddress(NodeId(each.id), 0, each.peer, each.client) for each in self._config.nodes)
-        self._addresses.merge((*kept, *named), me=self._host.me)
-        mine = self._config.node(self._host.me)
-        self._addresses.announce(self._host.me, mine.peer, self._config.own_client or mine.client)
 
     def learn(self, heard: Iterable[peer.NodeAddress]) -> None:
         """Adopt newer addresses of known nodes, so that the seed list need not be edited when one moves."""

@@ -44,7 +44,9 @@ class Control:
         self._milestones = Milestones(host, records, cluster_map)
 
         # Users.
-        self.access = Access(router, runtime, records, resources.features, cluster_map)
+        self.access = Access(
+            router, runtime, records, cluster_map, lambda: resources.directory.identity.is_member
+        )
         self.audit_survey = PeerSurvey(host, AuditRequest, AuditReply, self.access.audit.report)
 
         # Nodes.

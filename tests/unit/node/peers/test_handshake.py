@@ -1,6 +1,7 @@
 """The handshake: which peers are accepted, and which of a peer's addresses wins."""
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore import __version__
 from kvstore.base.runtime.protocols import Lane
@@ -74,22 +75,23 @@ def test_a_removed_node_is_refused_by_that_reason_but_can_be_notified() -> None:
 
 
 def test_a_node_below_the_feature_level_is_refused_on_both_sides_and_learns_the_required_level() -> None:
-    raised, first = Features(), Features(0)
-    raised.rise(1)
-    new, old = handshake_of(N1, features=raised), handshake_of(N2, features=first)
+    raised = Features()
+    raised.rise(9)
+    new, old = handshake_of(N1, features=raised), handshake_of(N2, features=Features(8))
     assert new.refusal(old.hello(Lane.CONTROL)) == (
-        "node n2 runs release 0.1.0, and the cluster is at feature level 1: run release 0.2.0 or later there"
+        "node n2 runs release 0.9.0, and the cluster is at feature level 9: run release 0.10.0 or later there"
     )
     complaint = old.refusal(new.hello(Lane.CONTROL))
-    assert complaint is not None
-    assert f"node n2 runs release 0.1.0: run release {__version__} there, as n1 does" in complaint
-    # The first release's Hello ends with its address.
-    silent = Hello(PROTOCOL, "demo", None, N2, 0, 0, b"", NodeAddress(N2, 1, "", ""))
-    assert "n2 runs release 0.1.0" in str(new.refusal(silent))
+    assert f"node n2 runs release 0.9.0: run release {__version__} there, as n1 does" in complaint
+
+
+def test_a_member_that_runs_below_the_oldest_level_is_refused_although_it_supports_that_level() -> None:
+    theirs = replace(handshake_of(N2, b"a" * 16, features=Features(8)).hello(Lane.CONTROL), level=7)
+    assert "n2 is at feature level 7" in handshake_of(N1, b"a" * 16).refusal(theirs)
 
 
 def test_two_releases_work_together_while_the_level_is_what_both_support() -> None:
-    new, old = handshake_of(N1), handshake_of(N2, features=Features(0))
+    new, old = handshake_of(N1), handshake_of(N2, features=Features(8))
     assert new.refusal(old.hello(Lane.CONTROL)) is None
     assert old.refusal(new.hello(Lane.CONTROL)) is None
 
