@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
@@ -18,9 +18,7 @@ from kvstore.client.item import Item
 from kvstore.client.op import Operation
 from kvstore.core.backup.undo import Outcome
 from kvstore.errors import Conflict, KeyNotFound, LeaseNotFound, QuotaExceeded, TooLarge
-from kvstore.reserved import RESERVED
-
-PROTECTED: Final = tuple(prefix for prefix, owner in RESERVED.items() if owner.is_protected)
+from kvstore.reserved import PROTECTED
 
 
 @dataclass

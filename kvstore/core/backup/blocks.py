@@ -3,8 +3,8 @@
 A block is the length of its content and the CRC-32C of length and content (4 bytes each, big endian), then
 the content: a MessagePack array of rows. A complete file ends with a block without rows.
 
-`rows.py` defines the rows of leases and of a shard's keys, which are in key order. From format 2 on, the keys
-below `_redis/` are the records of Redis' databases. A meta record's row is `[key, value]`.
+`rows.py` defines the rows of leases and of a shard's keys, which are in key order. The keys below
+`_redis/{dbN}/` are the records of Redis' databases. A meta record's row is `[key, value]`.
 """
 
 from __future__ import annotations

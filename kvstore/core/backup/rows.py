@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from kvstore.core.backup.blocks import Row
-from kvstore.reserved import ETCD_KEYS, REDIS
+from kvstore.reserved import ETCD_KEYS, REDIS_KEYS
 
 VERSIONS_FORMAT: Final = 3
 """The format in which the HTTP API's keys have their versions. It needs `levels.BACKUP_VERSIONS`."""
@@ -57,5 +57,5 @@ def has_numbers(key: bytes, backup_format: int) -> bool:
     """Whether a backup of this format stores the key's revision, create revision and version. They are never
     stored for Redis keys, because Redis clients cannot see these numbers."""
     if backup_format >= VERSIONS_FORMAT:
-        return not key.startswith(REDIS)
+        return not key.startswith(REDIS_KEYS)
     return backup_format == 2 and key.startswith(ETCD_KEYS)

@@ -31,6 +31,7 @@ from kvstore.node.watch.events import Event
 from kvstore.node.watch.watcher import Subscription
 from kvstore.reserved import prefix_end
 from kvstore.service.documents.kind import DocumentKind
+from kvstore.service.guard import is_document_name
 from kvstore.store.kv.queries import Row
 from kvstore.types import ShardId
 
@@ -196,7 +197,8 @@ class DocumentCopy(Generic[T]):
 
         async def on_page(rows: list[Row]) -> None:
             for row in rows:
-                name = row.key.removeprefix(prefix)
+                if not is_document_name(name := row.key.removeprefix(prefix)):
+                    continue
                 # Reuse the object in `stored`, so that concurrent listings do not each hold the values.
                 known = self.stored.get(name)
                 is_known = known is not None and known.revision == row.revision
@@ -214,7 +216,8 @@ class DocumentCopy(Generic[T]):
             self.take(event)
 
     def take(self, event: Event) -> None:
-        name = event.key.removeprefix(self.kind.prefix)
+        if not is_document_name(name := event.key.removeprefix(self.kind.prefix)):
+            return
         if event.item is not None:
             self.put(name, Document(event.item.value or b"", event.revision))
             return
