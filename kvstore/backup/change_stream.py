@@ -24,7 +24,7 @@ from kvstore.client.transport.exchange import Reply
 from kvstore.client.transport.plan import ApiCall, Kind
 from kvstore.core.backup.changes import Cut, Item, Position
 from kvstore.core.backup.reader import PAGES_AT_ONCE, Outcomes, Reader, Request, Steps, Wait
-from kvstore.errors import KvError, NotFound, Unsupported
+from kvstore.errors import KvError
 
 REPORT_S = 1.0
 """The longest time between two reports of the lag to the cluster. Each `confirm` also causes a report."""
@@ -36,8 +36,7 @@ class ChangeStream:
     against compaction, so copy the full backup inside the block. Iterating yields the items until `stop`, and
     waits while the cluster is unavailable.
 
-    Entering and iterating raise StreamLost if a new full copy is needed, and Unsupported below feature level
-    3."""
+    Entering and iterating raise StreamLost if a new full copy is needed."""
 
     def __init__(self, driver: Driver, name: str, position: Position, report: OnEvent = ignore) -> None:
         self._driver = driver
@@ -53,11 +52,8 @@ class ChangeStream:
         self._report_due = threading.Event()
 
     def __enter__(self) -> Self:
-        try:
-            while not (self._reader.has_pinned or self._is_stopped):
-                list(self._run(self._reader.report(), self._outage.on_error))
-        except NotFound as error:
-            raise Unsupported("the change stream needs nodes of release 0.4.0 or later") from error
+        while not (self._reader.has_pinned or self._is_stopped):
+            list(self._run(self._reader.report(), self._outage.on_error))
         threading.Thread(target=self._keep_reporting, name="kvctl-reports", daemon=True).start()
         return self
 

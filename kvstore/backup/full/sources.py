@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Protocol
 
@@ -12,8 +12,7 @@ from kvstore.backup.errors import BackupError, CheckFailed, checked
 from kvstore.backup.full import files, holds
 from kvstore.core.backup import stream
 from kvstore.core.backup.blocks import Row
-from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest, ShardFile
-from kvstore.core.backup.rows import KeyRow
+from kvstore.core.backup.manifest import MANIFEST, UNFINISHED, BackupFile, Manifest
 from kvstore.errors import Corrupt
 
 OnBlock = Callable[[int, int], None]
@@ -106,17 +105,6 @@ def opened(path: Path | None) -> Iterator[Source]:
     else:
         with path.open("rb") as file:
             yield checked(lambda: StreamSource(file))
-
-
-def keys_again(source: Source, path: Path | None) -> Iterator[bytes]:
-    """Yields the keys of the backup at `path` in a separate pass, so that `source` can still be read. Yields
-    nothing for a pipe, which can be read only once."""
-    if not is_repeatable(path):
-        return
-    with opened(path) if isinstance(source, StreamSource) else nullcontext(source) as again:
-        for part in again.manifest.parts:
-            for rows in again.rows_of(part, no_progress):
-                yield from (KeyRow(*row).key for row in rows if isinstance(part, ShardFile))
 
 
 def require_intact(damaged: list[str], next_step: str = "fetch it again, or use another backup") -> None:

@@ -27,8 +27,8 @@ class StreamLost(Compacted):
 
 class Diverged(StreamLost):
     """The cluster has lost changes that the consumer has already copied, for example because its disks were
-    set back to a snapshot. The consumer must store the fact, because the error may not come again: below
-    feature level 4 the only sign is that revisions have gone back, and new writes soon raise them again."""
+    set back to a snapshot. The consumer must store the fact, because the error may not come again: for a
+    position without timelines the only sign is that revisions have gone back, and new writes raise them."""
 
     title = "the cluster has lost changes that were copied: it was set back, restored or recovered"
 
@@ -47,7 +47,7 @@ class ShardPosition(msgspec.Struct, frozen=True, array_like=True):
     reader must list all leases again."""
     timeline: int = 0
     """Identifies the history that the revisions belong to, so that a reader notices if the cluster was set
-    back (`store/stream/timelines.py`). It is 0 below feature level 4."""
+    back (`store/stream/timelines.py`). It is 0 in a stored position from before there were timelines."""
 
     @classmethod
     def of(cls, part: ShardFile, manifest: Manifest) -> ShardPosition:
@@ -87,8 +87,8 @@ class Position(msgspec.Struct, frozen=True, array_like=True):
         return [origin(shard) for shard in shards]
 
     def without_timelines(self) -> Position:
-        """Returns a copy with each shard's `timeline` set to 0. That is how a position looks after release
-        0.4, which does not know the field, has read and stored it."""
+        """Returns a copy with each shard's `timeline` set to 0. An archive has such a position where an
+        archiver that did not know the field has continued it."""
         return replace(self, shards=tuple(replace(each, timeline=0) for each in self.shards))
 
     def has_reached(self, other: Position) -> bool:

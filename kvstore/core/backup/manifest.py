@@ -51,11 +51,10 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     records: BackupFile
     shards: Annotated[list[ShardFile], msgspec.Meta(min_length=1)]
     missing: list[int | str] = []
-    """The shards that a partial backup lacks: numbers, or "meta". Releases without partial backups refuse
-    the field."""
+    """The shards that a partial backup lacks: numbers, or "meta"."""
     timelines: dict[int, int] = {}
-    """The id of each shard's history (`store/stream/timelines.py`), from feature level 4 on. It is stored
-    only in the manifest of an unfinished backup, because earlier releases refuse the field."""
+    """The id of each shard's history (`store/stream/timelines.py`). Only the manifest of an unfinished
+    backup has it."""
 
     @property
     def parts(self) -> list[BackupFile]:

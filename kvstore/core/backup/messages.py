@@ -33,9 +33,9 @@ class ShardCut(msgspec.Struct, frozen=True):
     """A reader whose last `lease_mark` is at least this high already knows the shard's present leases."""
     timeline: int = 0
     """An id for the history that the revisions belong to, by which a reader notices if the shard was set back
-    to an earlier state. It is 0 below feature level 4."""
+    to an earlier state."""
     history_bytes: int = 0
-    """A running total of the history that the shard has written. It is 0 below feature level 8."""
+    """A running total of the history that the shard has written."""
 
 
 class CutAnswer(msgspec.Struct, frozen=True):
@@ -45,8 +45,8 @@ class CutAnswer(msgspec.Struct, frozen=True):
     shards: list[ShardCut]
     meta_revision: int
     """The revision of the meta shard. The answer of /v1/backup/meta changes only when this does."""
-    format: int = 2
-    """The newest row format that the cluster supports. If it is 3, requests may set `format` and `at`."""
+    format: int = 3
+    """The newest row format that a request for keys may ask for."""
 
 
 class KeysRequest(CutRequest, frozen=True, omit_defaults=True, forbid_unknown_fields=True):

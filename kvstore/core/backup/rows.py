@@ -10,7 +10,7 @@ from kvstore.core.backup.blocks import Row
 from kvstore.reserved import ETCD_KEYS, REDIS_KEYS
 
 VERSIONS_FORMAT: Final = 3
-"""The format in which the HTTP API's keys have their versions. It needs `levels.BACKUP_VERSIONS`."""
+"""The format in which the HTTP API's keys have their versions."""
 
 
 class KeyRow(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -71,8 +71,8 @@ class TargetState(msgspec.Struct, frozen=True):
     committed: bool
     promoted: bool
     """Whether the standby is promoted. If `committed` is false, `kvctl cluster promote` did that."""
-    ports: list[str] | None = None
-    """Those of `etcd` and `resp` that some node has. Nodes of release 0.5 do not say."""
+    ports: list[str] = []
+    """Those of `etcd` and `resp` that some node has."""
 
 
 def is_last_cut(position: Position, ends: Ends) -> bool:

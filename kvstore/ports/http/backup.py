@@ -8,7 +8,6 @@ import msgspec
 
 from kvstore.base.encoding import api, bodies
 from kvstore.base.encoding.admin_bodies import Restore
-from kvstore.core.backup.manifest import FORMAT
 from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
@@ -24,9 +23,7 @@ class Pinned(TypedDict):
 
 
 _REVISION: Final = Parameter("revision", "integer", "The shard's revision in the answer to POST /v1/backup.")
-_FORMAT: Final = Parameter(
-    "format", "integer", "The newest backup format that the caller writes; 1 by default."
-)
+_FORMAT: Final = Parameter("format", "integer", "Has no effect: every backup has format 3.")
 _PARTIAL: Final = Parameter("partial", "boolean", "Leave out, and name, the shards that do not serve.")
 _ID: Final = Parameter("id", "bytes", "A name that the caller gives its backup, to release its revisions by.")
 _RESTORE_DECODER: Final = msgspec.msgpack.Decoder(Restore)
@@ -39,14 +36,14 @@ routes = Routes()
     "/v1/backup",
     parameters=(_FORMAT, _PARTIAL, _ID),
     answers={200: ("", Cut)},
-    errors=(410, 501, 503, 504),
+    errors=(410, 503, 504),
     audit="backup",
 )
 async def backup(exchange: Exchange) -> None:
     """Start a backup: choose a revision for each shard, such that no transaction is split."""
     query, backups = exchange.query, exchange.service.backups
     is_partial = api.flag_of(query, "partial")
-    exchange.reply(await backups.begin(exchange, _format(query), is_partial=is_partial, backup_id=_id(query)))
+    exchange.reply(await backups.begin(exchange, is_partial=is_partial, backup_id=_id(query)))
 
 
 @routes.add(
@@ -70,7 +67,7 @@ async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
         exchange.reply(await backups.records(exchange, query.get("after", b""), revision))
     else:
         has_cost = api.flag_of(query, "cost")
-        page = await backups.keys(exchange, shard, _revision(query), query.get("after"), _format(query))
+        page = await backups.keys(exchange, shard, _revision(query), query.get("after"))
         exchange.reply(page if has_cost else BackupPage(page.items, page.next))
 
 
@@ -79,7 +76,7 @@ async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
     "/v1/backup/{shard}/keepalive",
     parameters=(_REVISION, _ID),
     answers={200: ("The revision stays readable for `ttl_ms`.", Pinned)},
-    errors=(404, 410, 501, 503, 504),
+    errors=(404, 410, 503, 504),
 )
 async def backup_keepalive(exchange: Exchange, encoded_shard: str) -> None:
     """Keep a revision of the shard readable for two more minutes."""
@@ -110,7 +107,7 @@ async def backup_release(exchange: Exchange, encoded_shard: str) -> None:
     body={"application/msgpack": Restore},
     body_limit="batch_bytes_max",
     answers={200: ("Done.", RestoreProgress)},
-    errors=(404, 413, 501, 503, 504, 507),
+    errors=(404, 413, 503, 504, 507),
     audit="restore",
 )
 async def restore(exchange: Exchange) -> None:
@@ -138,10 +135,6 @@ def undo(exchange: Exchange) -> None:
     exchange.service.restores.check_undo(exchange)
     exchange.act.note(**{name: exchange.query.get(name) for name in ("space", "prefix", "moment")})
     exchange.reply({})
-
-
-def _format(query: api.Query) -> int:
-    return min(api.integer_of(query, "format", 1, api.INT64_MAX) or 1, FORMAT)
 
 
 def _id(query: api.Query) -> bytes | None:

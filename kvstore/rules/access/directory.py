@@ -43,8 +43,8 @@ class Mirrored(msgspec.Struct, frozen=True):
     tokens: frozenset[str] = frozenset()
     source_mode: str = OFF
     own_mode: str | None = None
-    """The mode of authentication that the standby's own administrator has set. Release 0.4 does not store
-    it."""
+    """The mode of authentication that the standby's own administrator has set. None in a record that
+    was stored without it."""
 
 
 class Directory(msgspec.Struct, frozen=True):
