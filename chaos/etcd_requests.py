@@ -16,12 +16,11 @@ Calls = Generator[tuple[str, Json], Json, tuple[Outcome, Any]]
 """Yields a method's name and its request, and is sent the response. Returns the outcome and the result."""
 
 _REFUSALS = ("etcdserver: no leader", "etcdserver: too many requests", "etcdserver: mvcc: database space")
-_TOO_EARLY = "kvstore: the etcd port needs feature level"
 
 
 def outcome_of(error: str) -> Outcome | None:
     """What the text of an error says about a write. None if no valid request may get it."""
-    if error.startswith((*_REFUSALS, _TOO_EARLY)):
+    if error.startswith(_REFUSALS):
         return "refused"
     return "unknown" if error == "etcdserver: request timed out" or "was applied" in error else None
 

@@ -101,7 +101,7 @@ class RedisCaller(Caller):
             return reply
         outcome = outcome_of(errors[0])
         if LARGE_SCRIPT in commands[-1] and errors[0].endswith("nothing was written"):
-            # The cluster's feature level is too low, or a fault has used up the script's time.
+            # A fault has used up the script's time.
             outcome = "refused"
         if outcome is None:
             self.unexpected[f"{commands[-1][0]} {errors[0]}"] += 1

@@ -175,12 +175,12 @@ groups:
         annotations:
           summary: "no shard was split for an hour: `kvctl cluster status` says what the splits wait for"
 
-      # The least lag, because a node that is cut off hears no reports. Release 0.4 called change readers
-      # "followers": its nodes have only the second metric, and the alert keeps its name and label.
+      # The least lag, because a node that is cut off hears no reports. The alert calls a change reader
+      # a follower.
       - alert: KvstoreFollowerLags
         expr: >-
           min by (job, namespace, follower) (
-            label_replace(kv_change_reader_lag_seconds, "follower", "$1", "reader", "(.*)") or kv_follower_lag_seconds
+            label_replace(kv_change_reader_lag_seconds, "follower", "$1", "reader", "(.*)")
           ) > 60
         for: 5m
         labels: {severity: warning}

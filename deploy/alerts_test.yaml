@@ -178,13 +178,13 @@ tests:
         exp_samples:
           - {labels: '{job="stuck"}', value: 1}
 
-  - name: a change reader that has died, and one that a single node does not hear of; n2 runs release 0.4
+  - name: a change reader that has died, and one that a single node does not hear of
     interval: 1m
     input_series:
       - {series: 'kv_change_reader_lag_seconds{job="kvstore", instance="n1", reader="dead"}', values: "1+60x10"}
-      - {series: 'kv_follower_lag_seconds{job="kvstore", instance="n2", follower="dead"}', values: "1+60x10"}
+      - {series: 'kv_change_reader_lag_seconds{job="kvstore", instance="n2", reader="dead"}', values: "1+60x10"}
       - {series: 'kv_change_reader_lag_seconds{job="kvstore", instance="n1", reader="alive"}', values: "1x10"}
-      - {series: 'kv_follower_lag_seconds{job="kvstore", instance="n2", follower="alive"}', values: "1+60x10"}
+      - {series: 'kv_change_reader_lag_seconds{job="kvstore", instance="n2", reader="alive"}', values: "1+60x10"}
     promql_expr_test:
       - expr: 'count by (follower) (ALERTS{alertname="KvstoreFollowerLags", alertstate="firing"})'
         eval_time: 8m

@@ -1,29 +1,13 @@
 """The parts of messages that programs read. They are a format, and `tests/compat/test_phrases.py` pins them.
 
 Decide by an error's type, a field or a code, so that its message is free to change. Words belong here only if
-an earlier release sends or reads no code, or if a stored format has no room for one. Whatever writes such a
-message takes the words from here.
+a message or a stored format has no room for a code. Whatever writes such a message takes the words from here.
 """
 
 import re
 from typing import Final, Literal
 
-# ---- beside a code: releases before 0.7 send and read only the words -----------------------------
-
-DISPUTED: Final = "no majority of the replicas agrees"
-RECOVER: Final = "recover"
-RUN_OUT: Final = "has run out"
-MIB_FREE: Final = "({} MiB free"
-ONLY_DELETES: Final = "only deletes"
 OTHERS_TAKE: Final = "other nodes take"
-DISK_FULL: Final = "the disk is full"
-NOT_COPIED: Final = "cannot be copied"
-SPLITS_STALLED: Final = "no split has advanced"
-EXPIRED: Final = "has expired"
-NOT_YET_VALID: Final = "is not valid yet"
-A_LEADER: Final = "a leader"
-RUNS_TWICE: Final = "node {} runs twice"
-"""Begins the refusal that a second process of a node gets."""
 ADMIN_PORT: Final = "admin port"
 
 # ---- whole values, which serve as their own code -------------------------------------------------
@@ -32,6 +16,8 @@ HOLD_RAN_OUT: Final = "the hold ran out: its worker died or lost the network"
 """The error of a dead letter whose last worker has reported none."""
 WRONG: Final = "its records are not those of a majority"
 """The damage of a replica that a majority contradicts: in replies, in the file `scrubs` and in the log."""
+DISPUTED: Final = "no majority of the replicas agrees"
+"""The verdict on each replica of a dispute."""
 END_OF_BACKUP: Final = "the end of a backup"
 """What the seal of a pinned shard waits for, in the balancer's status report."""
 

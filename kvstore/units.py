@@ -22,8 +22,7 @@ _TERM: Final = re.compile(rf"({_NUMBER}) ?([a-z]*)", re.ASCII)
 _SIZE: Final = re.compile(r"([0-9]{1,15}) ?(B|KiB|MiB|GiB)?", re.ASCII)
 
 UNIT_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000}
-"""The units that are used to format durations. Days are left out, because earlier releases cannot parse
-them."""
+"""The units that are used to format durations."""
 UNIT_BYTES: Final = {"B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 _READ_UNIT_MS: Final = {
     **UNIT_MS,

@@ -291,10 +291,8 @@ class LocalCluster(Cluster):
         given = {**os.environ, **own, **self.environment, **self.node_environment[name]}
         # Cache bytecode like an installed program, or every restart would compile everything again.
         given.pop("PYTHONDONTWRITEBYTECODE", None)
-        if str(PROJECT) in given["PYTHONPATH"].split(os.pathsep):
-            # These directories belong to no earlier cluster, so founding need not wait to hear from one. Set
-            # this only for the current source tree: other releases may not know the setting.
-            given.setdefault("KVSTORE_TIMEOUTS_FOUNDING_S", "0")
+        # These directories belong to no earlier cluster, so founding need not wait to hear from one.
+        given.setdefault("KVSTORE_TIMEOUTS_FOUNDING_S", "0")
         return given
 
     def stop(self, name: str, timeout_s: float = 30.0) -> int:

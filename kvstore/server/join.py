@@ -226,7 +226,7 @@ def _enter(
             "release": features.release,
             "feature_level": features.supported,
         }
-        # The node announces its etcd and Redis ports later, when the cluster's feature level allows it.
+        # The node announces its etcd and Redis ports itself, once it runs.
         del request["resp"], request["etcd"], request["bind"], request["cores"], request["core_ports"]
         answer, _ = _wait_for(contact, "POST", "/v1/nodes", request)
         enter(files, directory, mine, base64.b64decode(answer["welcome"]), certificates)

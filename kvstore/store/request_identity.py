@@ -19,10 +19,10 @@ PRINCIPAL_BYTES_MAX: Final = 64
 REDIS_PRINCIPAL: Final = b"the Redis port"
 """Its results are stored whatever the caps say, so they do not count against the cap of the others."""
 BORROWER: Final = b"+"
-"""Begins a principal that may exceed its share (feature level 6). The rule travels in the command, so that
-all replicas apply an entry alike, whenever they learn of the level."""
+"""Begins a principal that may exceed its share. Only stored commands and sessions have it. The rule travels
+in the command, so that all replicas apply an entry alike."""
 NAMED: Final = b"="
-"""Begins a borrower that may also use the reserve, and whose name follows as text (feature level 7)."""
+"""Begins a borrower that may also use the reserve, and whose name follows as text."""
 
 
 class RequestIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
@@ -33,7 +33,7 @@ class RequestIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unkno
     sequence: Count
     indexes: Count | list[Count] = 0
     """The indexes of the command's ops among the request's ops for their founding shard: only the first
-    if they are consecutive. Only the children of a split shard are sent a list (feature level 2)."""
+    if they are consecutive. Only the children of a split shard are sent a list."""
     acked_below: Count = 0
     """The client has the results of all lower sequences, so the shard may delete them."""
     since_ms: Count | None = None
@@ -75,12 +75,6 @@ class TxnIdentity(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_f
             identity.body_hash,
             identity.principal,
         )
-
-
-@lru_cache(1024)
-def borrower(user: str, address: str) -> bytes:
-    """The principal of a verified user, or of "", at an address. It is a hash, so that long names fit."""
-    return BORROWER + blake2b(f"{user}@{address}".encode(errors="replace"), digest_size=8).digest()
 
 
 @lru_cache(1024)

@@ -382,7 +382,7 @@ class WriteBatch:
 
         Every part but the first may reach the engine early, before the batch's atomic write. That is safe,
         because readers ignore revisions that the tablet has not reached yet. `with_markers_ahead` lets
-        their markers go along. It needs feature level 5, because earlier releases would follow them."""
+        their markers go along."""
         changes, revision = self.changes, self.revision
         markers = dict.fromkeys(
             (keys.marker(key, revision) for key in changes[::CHANGE_FIELDS]), keys.number(ordinal)

@@ -6,8 +6,8 @@
 
 PRESENT and READY count the pods that Kubernetes has now. RESTARTS is 1 if the upgrade replaces them.
 
-It asks what `kvctl node can-stop` asks. Nodes before release 0.5 cannot tell, and with authentication on they
-need KVCTL_TOKEN. Without their answer, a pod can stop if the others are ready.
+It asks what `kvctl node can-stop` asks. With authentication on, that needs KVCTL_TOKEN. Without an answer, a
+pod can stop if the others are ready.
 
 It imports nothing of kvstore, because the chart may be used with an older image.
 """
@@ -28,6 +28,8 @@ PORT = 7401
 ANSWER_S = 5
 AGAIN_S = 1
 UPGRADE_WAIT_S = 30
+LEVEL_MIN = 8
+"""Below this feature level, a new pod waits for the others, and so a rolling update stops at the first."""
 OUTAGE_S = 10
 """An outage that lasts this long is no election. Stopping the pod cannot make it worse, and may mend it."""
 
@@ -129,11 +131,16 @@ def upgrade(cluster: Cluster, replicas: int, present: int, ready_count: int, res
             "store.replicas: no pod tells whether the nodes of the surplus pods were removed.",
             "With authentication on, put an administrator's KVCTL_TOKEN into store.environment.",
         ]
+    if restarts and (routes := cluster.ask_any("/v1/routes")) and routes.get("feature_level", 0) < LEVEL_MIN:
+        problems += [
+            f"The cluster is below feature level {LEVEL_MIN}, so its pods cannot be upgraded one at a time.",
+            "Upgrade to release 0.9 and run `kvctl cluster upgrade` first. Or accept an outage: add "
+            "--set store.updateStrategy=OnDelete, and then delete all pods together.",
+        ]
     if not problems and restarts and (problems := lasting(risks, UPGRADE_WAIT_S)):
         problems.append(
             "Mend that first. If this upgrade mends it, add --set store.updateStrategy=OnDelete, delete the "
-            "unready pods, and then upgrade again with store.updateStrategy=RollingUpdate. Coming from a "
-            "chart before 0.5, Helm 4 also needs --server-side=false."
+            "unready pods, and then upgrade again with store.updateStrategy=RollingUpdate."
         )
     return problems and [*problems, "Nothing was changed. --set checks.enabled=false skips this check."]
 

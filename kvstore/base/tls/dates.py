@@ -6,8 +6,6 @@ import ssl
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from kvstore.phrases import EXPIRED, NOT_YET_VALID
-
 WARNING_S: Final = 14 * 86_400.0
 """Warn this long before a certificate expires."""
 
@@ -27,10 +25,10 @@ class Period(NamedTuple):
 
     def warning(self, now: float) -> str:
         if self.is_needed and now < self.begins_at:
-            return f"{self.name} {NOT_YET_VALID}"
+            return f"{self.name} is not valid yet"
         left_s = self.ends_at - now
         if left_s <= 0:
-            return f"{self.name} {EXPIRED}"
+            return f"{self.name} has expired"
         return f"{self.name} expires in {left_s / 86_400:.0f} days" if left_s < WARNING_S else ""
 
 

@@ -124,7 +124,7 @@ def seal_waits_for(shard: ShardId, observed: Observation) -> Wait | None:
     """Return what keeps a shard from being sealed, or None if its seal may be proposed."""
     group = observed.groups.get(shard)
     if group is None:
-        return Wait(phrases.A_LEADER, "leader")
+        return Wait("a leader", "leader")
     if group.lost:
         return Wait(f"its replica on {', '.join(group.lost)}, which is down or damaged", "nodes", group.lost)
     if is_moving(shard, observed):
@@ -143,7 +143,7 @@ def retirement_waits_for(shard: ShardId, shard_map: ShardMap, observed: Observat
     for child in shard_map.descendants_of(shard):
         group = observed.groups.get(child)
         if group is None:
-            return Wait(f"{phrases.A_LEADER} of shard {child}", "leader")
+            return Wait(f"a leader of shard {child}", "leader")
         if group.lost:
             return Wait(f"the replica of shard {child} on {', '.join(group.lost)}", "nodes", group.lost)
     return None

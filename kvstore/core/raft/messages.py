@@ -52,7 +52,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
         return bool(self.outgoing)
 
     def fields(self) -> tuple[object, ...]:
-        """Return the fields to write to disk. `newest` is omitted while 0, because older releases lack it."""
+        """Return the fields to write to disk. `newest` is omitted while 0, to keep the stored format."""
         known = (self.voters, self.outgoing, self.learners, self.learners_next)
         return (*known, self.newest) if self.newest else known
 

@@ -237,7 +237,7 @@ class Wal:
     def forget_marks(self, keys: Collection[Key]) -> None:
         """Lift the quarantine of these replicas, which the caller has verified to be intact.
 
-        Older releases know no record that lifts a quarantine. So all live records except the `Quarantined`
+        The log has no record that lifts a quarantine. So all live records except the `Quarantined`
         markers are copied to new segments, and the old segments are dropped, oldest first. A crash in between
         leaves a valid log, in which a replica stays quarantined while any of its markers remains.
 

@@ -13,7 +13,7 @@ class CachedGet(msgspec.Struct, frozen=True, array_like=True, tag=1, gc=False):
 
 
 class CachedLookup(CachedGet, frozen=True, tag=6, gc=False):
-    """A get that asks for a fill token if it misses. It needs `levels.FILL_TOKENS`."""
+    """A get that asks for a fill token if it misses."""
 
 
 class CachedPut(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
@@ -26,7 +26,7 @@ class CachedPut(msgspec.Struct, frozen=True, array_like=True, tag=2, gc=False):
 
 
 class CachedFill(CachedPut, frozen=True, tag=5, gc=False):
-    """A put that fails if the entry may have been deleted since a miss. It needs `levels.FILL_TOKENS`."""
+    """A put that fails if the entry may have been deleted since a miss."""
 
     token: bytes = b""
     """The fill token of that miss."""

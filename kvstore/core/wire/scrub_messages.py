@@ -27,15 +27,15 @@ class ScrubRequest(msgspec.Struct, frozen=True, array_like=True, tag=120):
     differs: bool | None = None
     """The result of the comparison, for the receiver's health report."""
     is_wrong: bool = False
-    """With `differs`: a majority of all voters agrees on other records. Release 0.5 ignores this."""
+    """With `differs`: a majority of all voters agrees on other records."""
     is_background: bool = False
-    """The scrub has the pace of a periodic one, and stops on a full disk. From level 6."""
+    """The scrub has the pace of a periodic one, and stops on a full disk."""
     is_unanimous: bool = False
-    """With `differs`: all voters were read, and agree. Releases before 0.7 ignore this."""
+    """With `differs`: all voters were read, and agree."""
     is_confirmed: bool = False
-    """With `differs` false: the receiver is a witness from now on. From level 7."""
+    """With `differs` false: the receiver is a witness from now on."""
     is_spare: bool = False
-    """With `differs`: another voter keeps the receiver's side of the dispute. From level 7."""
+    """With `differs`: another voter keeps the receiver's side of the dispute."""
 
 
 class ScrubReply(msgspec.Struct, frozen=True, array_like=True, tag=121):
@@ -52,7 +52,7 @@ class ScrubReply(msgspec.Struct, frozen=True, array_like=True, tag=121):
     is_disputed: bool = False
     """The replica differed in an earlier comparison, in which no majority agreed."""
     is_unconfirmed: bool = False
-    """The tablet is a copy, and no witness yet (`node/safety.py`). From level 7."""
+    """The tablet is a copy, and no witness yet (`node/safety.py`)."""
 
     @property
     def has_failed(self) -> bool:

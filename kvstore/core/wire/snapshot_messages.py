@@ -38,7 +38,7 @@ class SnapshotManifest(msgspec.Struct, frozen=True, array_like=True, tag=14):
     chunk_bytes: Annotated[int, Meta(ge=1, le=CHUNK_BYTES_MAX)]
     files: Annotated[tuple[SnapshotFile, ...], Meta(max_length=FILE_COUNT_MAX)]
     is_disputed: bool = False
-    """The sender's replica is disputed (`node/snapshots/disputes.py`). From level 7."""
+    """The sender's replica is disputed (`node/snapshots/disputes.py`)."""
 
 
 class SnapshotChunkRequest(msgspec.Struct, frozen=True, array_like=True, tag=15):

@@ -60,7 +60,7 @@ class ChangeReaders:
             if len(names) >= CHANGE_READERS_MAX:
                 raise InvalidArgument(
                     f"the cluster has {CHANGE_READERS_MAX} followers, which is the most: retire one with "
-                    "`kvctl cluster followers --retire NAME`"
+                    "`kvctl cluster change-readers --retire NAME`"
                 )
             return " ".join(sorted([*names, name])).encode()
 

@@ -3,8 +3,7 @@ they still existed.
 
 A single such replica hears no leader, and is found as an orphan. But several can form a majority, and would
 serve the old data beside the recovered shard. So the leader of a recovered shard sends its replica's id,
-which reveals the recovery, to every node that connects to it. It uses a `MembershipQuestion` for that, which
-earlier releases can read too.
+which reveals the recovery, to every node that connects to it. It uses a `MembershipQuestion` for that.
 """
 
 from __future__ import annotations

@@ -56,8 +56,7 @@ class Membership:
     async def expect(self, node: NodeId, token_sha256: str, deadline: float) -> None:
         """Reserve the id of a node that will start later. Until then, another call replaces its join token.
 
-        Raises: NodeRefused, if the id is or was in use; Unsupported, if the feature level is too low;
-            NoLeader, OutcomeUnknown."""
+        Raises: NodeRefused, if the id is or was in use; NoLeader, OutcomeUnknown."""
         expected = NodeRecord("", "", "", "", "", 1.0, "", 0, JOINING, token_sha256=token_sha256)
 
         def wanted(stored: bytes | None) -> bytes | None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from kvstore import phrases
 from kvstore.base.config import Config
 from kvstore.base.encoding.cluster_status import TroubleCode
 from kvstore.node.health import JOIN_S, Check
@@ -84,7 +83,7 @@ class ReplicaReadiness:
     def _restored(self) -> Check:
         closed = [replica.machine for replica in self._host.replicas.values() if replica.machine.is_closed]
         if any(machine.is_settling for machine in closed):
-            detail = f"shards are being recovered: `kvctl cluster {phrases.RECOVER}` ends it"
+            detail = "shards are being recovered: `kvctl cluster recover` ends it"
             return Check("restored", False, detail, codes=(TroubleCode.RECOVERING,))
         if any(machine.awaits_restore for machine in closed):
             return Check("restored", False, AWAITED)

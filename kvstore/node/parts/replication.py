@@ -53,8 +53,8 @@ class Replication:
             self.peer_settings.vouched,
         )
 
-        self.clocks = ShardClocks(runtime.now, host.replicas, host.persist, host.features)
-        self.state_hashes = StateHashes(host.replicas, host.features)
+        self.clocks = ShardClocks(runtime.now, host.replicas, host.persist)
+        self.state_hashes = StateHashes(host.replicas)
         self.heartbeats: NodeHeartbeats = NodeHeartbeats(
             host, self.clocks, self.state_hashes, lambda: self.shard_facts.to_send()
         )

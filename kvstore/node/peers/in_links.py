@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
-from kvstore import phrases
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.wire.peer import Hello
 from kvstore.types import NodeId
@@ -57,7 +56,7 @@ class InLinks:
         if not (heard := self._heard_of_another(theirs, now)):
             return None
         first, second = heard[0].hello.address.peer, theirs.address.peer
-        return f"{phrases.RUNS_TWICE.format(theirs.node)}: at {first}, and as a second process at {second}"
+        return f"node {theirs.node} runs twice: at {first}, and as a second process at {second}"
 
     def runs_twice(self, theirs: Hello, now: float) -> bool:
         """Whether the other process is heard on the control lane, which carries its heartbeats. On a thin

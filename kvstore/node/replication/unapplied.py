@@ -2,7 +2,7 @@
 
 A follower acknowledges an entry once it is in the log, so a slow tablet does not slow the leader down. Beyond
 the bound, the follower stops taking entries. The leader sends them again later, or a snapshot if it has
-compacted them. If it needs this follower for a majority, its writes wait. From level 8 a follower's bound is
+compacted them. If it needs this follower for a majority, its writes wait. A follower's bound is
 the log's budget of disk (`disk/maintenance.py`), if that is more than `BYTES_MAX`.
 
 A leader's backlog grows by the writes that time out. Beyond `BYTES_MAX`, a leader that lags refuses large

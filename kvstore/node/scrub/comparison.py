@@ -48,11 +48,7 @@ async def compare(
     is_unanimous = len(intact) == voter_count
     if len(intact) < majority(voter_count):
         intact = [each for each in intact if going[each].is_disputed]
-    spares = (
-        safety.spares({each: going[each] for each in disputed})
-        if knows_voters and exchange.has_witnesses
-        else []
-    )
+    spares = safety.spares({each: going[each] for each in disputed}) if knows_voters else []
     told = await ask(wrong, differs=True, is_wrong=knows_voters)
     await ask([each for each in disputed if each not in spares], differs=True)
     await ask(spares, differs=True, is_spare=True)

@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-from kvstore import phrases
 from kvstore.base.runtime.protocols import Timer
 from kvstore.core.placement import ShardMap
 from kvstore.node.disk.tablets import Tablets
@@ -69,9 +68,7 @@ class LocalSplits:
         """When the rests for all slices so far are over."""
 
     def problems(self) -> list[str]:
-        return [
-            f"shard {shard} {phrases.NOT_COPIED} to split: {why}" for shard, why in self._problems.items()
-        ]
+        return [f"shard {shard} cannot be copied to split: {why}" for shard, why in self._problems.items()]
 
     def sweep(self) -> None:
         """Called on each tick."""

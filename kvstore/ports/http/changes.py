@@ -65,7 +65,7 @@ async def changes_history(exchange: Exchange) -> None:
     exchange.reply(await exchange.service.changes.history(exchange, request))
 
 
-# Release 0.4 called change readers "followers". Paths and handlers' names are public, so they keep that word.
+# The paths and the handlers' names, which are public, call change readers "followers".
 @routes.add("GET", "/v1/followers", answers={200: ("", FollowerList)}, errors=(501,))
 def followers(exchange: Exchange) -> None:
     """List the continuous backups and mirrors that follow the cluster, with their lag."""

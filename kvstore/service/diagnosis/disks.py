@@ -14,7 +14,7 @@ METRICS: Final = ("kv_disk_used_bytes",)
 
 
 class DiskUse(TypedDict):
-    """Estimates of what takes a machine's disk. History is counted from feature level 8 on."""
+    """Estimates of what takes a machine's disk."""
 
     live_bytes: int
     history_bytes: int
@@ -22,7 +22,7 @@ class DiskUse(TypedDict):
 
 
 def disk_uses(measures: Mapping[NodeId, Measures]) -> dict[str, DiskUse]:
-    """Adds up the cores of each machine. Nodes of releases before 0.9 are left out."""
+    """Adds up the cores of each machine."""
     used: dict[str, Counter[str]] = {}
     for node in sorted(measures):
         for name, labels, byte_count in measures[node].series:

@@ -12,7 +12,7 @@ METRICS: Final = ("kv_peer_link_up", "kv_peer_round_trip_min_seconds")
 
 Matrix = dict[str, dict[str, float | None]]
 """The round trip in ms from each node to each of its peers, or None without a working link. Nodes that are
-not measured, or run a release before 0.5, have no row."""
+not measured have no row."""
 
 
 def matrix(sample: ClusterSample) -> Matrix:

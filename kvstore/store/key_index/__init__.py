@@ -3,7 +3,7 @@
 Only a few blocks are cached. It changes at fixed points of an entry, so it is the same on all replicas.
 An overwrite does not touch it. A block without names is deleted, but blocks are not merged.
 
-From feature level 4 on, the leader of a shard with 512 keys or more proposes `IndexKeys` until all are
+The leader of a shard with 512 keys or more proposes `IndexKeys` until all are
 indexed (`node/disk/layouts.py`). It waits while a disk is full. The children of a split, a restored
 cluster and a standby each build their own index. Until it is whole, counts read the keys.
 

@@ -3,7 +3,7 @@
 A slice ends at the first boundary between revisions after it has examined `limit` changes or collected
 `bytes` of values. So all changes of one op arrive together, unless they are larger than `BYTES_MAX` and the
 reader has passed the option `ordinal`. That matters with `prev`, since one op may replace a gigabyte. A
-revision that is logged in parts (from feature level 3) always arrives in slices of at most one part.
+revision that is logged in parts always arrives in slices of at most one part.
 
 The log of a shard that was made by a split has blanks, with an empty key, for the changes of the other child.
 They are never returned, but they count among the changes of their revision.
@@ -24,7 +24,7 @@ from kvstore.store.queries import Unsigned
 LIMIT_MAX: Final = 1_000
 BYTES_MAX: Final = 4 << 20
 WHOLE_BYTES_MAX: Final = 16 << 20
-"""A node of an older release must get all changes of a revision in one answer. This bounds the size of that
+"""A reader without `ordinal` gets all changes of a revision in one answer. This bounds the size of that
 answer, including the replaced values, because no frame between nodes holds more."""
 
 RecordAt = Callable[[bytes, int], bytes | None]
@@ -39,8 +39,7 @@ class ChangeOptions(TypedDict, total=False):
     limit: Unsigned | None
     bytes: Unsigned | None
     ordinal: Unsigned
-    """Leave out this many changes of the first revision, and allow the slice to end inside a revision. Send
-    it from feature level 3 on."""
+    """Leave out this many changes of the first revision, and allow the slice to end inside a revision."""
 
 
 def read(

@@ -92,8 +92,8 @@ def _apply_grant(batch: WriteBatch, op: Grant | GrantTo) -> GenerationResult | R
 
 
 def _gives_way(batch: WriteBatch, lease_id: bytes, lease: LeaseRecord) -> bool:
-    """A lease that only an outage keeps alive does not block its id: earlier clients take it for expired, and
-    grant it again. But etcd's programs expect etcd's refusal, and a restore repeats its grants."""
+    """A lease that only an outage keeps alive does not block its id: its client may take it for expired,
+    and grant it again. But etcd's programs expect etcd's refusal, and a restore repeats its grants."""
     if lease_id.startswith(ETCD_TAG) or batch.restoring.refuses_some:
         return False
     is_due = lease.is_extended or lease.deadline_ms <= batch.clock_ms

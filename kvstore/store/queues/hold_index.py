@@ -1,13 +1,13 @@
-"""Orders the holds of each queue by the time at which they really end, from feature level 8 on.
+"""Orders the holds of each queue by the time at which they really end.
 
 A queue's `d/` keys order its holds by their stored deadlines. But an outage extends workers' holds and not
 delays, so any number of holds that still last may come before one that has ended. This index lists the two
 kinds apart: delays by their deadline, and workers' holds by their deadline minus the outages before it was
 set. No outage changes either order.
 
-It has one record for each `d/` key. The records are no versioned keys, so backups and mirrors leave them out,
-and earlier releases can use those copies. A leader has the index built when its shard first has a hold
-(`IndexHolds`). Until it is whole, readers go by the `d/` keys.
+It has one record for each `d/` key. The records are no versioned keys, so backups and mirrors leave them out.
+A leader has the index built when its shard first has a hold (`IndexHolds`). Until it is whole, readers go by
+the `d/` keys.
 """
 
 from __future__ import annotations

@@ -45,10 +45,8 @@ class Records(Protocol):
 
     def delete(self, key: bytes, /) -> None: ...
 
-    def publish(self, channel: bytes, message: bytes, route: int = 0, /) -> int:
-        """Sends the message once the writes are committed. Returns the number of subscribers on the client's
-        node. Below feature level 3, that number is PUBLISH's reply. From level 3 on, PUBLISH counts the
-        subscribers of all nodes instead."""
+    def publish(self, channel: bytes, message: bytes, route: int = 0, /) -> None:
+        """Sends the message once the writes are committed."""
 
     def notify(self, name: bytes, event: bytes, route: int, /) -> None:
         """Sends a keyspace notification for `name` after the commit, in order with published messages."""

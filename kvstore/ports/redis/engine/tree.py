@@ -57,8 +57,7 @@ class _Top(Struct, array_like=True, gc=False):
     last_number: int = 0
     garbage: list[int] = []
     note: bytes = b""
-    """A stream's highest deleted id; empty, and not stored, for other collections. It is set only from
-    feature level 3, because earlier releases would drop it."""
+    """A stream's highest deleted id; empty, and not stored, for other collections."""
 
 
 class _Place(Enum):

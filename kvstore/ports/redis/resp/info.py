@@ -42,13 +42,8 @@ async def info(connection: Connection, arguments: Arguments) -> Reply:
         for title, fields_of in _SECTIONS.items()
         if title.lower().encode() in wanted or (is_all if title == "Commandstats" else is_default)
     }
-    if connection.port.key_counts.is_available:
-        if is_default or b"keyspace" in wanted:
-            sections["Keyspace"] = await _keyspace(
-                connection, is_exact=b"keyspace" in wanted, is_patient=is_all
-            )
-    elif b"keyspace" in wanted:
-        sections["Keyspace"] = await _sizes(connection)
+    if is_default or b"keyspace" in wanted:
+        sections["Keyspace"] = await _keyspace(connection, is_exact=b"keyspace" in wanted, is_patient=is_all)
     texts = [
         "".join([f"# {title}\r\n", *(f"{name}:{value}\r\n" for name, value in fields.items())])
         for title, fields in sections.items()
@@ -213,24 +208,12 @@ async def _keyspace(connection: Connection, *, is_exact: bool, is_patient: bool)
     return fields
 
 
-async def _sizes(connection: Connection) -> Fields:
-    """Returns INFO's key counts from DBSIZE, without TTL figures. Used until all nodes are upgraded."""
-    fields: Fields = {}
-    for database in _databases_of(connection):
-        for reply in await connection.pipeline.run(database, [[b"dbsize"]]):
-            if not reply.startswith(b":"):
-                raise CommandError(reply[1:-2])
-            if count := int(reply[1:]):
-                fields[f"db{database}"] = f"keys={count}"
-    return fields
-
-
-def with_key_count(text: bytes, database: int, count: int, *, has_expiry: bool) -> Verbatim:
+def with_key_count(text: bytes, database: int, count: int) -> Verbatim:
     """Replaces one database's key count in a reply of INFO whose last section is `keyspace`."""
     found = {int(match[1]): match for match in _KEY_LINE.finditer(text)}
     lines = {each: match[0] for each, match in found.items() if each != database}
     if count:
         _, expires, ttl_ms = found[database].groups(b"0") if database in found else (b"", b"0", b"0")
-        expiry = b",expires=%d,avg_ttl=%b" % (min(int(expires), count), ttl_ms) if has_expiry else b""
+        expiry = b",expires=%d,avg_ttl=%b" % (min(int(expires), count), ttl_ms)
         lines[database] = b"db%d:keys=%d%b\r\n" % (database, count, expiry)
     return Verbatim(b"".join([_KEY_LINE.sub(b"", text), *(lines[each] for each in sorted(lines))]))

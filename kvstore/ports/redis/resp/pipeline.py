@@ -111,7 +111,7 @@ class CommandQueue:
             return []
         context = connection.new_context()
         answer: Promise[list[bytes]] = Promise()
-        self._send(context, Pipeline(database, connection.protocol, commands, receivers), answer.resolve)
+        self._send(context, Pipeline(database, connection.protocol, commands), answer.resolve)
         replies = await answer
         if receivers:
             port.subscriptions.on_counted(database)

@@ -23,7 +23,7 @@ from kvstore.ports.redis.resp.audit import begin_act
 from kvstore.ports.redis.resp.client_commands import database_of
 from kvstore.ports.redis.resp.handlers import ANSWERED, HANDLERS, Answered, handles
 from kvstore.ports.redis.resp.info import with_key_count
-from kvstore.ports.redis.resp.pubsub import LOCAL_REPORTS, PUBLISHING
+from kvstore.ports.redis.resp.pubsub import PUBLISHING
 from kvstore.ports.redis.service.checks import may_use
 from kvstore.ports.redis.service.error_replies import ABORTED, outcome_of
 from kvstore.ports.redis.service.wire import NATIVE_DB, Multi, Watch
@@ -76,9 +76,7 @@ class Transaction:
         except CommandError:
             self.has_errors = True
             raise
-        if command.handler is None or (
-            command.name in LOCAL_REPORTS and not self._connection.port.census.is_in_force
-        ):
+        if command.handler is None:
             self.local_indexes.append(len(self.commands))
         if self._first_write_index is None and "write" in command.flags:
             self._first_write_index = len(self.commands)
@@ -208,8 +206,8 @@ async def _with_infos(connection: Connection, reply: bytes, infos: dict[int, byt
     for index in range(max(infos) + 1):
         start, at = at, await _end_of(connection, reply, at)
         if index in infos and reply.startswith(b":", start):
-            count, has_expiry = int(reply[start + 1 : at]), connection.port.key_counts.is_available
-            info = with_key_count(infos[index], connection.database, count, has_expiry=has_expiry)
+            count = int(reply[start + 1 : at])
+            info = with_key_count(infos[index], connection.database, count)
             pieces += [reply[copied:start], encode(info, connection.protocol)]
             copied = at
     return b"".join([*pieces, reply[copied:]])

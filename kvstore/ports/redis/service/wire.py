@@ -20,7 +20,7 @@ from kvstore.types import NodeId
 
 COMMANDS_MAX: Final = 1000
 FLUSHED: Final = b"|flushed\r\n"
-"""From `levels.FLUSH_MARKS` on, this marker precedes the reply to a command in which a script has run
+"""This marker precedes the reply to a command in which a script has run
 FLUSHDB. The client's node removes it, and writes the audit line, because only that node knows the user."""
 NATIVE_DB: Final = 16
 """The number of the Redis database whose keys are the ordinary keys that the HTTP API also serves."""
@@ -44,7 +44,7 @@ class Multi(msgspec.Struct, frozen=True, dict=True):
     """The keys that the client has watched. They all belong to the pipeline's database."""
     scripts: dict[bytes, bytes] | msgspec.UnsetType = msgspec.UNSET
     """The Lua sources for this MULTI's EVALSHAs, by SHA-1. Only database 0 stores scripts, so a MULTI for
-    another database brings them along. Older nodes lack this field, so it needs `levels.ATTACHED_SCRIPTS`."""
+    another database brings them along."""
 
     @cached_property
     def distinct(self) -> list[Command]:
@@ -71,12 +71,10 @@ class Pipeline(msgspec.Struct, frozen=True, array_like=True):
     protocol: Literal[2, 3]
     commands: Annotated[list[CommandOrMulti], Meta(min_length=1, max_length=COMMANDS_MAX)]
     receivers: dict[bytes, int] = {}
-    """The number of subscribers of each channel on the client's node. PUBLISH replies with this number until
-    all nodes are upgraded to count across the cluster."""
+    """Unused. It keeps the later fields in their places."""
     may_publish: bool | tuple[int, ...] = True
-    """Whether the caller may use pub/sub channels, also from a script. From feature level 3 this may instead
-    list the databases that the caller may not access: it may then use all channels except those of these
-    databases' keyspace notifications."""
+    """Whether the caller may use pub/sub channels, also from a script. It may instead list the
+    databases that the caller may not access, and so whose keyspace notifications it may not use."""
     routing_key: bytes = b""
     """Database 16 (the HTTP API's keys) spans all shards. There, the pipeline goes to this key's shard."""
 
@@ -139,9 +137,9 @@ class NotRun(enum.IntEnum):
     """A transaction over several shards has locked one of the pipeline's keys."""
     FLUSHING = 3
     QUOTA = 4
-    """The pipeline adds data under a quota whose usage is still being measured. New in release 0.4."""
+    """The pipeline adds data under a quota whose usage is still being measured."""
     COUNTING = 5
-    """The pipeline needs subscriber counts that some node has not reported yet. New in release 0.4."""
+    """The pipeline needs subscriber counts that some node has not reported yet."""
 
 
 Replies = list[bytes] | NotRun
@@ -163,8 +161,7 @@ class Waiting(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class InPieces(msgspec.Struct, frozen=True, array_like=True, tag=4):
-    """Stands for a large `Ran`, which the client's node reads from the shard with the query `AnswerPiece`. It
-    needs feature level 5."""
+    """Stands for a large `Ran`, which the client's node reads from the shard with the query `AnswerPiece`."""
 
     count: int
 

@@ -80,7 +80,6 @@ class Overlay:
         self._prepared: set[bytes] | None = None
         """The keys that cross-shard transactions had write-locked when the snapshot was taken. Such a
         transaction may be visible in other shards already, while the snapshot lacks its writes."""
-        self._receivers: dict[bytes, int] = {}
         self._may_publish: bool | tuple[int, ...] = False
         self._doubt_ms = CLOCK_DOUBT_MS if replica.led_term is None else 0
         self.now_ms = self.wall_ms = 0
@@ -88,7 +87,7 @@ class Overlay:
 
     def select(self, pipeline: Pipeline) -> None:
         self._prefix = b"" if pipeline.database == NATIVE_DB else prefix_of(pipeline.database)
-        self._receivers, self._may_publish = pipeline.receivers, pipeline.may_publish
+        self._may_publish = pipeline.may_publish
         if not self._prefix and not self._is_writable and self._prepared is None:
             # Remember the keys that cross-shard transactions are about to write, so that reads of them wait.
             # Nothing has yielded since the snapshot was taken, so the locks match it. A batch that writes
@@ -206,14 +205,13 @@ class Overlay:
             else not is_denied(channel, self._may_publish)
         )
 
-    def publish(self, channel: bytes, message: bytes, route: int = 0, /) -> int:
+    def publish(self, channel: bytes, message: bytes, route: int = 0, /) -> None:
         self._check_channels()
         if not self.may_use_channel(channel):
             raise CommandError("NOPERM a channel of key events needs the grant of their database")
         if not self._prefix:
             raise CommandError(f"ERR database {NATIVE_DB} carries no messages: publish in another database")
         self._add_message((channel, message, route) if route else (channel, message))
-        return self._receivers.get(channel, 0)
 
     def notify(self, name: bytes, event: bytes, route: int, /) -> None:
         self._add_message((name, event, route))

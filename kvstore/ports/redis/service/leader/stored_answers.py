@@ -22,7 +22,7 @@ key's type instead of data."""
 
 
 class Abridged(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """A stored answer (`Ran`) in which large values are replaced by their keys. It needs feature level 4."""
+    """A stored answer (`Ran`) in which large values are replaced by their keys."""
 
     revision: int
     parts: list[tuple[bytes, bytes]]
