@@ -19,9 +19,7 @@ def sample(items: list[pytest.Item], seed: str) -> list[pytest.Item]:
     does not depend on the other files and tables."""
     tables, left_out = defaultdict(list), set()
     for item in items:
-        if item.get_closest_marker("middle_release"):
-            left_out.add(item)
-        elif item.get_closest_marker("always"):
+        if item.get_closest_marker("always"):
             continue
         elif item.get_closest_marker("slow") and not _is_drawn(item.nodeid.partition("::")[0], seed):
             left_out.add(item)

@@ -1,6 +1,6 @@
 """Measures how long `kvctl demo` takes to found a cluster, put a key, get it and stop, on an idle machine:
 
-    python -m tests.bench.cold_start [--revision 2f8004d] [--rounds 5]
+    python -m tests.bench.cold_start [--revision 4604a584] [--rounds 5]
 
 The working tree and the older revision take turns. The aim is less than ten seconds.
 """
@@ -23,7 +23,7 @@ KVCTL = (sys.executable, "-m", "kvstore.cli")
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.cold_start")
-    parser.add_argument("--revision", default="2f8004d", help="of this project")
+    parser.add_argument("--revision", default="4604a584", help="of this project")
     parser.add_argument("--rounds", type=int, default=5)
     options = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:

@@ -1,7 +1,7 @@
 """Requests a minute of the gateway beside nginx, or beside another commit.
 
-    python -m tests.bench.gateway_rate [--against da47dc07] [--nodes 3 --shards 4]
-    python -m tests.bench.gateway_rate --revision 097fbee5
+    python -m tests.bench.gateway_rate [--against 4604a584] [--nodes 3 --shards 4]
+    python -m tests.bench.gateway_rate --revision 4604a584
 
 The first runs one and two workers. Requests come in turn from 10,000 clients, whose addresses a trusted proxy
 gives in X-Forwarded-For. Each has a limit that it does not reach. `local` counts in a sliding log in each

@@ -1,6 +1,6 @@
 """TLS, streams, WebSockets and a lone caller through this tree's gateway, beside that of another commit.
 
-    python -m tests.bench.gateway_traffic da47dc07
+    python -m tests.bench.gateway_traffic 4604a584
 
 The two gateways take turns. For each kind of traffic it prints the medians of this tree's rate, and of its
 processor time per request or piece, as multiples of the commit's. Needs wrk and nginx.

@@ -1,7 +1,7 @@
 """Measures what the kept log costs: the memory of a full budget, and the rate of puts.
 
     python -m tests.bench.kept_log --full-budget [--budget-mib 256]
-    python -m tests.bench.kept_log --rate 084be0b9
+    python -m tests.bench.kept_log --rate 4604a584
 
 Needs Go. `--full-budget` stops a member, and puts until the others keep their budget but for one
 segment, which leaves room for entries that are not applied. Then it restarts one of those, and lets the

@@ -1,6 +1,6 @@
 """Compares the clients, the limiter, caches and queues with those of a revision, to a few percent.
 
-    python -m tests.bench.paired 7fd086c3 [--pairs 30] [--only get limiter]
+    python -m tests.bench.paired 4604a584 [--pairs 30] [--only get limiter]
 
 Both revisions run at once, each with three nodes and a calling process, and take turns of a tenth of a
 second. A shared machine changes its speed more slowly than that. Prints the median of the pairs' ratios, and

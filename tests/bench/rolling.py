@@ -1,7 +1,7 @@
 """Restarts each node and then replaces one, under steady puts, beside etcd. Prints a Markdown table.
 
     python -m tests.bench.rolling
-    python -m tests.bench.rolling --stores ours 084be0b9 --steps restart replace --mbit 0 100 --shards 64
+    python -m tests.bench.rolling --stores ours 4604a584 --steps restart replace --mbit 0 100 --shards 64
 
 Needs root, Go and the tools of the chaos target `hosts`. A store is `ours`, `etcd`, or a revision or checkout
 of this project. The stores run one after another. Each is filled once with values that do not compress, and

@@ -1,7 +1,7 @@
 """Measures how long a large shard takes to split, and the latency of calls meanwhile:
 
     python -m tests.bench.split_load [--keys 1000000] [--seconds 20] [--rate 100]
-    python -m tests.bench.split_load --keys 50000 --value-bytes 3000 --seconds 2 --fill 50 --against da47dc07
+    python -m tests.bench.split_load --keys 50000 --value-bytes 3000 --seconds 2 --fill 50 --against 4604a584
 
 Three nodes have two shards, and the keys are loaded into the first. Two groups of callers read and write at a
 steady rate, one in each shard: first for `--seconds`, then until the large shard has split. With `--fill`,

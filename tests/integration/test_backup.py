@@ -17,7 +17,7 @@ import pytest
 from kvstore.client import Client, op
 from kvstore.core.placement import ShardMap
 from tests.support.local_cluster import PROJECT, LocalCluster, kvctl, served_cluster
-from tests.support.releases import SECOND_RELEASE, released
+from tests.support.releases import LAST_RELEASE, released
 from tests.support.transfers import OPENING, Transfers, balance, open_accounts
 
 ACCOUNTS = 100
@@ -99,7 +99,7 @@ def _status_of(cluster: LocalCluster, key: str) -> int:
 def test_both_kvctls_back_up_and_restore_clusters_that_have_split(tmp_path: Path) -> None:
     """A pin on shard 2 stops each cluster's splits at the three shards 2, 3 and 4."""
     (place := tmp_path / "release").mkdir()
-    released(SECOND_RELEASE, place)
+    released(LAST_RELEASE, place)
     backup = str(tmp_path / "backup")
     written = {b"k%d" % number: b"%d" % number for number in range(200)}
 

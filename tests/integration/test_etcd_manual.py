@@ -1,9 +1,7 @@
 """Real nodes and the real etcdctl: the page "Coming from etcd", and programs that go on after a restore."""
 
 import json
-import os
 import subprocess
-import sys
 from contextlib import contextmanager
 
 import pytest
@@ -11,7 +9,6 @@ import pytest
 from tests.integration.page_runs import Demo, environment, follow  # noqa: F401 - a fixture
 from tests.support.local_cluster import kvctl, served_cluster
 from tests.support.real_etcd import real_etcd
-from tests.support.releases import SECOND_RELEASE, released
 
 pytestmark = pytest.mark.slow
 
@@ -70,17 +67,6 @@ def test_a_held_lock_survives_a_restore_into_other_shards(tmp_path):
             etcdctl(old.etcd["n1"], "put", key, "v")
         before = keys_at(old.etcd["n1"])
         assert kvctl(old, "backup", "create", backup).returncode == 0
-
-        def released_kvctl(*arguments):
-            command = [sys.executable, "-m", "kvstore.cli", "--endpoints", old.client["n1"], *arguments]
-            variables = os.environ | {"PYTHONPATH": str(tmp_path)}
-            return subprocess.run(
-                command, cwd=tmp_path, env=variables, capture_output=True, text=True, check=False
-            )
-
-        released(SECOND_RELEASE, tmp_path)
-        assert "need backup format 2" in released_kvctl("backup", "create", "refused").stderr
-        assert "has format 3" in released_kvctl("backup", "verify", backup).stderr
 
     with cluster_with_port(tmp_path / "new", shards=2) as new:
         restored = kvctl(new, "backup", "restore", backup)

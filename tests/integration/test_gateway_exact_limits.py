@@ -14,7 +14,7 @@ from kvstore.client import Client
 from tests.support.gateway_process import gateway, service, to
 from tests.support.local_cluster import LocalCluster
 from tests.support.processes import until
-from tests.support.releases import RELEASES, released
+from tests.support.releases import LAST_RELEASE, released
 
 pytestmark = pytest.mark.slow
 
@@ -27,7 +27,7 @@ def test_limits_stay_exact_through_a_killed_leader_a_split_and_a_change_of_polic
     with ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster(tmp_path / "cluster", shards=2))
         for name in old_nodes:
-            cluster.node_environment[name]["PYTHONPATH"] = str(released(RELEASES["0.5"], tmp_path))
+            cluster.node_environment[name]["PYTHONPATH"] = str(released(LAST_RELEASE, tmp_path))
         cluster.start()
         cluster.wait_until_served(120)
         kv = stack.enter_context(Client(*cluster.client.values(), timeout=60))
@@ -39,7 +39,6 @@ def test_limits_stay_exact_through_a_killed_leader_a_split_and_a_change_of_polic
                 with Client(address, timeout=60) as node:
                     until(lambda: [each["limit"] for each in peek(node)] == [rate])
 
-        until(lambda: kv.fetch("GET", "/v1/cluster")["feature_level"] >= 4)
         set_rate(PLENTY)
         url = stack.enter_context(service("users")).url
         config = to(url).replace("']}", "'], timeout: 60s}") + "trusted_proxies: [127.0.0.1]\n"

@@ -19,15 +19,14 @@ from kvstore.errors import KvError
 from tests.support.following import done, recorded
 from tests.support.kvctl import run_kvctl
 from tests.support.local_cluster import PROJECT, LocalCluster, kvctl, served_cluster
-from tests.support.releases import RELEASES, released
-from tests.support.shares import oldest_and_newest
+from tests.support.releases import LAST_RELEASE, LAST_VERSION, released
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")
 def release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return released(RELEASES["0.4"], tmp_path_factory.mktemp("release"))
+    return released(LAST_RELEASE, tmp_path_factory.mktemp("release"))
 
 
 @contextmanager
@@ -94,13 +93,9 @@ def test_an_archive_and_an_interrupted_backup_begin_anew_in_another_history(tmp_
         assert restored(source, archive, "--at", before) == ["undone"]
 
 
-@pytest.mark.parametrize("has_timelines", [True, False])
-def test_a_mirror_refuses_another_history_also_once_its_revisions_have_caught_up(
-    tmp_path: Path, release: Path, has_timelines: bool
-) -> None:
-    environment = {} if has_timelines else {"PYTHONPATH": str(release)}
+def test_a_mirror_refuses_another_history_also_once_its_revisions_have_caught_up(tmp_path: Path) -> None:
     with (
-        served_cluster(tmp_path / "source", nodes=1, shards=1, environment=environment) as source,
+        served_cluster(tmp_path / "source", nodes=1, shards=1) as source,
         served_cluster(tmp_path / "standby", nodes=1, shards=1) as standby,
     ):
         mirror = ("mirror", "--to", standby.client["n1"])
@@ -110,21 +105,14 @@ def test_a_mirror_refuses_another_history_also_once_its_revisions_have_caught_up
         with running(source, *mirror):
             standby.wait_until(lambda: keys_of(standby) == ["undone"], 120, "the standby has no copy")
         set_back(source, tmp_path / "snapshot")
-        if not has_timelines:
-            assert kvctl(source, *mirror).returncode == 7
         put(source, "a", "b")
         refused = kvctl(source, *mirror)
         assert (refused.returncode, "set back" in refused.stderr, keys_of(standby)) == (7, True, ["undone"])
-        if has_timelines:
-            with running(source, *mirror, "--recopy"):
-                standby.wait_until(lambda: keys_of(standby) == ["a", "b"], 120, "the standby has no new copy")
+        with running(source, *mirror, "--recopy"):
+            standby.wait_until(lambda: keys_of(standby) == ["a", "b"], 120, "the standby has no new copy")
 
 
-@pytest.mark.parametrize("version", oldest_and_newest(list(RELEASES)[3:]))
-def test_an_archive_of_an_earlier_release_restores_and_is_continued(
-    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, version: str
-) -> None:
-    release = released(RELEASES[version], tmp_path_factory.mktemp("release"))
+def test_an_archive_of_the_last_release_restores_and_is_continued(tmp_path: Path, release: Path) -> None:
     archive, environment = tmp_path / "archive", {"PYTHONPATH": str(release)}
     follow = ("backup", "follow", str(archive))
     with served_cluster(tmp_path / "source", nodes=1, shards=2, environment=environment) as source:
@@ -137,17 +125,17 @@ def test_an_archive_of_an_earlier_release_restores_and_is_continued(
         shutil.copytree(archive, tmp_path / "untouched")
         with running(source, *follow):
             put(source, "c")
-            at_old_level = recorded(source, archive)
+            before_upgrade = recorded(source, archive)
             with stopped(source):
                 source.environment.clear()
             done(source, "cluster", "upgrade")
             done(source, "del", "a")
-            at_new_level = recorded(source, archive)
+            after_upgrade = recorded(source, archive)
         [series] = layout.series_in(archive)
-        assert [full.manifest().release for full in layout.fulls_in(series)] == [f"{version}.0"]
+        assert [full.manifest().release for full in layout.fulls_in(series)] == [LAST_VERSION]
         with running(source, *follow, "--full-every", "1s", "--keep", "999"):
             source.wait_until(lambda: len(layout.fulls_in(series)) > 1, 120, "there is no new full backup")
             recorded(source, archive)
         assert restored(source, tmp_path / "untouched") == ["a", "b"]
-        assert restored(source, archive, "--at", at_old_level) == ["a", "b", "c"]
-        assert restored(source, archive, "--at", at_new_level) == restored(source, archive) == ["b", "c"]
+        assert restored(source, archive, "--at", before_upgrade) == ["a", "b", "c"]
+        assert restored(source, archive, "--at", after_upgrade) == restored(source, archive) == ["b", "c"]

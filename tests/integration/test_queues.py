@@ -11,7 +11,7 @@ from chaos.targets.local import LocalCluster
 from kvstore.client import Client, QueueInfo
 from kvstore.reserved import queue_tag
 from tests.support.processes import until
-from tests.support.releases import PROJECT, RELEASES, released
+from tests.support.releases import LAST_RELEASE, PROJECT, released
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
@@ -40,7 +40,6 @@ def started(stack, directory, **options):
     cluster.start()
     cluster.wait_until_served(60)
     kv = stack.enter_context(Client(*cluster.client.values(), timeout=60))
-    cluster.wait_until(lambda: kv.fetch("GET", "/v1/cluster")["feature_level"] >= 3, 60, "the feature level")
     return cluster, kv
 
 
@@ -114,22 +113,16 @@ for direct in (True, False):
     with Client(sys.argv[1], timeout=60, direct=direct) as kv, ThreadPoolExecutor(8) as threads:
         queue, ran = kv.queue("jobs", ttl=600), []
         ids = list(threads.map(queue.put, "v" * 40))
-        if direct and hasattr(queue, "put_many"):
+        if direct:
             ids += queue.put_many(["a", "b", "c"])
-        if hasattr(queue, "work"):
-            queue.work(handle)
-        else:
-            while job := queue.take(wait=0):
-                with job:
-                    ran.append(job.id)
+        queue.work(handle)
         assert (sorted(ran), queue.length()) == (sorted(ids), 0)
 """
 
 
 @pytest.mark.parametrize("old", ["client", "node"])
-@pytest.mark.parametrize("release", ["0.4", "0.5"])
-def test_clients_and_nodes_of_different_releases_run_each_job_once(tmp_path, release, old):
-    code = {"client": PROJECT, "node": PROJECT} | {old: released(RELEASES[release], tmp_path)}
+def test_clients_and_nodes_of_different_releases_run_each_job_once(tmp_path, old):
+    code = {"client": PROJECT, "node": PROJECT} | {old: released(LAST_RELEASE, tmp_path)}
     with ExitStack() as stack:
         environment = {"PYTHONPATH": str(code["node"])}
         cluster, _ = started(stack, tmp_path / "cluster", nodes=1, shards=1, environment=environment)

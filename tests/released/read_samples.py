@@ -1,4 +1,4 @@
-"""Reads YAML texts with the `kvstore` of the working directory, which may be that of any release.
+"""Reads YAML texts with the `kvstore` of the working directory, which may be that of the last release.
 
 Stdin has a JSON object of texts by name. Stdout gets, for each text and each reader that accepts it, what the
 text means.
@@ -7,36 +7,30 @@ text means.
 import contextlib
 import json
 import sys
-from importlib import import_module
-from importlib.util import find_spec
-from inspect import signature
 
 import msgspec
 
-CONFIG = "kvstore.base.config" if find_spec("kvstore.base") else "kvstore.config"
+from kvstore.base.config import parse_config
+from kvstore.base.config.yaml_text import read_yaml
+from kvstore.cli.apps import cache, experiment, rate_limit
+from kvstore.gateway.config import reading
+
 DOCUMENTS = {
-    "policies": ("_POLICIES", "kvstore.cli.apps.rate_limit", "kvstore.cli.limit"),
-    "experiments": ("_EXPERIMENTS", "kvstore.cli.apps.experiment", "kvstore.cli.experiment"),
-    "caches": ("_CACHES", "kvstore.cli.apps.cache", "kvstore.cli.cache"),
+    "policies": rate_limit._POLICIES,
+    "experiments": experiment._EXPERIMENTS,
+    "caches": cache._CACHES,
 }
-"""The variable that describes each kind of document, and the modules where releases have it."""
 
 
 def documents_reader(documents):
-    read_yaml = import_module(f"{CONFIG}.yaml_text").read_yaml
-    schema = [{"*": documents.schema()}] if "schema" in signature(read_yaml).parameters else []
-    return lambda text: documents.parse(read_yaml(text, "f", *schema))
+    return lambda text: documents.parse(read_yaml(text, "f", {"*": documents.schema()}))
 
 
 def readers():
-    yield "cluster.yaml", import_module(CONFIG).parse_config
-    with contextlib.suppress(ModuleNotFoundError):
-        gateway = import_module("kvstore.gateway.config.reading")
-        yield "gateway.yaml", lambda text: gateway.parse(text, "f", {})
-    for kind, (variable, *modules) in DOCUMENTS.items():
-        for module in modules:
-            with contextlib.suppress(ModuleNotFoundError):
-                yield kind, documents_reader(getattr(import_module(module), variable))
+    yield "cluster.yaml", parse_config
+    yield "gateway.yaml", lambda text: reading.parse(text, "f", {})
+    for kind, documents in DOCUMENTS.items():
+        yield kind, documents_reader(documents)
 
 
 def plain(value):

@@ -1,4 +1,4 @@
-"""Chooses the tests of a release that show what its users rely on.
+"""Chooses the tests of the last release that show what its users rely on.
 
 A test counts together with all statements of its file that it needs: imports, helpers, fixtures, constants.
 
@@ -9,15 +9,15 @@ A test in `FOLDERS` is taken if:
   today's helpers.
 - It was in the default suite, does not sleep for a fixed time, and does not measure processor time. All
   pages count, also the slow ones.
-- Neither today's tree nor a later release has the same code, comments and `slow` aside. A page runs
-  unless a later one has all its examples.
+- Today's tree lacks the same code, comments and `slow` aside. A page runs unless one of today's has all its
+  examples.
 """
 
 from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
@@ -26,7 +26,7 @@ from tests.support.pages import blocks_of
 FOLDERS = ("tests/unit/client", "tests/unit/apps", "tests/integration")
 PAGE_TESTS = "tests/integration/test_pages.py"
 PUBLIC = re.compile(r"kvstore(\.(client|apps|apps\.limits_storage|errors|testing))?")
-FOR_HELPERS = re.compile(r"kvstore\.placement|chaos\.(cluster|targets(\.cluster|\.local)?)")
+FOR_HELPERS = re.compile(r"chaos\.targets(\.cluster|\.local)?")
 """What fake nodes and the starters of real ones need."""
 LIVE_CLUSTER = "tests.support.live_cluster"
 """It assembles nodes from their parts, so a release's tests get today's form of it."""
@@ -65,10 +65,10 @@ class TestFile:
         return is_autouse or registers or _defined_by(statement) <= {"pytestmark", "annotations"}
 
 
-def select(root: Path, later: Sequence[Path]) -> list[str]:
+def select(root: Path, today: Path) -> list[str]:
     """Remove from the files of the release at `root` all tests but the chosen ones, and return the arguments
-    that make pytest run those. `later` has the trees of the later releases, and last today's."""
-    known = {text for tree in later for path in _test_code(tree) for text in _texts_of(path.read_text())}
+    that make pytest run those. `today` is today's tree."""
+    known = {text for path in _test_code(today) for text in _texts_of(path.read_text())}
     arguments = []
     for path in _test_files(root):
         file, name, kept = TestFile(path.read_text()), str(path.relative_to(root)), set()
@@ -76,12 +76,12 @@ def select(root: Path, later: Sequence[Path]) -> list[str]:
             needed = file.needed_by(test)
             code = [each for each in needed if not isinstance(each, ast.Import | ast.ImportFrom)]
             if name == PAGE_TESTS:
-                same = [page for page in pages_of(root) if _is_kept(page, root, later)]
+                same = [page for page in pages_of(root) if _is_kept(page, root, today)]
                 arguments += [f"--deselect={name}::{test.name}[{page}]" for page in same]
             elif (
                 (
                     all(_code_of(each) in known for each in code)
-                    and all(_is_unchanged(each, root, later) for each in _pages_named(code, root))
+                    and all(_is_unchanged(each, root, today) for each in _pages_named(code, root))
                 )
                 or any(NOT_BY_DEFAULT.search(file.text_of(each)) for each in code)
                 or any("os.times()" in file.text_of(each) for each in code)
@@ -178,14 +178,14 @@ def _pages_named(statements: list[ast.stmt], root: Path) -> Iterator[str]:
                 yield from (str(each.relative_to(root)) for each in found)
 
 
-def _is_unchanged(name: str, root: Path, later: Sequence[Path]) -> bool:
-    """Whether a later tree has the same file, or a page with all the same examples in the same order."""
-    return any(_is_within(root / name, tree / name) for tree in later if (tree / name).exists())
+def _is_unchanged(name: str, root: Path, today: Path) -> bool:
+    """Whether today's tree has the same file, or a page with all the same examples in the same order."""
+    return (today / name).exists() and _is_within(root / name, today / name)
 
 
-def _is_kept(page: str, root: Path, later: Sequence[Path]) -> bool:
+def _is_kept(page: str, root: Path, today: Path) -> bool:
     """Like `_is_unchanged`, but the page may have been renamed."""
-    return any(_is_within(root / page, tree / other) for tree in later for other in pages_of(tree))
+    return any(_is_within(root / page, today / other) for other in pages_of(today))
 
 
 def _is_within(ours: Path, theirs: Path) -> bool:

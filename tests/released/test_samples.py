@@ -1,4 +1,4 @@
-"""Each YAML file and block of a release that one of its readers accepts means the same to today's reader."""
+"""Each YAML file and block of the last release that its readers accept means the same to today's."""
 
 import json
 import os
@@ -11,15 +11,14 @@ import pytest
 from tests.released.differences import assert_listed
 from tests.released.selection import pages_of
 from tests.support.pages import blocks_of
-from tests.support.releases import PROJECT, RELEASES, check_out
+from tests.support.releases import LAST_RELEASE, PROJECT, check_out
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.always
-@pytest.mark.parametrize("release", RELEASES)
-def test_the_sample_files_of_a_release_keep_their_meaning(release, tmp_path):
-    root = check_out(RELEASES[release], tmp_path)
+def test_the_sample_files_of_the_last_release_keep_their_meaning(tmp_path):
+    root = check_out(LAST_RELEASE, tmp_path)
     texts = {str(path.relative_to(root)): path.read_text() for path in root.rglob("*.yaml")}
     for page in pages_of(root):
         blocks = blocks_of((root / page).read_text())
@@ -29,7 +28,7 @@ def test_the_sample_files_of_a_release_keep_their_meaning(release, tmp_path):
     found = {name: "it is refused" for name in then if name not in today}
     for name in then.keys() & today.keys():
         found |= {path: f"{problem} in {name}" for path, problem in changes(then[name], today[name], "")}
-    assert_listed(release, found, of_tests=False)
+    assert_listed(found, of_tests=False)
 
 
 def meanings_of(texts, root):

@@ -1,4 +1,4 @@
-"""A user's program that checks every answer, and uses only what all releases have: PROGRAM ENDPOINT PREFIX.
+"""A user's program that checks every answer: PROGRAM ENDPOINTS PREFIX.
 
 Run it with a release as the working directory and on PYTHONPATH. For each line on stdin it finishes a further
 round of every workload, and prints `ok`. At the end of stdin it checks its watches. Any error ends it with 1.
@@ -10,13 +10,13 @@ import sys
 import traceback
 from asyncio.subprocess import DEVNULL, PIPE
 from collections import Counter, defaultdict
-from importlib.util import find_spec
 
+from kvstore.apps import SharedCache
 from kvstore.client import AsyncClient, Client, OutcomeUnknown, Put, op
 
-ENDPOINT, PREFIX = sys.argv[1:]
+ENDPOINTS, PREFIX = sys.argv[1:]
 COUNTERS = [f"{PREFIX}counter/{number}" for number in range(12)]
-KVCTL = (sys.executable, "-m", "kvstore.cli", "--endpoints", ENDPOINT, "--timeout", "30s")
+KVCTL = (sys.executable, "-m", "kvstore.cli", "--endpoints", ENDPOINTS, "--timeout", "30s")
 PAUSE_S = 0.25
 
 
@@ -84,9 +84,7 @@ async def kvctl(*arguments):
 
 
 def blocking_cache():
-    from kvstore.apps import SharedCache
-
-    cache = SharedCache(Client(ENDPOINT, timeout=30), "pages")
+    cache = SharedCache(Client(*ENDPOINTS.split(","), timeout=30), "pages")
 
     def put_and_get(turn):
         key = f"{PREFIX}{turn % 8}"
@@ -106,9 +104,8 @@ def blocking_cache():
 async def main():
     workloads = [batches, concurrent_calls, transactions, leases_and_scans, locks, commands]
     workloads.append(resumed_watch([f"{PREFIX}watched"], key=f"{PREFIX}watched"))
-    if find_spec("kvstore.apps"):
-        keys = [f"{PREFIX}watched/{number}" for number in range(4)]
-        workloads += [blocking_cache(), resumed_watch(keys, keys=keys)]
+    keys = [f"{PREFIX}watched/{number}" for number in range(4)]
+    workloads += [blocking_cache(), resumed_watch(keys, keys=keys)]
     turns, seen, ended, is_over = Counter(), defaultdict(list), set(), False
 
     async def repeat(workload):
@@ -136,7 +133,10 @@ async def main():
             print("ok", flush=True)
         is_over = True
 
-    async with AsyncClient(ENDPOINT, timeout=30) as kv, kv.watch(prefix=f"{PREFIX}counter/") as changes:
+    async with (
+        AsyncClient(*ENDPOINTS.split(","), timeout=30) as kv,
+        kv.watch(prefix=f"{PREFIX}counter/") as changes,
+    ):
         watching = asyncio.create_task(watch(changes))
         await asyncio.gather(obey(), *map(repeat, workloads))
         for key in COUNTERS:

@@ -1,29 +1,24 @@
-"""The released commits, taken from the git history."""
+"""Released commits, taken from the git history."""
 
 from __future__ import annotations
 
 import atexit
+import os
 import shutil
 import subprocess
+import sys
 import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
 import pytest
 
 PROJECT = Path(__file__).resolve().parents[2]
-RELEASES = {
-    "0.1": "2f8004d",
-    "0.2": "e2f4ddf",
-    "0.3": "097fbee5",
-    "0.4": "6fe02347",
-    "0.5": "da47dc07",
-    "0.6": "7fd086c3",
-    "0.7": "923bcb6d",
-    "0.8": "084be0b9",
-}
-"""The commit of each release, oldest first."""
-FIRST_RELEASE, SECOND_RELEASE = RELEASES["0.1"], RELEASES["0.2"]
+LAST_RELEASE = "4604a584"
+"""The commit of release 0.9. Its nodes and programs must work with today's."""
+LAST_VERSION = "0.9.0"
 
 
 def check_out(revision: str, place: Path, *paths: str) -> Path:
@@ -42,6 +37,31 @@ def released(revision: str, place: Path) -> Path:
     (place / "kvstore").unlink(missing_ok=True)
     (place / "kvstore").symlink_to(_package_of(revision))
     return place
+
+
+@contextmanager
+def released_program(code: Path, *endpoints: str) -> Iterator[Callable[[], None]]:
+    """Runs `released_program.py` with the package in `code`, and fails if any of its calls does. Yields a
+    function that waits until it has finished another round of its work."""
+    with subprocess.Popen(
+        [sys.executable, "-P", Path(__file__).with_name("released_program.py"), ",".join(endpoints), "old/"],
+        cwd=code,
+        env=os.environ | {"PYTHONPATH": str(code), "PYTHONDONTWRITEBYTECODE": ""},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        text=True,
+    ) as program:
+
+        def finish_a_round() -> None:
+            print(file=program.stdin, flush=True)
+            assert program.stdout.readline() == "ok\n"
+
+        try:
+            yield finish_a_round
+            program.stdin.close()
+            assert program.wait(60) == 0
+        finally:
+            program.kill()
 
 
 @cache

@@ -24,13 +24,6 @@ def always(*row: Any) -> Any:
     return pytest.param(*row, marks=[pytest.mark.slow, pytest.mark.always])
 
 
-def oldest_and_newest(releases: Iterable[Any]) -> list[Any]:
-    """For live clusters of each release: every sample has the first and the last row, and no other."""
-    oldest, *between, newest = (each if isinstance(each, tuple) else (each,) for each in releases)
-    middle = (pytest.param(*row, marks=pytest.mark.middle_release) for row in between)
-    return [always(*oldest), *middle, always(*newest)]
-
-
 def few_slow(seeds: Iterable[int], count: int) -> list[Any]:
     """The first `count` run with `-m slow`, the others with `-m sim_long`."""
     slow, long = pytest.mark.slow, pytest.mark.sim_long

@@ -35,8 +35,7 @@ def test_every_sample_has_the_marked_tests_the_stories_and_a_share_of_each_repea
         Item("tests/sim/stories/test_disks.py::test_without_its_guard"),
         Item("tests/unit/test_client.py::test_repeated", ""),
     ]
-    middle = Item("tests/test_old.py::test_upgrade[0.4]", "slow middle_release")
-    assert all(sample([*kept, middle], seed) == kept for seed in SEEDS)
+    assert all(sample(kept, seed) == kept for seed in SEEDS)
 
 
 def test_a_sample_has_an_eighth_of_a_table_and_the_seeds_reach_every_row():

@@ -3,7 +3,7 @@
     DRILL_KUBECONFIG=FILE .ci/long kubernetes
 
 It uses only that Kubernetes, in a new namespace that it deletes. It needs helm, kubectl, a default storage
-class, and the images kvstore:0.8.0 and kvstore:drill, as .github/workflows/long.yml builds them. With
+class, and the images kvstore:0.9.0 and kvstore:drill, as .github/workflows/long.yml builds them. With
 DRILL_NAMESPACE it works in that existing namespace and leaves it, so `-k` can resume after a failure.
 """
 
@@ -17,7 +17,7 @@ from datetime import datetime
 import pytest
 
 from tests.programs.chart.drill import TOKEN, WAIT_S, Drill, Failed, eventually, run
-from tests.support.releases import RELEASES, check_out
+from tests.support.releases import LAST_RELEASE, check_out
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(4 * WAIT_S)]
 
@@ -45,9 +45,7 @@ def test_the_released_chart_installs(drill, tmp_path):
         "resources": {"requests": {"cpu": "50m", "memory": "128Mi"}},
         "settings": {"limits": {"txn_ops_max": 500}, "storage": {"wal_segment_bytes": 1 << 20}},
     }
-    drill.deploy(
-        {"store": store}, chart=check_out(RELEASES["0.8"], tmp_path, "deploy/chart") / "deploy/chart"
-    )
+    drill.deploy({"store": store}, chart=check_out(LAST_RELEASE, tmp_path, "deploy/chart") / "deploy/chart")
     assert len(drill.nodes()) == 3
 
 

@@ -14,7 +14,7 @@ from tests.programs.chart.release import Load, Release
 from tests.programs.running import Failed, eventually
 from tests.support.certificates import Certificates
 from tests.support.pods import NAMESPACE
-from tests.support.releases import RELEASES, check_out
+from tests.support.releases import LAST_RELEASE, LAST_VERSION, check_out
 
 pytestmark = [pytest.mark.programs, pytest.mark.timeout(1500)]
 
@@ -104,35 +104,20 @@ def test_without_the_checks_the_controller_takes_the_majority_away(kubernetes):
 
 
 @pytest.fixture
-def old_release(kubernetes, tmp_path_factory, version):
-    old = check_out(RELEASES[version], tmp_path_factory.mktemp("old"), "kvstore", "deploy/chart")
-    kubernetes.images[f"kvstore:{version}.0"] = old
+def old_release(kubernetes, tmp_path_factory):
+    old = check_out(LAST_RELEASE, tmp_path_factory.mktemp("old"), "kvstore", "deploy/chart")
+    kubernetes.images[f"kvstore:{LAST_VERSION}"] = old
     return Release(kubernetes, chart=old / "deploy/chart")
 
 
-@pytest.mark.parametrize("version", list(RELEASES)[3:])
-def test_a_release_of_an_older_chart_upgrades_and_rolls_back(kubernetes, old_release, version):
+def test_a_release_of_the_last_chart_upgrades_and_rolls_back(kubernetes, old_release):
     with Load(kubernetes).checked() as load:
         old_release.upgrade("")
         old_release.wait()
         assert {each["release"] for each in old_release.nodes()} == {__version__}
         old_release.helm("rollback", "kvstore")
         old_release.wait()
-        assert {each["release"] for each in old_release.nodes()} == {f"{version}.0"}
-    assert not load.without_majority
-
-
-@pytest.mark.parametrize("version", ["0.4"])
-def test_a_release_of_an_older_chart_is_mended_before_it_upgrades(kubernetes, old_release):
-    with Load(kubernetes).checked() as load:
-        old_release.break_pod(0)
-        with pytest.raises(Failed, match="kvstore-0 is not ready"):
-            old_release.upgrade("")
-        old_release.upgrade("store.updateStrategy=OnDelete", "--server-side=false")
-        old_release.delete_pod(0)
-        old_release.wait(["availableReplicas"])
-        old_release.upgrade("store.updateStrategy=RollingUpdate")
-        old_release.wait()
+        assert {each["release"] for each in old_release.nodes()} == {LAST_VERSION}
     assert not load.without_majority
 
 

@@ -1,8 +1,5 @@
 """Programs go on when the shard of their database splits, and when a backup replaces the cluster."""
 
-import os
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 
@@ -18,7 +15,6 @@ from tests.programs.redis.servers import RedisNodes, url_of
 from tests.programs.running import WAIT_S, eventually
 from tests.support.local_cluster import kvctl, served_cluster
 from tests.support.redis_nodes import redis_cluster
-from tests.support.releases import SECOND_RELEASE, released
 
 pytestmark = pytest.mark.slow
 
@@ -125,20 +121,11 @@ def test_programs_go_on_through_a_split_and_a_restore_into_other_shards(tmp_path
             assert [app.AsyncResult(each).get(WAIT_S) for each in (finished.id, waiting)] == [5, 7]
 
 
-def test_the_largest_string_is_restored_and_the_last_release_is_refused_a_backup(tmp_path):
+def test_the_largest_string_is_restored(tmp_path):
     backup = str(tmp_path / "backup")
     with redis_cluster(tmp_path / "old", nodes=1, shards=1) as old, connected(old) as client:
         size = next(size for size in range(8 << 20, 0, -1) if is_stored(client, size))
         assert kvctl(old, "backup", "create", backup).returncode == 0
-
-        def released_kvctl(*arguments):
-            command = [sys.executable, "-m", "kvstore.cli", "--endpoints", old.client["n1"], *arguments]
-            variables = os.environ | {"PYTHONPATH": str(tmp_path)}
-            return subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
-
-        released(SECOND_RELEASE, tmp_path)
-        assert "Redis port, which need backup format 2" in released_kvctl("backup", "create", "no").stderr
-        assert "has format 3" in released_kvctl("backup", "verify", backup).stderr
     with redis_cluster(tmp_path / "new", nodes=1, shards=2) as new:
         restored = kvctl(new, "backup", "restore", backup)
         assert restored.returncode == 0, restored.stderr
@@ -164,7 +151,6 @@ def test_collections_that_were_dropped_before_the_backup_or_expire_after_it_are_
     restored = [*rows.values(), [prefix + layout.dropped_key(header), b"", None]]
     # This cluster has no port, so no command reminds it of the database.
     with served_cluster(tmp_path / "new", nodes=1, shards=2) as new, driver_of(new) as driver:
-        eventually(lambda: new.get("n1", "/v1/cluster")["feature_level"] >= 2)
         restore_id = driver.call(restore_step("begin", id=b"backup", revision=1 << 40), None)["id"]
         driver.call(restore_step("redis", id=restore_id, rows=restored), None)
         driver.call(restore_step("end", id=restore_id), None)
