@@ -52,7 +52,7 @@ class _End(Exception):
 
 class Script:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.id, self.level = "c1", 3
+        self.id = "c1"
         self.now = self.oldest = self.confirmed = 0
         """Cuts: the present one, the first that a stream can begin at, and the last that is durable."""
         self.time_ms = lambda number: EPOCH_MS + 1000 * number
@@ -93,7 +93,7 @@ class Script:
         directory.mkdir(exist_ok=True)
 
         def cluster(*_):
-            return CLUSTER | {"id": self.id, "name": "shop", "feature_level": self.level}
+            return CLUSTER | {"id": self.id, "name": "shop"}
 
         driver = SimpleNamespace(call=cluster, close=lambda: None)
         with suppress(_End):

@@ -170,3 +170,14 @@ def test_an_unreadable_version_drops_a_document_unless_its_kind_keeps_the_last_o
     write(group, commands.delete(PREFIX + b"a"))
     group.run(0.5)
     assert documents.active == {}
+
+
+def test_a_users_key_whose_name_no_document_can_have_is_left_out(group: HostGroup) -> None:
+    put(group, "listed/1", "1")
+    documents, changes = copy_at(group, N2)
+    ask(group, documents)
+    group.run(0.5)
+    put(group, "followed/1", "1")
+    put(group, "a", "1")
+    group.run(1.0)
+    assert ([*documents.stored], changes) == ([b"a"], [(b"a", b"1")])

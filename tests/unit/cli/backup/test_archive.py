@@ -21,7 +21,6 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from kvstore.backup import requests
 from kvstore.backup.archive import following, layout, replay, retention
 from kvstore.backup.archive.catalog import Catalog
 from kvstore.backup.archive.moments import text_of
@@ -36,7 +35,6 @@ from kvstore.files import OsFile, OsFiles
 from tests.support import scripted_stream
 from tests.support.kvctl import run_kvctl
 from tests.support.scripted_stream import EPOCH_MS, Script, all_restored, restored
-from tests.support.status import CLUSTER
 
 
 @pytest.fixture
@@ -335,14 +333,14 @@ def test_verify_finds_a_splice_that_an_archiver_without_timelines_made(script, f
 def test_an_archiver_that_drops_the_timelines_continues_an_archive(script, tmp_path, monkeypatch, is_spliced):
     end_of, state_at = following.writing.end_of, scripted_stream.state_at
 
-    def as_release_0_4(series):
+    def without_timelines(series):
         file, cut = end_of(series)
         return file, replace(cut, position=cut.position.without_timelines())
 
     monkeypatch.setattr(scripted_stream, "ShardPosition", partial(ShardPosition, timeline=7))
     script.fulls_at = {2, 14}
     script.follow(tmp_path, until=9)
-    monkeypatch.setattr(following.writing, "end_of", as_release_0_4)
+    monkeypatch.setattr(following.writing, "end_of", without_timelines)
     script.follow(tmp_path, until=12)
     assert all_restored(tmp_path) == [*range(1, 13)]
     if is_spliced:
@@ -425,7 +423,7 @@ def test_wrong_directories_are_refused_unchanged(script, followed, tmp_path):
 
 def test_a_cluster_that_replaces_the_followed_one_is_not_written_into_its_archive(script, followed, capsys):
     def replace_the_cluster(number):
-        script.id, script.level = "c2", 0
+        script.id = "c2"
         raise StreamLost("this is another cluster")
 
     script.time_ms = replace_the_cluster
@@ -433,21 +431,6 @@ def test_a_cluster_that_replaces_the_followed_one_is_not_written_into_its_archiv
         script.follow(followed.parent, until=20, keep=1)
     assert layout.series_in(followed.parent) == [followed]
     assert "Starting a new full backup" not in capsys.readouterr().err
-
-
-def test_a_cluster_that_is_being_founded_is_not_taken_for_an_old_one(monkeypatch):
-    monkeypatch.setattr(requests, "FOUNDING_PAUSE_S", 0)
-    driver = Mock()
-    driver.call.side_effect = [
-        CLUSTER | {"feature_level": level, "feature_levels": {"n1": 3}} for level in (0, 0, 3)
-    ]
-    assert requests.cluster_of(driver).feature_level == 3
-
-
-def test_an_earlier_feature_level_is_refused_by_name(script, tmp_path):
-    script.level = 2
-    with pytest.raises(BackupError, match="needs feature level 3"):
-        script.follow(tmp_path, until=1)
 
 
 def test_a_silent_cluster_has_its_last_file_finished(script, followed, monkeypatch, capsys):

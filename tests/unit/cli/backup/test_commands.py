@@ -18,7 +18,7 @@ from kvstore.backup.full import files as backup_files
 from kvstore.cli import exit_codes
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 from tests.support.shares import few
-from tests.unit.cli.backup.restoring import restore
+from tests.unit.cli.backup.restoring import as_if_resumed, restore
 from tests.unit.cli.conftest import Run
 
 
@@ -210,7 +210,7 @@ def test_shards_are_kept_alive_until_they_are_read(
 def test_the_owners_of_leases_are_restored(
     run: Run, cluster: LiveCluster, new: LiveCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(copying, "FORMAT", 2)
+    as_if_resumed(monkeypatch)
     leases = [{"lease": "a", "ttl_ms": 5000, "owner": "ann"}, {"lease": "b", "ttl_ms": 1000}]
     page = Answer(200, {"leases": leases, "next": None})
     cluster.before = lambda seen: page if seen.target == "/v1/leases" else None
@@ -284,15 +284,6 @@ def test_a_role_with_other_grants_stops_a_restore_before_it_begins(
     refused = restore(run, new, with_shop)
     assert (refused.exit_code, restore_steps(new)) == (7, [])
     assert "role shop" in refused.stderr
-
-
-def test_a_node_that_would_drop_the_users_is_not_opened(run: Run, new: LiveCluster, with_shop: Path) -> None:
-    run("role", "set", "monitoring", "metrics", "--endpoints", new.endpoints[0])
-    of_an_earlier_release = Answer(200, {"id": b"r", "state": "filling"})
-    new.after = lambda seen: of_an_earlier_release if b"begin" in seen.body else None
-    refused = restore(run, new, with_shop)
-    assert (refused.exit_code, [step["step"] for step in restore_steps(new)]) == (7, ["status", "begin"])
-    assert "stays closed" in refused.stderr
 
 
 @pytest.mark.parametrize(

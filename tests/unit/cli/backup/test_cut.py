@@ -9,7 +9,7 @@ import pytest
 from kvstore.backup.full import copying
 from kvstore.store.leases.ops import PLACEHOLDER_MS
 from tests.support.live_cluster import LiveCluster
-from tests.unit.cli.backup.restoring import restore
+from tests.unit.cli.backup.restoring import as_if_resumed, restore
 
 
 def after_the_cut(monkeypatch: pytest.MonkeyPatch, change: Callable[[], None]) -> None:
@@ -35,10 +35,10 @@ def test_leases_and_records_are_those_of_the_cut(run, filled, new, tmp_path, mon
     assert new.ask("GET", "/v1/quotas")["quotas"] == []
 
 
-def test_a_key_whose_lease_an_old_backup_lacks_lives_for_a_while(
+def test_a_key_whose_lease_a_resumed_backup_lacks_lives_for_a_while(
     run, filled, new, tmp_path, monkeypatch
 ) -> None:
-    monkeypatch.setattr(copying, "FORMAT", 2)
+    as_if_resumed(monkeypatch)
     after_the_cut(monkeypatch, lambda: move_the_key(filled))
     run("backup", "create", str(tmp_path))
     assert "lacks 1 lease(s) of its keys, such as w7" in restore(run, new, tmp_path).stderr

@@ -29,11 +29,11 @@ def test_the_mirror_never_copies_a_cluster_that_has_replaced_its_source() -> Non
 
     def target(call, _):
         if call.target == "/v1/cluster":
-            return CLUSTER | {"id": "cc", "feature_level": 3}
+            return CLUSTER | {"id": "cc"}
         steps.append(msgspec.msgpack.decode(call.body)["step"])
         return {"done": True, "id": b"s", "epoch": 2, "cut_ms": 1}
 
-    source = SimpleNamespace(call=lambda *_: CLUSTER | {"id": next(ids), "name": "paris", "feature_level": 3})
+    source = SimpleNamespace(call=lambda *_: CLUSTER | {"id": next(ids), "name": "paris"})
     with pytest.raises(BackupError, match="another cluster answers"):
         Mirror(source, SimpleNamespace(call=target), print, may_recopy=True).run()
     assert steps == ["claim"]
@@ -79,7 +79,7 @@ def test_the_doctor_names_a_standby_and_warns_of_an_old_cut(lag_s, state, text) 
 @pytest.mark.parametrize(("lags_s", "states"), [((), []), ((1, 900), ["ok"]), ((90, 900), ["warning"])])
 def test_the_doctor_of_the_source_warns_if_no_node_knows_of_a_recent_moment(lags_s, states) -> None:
     scrapes = {
-        f"n{each}": NodeScrape(Metrics([("kv_follower_lag_seconds", {"follower": "a"}, each)]))
+        f"n{each}": NodeScrape(Metrics([("kv_change_reader_lag_seconds", {"reader": "a"}, each)]))
         for each in lags_s
     }
     assert [each.state for each in checks._change_readers(sample_of(0.0, {}, [], [], scrapes))] == states

@@ -70,18 +70,6 @@ def test_holds_and_delays_go_on_after_a_restore_that_was_repeated(run, new, toke
         assert (mail.peek(), mail.info().held) == (None, 1)
 
 
-@pytest.mark.slow
-def test_an_earlier_level_is_refused_before_the_restore_begins(run, new, token, tmp_path, monkeypatch):
-    monkeypatch.setattr(restoring.Restorer, "_level", lambda restorer: 2)
-    refused = run("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0])
-    assert (refused.exit_code, "has queues, which need feature level 3" in refused.stderr) == (7, True)
-    assert run("quota", "set", "all", "--queue-prefix", "", "--keys", "9").exit_code == 0
-    assert run("backup", "create", str(tmp_path / "later")).exit_code == 0
-    refused = run("backup", "restore", str(tmp_path / "later"), "--endpoints", new.endpoints[0])
-    assert "queue names, which needs feature level 4" in refused.stderr
-    assert not new.requests("POST", "/v1/restore")
-
-
 def test_a_moment_of_an_archive_has_all_holds_by_one_clock():
     clocks, shard_of = (1_000, 90_000_000), ShardMap(2).shard_of
     keys = [Layout(b"q%d" % number).hold(1) for number in range(8)]

@@ -146,7 +146,17 @@ def test_reserved_keys_are_named_and_never_written(run, kv, cluster, tmp_path):
     cluster.put_policy("p", {"by": "user", "rate": "1/hour"})
     run("backup", "create", str(tmp_path))
     assert counts(revert(run, str(tmp_path), "--yes", "--delete-new", prefix="_")) == {"reserved": 1}
-    assert "cannot write keys below _redis/" in revert(run, str(tmp_path), prefix="_redis/x").stderr
+    assert "cannot write keys below _redis/" in revert(run, str(tmp_path), prefix="_redis/{db0}/").stderr
+
+
+def test_a_users_key_below_a_reserved_prefix_is_set_back(run, kv, tmp_path):
+    keys = ("_etcd/mine", "_kvstore/queues/mine", "_redis/mine")
+    for key in keys:
+        kv.put(key, "then")
+    run("backup", "create", str(tmp_path))
+    assert kv.delete_range("_") == 3
+    assert revert(run, str(tmp_path), "--yes", prefix="_").exit_code == 0
+    assert values(kv) == dict.fromkeys(keys, "then")
 
 
 def test_a_damaged_stream_writes_nothing(run, kv, backup):

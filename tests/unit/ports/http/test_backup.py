@@ -30,7 +30,8 @@ def test_a_backup_holds_every_key_as_it_was(monkeypatch: Any) -> None:
     node.ask("PUT", "/v1/kv/k1?ttl=5s", b"x", {"Content-Type": "a/b"})
     shards = node.ask("POST", "/v1/backup").content["shards"]
     assert [shard["id"] for shard in shards] == [0, 1, 2, 3]
-    found = {key: rest for key, *rest in pages(node)}
+    found = {key: rest[:4] for key, *rest in pages(node)}
+    assert {key: version for key, *_, version in pages(node) if version > 1} == {b"k1": 2}
     assert found == {b"k%d" % number: [b"v", None, None, None] for number in range(50)} | {
         b"k1": [b"x", "a/b", None, node.router.clock_ms + 5_000]
     }

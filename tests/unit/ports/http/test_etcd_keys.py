@@ -37,11 +37,6 @@ def test_ranges_from_outside_leave_the_keys_out(node):
     assert node.ask("GET", PATH).body == b"1"
 
 
-def test_below_level_2_they_are_ordinary_keys(node):
-    node.view.level = 1
-    assert listed(node) == ["A", STORED, "z"]
-
-
 def test_a_watch_sees_them_only_under_their_prefix(node):
     outside, inside = (node.ask("GET", f"/v1/watch?prefix={prefix}") for prefix in ("", "_etcd/"))
     node.call("Put", key=b"app/1")
@@ -59,7 +54,11 @@ def test_they_are_read_with_their_grant_and_never_written(node):
     assert node.ask("GET", PATH, **as_user("ann")).body == b"1"
     assert node.problem(node.ask("GET", PATH, **as_user("bob")), 403, "denied")["grant"] == "etcd-read app/1"
     for user in ("root", "ann"):
-        for method, target in (("PUT", PATH), ("DELETE", PATH), ("DELETE", "/v1/kv?prefix=_etcd/&confirm=*")):
+        for method, target in (
+            ("PUT", PATH),
+            ("DELETE", PATH),
+            ("DELETE", f"/v1/kv?prefix={STORED}&confirm=*"),
+        ):
             assert node.ask(method, target, **as_user(user)).content["reserved"] == "_etcd/"
     for more in ({"deletes": [b"app/1"]}, {"source_revision": 99}):
         assert (
@@ -82,20 +81,17 @@ def test_an_import_with_a_bad_key_writes_nothing(item, status):
     assert node.call("Range", **ALL).count == 0
 
 
-def test_a_client_that_knows_only_format_1_is_refused_while_there_are_keys(node):
-    assert "format" not in EtcdNode().ask("POST", "/v1/backup?format=2").content
-    assert node.ask("POST", "/v1/backup?format=4").content["format"] == 3
-    assert "backup format 2" in node.problem(node.ask("POST", "/v1/backup"), 501, "unsupported")["detail"]
-    node.call("DeleteRange", **ALL)
-    assert "format" not in node.ask("POST", "/v1/backup").content
+@pytest.mark.parametrize("query", ["", "?format=1", "?format=2", "?format=4"])
+def test_every_backup_has_format_3(node, query):
+    assert node.ask("POST", f"/v1/backup{query}").content["format"] == 3
 
 
 @pytest.mark.parametrize("is_known", [True, False])
 def test_a_backup_and_an_import_find_the_keys_after_a_split(node, is_known):
     node.router.split(8, is_known=is_known)
     assert node.ask_msgpack("POST", "/v1/etcd/import", {"items": [[b"b", b""]]}).status == 200
-    cut = node.ask("POST", "/v1/backup?format=2").content
-    assert (cut["format"], len(cut["shards"]), node.call("Range", **ALL).count) == (2, 8, 2)
+    cut = node.ask("POST", "/v1/backup").content
+    assert (cut["format"], len(cut["shards"]), node.call("Range", **ALL).count) == (3, 8, 2)
 
 
 LEASE = b"{etcd}0000000000000007"
@@ -139,7 +135,7 @@ def test_restored_keys_have_their_revisions_and_go_on_from_there():
     # A late copy of the step must not bring the key back.
     assert step(node, "etcd", restore_id, rows=ROWS).status == 503
     shard = node.etcd.service.space.shard
-    target = f"/v1/backup/{shard}?revision={REVISION}&format=2"
+    target = f"/v1/backup/{shard}?revision={REVISION}"
     page = msgpack.unpackb(node.ask("GET", target, accept="application/msgpack").body)
     assert page["items"] == [[key, value, None, lease, None, *rest] for key, value, lease, *rest in ROWS[:2]]
 

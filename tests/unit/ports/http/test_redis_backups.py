@@ -9,7 +9,6 @@ import pytest
 from kvstore.ports.redis.engine import layout
 from kvstore.store.redis.space import EVENT_SETTINGS
 from tests.support.api_node import ApiNode
-from tests.support.shares import few_rows
 from tests.unit.ports.http.restore_calls import REVISION, done, step
 
 DB3 = b"_redis/{db3}/"
@@ -33,8 +32,8 @@ def restored(*steps):
 def backed_up(node):
     """Maps each key to its value and to whether it has a deadline."""
     found = {}
-    for shard in node.ask("POST", "/v1/backup?format=2").content["shards"]:
-        target = f"/v1/backup/{shard['id']}?revision={shard['revision']}&format=2"
+    for shard in node.ask("POST", "/v1/backup").content["shards"]:
+        target = f"/v1/backup/{shard['id']}?revision={shard['revision']}"
         page = msgpack.unpackb(node.ask("GET", target, accept="application/msgpack").body)
         found |= {key: (value, due is not None) for key, value, _, _, due in page["items"]}
     return found
@@ -49,30 +48,13 @@ def test_a_backup_has_the_setting_for_key_events():
     assert backed_up(restored([[EVENT_SETTINGS[3], b"1 xE", None]])) == {EVENT_SETTINGS[3]: (b"1 xE", False)}
 
 
-def test_a_client_that_knows_only_format_1_is_refused_while_there_are_records():
-    node = restored([STRING])
-    assert node.ask("POST", "/v1/backup?format=2").content["format"] == 2
-    refusal = node.problem(node.ask("POST", "/v1/backup"), 501, "unsupported")
-    assert "keys of the Redis port, which need backup format 2" in refusal["detail"]
-    assert "format" not in restored([PUBLISHED]).ask("POST", "/v1/backup").content
-
-
 def test_a_collection_that_expired_during_an_earlier_attempt_does_not_return():
     assert list(backed_up(restored([DROPPED], [COLLECTION]))) == [DROPPED[0]]
 
 
 @pytest.mark.parametrize(
-    ("name", "row"),
-    few_rows(
-        [
-            ("redis", [b"plain", b"", None]),
-            ("redis", [b"_redis/{db16}/k", b"", None]),
-            ("redis", [STRING[0], b"\0", 0]),
-            ("keys", [STRING[0], b"a user's value in an older backup", None, None, None]),
-        ],
-        2,
-    ),
+    "row", [[b"plain", b"", None], [b"_redis/{db16}/k", b"", None], [STRING[0], b"\0", 0]]
 )
-def test_a_row_outside_the_redis_databases_is_refused(name, row):
+def test_a_row_outside_the_redis_databases_is_refused(row):
     node = ApiNode()
-    assert step(node, name, done(node, "begin", revision=REVISION)["id"], rows=[row]).status == 400
+    assert step(node, "redis", done(node, "begin", revision=REVISION)["id"], rows=[row]).status == 400

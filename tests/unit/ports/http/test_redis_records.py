@@ -45,17 +45,11 @@ def test_asking_for_them_is_refused(node):
         node.ask("GET", PATH),
         node.ask("GET", f"{PATH}?wait=1s", if_none_match='"1"'),
         node.ask("PUT", PATH),
-        node.ask("GET", "/v1/kv?prefix=_redis/"),
-        node.ask("GET", "/v1/watch?prefix=_redis/"),
-        node.ask("GET", "/v1/watch?key=_redis/a"),
+        node.ask("GET", "/v1/kv?prefix=_redis/{db0}/"),
+        node.ask("GET", "/v1/watch?prefix=_redis/{db0}/"),
+        node.ask("GET", f"/v1/watch?key={STORED}"),
         node.ask_json("POST", "/v1/batch", {"ops": [{"op": "get", "key": STORED}]}),
         node.ask_json("POST", "/v1/txn", {"then": [{"op": "get", "key": STORED}]}),
         node.ask_json("POST", "/v1/txn", {"if": [{"key": STORED, "revision": {"eq": 0}}]}),
     ]
     assert [(reply.status, reply.content.get("reserved")) for reply in replies] == [(400, "_redis/")] * 9
-
-
-def test_below_level_2_they_are_ordinary_keys(node):
-    node.view.level = 1
-    assert listed(node) == ["A", STORED, "z"]
-    assert node.ask("GET", PATH).body == b"1"
