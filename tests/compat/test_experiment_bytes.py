@@ -1,4 +1,4 @@
-"""The stored form of an experiment, which the programs of all releases read."""
+"""Experiments that were stored with approximations beside their definition are still read."""
 
 import msgspec
 
@@ -15,6 +15,5 @@ STORED = (
 )
 
 
-def test_an_experiment_of_level_3_is_stored_with_a_form_for_each_level():
-    assert msgspec.json.encode(stored.normalize(DOCUMENT)) == STORED
+def test_the_definition_is_read_and_the_approximations_are_not():
     assert stored.as_written(msgspec.json.decode(STORED)) == DOCUMENT | {"traffic": "100%", "hash": "fnv1a"}

@@ -1,8 +1,8 @@
 """Golden bytes of every peer message and of the identity file.
 
 If a golden line changes, two releases no longer understand each other: raise `PROTOCOL`, or append fields
-instead. KV_REWRITE_GOLDEN=1 rewrites the file, except the lines that an earlier release wrote with fewer
-fields. Those lines are only decoded; `test_grown_bytes.py` has their current encoding.
+instead. KV_REWRITE_GOLDEN=1 rewrites the file, except the lines that lack
+optional fields. Those lines are only decoded; `test_grown_bytes.py` has their current encoding.
 """
 
 from pathlib import Path
@@ -34,7 +34,7 @@ def test_a_message_is_written_as_the_golden_bytes_and_read_from_them(sample: obj
     assert decode(bytes.fromhex(golden()[name])) == [sample]
 
 
-def test_the_identity_file_of_the_first_release_is_read() -> None:
+def test_the_identity_file_of_format_1_is_read() -> None:
     assert decode_identity(bytes.fromhex(golden()["Identity"]), "identity") == IDENTITY
 
 

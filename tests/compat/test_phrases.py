@@ -1,4 +1,4 @@
-"""The words that earlier releases write into their messages and files, or look for in ours."""
+"""The words that nodes store, or read in each other's messages."""
 
 import ast
 from pathlib import Path
@@ -6,24 +6,11 @@ from pathlib import Path
 import pytest
 
 from kvstore import phrases
-from kvstore.core.wire.peer import Refusal
 from kvstore.ports import redis
-from kvstore.types import NodeId
 
 RELEASED = {
     "DISPUTED": "no majority of the replicas agrees",
-    "RECOVER": "recover",
-    "RUN_OUT": "has run out",
-    "MIB_FREE": "({} MiB free",
-    "ONLY_DELETES": "only deletes",
     "OTHERS_TAKE": "other nodes take",
-    "DISK_FULL": "the disk is full",
-    "NOT_COPIED": "cannot be copied",
-    "SPLITS_STALLED": "no split has advanced",
-    "EXPIRED": "has expired",
-    "NOT_YET_VALID": "is not valid yet",
-    "A_LEADER": "a leader",
-    "RUNS_TWICE": "node {} runs twice",
     "ADMIN_PORT": "admin port",
     "HOLD_RAN_OUT": "the hold ran out: its worker died or lost the network",
     "WRONG": "its records are not those of a majority",
@@ -44,19 +31,6 @@ def test_every_phrase_is_as_it_was_released() -> None:
     assert {
         name: words for name, words in vars(phrases).items() if name.isupper() and name[0] != "_"
     } == RELEASED
-
-
-@pytest.mark.parametrize(
-    ("refusal", "is_second"),
-    [
-        (Refusal("node n1 runs twice: at a:1, and as a second process at b:1"), True),
-        (Refusal("node n1 is not known to this node"), False),
-        (Refusal("reworded", runs_twice=True), True),
-        (Refusal("node n1 runs twice as fast", runs_twice=False), False),
-    ],
-)
-def test_the_words_of_a_refusal_count_only_without_its_flag(refusal: Refusal, is_second: bool) -> None:
-    assert refusal.is_for_second_process(NodeId("n1")) == is_second
 
 
 @pytest.mark.parametrize(

@@ -135,9 +135,6 @@ class InstantRouter:
     def level(self) -> int:
         return SUPPORTED
 
-    def may_ask(self, query: type[Query]) -> bool:
-        return True
-
     def clock_of(self, shard: ShardId) -> int | None:
         return self.clock_ms if self.knows_clocks else None
 
@@ -240,10 +237,6 @@ class InstantRouter:
             raise AssertionError(f"the API has let a malformed command through: {error}") from error
         identity, ops = commands.decode(command)
         assert call.identified == (identity is not None or all(map(_is_repeatable, ops)))
-        if identity is not None and call.shard < self.shard_map.founding:
-            assert isinstance(identity.indexes, int), (
-                "a founding shard may be on a node of an earlier release"
-            )
         self.calls.append(("write", call.shard, commands.decode(command)))
         self.deadlines.append(call.deadline)
         self._run(call, lambda: self._apply(call.shard, command))

@@ -9,9 +9,9 @@ import pytest
 from tests.support.pods import CHART
 
 
-def refusal(pods, reason=None, *, replicas=3, ready_count=0, has_token=True):
+def refusal(pods, reason=None, *, replicas=3, ready_count=0, has_token=True, level=8):
     """`pods` has + for a ready pod, - for an unready and x for a silent one. Without a `reason`, the nodes
-    lack the route can-stop."""
+    do not answer can-stop."""
     script, waits = runpy.run_path(str(CHART / "files" / "check.py")), []
     script["upgrade"].__globals__["time"] = SimpleNamespace(monotonic=lambda: sum(waits), sleep=waits.append)
     nodes = [{"id": f"n{n}", "client": f"kv-{n}.nodes:7401", "state": "member"} for n in range(len(pods))]
@@ -20,6 +20,8 @@ def refusal(pods, reason=None, *, replicas=3, ready_count=0, has_token=True):
         def get(self, pod, path, *_):
             if path == "/readyz":
                 return {"+": 200, "-": 503, "x": 0}[pods[pod]], b""
+            if path == "/v1/routes":
+                return 200, json.dumps({"feature_level": level})
             if path == "/v1/nodes":
                 return 200 if has_token else 401, json.dumps({"nodes": nodes})
             return 200 if reason else 404, json.dumps({"shards": [{"reason": reason, "detail": reason}]})
@@ -47,6 +49,7 @@ def test_an_upgrade_that_makes_nothing_worse_goes_through(pods, reason):
     [
         ("+x+", {"reason": "no_majority"}, "a shard needs kv-2"),
         ("+++", {"reason": "changing"}, "a shard needs kv-0"),
+        ("+++", {"level": 7}, "delete all pods together"),
         ("-++", {}, "kv-0 is not ready"),
         ("x++", {"has_token": False}, "kv-0 is not ready"),
         ("xxx", {"ready_count": 3}, "reaches no pod"),

@@ -39,7 +39,8 @@ def test_alerts_name_only_metrics_and_labels_that_a_node_has() -> None:
     for rule in rules:
         used = set(re.findall(r"\$labels\.(\w+)", rule["annotations"]["summary"]))
         of = [known[name].label_names for name in known if name in rule["expr"]]
-        assert used - {"instance", "job"} <= {label for names in of for label in names}, rule["alert"]
+        made = set(re.findall(r'label_replace\(\w+, "(\w+)"', rule["expr"]))
+        assert used - made - {"instance", "job"} <= {label for names in of for label in names}, rule["alert"]
 
 
 @pytest.mark.slow

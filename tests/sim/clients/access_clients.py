@@ -53,7 +53,6 @@ class AccessClient(Caller):
         self._send("PUT", f"/v1/users/{name}", {"roles": [], "tokens": hashes(token)}, made)
 
     def _has_changed(self, outcome: Outcome, response: Response | None) -> None:
-        # A 501 means that a rolling upgrade is under way, and users are not supported yet.
         self.made += response is not None and response.status == 200
         self.finished()
 

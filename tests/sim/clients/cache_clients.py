@@ -37,8 +37,8 @@ def is_declined(response: Response) -> bool:
 
 
 def has_no_cache(response: Response) -> bool:
-    """Whether a rolling upgrade is under way, or the cache has not been created yet."""
-    return response.status == 501 or (response.status == 404 and parse(response.body)["code"] == "not-found")
+    """Whether the cache has not been created yet."""
+    return response.status == 404 and parse(response.body)["code"] == "not-found"
 
 
 class CacheClient(Caller):

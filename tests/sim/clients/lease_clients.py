@@ -74,9 +74,8 @@ class LeaseClient(Caller):
         def done(outcome: Outcome, response: Response | None) -> None:
             if response is not None and response.status in (404, 412) and kind != "look":
                 outcome = "conflict"
-            elif response is not None and response.status in (409, 501):
-                # Another transaction held the keys, or the feature level is too low. An earlier attempt may
-                # still have been applied.
+            elif response is not None and response.status == 409:
+                # Another transaction held the keys. An earlier attempt may still have been applied.
                 outcome = "unknown" if attempt.was_unknown else "refused"
             result = answered(response) if outcome == "ok" and response is not None else None
             for operation in operations:

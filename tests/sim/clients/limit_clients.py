@@ -47,9 +47,6 @@ class LimitClient(Caller):
             operation.argument["has_copies"] = attempt.number + attempt.copies > 1
             if not self.is_identified:
                 operation.argument["undone"] = attempt.refusal_count
-            if response is not None and response.status == 501:
-                # A rolling upgrade is under way. A late duplicate may be charged after it.
-                outcome, response = "unknown" if attempt.was_unknown else "refused", None
             self._record(operation, outcome, response)
 
         body = json.dumps({**who, "cost": cost}).encode()

@@ -65,9 +65,7 @@ class LockClient(Caller):
 
     def _acquired(self, operation: Operation, outcome: Outcome, response: Response | None) -> None:
         if response is None or response.status != 200:
-            # Below feature level 3 a semaphore gets 501.
-            refusals = (404, 409, 501) if self.permits > 1 else (404, 409)
-            assert response is None or response.status in refusals, response
+            assert response is None or response.status in (404, 409), response
             self._complete(operation, outcome if response is None else "conflict")
             self.finished()
             return

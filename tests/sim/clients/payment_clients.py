@@ -71,7 +71,7 @@ class PaymentClient(Caller):
 
     def _post(self, target: str, body: bytes = b"", then: Callable[[Any], None] | None = None) -> None:
         def done(_: Outcome, response: Response | None) -> None:
-            assert response is None or response.status in (200, 204, 404, 409, 501), response
+            assert response is None or response.status in (200, 204, 404, 409), response
             if then is not None and response is not None and response.status == 200:
                 then(parse(response.body))
             else:

@@ -99,10 +99,8 @@ class QueueClient(Caller):
         def done(outcome: Outcome, response: Response | None) -> None:
             result = None
             if response is not None:
-                assert response.status in (200, 201, 204, 404, 501), response
-                if response.status == 501:
-                    outcome = "unknown" if attempt.was_unknown else "refused"
-                elif kind in _ACTIONS:
+                assert response.status in (200, 201, 204, 404), response
+                if kind in _ACTIONS:
                     result = response.status == 200
                 elif response.status == 404:
                     outcome = "conflict"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from random import Random
 
 from chaos.history import History, Outcome
@@ -24,13 +23,8 @@ class StaleClient(Client):
         self._reads: list[tuple[float, int, str]] = []
         """A time at which each answer claims to have been current, its count, and its description."""
         self._wrong: list[str] = []
-        self._dated_since = math.inf
-        """Below feature level 6, an age leaves out the time on the link. Only its bound is checked then."""
 
     def ask_next(self) -> None:
-        dated_count = sum(each.node.features.has_dated_messages for each in self.cluster.processes.values())
-        if dated_count == len(self.cluster.machines):
-            self._dated_since = min(self._dated_since, self.world.now)
         if self.rng.random() < 0.35:
             super().ask_next()
             return
@@ -62,7 +56,6 @@ class StaleClient(Client):
             f"{what} misses a write of {min(missed):.3f}"
             for current_at, count, what in self._reads
             if (missed := [at for at, value in increments if value > count and self._due_at(at) < current_at])
-            and min(missed) > self._dated_since
         ]
 
     def _due_at(self, written_at: float) -> float:

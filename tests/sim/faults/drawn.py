@@ -13,7 +13,6 @@ from collections.abc import Callable
 from random import Random
 from typing import Any
 
-from kvstore import levels
 from kvstore.base.runtime.protocols import Lane
 from kvstore.core.raft import NotLeader, ProposalDropped
 from kvstore.core.raft.membership import Change
@@ -606,11 +605,7 @@ class Faults:
     def _mends_itself(self, process: Process) -> bool:
         """Whether the settings let the cluster replace a lost replica by itself within the run."""
         placement = self.cluster.config.placement
-        return (
-            process.node.features.has(levels.MOVES)
-            and placement.moves_max > 0
-            and placement.replace_s < HEALED_S
-        )
+        return placement.moves_max > 0 and placement.replace_s < HEALED_S
 
     def _is_joining(self, shard: ShardId, name: NodeId) -> bool:
         unfinished = self._unfinished(shard)

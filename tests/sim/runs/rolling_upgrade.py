@@ -1,4 +1,4 @@
-"""Rolling upgrades during the faults. Some runs begin with a release of an earlier feature level. Its
+"""Rolling upgrades during the faults. Some runs begin with the previous release. Its
 nodes are upgraded one by one and sometimes rolled back, and finally the cluster's level is raised.
 
 `ReleaseWatch` checks that a node of the old release receives nothing that it could not read.
@@ -15,12 +15,12 @@ from kvstore.base.runtime.protocols import Lane
 from kvstore.core.raft.messages import NORMAL, AppendRequest
 from kvstore.core.wire import peer
 from kvstore.errors import Unsupported
-from kvstore.node.features import NODE_PREFIX, SUPPORTED, Features
-from kvstore.types import META_SHARD, LogIndex, NodeId
+from kvstore.levels import OLDEST
+from kvstore.node.features import SUPPORTED, Features
+from kvstore.types import META_SHARD, NodeId
 from tests.sim.faults.drawn import Faults
 from tests.sim.runs.aim import Aim
 from tests.sim.world.cluster import Process
-from tests.support.packed_queries import ask_packed
 
 SHARE = 0.3
 """Share of the runs that have a rolling upgrade."""
@@ -36,10 +36,9 @@ class RollingUpgrade:
         self._rng = rng
         self.is_on = aim.has("upgrade", by_seed=rng.random() < SHARE)
         self._is_founded = self._upgrades_all = self._is_upgraded = False
-        self._old_level = rng.randrange(SUPPORTED) if self.is_on else SUPPORTED
         if self.is_on:
             for machine in self._cluster.machines.values():
-                machine.supported = self._old_level
+                machine.supported = OLDEST
 
     def begin(self, fault_s: float) -> None:
         """Mix the releases during the first half of the faults, then finish the upgrade."""
@@ -52,7 +51,7 @@ class RollingUpgrade:
         """Choose the release to start. If the data directory refuses the old one, a later start retries."""
         if self._is_founded:
             goes_back = not self._faults.is_healing and self._rng.random() < BACK_SHARE
-            self._cluster.machines[name].supported = self._old_level if goes_back else SUPPORTED
+            self._cluster.machines[name].supported = OLDEST if goes_back else SUPPORTED
 
     def _upgrade_all(self) -> None:
         self._upgrades_all = True
@@ -98,25 +97,13 @@ class ReleaseWatch:
         if supported == SUPPORTED:
             return
         above = Features(supported)
-        above.rise(supported)
         host = process.node.host
         on_frame, who = host.on_frame, f"{process.name}, of level {supported},"
-        looked_at = LogIndex(0)
 
         def received(source: NodeId, lane: Lane, frame: bytes) -> None:
-            nonlocal looked_at
             for message in peer.decode(frame):
                 self._check_message(above, message, f"{who} gets")
             on_frame(source, lane, frame)
-            meta = host.replicas.get(META_SHARD)
-            if (
-                NODE_PREFIX in above.barred_meta_keys
-                and meta is not None
-                and meta.machine.applied > looked_at
-            ):
-                looked_at = meta.machine.applied
-                if ask_packed(meta.machine, ["scan", *_NODES, {}])[0]:
-                    self._fail(f"{who} has records that it does not know")
 
         host.on_frame = received  # type: ignore[method-assign]
 
@@ -127,12 +114,6 @@ class ReleaseWatch:
     def _check_message(self, above: Features, message: peer.PeerMessage, who: str) -> None:
         if type(message) in above.barred_messages:
             self._fail(f"{who} a {type(message).__name__}")
-        if (
-            isinstance(message, peer.RaftMessages)
-            and message.promise_ms is not None
-            and not above.has_short_promises
-        ):
-            self._fail(f"{who} the length of a promise")
         try:
             if isinstance(message, peer.ForwardWrite):
                 above.check_command(message.command, is_meta=message.shard == META_SHARD)
@@ -152,6 +133,3 @@ class ReleaseWatch:
                 if entry.kind == NORMAL:
                     for command in msgspec.msgpack.decode(entry.payload)[1:]:
                         above.check_command(msgspec.msgpack.encode(command), is_meta=is_meta)
-
-
-_NODES = (NODE_PREFIX, NODE_PREFIX[:-1] + b"0")

@@ -47,7 +47,7 @@ FULL_LENGTH_CORPUS = {
     1821: "the wait for a change ignored that four copies of the meta shard share a limit of 100 kB/s",
     1823: "the wait for a drained node ignored that its 16.5 MB take 165 s at that limit",
     4164009: "the simulator's pauses of apply kept a new replica from catching up",
-    4164095: "undated appends that arrived after the upgrade to level 6 made a stale read seem younger",
+    4164095: "undated appends made a stale read seem younger",
     4164493: "a fault gave a voter its vote back after the balancer had planned without it",
 }
 """Seeds that once failed with the whole fault phase."""

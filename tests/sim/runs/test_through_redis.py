@@ -141,12 +141,3 @@ def test_a_multi_carries_each_source_once() -> None:
     calls = multi(*[f"EVALSHA {sha.decode().upper()} 0"] * 200, f"EVALSHA {'0' * 40} 0")
     counts = b"".join(b":%d\r\n" % count for count in range(1, 201))
     assert script.say(N2, calls, 1).startswith(b"*201\r\n" + counts + b"-NOSCRIPT")
-
-
-def test_below_level_3_a_multi_whose_scripts_are_too_large_together_fails_alone(monkeypatch) -> None:
-    script = RedisScript(redis={"write_bytes_max": 200_000})
-    monkeypatch.setattr(type(script.process(N2).api.service.backend.view), "feature_level", lambda _: 2)
-    sha = script.say(N1, [b"SCRIPT", b"LOAD", b"return 1" + b" " * 100_000])[5:45].decode()
-    call = f"EVALSHA {sha} 0"
-    before, refused, after = script.replies(script.begin(N2, call, multi(*[call] * 10), "INCR n", database=1))
-    assert (before, b"write_bytes_max" in refused, after) == (b":1\r\n", True, b":1\r\n")

@@ -6,7 +6,6 @@ from typing import Any
 
 import msgspec
 
-from kvstore.node.features import SUPPORTED
 from kvstore.types import NodeId
 from tests.sim.checks.at_rest import unrest
 from tests.sim.checks.durability import Durability
@@ -22,12 +21,11 @@ REST_S = 25.0
 class Machines(Script):
     """Founds a cluster with these numbers of cores, and writes some keys."""
 
-    def __init__(self, *counts: int, shards: int = 2, level: int = SUPPORTED, seed: int = 2) -> None:
+    def __init__(self, *counts: int, shards: int = 2, seed: int = 2) -> None:
         super().__init__(nodes=len(counts), shards=shards, edit=quick, seed=seed)
         self.cluster.on_process = Durability(self.violations).watch
         self.of = {name: Supervisor(self.cluster, name, self.try_to_start) for name in self.cluster.machines}
-        for (name, supervisor), count in zip(self.of.items(), counts, strict=True):
-            self.cluster.machines[name].supported = level
+        for supervisor, count in zip(self.of.values(), counts, strict=True):
             supervisor.restart(count)
         self.run_until(self.cluster.has_all_leaders, 15.0, "every shard has a leader")
         self.written = self.fill(N1, 8)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import Any, get_args
+import textwrap
+from pathlib import Path
+from typing import get_args
 
 import pytest
 
@@ -11,6 +12,7 @@ from kvstore.core.raft.messages import Message
 from kvstore.core.wal import Record
 from kvstore.core.wire.peer import PeerMessage
 from kvstore.errors import Unsupported
+from kvstore.levels import OLDEST
 from kvstore.node import features
 from kvstore.node.features import LEVELS, NODE_PREFIX, SUPPORTED, Features
 from kvstore.store import commands, queries
@@ -18,23 +20,23 @@ from kvstore.store.kv.ops import PutOptions, RangeOptions
 from kvstore.store.ops import OPS
 from kvstore.store.txn import ops as txn_commands
 
-
-def rows(part: str) -> list[Any]:
-    return [row for level in LEVELS for row in getattr(level, part)]
+AT_OLDEST = Path(__file__).with_name("at_oldest_level.txt")
 
 
-@pytest.mark.parametrize(
-    ("part", "known"),
-    [
-        ("messages", (*get_args(PeerMessage), *get_args(Message))),
-        ("ops", (*OPS, txn_commands.GET, *PutOptions.__annotations__, *RangeOptions.__annotations__)),
-        ("queries", queries.QUERIES),
-        ("records", get_args(Record)),
-    ],
-)
-def test_whatever_is_sent_or_written_stands_once_in_the_table(part: str, known: Iterable[Any]) -> None:
-    """A new message or record needs a new level, because released versions do not know it."""
-    assert sorted(map(str, rows(part))) == sorted(map(str, known))
+def test_whatever_the_previous_release_does_not_know_has_a_level() -> None:
+    """Do not add lines to the file: give a new message, op, query or record the newest level."""
+    known = {
+        "messages": (*get_args(PeerMessage), *get_args(Message)),
+        "ops": (*OPS, txn_commands.GET, *PutOptions.__annotations__, *RangeOptions.__annotations__),
+        "queries": queries.QUERIES,
+        "records": get_args(Record),
+    }
+    lines = []
+    for part, all_of_it in known.items():
+        barred = getattr(Features(), f"barred_{part}")
+        names = sorted(str(getattr(each, "__name__", each)) for each in all_of_it if each not in barred)
+        lines += textwrap.wrap(" ".join(names), 110, initial_indent=f"{part}: ", subsequent_indent="  ")
+    assert "\n".join(lines) + "\n" == AT_OLDEST.read_text()
 
 
 def test_everything_of_this_release_may_be_used_at_its_own_level() -> None:
@@ -48,30 +50,30 @@ def test_everything_of_this_release_may_be_used_at_its_own_level() -> None:
 
 def test_the_level_rises_to_what_the_release_supports_and_never_falls() -> None:
     levels = []
-    mine = Features(1)
+    mine = Features()
     mine.on_rise.append(lambda: levels.append(mine.level))
-    for level in (0, 2, 1, 0, 1):
+    for level in (OLDEST, SUPPORTED + 1, SUPPORTED, OLDEST, SUPPORTED):
         mine.rise(level)
-    assert (mine.level, levels) == (1, [1])
+    assert (mine.level, levels) == (SUPPORTED, [SUPPORTED])
 
 
-def test_no_node_has_a_record_in_the_meta_shard_below_level_1() -> None:
+def test_a_record_of_the_meta_shard_waits_for_its_level(coming: Features) -> None:
     record = commands.encode(None, [commands.put(NODE_PREFIX + b"n1", b"{}")])
     other = commands.encode(None, [commands.put(b"level", b"1"), commands.expire(1, 1)])
-    mine = Features()
+    mine = coming
     with pytest.raises(Unsupported, match="run `kvctl cluster upgrade`"):
         mine.check_command(record, is_meta=True)
     mine.check_command(record)
     mine.check_command(other, is_meta=True)
-    mine.rise(1)
+    mine.rise(SUPPORTED)
     mine.check_command(record, is_meta=True)
 
 
 @pytest.fixture
 def coming(monkeypatch: pytest.MonkeyPatch) -> Features:
     """Simulates a level that has neither increments nor TTLs yet."""
-    later = features.Level("9.9", ops=(commands.INCR, "ttl_ms"), queries=("scan",))
-    monkeypatch.setattr(features, "LEVELS", (LEVELS[0], later))
+    later = features.Level("9.9", ops=(commands.INCR, "ttl_ms"), queries=("scan",), meta_keys=(NODE_PREFIX,))
+    monkeypatch.setitem(LEVELS, SUPPORTED, later)
     return Features()
 
 

@@ -14,6 +14,7 @@ import pytest
 
 import kvstore.store
 from kvstore.errors import InvalidArgument
+from kvstore.levels import OLDEST
 from kvstore.node.features import SUPPORTED
 from kvstore.store import commands, queries
 from kvstore.store.kv.queries import GetNewest
@@ -39,7 +40,7 @@ def tagged(base: Any) -> Iterator[Any]:
 def test_every_op_has_its_own_spec_and_a_function_that_applies_it() -> None:
     assert set(tagged(BaseOp)) == {op.shape for op in OPS.values()} | {Get}
     for shape in tagged(BaseOp):
-        assert 0 <= vars(shape)["SPEC"].level <= SUPPORTED
+        assert OLDEST <= vars(shape)["SPEC"].level <= SUPPORTED
 
 
 OUTSIDE_OF_QUOTAS = {
@@ -63,7 +64,7 @@ def test_every_op_that_may_add_data_declares_what_it_puts() -> None:
 def test_every_query_is_registered_and_has_its_methods() -> None:
     assert set(tagged(Query)) == {*QUERIES.values(), GetNewest}
     for shape in QUERIES.values():
-        assert 0 <= vars(shape)["LEVEL"] <= SUPPORTED
+        assert OLDEST <= shape.LEVEL <= SUPPORTED
         assert shape.answer is not Query.answer or shape.answer_in is not Query.answer_in
         if issubclass(shape, WaitingQuery):
             assert shape.topics is not WaitingQuery.topics
@@ -96,9 +97,7 @@ def test_the_ops_of_released_versions_run_where_they_always_did() -> None:
     """Replicas of different releases must refuse the same entries."""
 
     def refused(state: Runs) -> set[int]:
-        return {
-            code for code, op in OPS.items() if state not in op.shape.SPEC.runs and op.shape.SPEC.level < 2
-        }
+        return {code for code, op in OPS.items() if state not in op.shape.SPEC.runs and code <= 35}
 
     assert refused(Runs.IN_RESTORE) == {1, 2, 3, 4, 7, 9, 16, 17, 24}
     assert refused(Runs.IN_RECOVERY) == refused(Runs.IN_RESTORE) | {18, 19, 20}

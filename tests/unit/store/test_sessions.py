@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvstore.errors import InvalidArgument
 from kvstore.store import CommandResult, StoreLimits, commands, sessions
 from kvstore.store.commands import RequestIdentity
-from kvstore.store.request_identity import PRINCIPAL_BYTES_MAX, borrower, name_of, named
+from kvstore.store.request_identity import BORROWER, PRINCIPAL_BYTES_MAX, name_of, named
 from kvstore.store.results import IDENTITY_MISMATCH, SESSION_CAP, SESSION_UNKNOWN
 from tests.support.tablets import MakeTablet, Tablet, make_engines
 
@@ -252,7 +252,7 @@ def test_free_room_is_lent_and_a_share_stays_for_the_others(make_tablet: MakeTab
     tablet = make_tablet(limits=StoreLimits(sessions_bytes_max=16_000, session_share_bytes_max=4_000))
 
     def accepted(users):
-        callers = [(f"{user}{each}", borrower(user, "10.0.0.1")) for each in range(100) for user in users]
+        callers = [(f"{user}{each}", BORROWER + user.encode()) for each in range(100) for user in users]
         return sum(codes(incr_as(tablet, 1, name.encode(), principal=who)) == [0] for name, who in callers)
 
     first = accepted(greedy)
@@ -266,7 +266,7 @@ def test_only_a_named_caller_gets_the_reserve_and_the_holders_name(make_tablet: 
     for number in range(40):
         incr_as(tablet, 1, b"%d" % number, principal=named("ann@::1"))
     tablet.reopen()
-    assert incr_as(tablet, 1, b"a", principal=borrower("bob", "::1")).results == [[SESSION_CAP]]
+    assert incr_as(tablet, 1, b"a", principal=BORROWER + b"bob").results == [[SESSION_CAP]]
     assert codes(incr_as(tablet, 1, b"b", principal=named("bob@::1"))) == [0]
     assert incr_as(tablet, 1, b"c", principal=named("bob@::1")).results[0][:2] == [SESSION_CAP, "ann@::1"]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from unittest.mock import patch
 
-from kvstore import levels
-from kvstore.node.features import SUPPORTED
+from kvstore.node.leases.expiry import Expiry
 from kvstore.node.leases.renewals import Renewals
 from kvstore.node.replication.line import Missed
 from kvstore.node.replication.overload import Overload
+from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.succession import Succession
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim, sick
@@ -21,7 +21,7 @@ WAITS = "wait for the backlog"
 
 @planted(0, "followers do not report their apply delay", aim=sick("slow_apply"), sign=WAITS)
 def apply_delay_not_reported() -> Iterator[None]:
-    with patch.object(levels, "APPLY_DELAYS", SUPPORTED + 1):
+    with patch.object(Succession, "report_ms", lambda self, follower: 0):
         yield
 
 
@@ -38,7 +38,12 @@ def slow_leader_stays() -> Iterator[None]:
     sign="still has its hold",
 )
 def expiry_waits_for_backlog() -> Iterator[None]:
-    with patch.object(levels, "EXPIRY_IN_BACKLOGS", SUPPORTED + 1):
+    is_due = Expiry._is_due
+
+    def only_when_all_is_applied(self: Expiry, replica: Replica, now: float) -> bool:
+        return replica.machine.applied >= replica.committed_until and is_due(self, replica, now)
+
+    with patch.object(Expiry, "_is_due", only_when_all_is_applied):
         yield
 
 

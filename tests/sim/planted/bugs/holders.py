@@ -6,13 +6,12 @@ from collections.abc import Iterator
 from typing import Any
 from unittest.mock import patch
 
-from kvstore import levels
 from kvstore.client import coordination
 from kvstore.client.base.coordination import BaseRenewer
 from kvstore.client.transport.exchange import Sleep
-from kvstore.node.features import SUPPORTED
 from kvstore.node.replication import outage_meter
 from kvstore.node.replication.outage_meter import OutageMeter
+from kvstore.service.coordination.locks import Taking
 from kvstore.store import outages
 from kvstore.store.locks.queue import Queue
 from kvstore.store.queues.layout import Hold
@@ -96,7 +95,9 @@ def loss_releases_the_hold() -> Iterator[None]:
 
 @planted(0, "an outage extends a request's wait", aim=_aim("impatient", "long_outage"), sign="had given up")
 def outage_extends_a_wait() -> Iterator[None]:
-    with patch.object(levels, "TIMED_WAITS", SUPPORTED + 1):
+    with patch.object(
+        Taking, "_is_timed", property(lambda self: False, lambda self, value: None), create=True
+    ):
         yield
 
 

@@ -7,6 +7,7 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.node.boot import identity
 from kvstore.node.features import Features
 from tests.sim.planted.plant import planted
@@ -18,20 +19,17 @@ FEATURE_LEVELS = "tests/sim/stories/membership/test_feature_levels.py::"
     2,
     "a node uses new features as soon as it supports them, whatever the others run",
     shown_by=FEATURE_LEVELS + "test_upgraded_nodes_write_nothing_new_while_one_node_is_old",
-    sign="that it does not know",
+    sign="gets a ShardReports",
 )
 def levels_ignored() -> Iterator[None]:
-    bar = Features._bar
+    init = Features.__init__
 
-    def forget_others(self: Features) -> None:
-        bar(self)
-        if self.supported:
-            self.barred_meta_keys = ()
+    def at_own_level(self: Features, *given: int) -> None:
+        init(self, *given)
+        if self.supported > levels.OLDEST:
+            self.barred_messages = frozenset()
 
-    with (
-        patch.object(Features, "_bar", forget_others),
-        patch.object(Features, "has", lambda self, level: self.supported >= level),
-    ):
+    with patch.object(Features, "__init__", at_own_level):
         yield
 
 

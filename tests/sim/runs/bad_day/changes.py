@@ -41,7 +41,7 @@ class Changes:
             return
         joins = [day.join] * day.has("join", 0.75) * (2 if day.loses_all_replicas else rng.choice((1, 1, 2)))
         absence = [self._leave] * day.has("absence", 0.75)
-        split = [self._split] * (day.has("split", 0.6) and day.level >= 2)
+        split = [self._split] * day.has("split", 0.6)
         moves = [self._move] * day.has("move", 0.75) * rng.choice((1, 1, 2))
         # A split needs all its voters until the seal.
         for step in (

@@ -16,10 +16,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from kvstore import levels
 from kvstore.files import join
 from kvstore.node.disk.maintenance import MaintenanceSettings
-from kvstore.node.features import SUPPORTED
 from kvstore.store.engine.memory import FILE, MemoryEngine, MemoryEngines
 from kvstore.types import NodeId
 from tests.sim.stages.splits import unfinished_splits
@@ -93,7 +91,6 @@ def prepare(cluster: SimCluster, history_s: float = HISTORY_S) -> None:
     cluster.config = replace(config, storage=storage, history=replace(config.history, minutes=history_s / 60))
     cluster.maintenance = MaintenanceSettings(free_bytes_min=FREE_BYTES_MIN, unflushed_bytes_max=50_000)
     for machine in cluster.machines.values():
-        machine.supported = SUPPORTED
         if isinstance(machine.engines(), MemoryEngines):
             machine.engines = lambda files=machine.files: LazyEngines(files)
 
@@ -122,11 +119,7 @@ class FullDisks:
         day = self._day
         day.note(self._kind)
         day.is_calm = True
-        if not day.wait(
-            lambda: all(each.node.features.has(levels.RECLAIM) for each in self._processes()), 10.0
-        ):
-            day.errors.append("the feature level did not rise")
-        elif self._kind == "one full disk":
+        if self._kind == "one full disk":
             self._fill_one()
         elif self._kind == "backups":
             self._back_up_often()

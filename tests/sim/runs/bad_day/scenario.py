@@ -26,6 +26,7 @@ from msgspec.structs import replace
 
 from kvstore.base.config.settings import PlacementSettings
 from kvstore.base.http.messages import Response
+from kvstore.levels import OLDEST
 from kvstore.node.boot.identity import Removed
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from kvstore.node.features import SUPPORTED
@@ -59,9 +60,9 @@ class BadDay(Scenario):
         self.faults.fired.clear()
         # Only a delete that copies its value has to be paced on a full disk.
         self.keeps_values_in_heads = seed % 2 == 1
-        self.level = self.rng.choice((2, SUPPORTED) if self.aim.faults else range(1, SUPPORTED + 1))
+        level = self.rng.choice((OLDEST, SUPPORTED))
         for machine in self.cluster.machines.values():
-            machine.supported = self.level
+            machine.supported = level
         self.cluster.maintenance = self.rng.choice((MaintenanceSettings(flush_after_s=1.0), _SHORT_LOGS))
         self.oracle = Oracle(self.cluster, self.failures)
         self.lost: list[NodeId] = []
@@ -74,7 +75,7 @@ class BadDay(Scenario):
         has_full_disks = self.aim.has("full disk", by_seed=Random(f"{seed}/full").random() < FULL_DISKS_SHARE)
         self._full_disks = FullDisks(self) if has_full_disks else None
         by_seed = Random(f"{seed}/removal").random() < UNKNOWN_REMOVAL_SHARE
-        self.has_unknown_removal = self.aim.has("unknown removal", by_seed=by_seed) and self.level >= 3
+        self.has_unknown_removal = self.aim.has("unknown removal", by_seed=by_seed)
         """The recovery goes through a node that was removed while it was down."""
 
     def _make_cluster(self) -> SimCluster:

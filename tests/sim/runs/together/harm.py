@@ -17,8 +17,7 @@ It demands:
 
 Four things are excused:
 
-- Snapshots copy a wrong value to all voters before a comparison can find it. Below level 7, a majority of
-  them is enough.
+- Snapshots copy a wrong value to all voters before a comparison can find it.
 - Damage leaves no right majority. After the healing, the simulator makes the records readable again.
 - A dispute lasts. The operator then decides it. If that would need a recovery, the run
   ends with the check of linearizability.
@@ -36,7 +35,6 @@ from typing import Any
 
 from kvstore.base.budget import LARGE_BYTES
 from kvstore.core.raft.quorum import majority
-from kvstore.node.features import SUPPORTED
 from kvstore.node.replication.calls import Call
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.routing import router
@@ -92,9 +90,8 @@ class NoHarm:
         self.expects_copies = False
         self.before_copy: Callable[[], None] | None = None
         """Called just before a snapshot, a move or a split copies the first of `COLD`."""
-        self._has_spread_at_old_level = False
         self._planted_at: dict[tuple[NodeId, str], float] = {}
-        self._blow_at = self._old_level_at = -math.inf
+        self._blow_at = -math.inf
         self._named_at = self._doubted_at = math.inf
         """When `verify` first said that the wrong replica differs: from a majority, and at all."""
         self._was_learner: dict[Replica, bool] = {}
@@ -144,7 +141,7 @@ class NoHarm:
 
     def _could_compare(self, voter: ReplicaId) -> bool:
         """Whether a comparison had to show the voter's flaw."""
-        return min(self._age_s(voter), self._world.now - self._old_level_at) > FRESH_S and not self.has_spread
+        return self._age_s(voter) > FRESH_S and not self.has_spread
 
     # ---- no right copy gives way to a wrong one --------------------------------------------------
 
@@ -175,8 +172,6 @@ class NoHarm:
     def _find_flaws(self) -> None:
         """Call this before judging a verdict, which may rest on a copy that was made since the last look."""
         keys, now = {key for _, key in self._planted_at}, self._world.now
-        if self._site.levels() != {SUPPORTED}:
-            self._old_level_at = now
         for replica in self._site.replicas():
             self._seen_at.setdefault(replica, now)
             flaws = {mark_of(replica, key) for key in keys} & {WRONG, DAMAGED}
@@ -188,7 +183,7 @@ class NoHarm:
         """Also by a comparison that no operator has asked for. Both children inherit a parent's verdict."""
         parent = None if replica.shard == META_SHARD else self._cluster.shard_map.parent_of(replica.shard)
         is_wrong = any(WRONG in self.flaws.get((shard, replica.me), ()) for shard in (replica.shard, parent))
-        if replica.core.is_voter and not is_wrong and not self._has_spread_at_old_level:
+        if replica.core.is_voter and not is_wrong:
             self.fail(f"{replica.me} of shard {replica.shard} is right, but condemned")
 
     def _on_spread(self, replica: Replica) -> None:
@@ -214,7 +209,6 @@ class NoHarm:
         self._world.note(f"{which} votes with the wrong value")
         self._wrong_nodes.add(node)
         self.has_spread = True
-        self._has_spread_at_old_level |= now - self._old_level_at < NEWS_S
         self._cluster.count("excused: an unknown wrong value is copied")
 
     def _on_voters(self, shard: ShardId, voters: tuple[ReplicaId, ...]) -> None:
@@ -231,9 +225,9 @@ class NoHarm:
         self._find_flaws()
         is_clear = [*states.values()].count("intact") >= majority(len(states))
         named = {node for node, state in states.items() if state == "differs"}
-        if is_clear and named - self._wrong_nodes and not self._has_spread_at_old_level:
+        if is_clear and named - self._wrong_nodes:
             self.fail(f"verify blames a right replica of shard {shard}: {states}")
-        if named and began_at > self._old_level_at and shard in self._cluster.shard_map.shards:
+        if named and shard in self._cluster.shard_map.shards:
             self._doubted_at = min(self._doubted_at, self._world.now)
             if is_clear:
                 self._named_at = min(self._named_at, self._world.now)
@@ -276,9 +270,8 @@ class NoHarm:
         return may_be_shed and bool(self._site.ask("DELETE", f"/v1/kv/{key}", via=via))
 
     def _needs_all_voters(self, key: str) -> bool:
-        """From level 7 a lone voter keeps leading, so it needs no election."""
-        count = len(self.voters.get(self._cluster.shard_of(key), ()))
-        return count == 2 or (count == 1 and self._site.levels() != {SUPPORTED})
+        """A lone voter keeps leading, so it needs no election."""
+        return len(self.voters.get(self._cluster.shard_of(key), ())) == 2
 
     def _has_stalling_disk(self) -> bool:
         return any(each.disk.low > STALL_S for each in self._cluster.machines.values())

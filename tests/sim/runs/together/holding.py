@@ -6,7 +6,6 @@ from contextlib import suppress
 from functools import partial
 
 from kvstore.errors import KvError
-from kvstore.node.features import SUPPORTED
 from tests.sim.runs.holders.holds import HOLDS, keep_trying
 from tests.sim.runs.together.part import Part
 from tests.sim.world.plans import PlanClient
@@ -18,9 +17,8 @@ class Holding(Part):
     begins = (0.0, 0.1)
 
     def run(self) -> None:
-        if self.site.wait_for(lambda: self.site.levels() == {SUPPORTED}):
-            for kind in self.rng.sample([*HOLDS], 2):
-                self.site.program.spawn(partial(self._hold, kind))
+        for kind in self.rng.sample([*HOLDS], 2):
+            self.site.program.spawn(partial(self._hold, kind))
 
     def _hold(self, kind: str) -> None:
         """It outlives `run`, because the last renewal may need the repair."""

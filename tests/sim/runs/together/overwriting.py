@@ -6,7 +6,6 @@ from contextlib import ExitStack
 from functools import partial
 from unittest.mock import patch
 
-from kvstore import levels
 from kvstore.node.disk import history_room
 from kvstore.node.replication.replica import Replica
 from kvstore.store.engine.memory import MemoryEngine
@@ -62,10 +61,8 @@ class Overwriting(Part):
 
     def _may_keep_history(self, replicas: list[Replica]) -> bool:
         pins = (keys.PINS, keys.NAMED_PINS, keys.CHANGE_READER_PINS)
-        return (
-            self.harm.condition_count > 0
-            or min(self.site.levels()) < levels.YIELDING_HISTORY
-            or any(each.knows_of_damage or any(each.machine.engine.get_many([*pins])) for each in replicas)
+        return self.harm.condition_count > 0 or any(
+            each.knows_of_damage or any(each.machine.engine.get_many([*pins])) for each in replicas
         )
 
 

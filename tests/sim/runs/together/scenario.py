@@ -155,7 +155,7 @@ class Together(Scenario):
             placement=PlacementSettings(down_s=2.0, replace_s=rng.choice((8.0, 600.0)), transfer_s=5.0),
         )
         cluster.think_s = 1.0
-        level = rng.randrange(levels.STANDBY, SUPPORTED) if "level" in self.drawn else SUPPORTED
+        level = levels.OLDEST if "level" in self.drawn else SUPPORTED
         for machine in cluster.machines.values():
             machine.engines, machine.supported = partial(BlockEngines, machine.files), level
         return cluster

@@ -12,7 +12,6 @@ from kvstore.client.blocking.driver import Driver
 from kvstore.client.transport.exchange import Failure, Fault, Reply, Send
 from kvstore.client.transport.session import Sessions
 from kvstore.errors import KvError, NotApplied, OutcomeUnknown
-from kvstore.node.features import SUPPORTED
 from tests.sim.runs.together.part import Part
 from tests.sim.world.kvctl import Kvctl, endpoints, exchange
 from tests.sim.world.threads import Future, Program, sleep
@@ -83,8 +82,6 @@ class Switchover(Part):
         yield
         if is_switched := bool(self._standby.ask("PUT", "/v1/kv/switched", b"new")):
             self.cluster.count("completed switchovers")
-            if self.site.levels() != {SUPPORTED}:
-                return
             for name in sorted(self.cluster.processes):
                 if any(
                     self.site.ask("GET", each, via=name) for each in ("/readyz", "/v1/kv?prefix=switched")

@@ -157,7 +157,7 @@ class Replication(Resize):
 
 
 class Level(Part):
-    """The cluster was founded by an earlier release."""
+    """The cluster was founded by the previous release."""
 
     share = 0.35
 

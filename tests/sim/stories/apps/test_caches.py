@@ -8,7 +8,6 @@ from random import Random
 import pytest
 
 from chaos.checkers.caches import check_hits
-from kvstore import levels
 from tests.sim.clients.cache_clients import CACHE, FILL, CacheAttempt, CacheClient, is_too_old
 from tests.sim.clients.caller import Ask, parse
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -122,15 +121,3 @@ def test_a_fill_does_not_undo_a_delete_that_another_leader_served() -> None:
     script.lead(N1)
     assert script.ask(N3, "PUT", fill, b"old").status == 412, "an outdated value is stored"
     assert script.ask(N3, "PUT", miss(), b"new").status == 200
-
-
-def test_there_are_no_fill_tokens_while_a_node_may_not_know_them() -> None:
-    script, target = Script(), f"{CACHE}/k"
-    script.cluster.machines[N3].supported = levels.FILL_TOKENS - 1
-    script.start()
-    script.lead(N1)
-    assert script.ask(N1, "PUT", CACHE, b'{"capacity":"64KiB"}').status == 200
-    missed = parse(script.ask(N2, "GET", target, headers=FILL).body)
-    assert (missed["code"], missed.get("fill_token")) == ("key-not-found", None)
-    assert script.ask(N2, "PUT", f"{target}?fill_token={'00' * 28}", b"v").status == 501
-    assert script.ask(N2, "PUT", "/v1/kv/k?marker=0:m", b"v").status == 501

@@ -4,7 +4,6 @@ import json
 from random import Random
 from unittest.mock import patch
 
-import msgspec
 import pytest
 
 from kvstore.base.runtime.promises import Promise
@@ -106,20 +105,6 @@ def test_a_delayed_item_ages_dies_and_is_put_back():
     ask(script, "POST", f"{PATH}/items", 8)
     script.run(2.0)
     assert ask(script, "GET", PATH)["oldest_ms"] == pytest.approx(2000, abs=200)
-
-
-def test_level_3_refuses_what_release_0_4_cannot_do():
-    script = Script(nodes=1)
-    script.cluster.machines[N1].supported = 3
-    script.start()
-    ask(script, "POST", f"{PATH}/items", 1)
-    token = ask(script, "POST", f"{PATH}/take")["token"]
-    for action in ("items?delay=1", "take?max_deliveries=1", f"{token}/release?error=x", "retry"):
-        assert "needs feature level 4" in ask(script, "POST", f"{PATH}/{action}")["detail"]
-    assert ask(script, "POST", "/v1/txn", {"then": [ENQUEUE]})["code"] == "unsupported"
-    row = [b"_kvstore/queues/q/{mail}", b"[1,1,0,0,false,1]", None, None, None]
-    step = msgspec.msgpack.encode({"step": "keys", "id": b"id", "rows": [row]})
-    assert script.ask(N1, "POST", "/v1/restore", step, {"Content-Type": "application/msgpack"}).status == 501
 
 
 @pytest.mark.slow

@@ -15,10 +15,8 @@ ONCE = {"KV-Session": "a" * 32, "KV-Sequence": "1"}
 
 
 class Mail(Script):
-    def __init__(self, nodes=1, level=None, **options):
+    def __init__(self, nodes=1, **options):
         super().__init__(nodes=nodes, **options)
-        if level:
-            self.cluster.machines[N1].supported = level
         self.start()
 
     def post(self, action, headers=None, at=N1, **body):
@@ -94,12 +92,6 @@ def test_an_excused_delivery_is_reported_but_does_not_lead_to_a_dead_letter():
     assert dead["deliveries"] == 5
 
 
-def test_below_level_5_no_delivery_is_excused():
-    mail = Mail(level=4)
-    mail.post("items")
-    assert mail.post(f"{mail.post('take')['token']}/release?excused=1")["code"] == "unsupported"
-
-
 def test_a_quota_refuses_only_the_items_that_do_not_fit():
     mail = Mail()
     mail.ask(N1, "PUT", "/v1/quotas/mail", b'{"queue": "mail", "max_keys": 2}')
@@ -107,16 +99,13 @@ def test_a_quota_refuses_only_the_items_that_do_not_fit():
     assert [each["status"] for each in mail.fill("abcd")] == [201, 201, 507, 507]
 
 
-@pytest.mark.parametrize("level", [3, 4, 5])
-def test_an_ordered_take_keeps_a_failing_item_ahead(level):
-    mail = Mail(level=level)
+def test_an_ordered_take_keeps_a_failing_item_ahead():
+    mail = Mail()
     first, second = (mail.post("items")["id"] for _ in "12")
     for delay_s in (0, 0, 0, 0, 60):
         job = mail.post("take?ordered=1")
         assert mail.post(f"{job['token']}/release?delay={delay_s}")["id"] == first
     assert mail.post("take?ordered=1")["id"] == second
-    new = [mail.post("turn", take=1), mail.post("cancel?id=1"), mail.post("batch", items=[{"value": ""}])]
-    assert {each.get("code") for each in new} == {"unsupported" if level < 5 else None}
 
 
 def test_held_items_are_listed_in_pages_and_a_renewal_keeps_the_age(monkeypatch):

@@ -6,10 +6,8 @@ import json
 from random import Random
 from unittest.mock import patch
 
-import msgspec
 import pytest
 
-from kvstore.node.features import SUPPORTED
 from kvstore.service.coordination.queues import Queue
 from tests.sim.clients.queue_clients import QueueClient
 from tests.sim.runs.bad_day import full_disks
@@ -182,27 +180,6 @@ def test_items_holds_and_waiting_takes_survive_a_split() -> None:
     script.run(0.5)
     assert (waiting.status, end(script, job), drained(script)) == (200, 200, ["b", "c"])
     script.check()
-
-
-def test_below_the_feature_level_queues_are_refused_and_their_prefix_is_free() -> None:
-    script = Script(nodes=1)
-    script.cluster.machines[N1].supported = 2
-    script.start()
-    assert script.ask(N1, "POST", f"{PATH}/items", b"a").status == 501
-    assert script.put(N1, "_kvstore/queues/mine", "v").status in (200, 201)
-
-
-@pytest.mark.parametrize(
-    ("level", "key", "status"),
-    [(SUPPORTED, b"_kvstore/queues/mine", 400), (2, b"_kvstore/queues/q/{mail}", 501)],
-)
-def test_a_restore_refuses_keys_below_the_prefix_that_the_level_would_misread(level, key, status) -> None:
-    script = Script(nodes=1)
-    script.cluster.machines[N1].supported = level
-    script.start()
-    step = msgspec.msgpack.encode({"step": "keys", "id": b"id", "rows": [[key, b"", None, None, None]]})
-    response = script.ask(N1, "POST", "/v1/restore", step, {"Content-Type": "application/msgpack"})
-    assert (response.status, b"queues" in response.body) == (status, True)
 
 
 @pytest.mark.slow

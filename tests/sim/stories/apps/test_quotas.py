@@ -9,13 +9,11 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.errors import Unsupported
 from kvstore.node.quotas import ledger
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.ports.etcd.api.methods import METHODS
 from kvstore.ports.etcd.dispatch import EtcdPort
 from kvstore.server.scrape import fill_quotas
-from kvstore.service.cluster.quotas import quotas_in
 from kvstore.service.diagnosis import checks
 from kvstore.service.diagnosis.samples import Metrics, NodeScrape
 from kvstore.store.quotas.use import Use
@@ -292,24 +290,6 @@ def test_doctor_warns_of_a_nearly_full_quota() -> None:
     assert findings() == [("ok", "all are less than 90% full")]
     script.fill(N1, 1, "app/x")
     assert findings() == [("warning", "full or nearly full: q (9 of 10 keys)")]
-
-
-def test_quotas_need_level_3() -> None:
-    script = Script(nodes=1)
-    script.cluster.machines[N1].supported = 2
-    script.start()
-    script.lead(N1)
-    assert _ask(script, "PUT", "/v1/quotas/q", {"prefix": "a", "max_keys": 1}, N1)[0] == 501
-    assert _ask(script, "GET", "/v1/quotas", via=N1) == (200, {"quotas": []})
-
-
-def test_a_quota_on_a_prefix_of_queues_needs_level_4_also_from_another_cluster() -> None:
-    script, quota = Script(nodes=1), {"queue_prefix": "", "max_keys": 1}
-    script.cluster.machines[N1].supported = 3
-    script.start()
-    assert "needs feature level 4" in _ask(script, "PUT", "/v1/quotas/q", quota, N1)[1]["detail"]
-    with pytest.raises(Unsupported, match="needs feature level 4"):
-        quotas_in(script.process(N1).api.service.backend, json.dumps({"q": quota}).encode(), "source's")
 
 
 @pytest.mark.slow

@@ -264,13 +264,6 @@ def test_the_stream_carries_all_that_a_backup_has() -> None:
     assert 46_000 < copy.rows[b"longer"][4] - clock_ms < 50_000, "an idle shard's clock stands still"
 
 
-def test_the_stream_is_refused_by_name_below_its_feature_level() -> None:
-    script = Script(level=2)
-    script.start()
-    refused = script.ask(N1, "POST", "/v1/changes", b'{"cluster_id": ""}', JSON)
-    assert (refused.status, b"feature level 3" in refused.body) == (501, True)
-
-
 def test_a_standby_refuses_to_be_followed_and_can_retire_a_change_reader() -> None:
     standby = Standby()
     reader = followed(standby)

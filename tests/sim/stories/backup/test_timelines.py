@@ -15,13 +15,11 @@ from tests.sim.stages.disk_snapshots import snapshot
 from tests.sim.stages.script import N1, N2, N3, Script
 
 
-def alone(level: int | None = None) -> Script:
+def alone() -> Script:
     """The invariants of Raft do not hold for a cluster that is set back."""
     with patch("tests.sim.stages.script.ClusterInvariants"):
         script = Script(nodes=1)
     script.world.after_event = lambda: None
-    if level is not None:
-        script.cluster.machines[N1].supported = level
     script.start()
     return script
 
@@ -96,23 +94,6 @@ def test_a_snapshot_with_all_copied_keys_is_followed_without_the_lost_leases() -
     set_back()
     grant(script, "other")
     assert list(assert_like_a_backup(reader.restart()).leases) == [b"other"]
-
-
-def test_an_upgrade_is_followed_and_its_undoing_is_refused() -> None:
-    script = alone(level=3)
-    reader = followed(script)
-    reader.caught_up()
-    set_back = snapshot(script)
-    script.kill(N1)
-    script.cluster.machines[N1].supported = 4
-    script.start()
-    assert script.ask(N1, "POST", "/v1/cluster/upgrade").status == 200
-    script.fill(N1, 3, "undone")
-    assert_like_a_backup(reader)
-    reader.kill()
-    set_back()
-    script.fill(N1, 9, "other")
-    assert_refused(reader.restart())
 
 
 @pytest.mark.slow

@@ -8,7 +8,6 @@ from itertools import count
 
 import pytest
 
-from kvstore.node.features import SUPPORTED
 from kvstore.node.meta import map_updater
 from kvstore.types import NodeId
 from tests.sim.runs.scenario import SHORT_LOGS
@@ -210,14 +209,3 @@ def test_a_disk_error_at_any_step_only_delays_a_core() -> None:
             story.of[N1].restart(2)
             story.run_until(lambda s=story: bool(s.warning()), 10.0, "the error is reported")
             assert (story.rest().members(), story.exits) == ([N1, EXTRA], [])
-
-
-def test_below_feature_level_3_the_cores_wait_for_the_upgrade() -> None:
-    story = Machines(1, level=2)
-    story.cluster.machines[N1].supported = SUPPORTED
-    story.of[N1].restart(2)
-    story.run(3.0)
-    assert "feature level" in story.warning()
-    assert (story.members(), story.directories(), story.failed_checks(N1)) == ([N1], [], {})
-    assert story.order("POST", "/v1/cluster/upgrade")[0] == 200
-    assert story.rest().members() == [N1, EXTRA]

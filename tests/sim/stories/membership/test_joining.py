@@ -140,8 +140,8 @@ def test_what_is_refused_says_why(script: Script) -> None:
     said = {"directory": "ab" * 16, "client": "10.0.0.3:7400", "peer": "10.9.9.9:1", "feature_level": 9}
     status, code, detail = refusal(script, N1, id="n4", **said)
     assert (status, detail) == (400, "10.0.0.3:7400 is an address of n3: expected free ones for n4")
-    status, code, detail = refusal(script, N1, id="n4", **said | {"feature_level": 0, "release": "0.1.0"})
-    assert f"n4 runs release 0.1.0, and the cluster is at feature level {SUPPORTED}" in detail
+    status, code, detail = refusal(script, N1, id="n4", **said | {"feature_level": 8, "release": "0.9.0"})
+    assert f"n4 runs release 0.9.0, and the cluster is at feature level {SUPPORTED}" in detail
     assert refusal(script, N1, id="no/name")[:2] == (400, "invalid-argument")
 
 
@@ -157,9 +157,3 @@ def test_a_node_may_come_to_the_addresses_of_one_that_is_gone_for_good(script: S
     assert answer.status == 201
     nodes = joining._decode(b64decode(msgspec.json.decode(answer.body)["welcome"])).settings["nodes"]
     assert [each["id"] for each in nodes if each["client"] == said["client"]] in ([], ["n4"])
-
-
-def test_no_node_joins_before_all_nodes_work_at_the_feature_level() -> None:
-    script = Script(level=0)
-    script.start()
-    assert script.join(N4) == 501

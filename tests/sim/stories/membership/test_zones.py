@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import json
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from msgspec.structs import replace
 
-from kvstore import levels
 from kvstore.base.config import Config
 from kvstore.base.config.settings import PlacementSettings
-from kvstore.node.features import SUPPORTED
+from kvstore.core.placement import plan_placement
+from kvstore.core.wire.boot_messages import Proposal
+from kvstore.node.boot import agreement, founding
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.server.scrape import fill_risks
 from kvstore.types import META_SHARD
 from tests.sim.checks.at_rest import desired_nodes_of, unrest
 from tests.sim.stages.script import N1, Script
 
+WITHOUT = {"zones_first": False}
+
 
 class Zoned(Script):
     """`zones` and `hosts` have a letter for each node."""
 
-    def __init__(self, zones: str, hosts: str = "123456", level: int = SUPPORTED, **options: Any) -> None:
+    def __init__(self, zones: str, hosts: str = "123456", **options: Any) -> None:
         def edit(config: Config) -> Config:
             labels = zip(config.nodes, zones, hosts, strict=False)
             nodes = tuple(replace(node, zone=zone, host=host) for node, zone, host in labels)
@@ -30,7 +34,6 @@ class Zoned(Script):
 
         super().__init__(nodes=len(zones), shards=4, edit=edit, **options)
         self.zone = {node.id: node.zone for node in self.cluster.config.nodes}
-        self.cluster.machines["n2"].supported = level
         self.start()
         self.rest()
 
@@ -83,18 +86,19 @@ def test_zones_stay_first_through_a_split_and_changes_of_replication() -> None:
 
 
 @pytest.mark.slow
-def test_an_upgraded_cluster_warns_and_moves_nothing_until_it_is_told_to() -> None:
-    script = Zoned("aabbc", level=levels.ZONES_FIRST - 1)
+def test_a_cluster_without_zones_first_warns_and_moves_nothing_until_it_is_told_to() -> None:
+    with (
+        patch.object(
+            founding, "plan_placement", lambda *given, **how: plan_placement(*given, **how | WITHOUT)
+        ),
+        patch.object(agreement, "Proposal", lambda *given, **how: Proposal(*given, **how | WITHOUT)),
+    ):
+        script = Zoned("aabbc")
     placed, vital = desired_nodes_of(script.cluster), script.vital_zones()
     assert script.at_risk() == {("zone", zone) for zone in vital} != set()
-    assert "cluster upgrade" in script.findings()["zones"]["next"]
-    assert script.call("PATCH", "/v1/cluster", zones_first=True)["code"] == "unsupported"
-    script.cluster.machines["n2"].supported = SUPPORTED
-    for is_upgraded in (False, True):
-        script.kill(*script.zone)
-        script.start()
-        script.run(6.0)
-        assert is_upgraded or script.call("POST", "/v1/cluster/upgrade") == {"feature_level": SUPPORTED}
+    script.kill(*script.zone)
+    script.start()
+    script.run(6.0)
     finding, plan = script.findings()["zones"], script.call("GET", "/v1/cluster/plan?zones_first=1")
     assert (finding["state"], finding["next"]) == ("warning", "kvctl cluster zones-first")
     assert {zone for zone in "abc" if f"zone {zone} would stop" in finding["found"]} == vital

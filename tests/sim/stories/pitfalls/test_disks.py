@@ -10,7 +10,6 @@ import errno
 
 import pytest
 
-from kvstore import levels
 from kvstore.core.raft import Core, output
 from kvstore.core.wal import recovery
 from kvstore.core.wal.replay import Replay
@@ -534,11 +533,9 @@ def test_a_lone_voter_keeps_leading_on_a_slow_disk() -> None:
     assert script.replica(N1).led_term == term
 
 
-@pytest.mark.parametrize("level", [levels.OUTAGES - 1, levels.OUTAGES])
-def test_a_lone_voter_on_a_slow_disk_keeps_a_renewed_lease(level: int) -> None:
+def test_a_lone_voter_on_a_slow_disk_keeps_a_renewed_lease() -> None:
     script = Script(nodes=1)
     machine = script.cluster.machines[N1]
-    machine.supported = level
     script.start()
     script.run(2.0)
     script.ask(N1, "POST", "/v1/leases", b'{"ttl": 3, "id": "mine"}')

@@ -10,6 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.core.raft.messages import SnapshotMeta
+from kvstore.core.wire.snapshot_messages import SnapshotChunk
 from kvstore.errors import DiskFailed
 from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.replication.replica import Replica
@@ -113,7 +114,7 @@ def test_pitfall_36_an_install_out_of_order_is_caught_without_its_guard(
 
 def log_is_cut_again_and_again_under_a_slow_snapshot() -> None:
     script, written = _lagging_n3()
-    script.network.faults.loss = 0.3
+    script.sift(lambda _source, _target, message: not isinstance(message, SnapshotChunk))
     script.restart(N3)
     for number in range(12):
         script.run(0.25)
@@ -122,7 +123,7 @@ def log_is_cut_again_and_again_under_a_slow_snapshot() -> None:
             script.process(name).node.maintenance.flush(script.replica(name))
             script.run(0.05)
             script.process(name).node.maintenance.cut(script.replica(name))
-    script.network.faults.loss = 0.0
+    script.mend()
     script.run_until(lambda: _is_level(script, N3), 10.0, "n3 is level")
     assert script.process(N3).node.replicas.snapshots.installed == 1, (
         "a snapshot was too old by the time it was there"

@@ -6,7 +6,6 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore import levels
 from kvstore.base.runtime.promises import sleep
 from kvstore.core.wire import peer
 from kvstore.ports.redis.service.execution import executor
@@ -183,9 +182,7 @@ def test_keys_that_keep_expiring_do_not_starve_it() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("script", [{"redis": {"command_bytes_max": 20_000}}], indirect=True)
-def test_beyond_its_limit_or_below_its_level_it_is_refused_and_nothing_is_logged(script) -> None:
+def test_beyond_its_limit_it_is_refused_and_nothing_is_logged(script) -> None:
     applied = script.machine().applied
     assert b"larger than redis.command_bytes_max, 20000" in script.say(N2, multi(PUSH, "LRANGE q 0 -1"))
-    with patch.object(executor.levels, "LARGE_COMMANDS", levels.LARGE_COMMANDS + 99):
-        assert b"nothing was written" in script.say(N2, PUSH)
     assert script.machine().applied == applied

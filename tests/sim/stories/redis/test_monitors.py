@@ -153,10 +153,9 @@ def test_a_count_that_had_to_skip_many_deleted_keys_is_kept_longer(script, monke
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("protocol", "is_upgraded"), [(2, True), (3, False)])
-def test_info_counts_the_keys_at_its_place_in_a_multi(script, monkeypatch, protocol, is_upgraded):
-    monkeypatch.setattr(key_counts.KeyCounts, "is_available", is_upgraded)
-    client, line = client_of(script), "keys=1,expires=0,avg_ttl=0" if is_upgraded else "keys=1"
+@pytest.mark.parametrize("protocol", [2, 3])
+def test_info_counts_the_keys_at_its_place_in_a_multi(script, protocol):
+    client, line = client_of(script), "keys=1,expires=0,avg_ttl=0"
     client.send(f"HELLO {protocol}", "SELECT 10", "SET a 1", "SELECT 2", "MULTI")
     client.send(["HSET", "h", "f", "\r\n:7\r\n"], "HGETALL h", "GET no", "INCR h", "INFO keyspace")
     client.send("DEL h", "INFO cluster KEYSPACE", "PING")

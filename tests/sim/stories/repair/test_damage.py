@@ -41,19 +41,6 @@ def test_a_damaged_snapshot_is_refused_and_its_sender_is_rebuilt() -> None:
 
 
 @slow
-def test_below_level_4_a_damaged_sender_hands_over_and_is_rebuilt_on_request() -> None:
-    with rotting(level=3) as script:
-        script.rot(N1)
-        move_to_a_new_node(script, N3)
-        assert (script.rotten(), script.voters()) == ([N1], ["n1/1", "n2/1", "n4/2"])
-        assert "cluster upgrade" in script.trouble(N1)
-        assert script.ask(N1, "POST", "/v1/shards/0/verify", b"{}").status == 501
-        assert script.ask(N1, "POST", "/v1/shards/0/rebuild", b'{"node":"n1"}').status == 202
-        script.run(10.0)
-        assert (script.rotten(), script.damaged()) == ([], {})
-
-
-@slow
 def test_a_background_scrub_finds_damage_that_the_cache_hides() -> None:
     with rotting(scrub_s=5) as script:
         assert script.values(N2, COLD) == COLD

@@ -10,7 +10,6 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from kvstore.node.features import SUPPORTED
 from tests.sim.clients.stream_clients import ChangeReader, full_backup
 from tests.sim.runs.bad_day import full_disks
 from tests.sim.runs.bad_day.full_disks import FREE_BYTES_MIN, VALUE, leave_free
@@ -19,11 +18,9 @@ from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.world.large_values import values_in_heads
 
 
-def _started(nodes: int = 3, history_s: float = 600.0, level: int = SUPPORTED) -> Script:
+def _started(nodes: int = 3, history_s: float = 600.0) -> Script:
     script = Script(nodes=nodes)
     full_disks.prepare(script.cluster, history_s)
-    for machine in script.cluster.machines.values():
-        machine.supported = level
     script.start()
     script.lead(N1)
     return script
@@ -143,16 +140,6 @@ def test_a_reclaim_names_the_node_that_is_down() -> None:
     script.kill(N3)
     script.run(0.5)
     assert [each["problem"] for each in _reclaim(script)["nodes"]] == [None, None, "does not answer"]
-
-
-def test_below_level_3_a_reclaim_is_refused_and_a_full_leader_refuses_writes() -> None:
-    script = _started(level=2)
-    assert script.ask(N1, "POST", "/v1/cluster/reclaim").status == 501
-    assert script.ask(N1, "POST", "/v1/backup?id=b").status == 200
-    assert script.ask(N1, "DELETE", "/v1/backup/0/keepalive?id=b").status == 200
-    leave_free(script.cluster, N1, FREE_BYTES_MIN - 1)
-    script.run(2.5)
-    assert script.put(N2, "k", "v").status == 507
 
 
 @pytest.mark.parametrize("query", ["", "?id=", f"?id={'x' * 65}"])

@@ -11,10 +11,9 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
-from kvstore.core.wire.scrub_messages import ScrubRequest
+from kvstore import levels
 from kvstore.node.disk.layouts import Conversion
 from kvstore.node.features import SUPPORTED
-from kvstore.node.scrub.repair import Repair
 from kvstore.phrases import DISPUTED
 from kvstore.service.diagnosis.checks import FAILED, Finding
 from kvstore.types import NodeId
@@ -154,9 +153,8 @@ def test_a_wrong_leader_gives_no_snapshot_even_if_the_shard_must_wait() -> None:
 
 
 @slow
-@pytest.mark.parametrize("level", [4, SUPPORTED])
-def test_a_learner_that_was_copied_from_a_wrong_leader_gets_no_vote(level: int) -> None:
-    with rotting(level=level) as script:
+def test_a_learner_that_was_copied_from_a_wrong_leader_gets_no_vote() -> None:
+    with rotting() as script:
         falsify(script, N1)
         move_n3_to_a_new_node(script)
         script.run_until(lambda: N4 in holders(script), 10.0, "the copy")
@@ -194,7 +192,7 @@ def test_the_children_of_a_wrong_replica_are_wrong() -> None:
 
 @slow
 def test_a_voter_drops_a_fetched_snapshot_when_its_sender_turns_out_to_differ() -> None:
-    with rotting(level=6) as script:
+    with rotting() as script:
         script.kill(N3)
         script.fill(N1, 3)
         script.run(1.0)
@@ -235,10 +233,9 @@ def test_the_sealed_parent_of_a_disputed_replica_gives_no_snapshot() -> None:
 
 
 @slow
-@pytest.mark.parametrize("level", [4, SUPPORTED])
 @pytest.mark.always
-def test_what_release_0_5_has_stored_leads_only_to_a_new_comparison(level: int) -> None:
-    with rotting(level=level) as script:
+def test_a_stored_difference_without_a_verdict_leads_only_to_a_new_comparison() -> None:
+    with rotting() as script:
         falsify(script, N3)
         for node in (N2, N3):
             findings = script.process(node).node.integrity.scrubber.findings
@@ -250,21 +247,6 @@ def test_what_release_0_5_has_stored_leads_only_to_a_new_comparison(level: int) 
         script.run(20.0)
         assert (script.voters(), holders(script)) == (["n1/1", "n2/1", "n3/2"], [])
         assert finding(script, "state hashes").state == "ok"
-
-
-@slow
-def test_a_verdict_from_a_node_of_release_0_5_is_confirmed_first() -> None:
-    def as_of_old(_source, _target, message):
-        return msgspec.structs.replace(message, is_wrong=False) if type(message) is ScrubRequest else message
-
-    with rotting(level=4) as script:
-        falsify(script, N3)
-        script.network.sift = as_of_old
-        with patch.object(Repair, "sweep", lambda _: None):
-            script.verify()
-            assert not script.replica(N3).is_wrong
-        script.run(10.0)
-        assert holders(script) == []
 
 
 # ---- disputes
@@ -296,26 +278,6 @@ def test_an_operator_ends_a_dispute_by_taking_one_tablet_away() -> None:
         script.run(6.0)
         assert rebuild(script, N1) == 202
         script.run(20.0)
-        assert (holders(script), script.verify()) == ([], INTACT)
-
-
-@slow
-def test_below_level_7_a_voter_that_is_too_far_behind_to_settle_a_dispute_waits_for_the_operator() -> None:
-    with rotting(level=6) as script:
-        script.kill(N2)
-        script.fill(N1, 3)
-        script.run(1.0)
-        falsify(script, N1)
-        script.verify()
-        script.restart(N2)
-        script.run(5.0)
-        assert holders(script) == [N1]
-        assert "decide" in finding(script, "state hashes").next
-        take_tablet_away(script, N1)
-        script.run_until(lambda: not script.replica(N3).is_disputed, 70.0, "the end of the dispute")
-        script.run(8.0)
-        assert rebuild(script, N1) == 202
-        script.run(8.0)
         assert (holders(script), script.verify()) == ([], INTACT)
 
 
@@ -409,7 +371,7 @@ def test_a_higher_replication_does_not_multiply_a_wrong_leader() -> None:
 
 @slow
 def test_the_level_is_not_raised_while_replicas_differ() -> None:
-    with rotting(level=4) as script:
+    with rotting(level=levels.OLDEST) as script:
         falsify(script, N1)
         script.rot(N2)
         script.verify()

@@ -12,7 +12,6 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.core.wire.scrub_messages import ScrubRequest
-from kvstore.node.features import SUPPORTED
 from kvstore.node.scrub import reading
 from kvstore.node.scrub.repair import Repair
 from kvstore.types import NodeId
@@ -25,11 +24,11 @@ slow = pytest.mark.slow
 
 
 class Story(Script):
-    def __init__(self, level: int = SUPPORTED, nodes: int = 3, **storage: float) -> None:
+    def __init__(self, nodes: int = 3, **storage: float) -> None:
         def edit(config):
             return replace(config, storage=replace(config.storage, **storage))
 
-        super().__init__(nodes=nodes, replication=nodes, edit=edit, level=level)
+        super().__init__(nodes=nodes, replication=nodes, edit=edit)
         self.runs: dict[int, float] = {}
         """When each comparison of shard 0 began."""
         self.network.sift = self._note
@@ -86,9 +85,8 @@ def test_a_leader_whose_hash_differs_is_rebuilt() -> None:
 
 
 @slow
-@pytest.mark.parametrize("level", [4, 5, SUPPORTED])
-def test_so_is_a_follower_at_each_level_that_can_compare_even_without_scrubs(level: int) -> None:
-    story = Story(level, scrub_s=0)
+def test_so_is_a_follower_even_without_scrubs() -> None:
+    story = Story(scrub_s=0)
     story.falsify(N3, shows_in_hash=True)
     story.run(15.0)
     assert story.rebuilt() == [N3]
@@ -126,7 +124,7 @@ def test_a_wrong_value_that_is_never_written_is_found_within_a_period() -> None:
 
 
 @slow
-@pytest.mark.parametrize("how", [{"level": 5}, {"scrub_compares": False}, {"nodes": 1}], ids=str)
+@pytest.mark.parametrize("how", [{"scrub_compares": False}, {"nodes": 1}], ids=str)
 def test_scrubs_go_on_where_nothing_is_compared(how: dict) -> None:
     with readings() as seen:
         story = Story(scrub_s=5, **how)

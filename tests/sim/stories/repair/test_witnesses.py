@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.errors import Unavailable
-from kvstore.node.features import SUPPORTED
 from kvstore.node.repair.writing import TabletWriter
 from kvstore.node.scrub.scheduler import ComparisonScheduler
 from kvstore.node.scrub.scrubber import Scrubber
@@ -27,11 +26,11 @@ slow = pytest.mark.slow
 class Story(Rotting):
     """Its tablets are in memory."""
 
-    def __init__(self, nodes: int = 3, level: int = SUPPORTED, moves_max: int = 0) -> None:
+    def __init__(self, nodes: int = 3, moves_max: int = 0) -> None:
         def edit(config):
             return replace(config, placement=replace(config.placement, moves_max=moves_max))
 
-        super().__init__(nodes=nodes, replication=nodes, edit=edit, level=level)
+        super().__init__(nodes=nodes, replication=nodes, edit=edit)
         self.start()
         self.lead(N1)
         self.put(N1, "cold", RIGHT.decode())
@@ -189,21 +188,6 @@ def test_a_copy_of_the_meta_shard_is_no_witness() -> None:
     story.run(5.0)
     assert story.replica(N3, META_SHARD).machine.engine.get(b"\xfestray")
     story.assert_dispute(META_SHARD)
-
-
-@slow
-def test_a_copy_from_before_level_7_is_no_witness() -> None:
-    story = with_wrong_copy(level=6)
-    story.run(1.0)
-    story.kill(*ALL)
-    for machine in story.cluster.machines.values():
-        machine.supported = SUPPORTED
-    story.start()
-    story.run(2.0)
-    assert story.ask(N1, "POST", "/v1/shards/0/verify", b'{"trust":"n2"}').status == 501
-    assert story.ask(N1, "POST", "/v1/cluster/upgrade").status == 200
-    story.run(3.0)
-    story.assert_dispute()
 
 
 @slow

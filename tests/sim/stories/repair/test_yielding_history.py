@@ -8,11 +8,9 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from kvstore import levels
 from kvstore.core.backup import reader
 from kvstore.errors import OutcomeUnknown
 from kvstore.node.disk import history_room
-from kvstore.node.features import SUPPORTED
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.server.scrape import fill_disk_use
 from kvstore.service.backup.changes import Changes
@@ -41,14 +39,12 @@ def _scaled():
     return patch.object(history_room, "COUNTED_TABLET_BYTES", len(VALUE))
 
 
-def _started(*small: NodeId, nodes: int = 3, level: int = SUPPORTED, shards: int = 1, **history) -> Script:
+def _started(*small: NodeId, nodes: int = 3, shards: int = 1, **history) -> Script:
     script = Script(nodes=nodes, shards=shards)
     cluster = script.cluster
     full_disks.prepare(cluster, 600.0)
     cluster.config = replace(cluster.config, history=replace(cluster.config.history, **history))
     cluster.maintenance = replace(cluster.maintenance, memory_log_bytes_max=50_000, segments_max=1)
-    for machine in cluster.machines.values():
-        machine.supported = level
     script.start()
     script.lead(N1)
     for name in small:
@@ -84,9 +80,8 @@ def test_a_steady_load_sees_no_refusal(caplog) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", [{"yields": False}, {"level": levels.YIELDING_HISTORY - 1}], ids=str)
-def test_history_fills_the_disk_if_it_may_not_yield(how) -> None:
-    script = _started(N1, nodes=1, **how)
+def test_history_fills_the_disk_if_it_may_not_yield() -> None:
+    script = _started(N1, nodes=1, yields=False)
     assert _overwrite(script) == {507}
     assert not _machine(script).compacted
 

@@ -6,7 +6,6 @@ import logging
 import pytest
 from msgspec.structs import replace
 
-from kvstore import levels
 from kvstore.node.disk.maintenance import MaintenanceSettings
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.world import slow_apply
@@ -314,9 +313,8 @@ def test_a_slow_follower_fills_its_log_before_it_applies():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("level", "pause_s"), [(levels.KEPT_LOG - 1, 0.1), (levels.KEPT_LOG, 1.3)])
-def test_a_follower_whose_log_is_never_full_applies_all_the_same(level, pause_s):
-    script = Script(level=level)
+def test_a_follower_whose_log_is_never_full_applies_all_the_same():
+    script = Script()
     script.start()
     script.run(2.0)
     script.lead(N1)
@@ -333,7 +331,7 @@ def test_a_follower_whose_log_is_never_full_applies_all_the_same(level, pause_s)
     assert follower.core.is_sated
     applied = follower.machine.applied
     del follower.machine.engine.is_stalled
-    script.run(pause_s)
+    script.run(1.3)
     assert follower.core.last_index < leader.commit
     assert follower.machine.applied > applied
 

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from kvstore import levels
 from kvstore.core.wire import peer
 from kvstore.store.leases.ops import HOME_PREFIX
 from tests.sim.clients.access_clients import bearer
@@ -17,8 +16,8 @@ BYTES_PER_S = 10_000
 TTL_S = 3
 
 
-def started(level=levels.EXPIRY_IN_BACKLOGS):
-    script = Script(level=level)
+def started():
+    script = Script()
     script.start()
     script.run(2.0)
     script.lead(N1)
@@ -48,13 +47,12 @@ def exists(script, name):
     return script.ask(N1, "GET", f"/v1/leases/{name}").status == 200
 
 
-@pytest.mark.parametrize(("level", "value"), [(8, None), pytest.param(7, "1", marks=pytest.mark.slow)])
-def test_a_key_expires_during_a_bulk_load(level, value):
-    script = started(level)
+def test_a_key_expires_during_a_bulk_load():
+    script = started()
     script.ask(N1, "PUT", "/v1/kv/a?ttl=1s", b"1")
     load(script, 0.8)
     script.run(3.0)
-    assert script.value(N1, "a") == value
+    assert script.value(N1, "a") is None
     script.check()
 
 

@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from unittest.mock import patch
-
 import pytest
 
-from kvstore import levels
 from kvstore.core.raft.messages import Heartbeat, VoteRequest
 from kvstore.core.wire import peer
-from kvstore.node.features import SUPPORTED
 from kvstore.node.replication.leader_lease import IN_USE_S
-from kvstore.types import NodeId
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.support.shares import few
 
@@ -23,11 +18,10 @@ USES = {
     "limit": ("POST", "/v1/limits/check", CHECK, JSON),
 }
 LONG_LEASE = with_timeouts(lease_ms=700)
-OLD_LEVEL = levels.SHORT_PROMISES - 1
 
 
-def led_by_n1(level: int = SUPPORTED, **shape) -> Script:
-    script = Script(**shape, level=level)
+def led_by_n1(**shape) -> Script:
+    script = Script(**shape)
     script.start()
     script.lead(N1, *range(shape.get("shards", 1)))
     assert script.put(N1, "a", "old").status == 201
@@ -256,33 +250,3 @@ def test_a_restarted_follower_is_not_released_from_a_promise_that_it_forgot() ->
 
 
 # ---- two feature levels
-
-
-def raise_level(script: Script, *names: NodeId) -> None:
-    for name in names:
-        features = script.process(name).node.features
-        features.supported = SUPPORTED
-        # Only the replica host is to know: the other parts of the node would tell the cluster.
-        with patch.object(features, "on_rise", []):
-            features.rise(levels.SHORT_PROMISES)
-
-
-@pytest.mark.slow
-def test_below_the_level_a_failover_takes_an_election_timeout() -> None:
-    assert 0.9 < gap_after_kill(led_by_n1(OLD_LEVEL)) < 1.2
-
-
-def test_a_leader_that_does_not_know_the_level_gets_the_whole_promise() -> None:
-    script = led_by_n1(OLD_LEVEL)
-    raise_level(script, N2, N3)
-    script.put(N1, "b", "1")
-    reset_links_of_n1(script)
-    assert_no_stale_read(script)
-
-
-def test_a_lease_from_before_the_level_is_honoured_after_it() -> None:
-    script = led_by_n1(OLD_LEVEL)
-    raise_level(script, N1, N2, N3)
-    script.put(N1, "b", "1")
-    reset_links_of_n1(script)
-    assert_no_stale_read(script)

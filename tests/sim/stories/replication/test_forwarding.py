@@ -33,7 +33,7 @@ def test_a_lone_read_finds_the_successor_of_a_silent_leader():
     script, outsider = with_outsider()
     old = script.leader()
     script.part(old)
-    # As below feature level 6, the new leader does not report itself.
+    # The new leader does not report itself.
     script.network.sift = lambda _, __, message: None if type(message) is peer.ShardReports else message
     read = script.send(outsider, "GET", "/v1/kv/k")
     script.run_until(lambda: script.leader() not in (None, old), 4.0, "another node leads")

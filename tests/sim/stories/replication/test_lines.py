@@ -9,7 +9,6 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from kvstore import levels
 from kvstore.node.replication.overload import adds_data, only_deletes
 from kvstore.ports.http import batch
 from kvstore.store import commands
@@ -30,8 +29,8 @@ LARGE_PUT = {"op": "put", "key": "a", "value": "v" * 3 * len(VALUE)}
 LARGE_DELETE = {"op": "delete", "key": "k" * len(VALUE)}
 
 
-def started(level=levels.WRITE_LINES, **limits):
-    script = Script(edit=lambda config: replace(config, limits=replace(config.limits, **limits)), level=level)
+def started(**limits):
+    script = Script(edit=lambda config: replace(config, limits=replace(config.limits, **limits)))
     script.start()
     script.run(2.0)
     script.lead(N1)
@@ -81,11 +80,6 @@ def test_refused_writes_are_absent():
     script.run(3.0)
     assert outcomes(puts)[429]
     assert script.replica(N1).machine.revision == len(puts) - outcomes(puts)[429]
-
-
-@pytest.mark.slow
-def test_below_the_feature_level_nothing_is_refused():
-    assert 429 not in outcomes(offer(started(levels.WRITE_LINES - 1), 5, 2.0))
 
 
 def check_a_burst_is_served(script):

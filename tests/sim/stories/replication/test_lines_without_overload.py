@@ -4,10 +4,11 @@ import json
 import random
 from functools import partial
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 
-from kvstore import levels
+from kvstore.node.replication.overload import Overload
 from tests.sim.stages.script import N1, Script
 from tests.sim.world import slow_apply
 
@@ -62,8 +63,8 @@ def draw_callers(rng):
     return Callers(rng.choice(KINDS), rng.uniform(0, 1.5), *rng.choice(shapes))
 
 
-def longest_wait_s(level, mix):
-    script, waits_s, open_count = Script(level=level), [], 0
+def longest_wait_s(mix):
+    script, waits_s, open_count = Script(), [], 0
 
     def send(callers):
         nonlocal open_count
@@ -98,5 +99,6 @@ def longest_wait_s(level, mix):
 def test_a_line_makes_the_longest_wait_no_longer(seed):
     rng = random.Random(seed)
     mix = [draw_callers(rng) for _ in range(rng.randint(2, 4))]
-    without_s = longest_wait_s(levels.WRITE_LINES - 1, mix)
-    assert longest_wait_s(levels.WRITE_LINES, mix) <= 1.05 * without_s + 0.05
+    with patch.object(Overload, "watch", lambda *_: None):
+        without_s = longest_wait_s(mix)
+    assert longest_wait_s(mix) <= 1.05 * without_s + 0.05

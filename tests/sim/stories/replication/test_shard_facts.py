@@ -15,9 +15,9 @@ from tests.sim.states.shapes import OUTSIDER, UnevenCluster, promoted
 RETRY = {"KV-Session": "s", "KV-Sequence": "0", "KV-Cluster": "unknown"}
 
 
-def with_outsider(shard=SHARD, level=6):
+def with_outsider(shard=SHARD):
     """Returns the script, and the shard's leader, its two followers and the node without a replica."""
-    script = Script(nodes=4, level=level)
+    script = Script(nodes=4)
     script.start()
     script.run(3.0)
     hosts = {name: each.node.host for name, each in script.cluster.processes.items()}
@@ -39,9 +39,8 @@ def test_a_removed_user_is_gone_within_a_second_although_the_old_leader_hangs():
     script.run_until(lambda: "ann" not in access.directory.users, 1.0, "the access ends")
 
 
-@pytest.mark.parametrize("level", [pytest.param(5, marks=pytest.mark.slow), 6])
-def test_etcd_is_healthy_through_an_election_but_not_without_a_majority(level):
-    script, leader, second, third, outsider = with_outsider(level=level)
+def test_etcd_is_healthy_through_an_election_but_not_without_a_majority():
+    script, leader, second, third, outsider = with_outsider()
 
     def statuses(target="/health"):
         return {health(script.process(name).etcd.service, target).status for name in (third, outsider)}
@@ -66,14 +65,6 @@ def test_etcd_is_healthy_while_an_idle_leader_hands_over():
         script.run(0.0005)
         assert health(script.process(leader).etcd.service, "/health").status == 200
     assert script.leader(SHARD) == follower
-
-
-@pytest.mark.slow
-def test_etcd_is_healthy_before_the_first_reports_of_an_upgraded_cluster():
-    with patch("kvstore.levels.SHARD_REPORTS", 99):
-        script, leader, *_, outsider = with_outsider()
-    script.process(outsider).node.router.forget_leader(SHARD, leader)
-    assert health(script.process(outsider).etcd.service, "/health").status == 200
 
 
 @pytest.mark.slow
@@ -113,7 +104,7 @@ def test_a_node_without_reports_reads_whether_it_was_a_standby_and_never_guesses
     def retry():
         return json.loads(cluster.exchange(OUTSIDER, "PUT", "/v1/kv/k", RETRY, b"v").body).get("code")
 
-    with patch("kvstore.levels.SHARD_REPORTS", 99), UnevenCluster() as cluster:
+    with patch.object(ShardFacts, "to_send", lambda _: None), UnevenCluster() as cluster:
         assert retry() is None
         with promoted(cluster):
             assert retry() == "outcome-unknown"

@@ -4,7 +4,6 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore import levels
 from kvstore.core.raft.messages import TimeoutNow
 from kvstore.node.watch.source import ChangeSource
 from kvstore.server.process import HAND_OVER_S
@@ -16,17 +15,17 @@ VALUE = "v" * 1000
 BACKLOG_S = 40
 
 
-def started(level=levels.APPLY_DELAYS):
-    script = Script(level=level)
+def started():
+    script = Script()
     script.start()
     script.run(2.0)
     script.lead(N1, SHARD, META_SHARD)
     return script
 
 
-def with_backlog(*slow, level=levels.APPLY_DELAYS):
+def with_backlog(*slow):
     """The writes end at once, so the shard becomes quiet before a follower lags."""
-    script = started(level)
+    script = started()
     for name in slow:
         slow_apply.slow_down(script.process(name), len(VALUE))
     script.fill(N1, BACKLOG_S, value=VALUE)
@@ -156,13 +155,6 @@ def test_writes_enter_the_log_between_transfers_that_fail():
     script.run_until(lambda: script.leader() == N2, 3.0, "it wins")
     script.put(N2, "a", "1")
     assert script.value(N3, "a") == "1"
-
-
-@pytest.mark.slow
-def test_below_the_feature_level_no_delay_is_reported():
-    script = with_backlog(N2, level=levels.APPLY_DELAYS - 1)
-    script.put(N1, "a", "1")
-    assert not any(each.apply_delay_s for each in script.replica(N1).core.peers)
 
 
 @pytest.mark.parametrize("fate", ["hangs", "is cut off"])

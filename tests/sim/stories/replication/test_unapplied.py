@@ -4,8 +4,8 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
-from kvstore import levels
 from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.replication import unapplied
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -14,8 +14,12 @@ VALUE = "v" * 20_000
 BOUND = 10 * len(VALUE)
 
 
-def started(shards=1, level=levels.BOUNDED_UNAPPLIED):
-    script = Script(shards=shards, level=level)
+def started(shards=1):
+    # Without a kept log, a follower's bound is that of its memory.
+    script = Script(
+        shards=shards,
+        edit=lambda config: replace(config, storage=replace(config.storage, kept_log_bytes_max=0)),
+    )
     script.start()
     script.lead(N1, *range(shards))
     return script
@@ -90,10 +94,3 @@ def test_other_shards_of_its_node_go_on():
         put_many(script)
         script.kill(N2)
         put_many(script, shard=1)
-
-
-def test_it_takes_every_entry_below_the_feature_level():
-    script = started(level=levels.BOUNDED_UNAPPLIED - 1)
-    with stalled(script):
-        script.kill(N2)
-        put_many(script)

@@ -12,7 +12,6 @@ from unittest.mock import patch
 import pytest
 from msgspec.structs import replace
 
-from kvstore import levels
 from kvstore.base.config.settings import PeerTlsFiles, Tls
 from kvstore.node.meta.own_record import OwnRecord
 from kvstore.rules.access import tokens
@@ -115,7 +114,7 @@ def test_a_new_cluster_without_users_asks_for_no_token_and_reports_its_checks_on
 
 
 def test_a_waiting_read_is_not_refused_as_unauthenticated_before_the_users_are_loaded() -> None:
-    """Seed 669: the feature level rose while a request waited, and authentication was never on."""
+    """Seed 669: the node became a member while a request waited, and authentication was never on."""
     script = Script()
     script.start()
     script.run(2.0)
@@ -128,13 +127,8 @@ def test_a_waiting_read_is_not_refused_as_unauthenticated_before_the_users_are_l
 
 
 @pytest.mark.parametrize("via", [N1, N3])
-@pytest.mark.parametrize(
-    ("level", "early_status"), [(levels.REPORTED_GUARDS, 503), (levels.REPORTED_GUARDS - 1, 409)]
-)
-def test_authentication_can_be_retried_until_the_last_node_has_recorded_its_switch_to_tls(
-    via, level, early_status
-):
-    script = Script(level=level)
+def test_authentication_can_be_retried_until_the_last_node_has_recorded_its_switch_to_tls(via):
+    script = Script()
     script.start()
     script.run(3.0)
 
@@ -152,7 +146,7 @@ def test_authentication_can_be_retried_until_the_last_node_has_recorded_its_swit
     assert script.process(N3).node.health.is_ready_itself()
 
     body = json.dumps({"mode": "on", "admin": {"name": "root", "tokens": hashes(ROOT)}}).encode()
-    assert script.ask(via, "PUT", "/v1/auth", body, JSON).status == early_status
+    assert script.ask(via, "PUT", "/v1/auth", body, JSON).status == 503
     script.process(N3).node.member._own_record.announce()
     script.run(1.0)
     assert script.ask(via, "PUT", "/v1/auth", body, JSON).status == 200

@@ -7,14 +7,13 @@ from unittest.mock import patch
 
 import pytest
 
-from kvstore.node.features import SUPPORTED
 from kvstore.ports.redis.resp.port import RedisPort
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.support.redis_calls import PortClient
 
 
-def _started(level: int = SUPPORTED) -> Script:
-    script = Script(level=level)
+def _started() -> Script:
+    script = Script()
     script.start()
     script.lead(N1)
     return script
@@ -82,10 +81,3 @@ def test_a_slow_redis_write_that_a_quota_refused_has_the_status_oom() -> None:
     with patch("kvstore.ports.redis.resp.pipeline.SLOW_S", 0.0):
         client.send("SET k v")
     assert [row["status"] for row in _activity(script)["slow_requests"]] == ["OOM"]
-
-
-def test_below_level_3_a_node_shows_only_its_own() -> None:
-    script = _started(level=2)
-    script.put(N1, "k", "v")
-    found = _activity(script)
-    assert (len(found["hot_keys"]), found["missing"]) == (1, [N2, N3])

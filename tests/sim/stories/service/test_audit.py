@@ -8,7 +8,6 @@ import logging
 import pytest
 
 from kvstore.backup.archive import moments
-from kvstore.node.features import SUPPORTED
 from kvstore.node.telemetry import audit
 from kvstore.ports.redis.resp.port import RedisPort
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -17,8 +16,8 @@ from tests.support.redis_calls import PortClient
 JSON = {"Content-Type": "application/json"}
 
 
-def _started(level: int = SUPPORTED) -> Script:
-    script = Script(level=level)
+def _started() -> Script:
+    script = Script()
     script.start()
     script.lead(N1)
     return script
@@ -49,12 +48,6 @@ def test_any_node_shows_the_lines_of_all_and_names_one_that_is_down() -> None:
     assert _lines(script) == [deleted, ("quota remove", {"subject": "none"}, "not-found")]
     assert _lines(script, "?match=PREFIX%3Du/&limit=1") == [deleted]
     assert _recent(script)["missing"] == [N3]
-
-
-def test_below_level_4_a_node_shows_only_its_own() -> None:
-    script = _started(level=3)
-    script.ask(N1, "DELETE", "/v1/queues/q")
-    assert (len(_lines(script)), _recent(script)["missing"]) == (1, [N2, N3])
 
 
 def test_the_time_precedes_a_slow_act() -> None:

@@ -12,8 +12,8 @@ LOCK, WAIT = "/v1/locks/jobs", b'{"ttl": 3, "wait": 8}'
 DUE, FRESH = {"value": "due", "delay": 12}, {"value": "fresh"}
 
 
-def started(level=7):
-    script = Script(level=level)
+def started():
+    script = Script()
     script.start()
     script.run(1)
     return script
@@ -54,33 +54,25 @@ def test_the_last_poll_leaves_the_queue(was_answer_read):
     assert waiting(script) == 0
 
 
-def test_below_level_7_a_request_waits_to_its_end_and_a_grant_names_no_generation():
-    script = started(level=6)
-    hold(script)
-    assert poll(script, 0, b'{"ttl": 3, "wait": 3}').status == 409
-    assert "KV-Generation" not in script.ask(N1, "POST", "/v1/leases", b'{"ttl": 9}').headers
-
-
 @pytest.mark.parametrize("headers", [{"KV-Poll": "0"}, {"KV-Poll": "yes", "Idempotency-Key": "waiter"}])
 def test_a_poll_that_cannot_work_is_refused_by_name(headers):
     answer = started().ask(N1, "POST", LOCK, WAIT, headers)
     assert (answer.status, b"KV-Poll" in answer.body) == (400, True)
 
 
-@pytest.mark.parametrize(("level", "waiting_count"), [(7, 1), (8, 0)])
-def test_from_level_8_an_outage_does_not_extend_the_wait_of_one_request(level, waiting_count):
-    script = started(level)
+def test_an_outage_does_not_extend_the_wait_of_one_request():
+    script = started()
     hold(script)
     script.send(N1, "POST", LOCK, b'{"ttl": 3, "wait": 20}')
     script.run(1)
     script.kill(N1)
     script.restart(N1)
     lose_majority(script, 40)
-    assert waiting(script) == waiting_count
+    assert waiting(script) == 0
 
 
 def test_a_request_that_entered_late_keeps_no_place_beyond_its_wait():
-    script = started(8)
+    script = started()
     hold(script)
     script.part(N1, N2, N3)
     script.run(3)
@@ -94,7 +86,7 @@ def test_a_request_that_entered_late_keeps_no_place_beyond_its_wait():
 
 
 def test_a_lock_that_was_granted_as_an_outage_began_is_withdrawn_after_it():
-    script = started(8)
+    script = started()
     script.lead(N1, 0)
     script.sift(lambda source, target, message: target != N1)
     caller = script.send(N1, "POST", LOCK, b'{"ttl": 600}')
@@ -199,9 +191,9 @@ def test_a_dead_holders_lease_ends_although_the_leaders_log_is_always_behind():
     assert script.ask(N2, "GET", "/v1/leases/w").status == 404
 
 
-@pytest.mark.parametrize(("level", "ttl_s"), [(6, 1), (7, 3)])
-def test_a_renewed_lease_outlasts_the_leaders_backlog_of_entries(level, ttl_s):
-    script = started(level)
+@pytest.mark.parametrize("ttl_s", [1, 3])
+def test_a_renewed_lease_outlasts_the_leaders_backlog_of_entries(ttl_s):
+    script = started()
     script.lead(N1)
     script.ask(N1, "POST", "/v1/leases", b'{"ttl": %d, "id": "w"}' % ttl_s)
     leader, slow_until = script.replica(N1), script.world.now + 12
@@ -238,9 +230,9 @@ def on_queue(script, method, action, body=None):
     return json.loads(answer.body or b"{}")
 
 
-def after_an_outage(held_count, others, level=7):
+def after_an_outage(held_count, others):
     """Return the script, and a job among the held ones."""
-    script = started(level)
+    script = started()
     for done in range(0, held_count, 100):
         count = min(100, held_count - done)
         on_queue(script, "POST", "batch", {"items": [{"value": "held"}] * count})
@@ -262,8 +254,7 @@ def after_an_outage(held_count, others, level=7):
         (HOLDS_SEARCHED_MAX, [DUE], "due"),
         (2 * HOLDS_SEARCHED_MAX + 100, [DUE], "due"),
         (HOLDS_SEARCHED_MAX + 100, [], None),
-        (15, [DUE, FRESH], "due"),
-        (16, [DUE, FRESH], "fresh"),
+        (16, [DUE, FRESH], "due"),
     ],
 )
 def test_a_peek_shows_what_a_take_gets_behind_holds_that_an_outage_has_extended(held_count, others, expected):
@@ -279,20 +270,8 @@ def test_an_ordered_take_gets_the_due_item_behind_extended_holds_first(held_coun
     assert values == ["due", "fresh", None]
 
 
-@pytest.mark.parametrize(
-    ("held_count", "others", "expected"),
-    [(15, [DUE, FRESH], ["due", "fresh"]), (16, [FRESH], ["fresh"]), (40, [DUE, FRESH], [])],
-)
-def test_an_ordered_turn_that_acknowledges_gets_nothing_rather_than_the_wrong_item(
-    held_count, others, expected
-):
-    script, job = after_an_outage(held_count, others)
-    turn = on_queue(script, "POST", "turn", {"ack": [job["token"]], "take": 2, "ordered": True})
-    assert (turn["acked"], [each["value"] for each in turn["jobs"]]) == ([True], expected)
-
-
-def test_at_level_8_extended_holds_hide_nothing():
-    script, job = after_an_outage(2100, [DUE, FRESH], level=8)
+def test_extended_holds_hide_nothing():
+    script, job = after_an_outage(2100, [DUE, FRESH])
     counts = json.loads(script.ask(N1, "GET", "/v1/queues/q").body)
     assert (counts["waiting"], counts["held"]) == (2, 2100)
     assert on_queue(script, "GET", "peek")["value"] == "due"
@@ -301,7 +280,7 @@ def test_at_level_8_extended_holds_hide_nothing():
 
 
 def test_a_take_that_waits_behind_extended_holds_writes_nothing_until_a_job_comes_back():
-    script, job = after_an_outage(40, [], level=8)
+    script, job = after_an_outage(40, [])
     replicas = script.process(N1).node.host.replicas.values()
     first, second = (script.send(N2, "POST", "/v1/queues/q/take?wait=30s") for _ in range(2))
     script.run(0.5)

@@ -302,7 +302,6 @@ def test_auto_splits_for_nodes_that_have_stayed(monkeypatch: pytest.MonkeyPatch)
 
 @pytest.mark.slow
 def test_a_cluster_keeps_more_shards_than_auto_wants(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Release 0.3 founded four nodes with eight shards."""
     monkeypatch.setattr(balancer, "MEMBER_S_MIN", 1.0)
     script = begin(nodes=4, shards=8, is_auto=True)
     assert script.join(N5) == 201

@@ -242,7 +242,7 @@ def test_replication_can_grow_without_moving_what_is_there() -> None:
 
 
 @pytest.mark.slow
-def test_a_founding_of_release_0_1_0_is_placed_as_it_was() -> None:
+def test_a_founding_without_zones_first_is_placed_as_it_always_was() -> None:
     # Clusters of many shapes, with hosts, zones and weights that do not divide evenly.
     digest = hashlib.sha256()
     for count in (1, 2, 3, 4, 7, 12, 40):

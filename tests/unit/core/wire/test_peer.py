@@ -185,9 +185,3 @@ messages = st.one_of(
 @given(st.lists(messages, max_size=4))
 def test_what_is_encoded_is_decoded_equal(batch: list[PeerMessage]) -> None:
     assert decode(encode(batch)) == batch
-
-
-def test_a_vote_of_an_older_node_without_a_clock_is_understood() -> None:
-    body = msgspec.msgpack.encode([[4, 1, [[2, "a/1", "b/1", 5, True, False]]]])
-    expected = VoteReply(ReplicaId("a/1"), ReplicaId("b/1"), Term(5), True, False, 0)
-    assert decode(framed(body)) == [peer.RaftMessages(ShardId(1), (expected,))]

@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from kvstore.core.wire.boot_messages import EMPTY, MEMBER, PROPOSED, BootState, Proposal, ShardPlan
+from kvstore.levels import OLDEST
 from kvstore.node.boot import agreement as boot_module
 from kvstore.node.boot.agreement import Boot, NodeIdTaken
 from kvstore.node.boot.identity import VERSION, DirectoryIdentity
@@ -69,7 +70,7 @@ class Seeds:
             SEEDS,
             facts,
             repr(sorted(facts.items())).encode(),
-            lambda _: PLAN,
+            lambda: PLAN,
             self.mint,
             supported=supported,
         )
@@ -370,7 +371,7 @@ def test_the_lowest_seed_listens_before_its_first_ballot() -> None:
         [N1],
         FACTS,
         b"h",
-        lambda _: PLAN,
+        lambda: PLAN,
         lambda: b"i" * 16,
         listen_ticks=5,
     )
@@ -503,9 +504,9 @@ def test_a_member_restarts_without_any_peer() -> None:
 
 
 def test_a_cluster_begins_at_the_highest_level_that_all_seeds_support() -> None:
-    for supported, level in ((1, 1), (0, 0)):
+    for level in (OLDEST, SUPPORTED):
         seeds = Seeds()
-        seeds.supported[N2] = supported
+        seeds.supported[N2] = level
         seeds.settle()
         assert stages(seeds) == [MEMBER] * 3
         assert [life.durable.level for life in seeds.members()] == [level] * 3
@@ -521,16 +522,16 @@ def test_a_seed_that_goes_back_before_the_end_has_the_cluster_begin_at_its_level
         seeds.run_dry()
     assert [seeds.life[node].durable.min_level for node in SEEDS] == [SUPPORTED, SUPPORTED, 0]
     seeds.crash(N3)
-    seeds.supported[N3] = 0
+    seeds.supported[N3] = OLDEST
     seeds.cut = lambda source, target: False
     seeds.settle(60)
     assert stages(seeds) == [MEMBER] * 3
-    assert [life.durable.level for life in seeds.members()] == [0] * 3
+    assert [life.durable.level for life in seeds.members()] == [OLDEST] * 3
 
 
 def test_a_single_seed_boots_alone() -> None:
     identity = DirectoryIdentity(VERSION, "demo", N1, b"d" * 16)
-    boot = Boot(identity, [N1], FACTS, b"h", lambda _: PLAN, lambda: b"i" * 16)
+    boot = Boot(identity, [N1], FACTS, b"h", lambda: PLAN, lambda: b"i" * 16)
     boot.tick()
     written = []
     while boot.has_ready():
@@ -577,7 +578,7 @@ class AnyRelease(Seeds):
     """Each start runs either this release or the previous release."""
 
     def start(self, node: NodeId) -> None:
-        self.supported[node] = self.rng.choice((0, SUPPORTED))
+        self.supported[node] = self.rng.choice((OLDEST, SUPPORTED))
         super().start(node)
 
 
@@ -593,7 +594,7 @@ def test_no_schedule_of_releases_makes_a_cluster_that_a_seed_cannot_follow(block
         seeds.settle()
         assert stages(seeds) == [MEMBER] * 3, f"seed {seed}: stuck at {stages(seeds)}"
         founded |= {life.durable.level for life in seeds.members()}
-    assert founded == {0, SUPPORTED}
+    assert founded == {OLDEST, SUPPORTED}
 
 
 class TakesAnyDirectory(Boot):

@@ -168,8 +168,10 @@ def test_a_directory_that_needs_a_higher_level_than_this_release_supports_is_ref
     newer = encode_identity(DirectoryIdentity(VERSION + SUPPORTED + 1, "demo", N1, b"d" * 16))
     with pytest.raises(DirectoryRefused, match=f"at feature level {SUPPORTED + 1}.* run a later release"):
         decode_identity(newer, "identity")
-    with pytest.raises(DirectoryRefused, match=r"works up to level 0: run release 0\.2\.0 or later"):
-        decode_identity(encode_identity(DirectoryIdentity(2, "demo", N1, b"d" * 16)), "identity", supported=0)
+    with pytest.raises(DirectoryRefused, match=r"works up to level 8: run release 0\.10\.0 or later"):
+        decode_identity(
+            encode_identity(DirectoryIdentity(10, "demo", N1, b"d" * 16)), "identity", supported=8
+        )
 
 
 def test_the_minimum_level_and_the_level_in_force_are_kept_and_never_fall(tmp_path: Path) -> None:

@@ -42,7 +42,7 @@ class Cluster:
             SEEDS,
             {"shards": 1},
             b"hash",
-            lambda _: (ShardPlan(ShardId(0), (ReplicaId("n1/1"),)),),
+            lambda: (ShardPlan(ShardId(0), (ReplicaId("n1/1"),)),),
             lambda: files.entropy(16),
         )
         runner = BootRunner(

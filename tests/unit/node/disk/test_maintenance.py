@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from kvstore import levels
 from kvstore.errors import DiskFull, Fatal
 from kvstore.node.disk.maintenance import Maintenance, MaintenanceSettings
 from kvstore.node.replication.replica import Replica
@@ -331,7 +330,6 @@ class TestWatching:
     @pytest.mark.parametrize("yields", [False, True])
     def test_a_filling_disk_shortens_a_long_log_only_if_history_yields(self, yields: bool) -> None:
         maintained = MaintainedNode(free_bytes_min=1000, history_yields=yields)
-        maintained.node.host.features.level = levels.YIELDING_HISTORY
         maintained.node.log.segment_count, maintained.maintenance.free_bytes = 4, 1500
         maintained.fill(5)
         first = maintained.replica.core.first_index

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from kvstore.core.placement.splits import Splits
-from kvstore.errors import InvalidArgument, KvError, NodeRefused, Unsupported
+from kvstore.errors import InvalidArgument, KvError, NodeRefused
 from kvstore.types import META_SHARD
 from tests.sim.stages.resizing import begin, progress, result_of
 from tests.sim.stages.script import N1, N2, N3, Script
@@ -83,13 +83,3 @@ def test_the_replication_cannot_change_without_automatic_moves() -> None:
     change(script, replication=3)
     with pytest.raises(InvalidArgument, match="moves_max is 0"):
         change(script, replication=1, force=True)
-
-
-def test_nothing_changes_below_feature_level_2() -> None:
-    script = Script()
-    script.cluster.machines[N3].supported = 1
-    script.start()
-    for name, number in (("shards", 2), ("replication", 1)):
-        with pytest.raises(Unsupported, match=f"changing {name} needs a later feature level"):
-            change(script, **{name: number})
-    assert not any(each.node.replication.status.mine().sizes for each in script.cluster.processes.values())

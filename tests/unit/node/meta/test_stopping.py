@@ -41,8 +41,6 @@ def reason(desired: str, before: Any, after: Any = None, stopping: str = "b") ->
         ("abc", reports("ab"), "changing"),
         ("abcde", reports("abcde", behind="d", joint=("abcde", "abc")), ""),
         ("abcde", reports("abcde", behind="c", joint=("abcde", "abc")), "no_majority"),
-        ("abc", reports("abc", joint=None), ""),
-        ("abc", reports("abcd", joint=None), "changing"),
         ("abc", reports("bc"), "no_leader"),
         ("acd", reports("cd"), "no_leader"),
         ("acd", reports("cd") | {"b": StatusReply(0, (), (), ())}, ""),

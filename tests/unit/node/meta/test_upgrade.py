@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from unittest.mock import patch
 
 import msgspec
@@ -11,18 +10,16 @@ from msgspec.structs import replace
 
 from kvstore import __version__
 from kvstore.core.wire import peer
-from kvstore.node.boot.identity import DataDirectory, DirectoryRefused
-from kvstore.node.features import ACCESS_KEY, SUPPORTED
+from kvstore.levels import OLDEST
+from kvstore.node.boot.identity import VERSION, DataDirectory, DirectoryRefused
+from kvstore.node.features import SUPPORTED
 from kvstore.node.parts.member import Member
-from kvstore.rules.access.directory import EMPTY, ON, encode
-from kvstore.rules.access.tokens import hash_of
-from kvstore.store import commands
 from kvstore.types import META_SHARD, NodeId
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.support.packed_queries import ask_packed
 
 
-def upgrade_node(script: Script, name: NodeId, supported: int = 1) -> None:
+def upgrade_node(script: Script, name: NodeId, supported: int = SUPPORTED) -> None:
     script.kill(name)
     script.cluster.machines[name].supported = supported
     script.restart(name)
@@ -31,8 +28,8 @@ def upgrade_node(script: Script, name: NodeId, supported: int = 1) -> None:
 
 @pytest.fixture
 def old() -> Script:
-    """A cluster that was founded by a release without feature levels. n1 has been upgraded."""
-    script = Script(nodes=4, level=0)
+    """A cluster that was founded by the previous release. n1 has been upgraded."""
+    script = Script(nodes=4, level=OLDEST)
     script.start()
     upgrade_node(script, N1)
     return script
@@ -83,60 +80,11 @@ def test_nothing_new_is_written_while_a_node_is_too_old_and_it_is_named(old: Scr
     upgrade_node(old, N3)
     status, problem = upgrade(old)
     assert (status, problem["code"]) == (409, "not-upgradable")
-    assert (problem["too_old"], problem["unreachable"]) == ({"n4": "0.1.0"}, [])
-    assert "n4 runs release 0.1.0" in str(problem["detail"])
-    assert levels(old) == [0, 0, 0, 0]
-    assert meta_keys(old) == []
+    assert (problem["too_old"], problem["unreachable"]) == ({"n4": "0.9.0"}, [])
+    assert "n4 runs release 0.9.0" in str(problem["detail"])
+    assert levels(old) == [OLDEST] * 4
     directories = [each.node.resources.directory for each in old.cluster.processes.values()]
-    assert [each.identity.version for each in directories] == [1] * 4
-
-
-@pytest.mark.slow
-def test_keys_that_users_have_where_the_level_reserves_them_are_named(old: Script) -> None:
-    for name in (N2, N3, NodeId("n4")):
-        upgrade_node(old, name)
-    assert old.ask(N1, "PUT", "/v1/kv/_limits/mine", b"x").status == 201
-    status, problem = upgrade(old)
-    assert (status, problem["code"], problem["keys"]) == (409, "not-upgradable", ["_limits/mine"])
-    assert levels(old) == [0, 0, 0, 0]
-    directories = [each.node.resources.directory for each in old.cluster.processes.values()]
-    assert [each.identity.version for each in directories] == [1] * 4
-    assert old.ask(N1, "DELETE", "/v1/kv/_limits/mine").status == 200
-    assert upgrade(old) == (200, {"feature_level": 1})
-    assert old.ask(N1, "PUT", "/v1/kv/_limits/mine", b"x").status == 400
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("key", ["_etcd/mine", "_redis/mine"])
-def test_the_prefixes_of_level_2_hold_ordinary_keys_until_it_is_reached(key: str) -> None:
-    script = Script(level=1)
-    script.start()
-    for name in (N1, N2, N3):
-        upgrade_node(script, name, 2)
-    root, ann = users(script)
-    assert script.ask(N1, "PUT", f"/v1/kv/{key}", b"x", ann).status == 201
-    assert key.encode() in script.ask(N1, "GET", "/v1/kv?prefix=_", b"", ann).body
-    refusal = script.ask(N1, "POST", "/v1/cluster/upgrade", b"", root)
-    assert (refusal.status, msgspec.json.decode(refusal.body)["keys"]) == (409, [key])
-    assert script.ask(N1, "DELETE", f"/v1/kv/{key}", b"", ann).status == 200
-
-    assert script.ask(N1, "POST", "/v1/cluster/upgrade", b"", root).status == 200
-    assert script.ask(N1, "GET", f"/v1/kv/{key}", b"", ann).status == 403
-    refusal = script.ask(N1, "PUT", f"/v1/kv/{key}", b"x", root)
-    assert refusal.status == 400
-    assert b"cannot be written" in refusal.body
-
-
-def users(script: Script) -> list[dict[str, str]]:
-    """Turn authentication on. Return the headers of an administrator, and of a user of all ordinary keys."""
-    tokens = {name: f"kv_{name}.1_{'0' * 32}" for name in ("root", "ann")}
-    directory = EMPTY.with_role("root", ["admin"]).with_role("ann", ["read", "write"])
-    for name, token in tokens.items():
-        directory = directory.with_user(name, [name], {f"{name}.1": hash_of(token)})
-    command = commands.encode(None, [commands.put(ACCESS_KEY, encode(replace(directory, mode=ON)))])
-    script.process(N1).node.router.write(META_SHARD, command, False, math.inf)
-    script.run(2.0)
-    return [{"Authorization": f"Bearer {token}"} for token in tokens.values()]
+    assert [each.identity.version for each in directories] == [VERSION + OLDEST] * 4
 
 
 def test_a_node_that_does_not_answer_is_named(old: Script) -> None:
@@ -151,14 +99,14 @@ def test_a_node_that_does_not_answer_is_named(old: Script) -> None:
 def test_the_level_reaches_every_node_and_its_disk(old: Script) -> None:
     for name in (N2, N3, NodeId("n4")):
         upgrade_node(old, name)
-    assert upgrade(old, NodeId("n4")) == (200, {"feature_level": 1})
+    assert upgrade(old, NodeId("n4")) == (200, {"feature_level": SUPPORTED})
     old.run(1.0)
-    assert levels(old) == [1, 1, 1, 1]
+    assert levels(old) == [SUPPORTED] * 4
     assert meta_keys(old) == [b"level", b"node/n1", b"node/n2", b"node/n3", b"node/n4", b"settings"]
     old.kill(N1)
     old.part(N1)
     old.restart(N1)
-    assert old.process(N1).node.features.level == 1
+    assert old.process(N1).node.features.level == SUPPORTED
 
 
 def test_a_restarted_node_goes_by_the_level_before_its_replicas_are_open() -> None:
@@ -181,11 +129,11 @@ def test_a_level_that_is_heard_of_before_the_replicas_are_open_reaches_the_disk_
     # As if the node was down when the level rose, and now waits out an older promise before hosting.
     held = DataDirectory.open(old.cluster.machines[N1].files, "/data", "sim", N1)
     assert held.identity.accepted is not None
-    held.save_with(accepted=replace(held.identity.accepted, level=0), election_ms=2000)
+    held.save_with(accepted=replace(held.identity.accepted, level=OLDEST), election_ms=2000)
     held.release()
     old.restart(N1)
     old.run(3.0)
-    assert old.process(N1).node.resources.directory.identity.level == 1
+    assert old.process(N1).node.resources.directory.identity.level == SUPPORTED
 
 
 @pytest.mark.slow
@@ -197,18 +145,20 @@ def test_a_node_with_a_minimum_level_cannot_go_back_while_the_level_is_still_bei
     for name in (N2, N3, NodeId("n4")):
         upgrade_node(old, name)
     old.network.sift = lambda source, target, message: (
-        None if isinstance(message, peer.StatusReply) and message.min_level and source == N3 else message
+        None
+        if isinstance(message, peer.StatusReply) and message.min_level > OLDEST and source == N3
+        else message
     )
     status, problem = upgrade(old)
     assert (status, problem["unreachable"]) == (409, ["n3"])
-    assert levels(old) == [0, 0, 0, 0]
+    assert levels(old) == [OLDEST] * 4
     old.kill(N3)
-    old.cluster.machines[N3].supported = 0
+    old.cluster.machines[N3].supported = OLDEST
     refusal = old.try_to_start(N3)
     assert isinstance(refusal, DirectoryRefused)
-    assert "run release 0.2.0 or later" in str(refusal)
+    assert "run release 0.10.0 or later" in str(refusal)
     old.mend()
-    old.cluster.machines[N3].supported = 1
+    old.cluster.machines[N3].supported = SUPPORTED
     old.restart(N3)
     old.run(2.5)
     assert upgrade(old)[0] == 200
@@ -219,21 +169,21 @@ def test_a_level_that_was_written_before_its_writer_died_is_found_by_the_others(
     for name in (N2, N3, NodeId("n4")):
         upgrade_node(old, name)
     pending = old.send(N1, "POST", "/v1/cluster/upgrade")
-    old.run_until(lambda: b"level" in meta_keys(old), 5.0, "the level is written")
+    old.run_until(lambda: old.process(N1).node.cluster_map.level == SUPPORTED, 5.0, "the level is written")
     old.kill(N1)
     old.run(3.0)
     assert not pending.is_done or pending.status != 409
-    assert levels(old) == [1, 1, 1]
+    assert levels(old) == [SUPPORTED] * 3
 
 
 @pytest.mark.slow
 def test_a_node_whose_join_has_failed_does_not_hold_up_the_upgrade() -> None:
-    script = Script(level=1)
+    script = Script(level=OLDEST)
     script.start()
     for name in (N1, N2, N3):
         upgrade_node(script, name, SUPPORTED)
     said = {"id": "n4", "directory": "ab" * 16, "client": "10.0.0.4:7400", "peer": "10.0.0.4:7500"}
-    said |= {"release": "0.2.0", "feature_level": 1, "host": "h4"}
+    said |= {"release": "0.9.0", "feature_level": OLDEST, "host": "h4"}
     assert script.ask(N1, "POST", "/v1/nodes", msgspec.json.encode(said)).status == 201
     script.run(1.0)
     assert upgrade(script) == (200, {"feature_level": SUPPORTED})
@@ -244,7 +194,9 @@ def test_the_upgrade_waits_for_a_node_that_is_slow_to_save_its_minimum_level(old
     for name in (N2, N3, NodeId("n4")):
         upgrade_node(old, name)
     old.network.sift = lambda source, target, message: (
-        None if isinstance(message, peer.StatusReply) and message.min_level and source == N3 else message
+        None
+        if isinstance(message, peer.StatusReply) and message.min_level > OLDEST and source == N3
+        else message
     )
     old.world.after(1.5, old.mend)
-    assert upgrade(old) == (200, {"feature_level": 1})
+    assert upgrade(old) == (200, {"feature_level": SUPPORTED})

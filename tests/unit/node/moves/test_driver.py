@@ -21,7 +21,6 @@ class Moving:
         self.group = HostGroup(5, shards, holders=3)
         self.desired: tuple[NodeId, ...] | None = None
         for node in self.group.nodes.values():
-            node.host.features.rise(1)
             Moves(
                 node.host, lambda shard: self.desired, lambda node=node: node.host.peers, lambda *_: ""
             ).start()
@@ -96,12 +95,3 @@ def test_a_node_brings_few_shards_on_their_way_at_a_time() -> None:
     moving.group[N4].stop()
     moving.desired = (N2, N3, N5)
     moving.group.run_until(lambda: any("n5" in str(moving.configuration(shard)) for shard in range(4)))
-
-
-def test_nothing_moves_before_all_nodes_know_how(moving: Moving) -> None:
-    for node in moving.group.nodes.values():
-        node.host.features.level = 0
-        node.host.features._bar()
-    moving.desired = (N2, N3, N4)
-    moving.group.run(3.0)
-    assert moving.configuration().members() == ("n1/1", "n2/1", "n3/1")

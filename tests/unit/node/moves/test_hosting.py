@@ -12,7 +12,6 @@ from kvstore.core.wire import peer
 from kvstore.core.wire.boot_messages import ShardPlan
 from kvstore.errors import DiskFailed, Fatal
 from kvstore.node.disk.tablets import Tablets
-from kvstore.node.features import Features
 from kvstore.node.moves.hosting import Hosting
 from kvstore.node.repair.quarantine import Quarantine
 from kvstore.store.engine.memory import MemoryEngines
@@ -80,8 +79,6 @@ class StubHost:
         self.on_message: dict[type, Any] = {}
         self.register = self.on_message.update
         self.sent: list[tuple[NodeId, Any]] = []
-        self.features = Features()
-        self.features.rise(1)
 
     def remove(self, replica: StubReplica) -> None:
         del self.replicas[replica.shard]
@@ -267,19 +264,7 @@ def test_a_damaged_copy_ends_where_no_successor_lives(keep: StubNode) -> None:
     assert keep.kinds() == [ShardDestroyed]
 
 
-def test_a_leader_of_the_first_release_ends_only_what_has_a_successor(keep: StubNode) -> None:
-    keep.host.features = Features()
-    keep.quarantine.hold(SHARD, Incarnation(1), "rot")
-    keep.host.hear(peer.DestroyReplica(SHARD, OLD))
-    assert keep.kinds() == []
-    keep.host.replicas[SHARD] = StubReplica(2)
-    for other in (NEW, THIRD, ReplicaId("n2/1")):
-        keep.host.hear(peer.DestroyReplica(SHARD, other))
-    assert keep.kinds() == []
-
-
-def test_a_superseded_leader_of_an_earlier_release_cannot_end_the_recovered_leader(keep: StubNode) -> None:
-    """Releases before 0.4 order the end of every replica that is not in their group."""
+def test_a_superseded_leader_cannot_end_the_recovered_leader(keep: StubNode) -> None:
     recovered = keep.host.replicas[SHARD] = StubReplica(1003)
     recovered.led_term = 7
     keep.host.hear(peer.DestroyReplica(SHARD, recovered.me))

@@ -21,7 +21,6 @@ class Asked:
     def __init__(self) -> None:
         self.group = HostGroup(4, holders=3)
         for node in self.group.nodes.values():
-            node.host.features.rise(1)
             node.orphans = Orphans(node.host, lambda shard: None, lambda question: None)  # type: ignore[attr-defined]
         self.leader = self.group.lead(N1)
         self.core = self.leader.replica().core

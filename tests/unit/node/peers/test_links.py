@@ -351,13 +351,11 @@ async def test_a_refused_process_knows_whether_another_machine_has_accepted_it(o
 
 
 @pytest.mark.parametrize(
-    ("refuser_hears", "level", "counts"),
-    [("another", 8, False), ("the same", 8, True), ("none", 8, True), ("another", 7, True)],
+    ("refuser_hears", "counts"), [("another", False), ("the same", True), ("none", True)]
 )
-async def test_the_acceptance_of_a_duplicate_does_not_count(refuser_hears, level, counts) -> None:
+async def test_the_acceptance_of_a_duplicate_does_not_count(refuser_hears, counts) -> None:
     original, refuser, acceptor = Node(N1), Node(N2, settings=PATIENT), Node(N3, epoch=9)
     second, another = Node(N1, settings=HASTY, epoch=8), Node(N3)
-    refuser.handshake.features.level = level
     async with running(original, refuser), running(second, acceptor), running(another):
         if heard := {"another": another, "the same": acceptor}.get(refuser_hears):
             heard.knows(refuser)
@@ -370,7 +368,6 @@ async def test_the_acceptance_of_a_duplicate_does_not_count(refuser_hears, level
 async def test_an_acceptance_by_the_refusing_node_counts_also_after_its_restart() -> None:
     original, before = Node(N1, settings=HASTY), Node(N2)
     copy, restarted = Node(N1, epoch=8), Node(N2, settings=PATIENT, epoch=9)
-    restarted.handshake.features.level = 8
     async with running(original, before), running(copy, restarted):
         await until(lambda: original.changes and len(restarted.hellos) == len(Lane))
         original.knows(restarted)

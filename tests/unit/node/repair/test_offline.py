@@ -235,7 +235,7 @@ def script() -> Iterator[Script]:
 
 
 def quarantine_as_once(script: Script, monkeypatch: pytest.MonkeyPatch, *names: NodeId) -> None:
-    """Quarantine as an earlier release did, which mistook unreadable tablets for damaged tablets."""
+    """Store the quarantine of tablets that were only unreadable, as a data directory may have it."""
 
     def misjudge(self: Tablets, key: Any, replica: Any, *more: Any) -> None:
         name = replica.created.directory

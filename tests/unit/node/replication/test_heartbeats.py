@@ -140,10 +140,10 @@ def test_a_beat_dates_stale_reads_only_once_all_that_is_committed_is_applied() -
     replica.heard_at = -1.0
     applied = replica.machine._meta
     replica.machine._meta = applied._replace(applied=applied.applied - 1)
-    group.deliver(N1, N2, NodeHeartbeat(50, 1, led, ()))
+    group.deliver(N1, N2, NodeHeartbeat(50, 1, led, (), sent_at=group[N2].now))
     assert replica.heard_at == -1.0
     replica.machine._meta = applied
-    group.deliver(N1, N2, NodeHeartbeat(50, 2, None, ()))
+    group.deliver(N1, N2, NodeHeartbeat(50, 2, None, (), sent_at=group[N2].now))
     assert replica.heard_at == group[N2].now
 
 
@@ -169,11 +169,3 @@ def test_a_round_trip_is_timed_without_the_time_that_its_reply_was_kept_back() -
     assert set(times) == {N2, N3}
     assert times[N2].count > 20
     assert times[N2].total / times[N2].count < 0.01
-
-
-def test_a_reply_that_does_not_report_how_long_it_was_kept_back_is_not_timed() -> None:
-    group = _quiet()
-    heartbeats = group[N1].heartbeats
-    count = heartbeats.round_trip_seconds[N2].count
-    heartbeats.on_reply(N2, NodeHeartbeatReply(heartbeats._sent[N2].version, heartbeats._seq, (), False))
-    assert heartbeats.round_trip_seconds[N2].count == count

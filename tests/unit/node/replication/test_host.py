@@ -456,7 +456,7 @@ class TestLeases:
         node = group[N1]
         group.network.faults.delay_low = group.network.faults.delay_high = 0.05
         asked_at = node.now
-        group.read(N1, b"a").wait()
+        group.read(N1, b"a", "lease").wait()
         replica = node.replica()
         assert replica.lease.until <= asked_at + 0.7 + 0.001
         assert replica.holds_lease(node.now)
@@ -490,12 +490,12 @@ class TestLeases:
     def test_a_single_voter_confirms_its_own_rounds(self) -> None:
         group = HostGroup(nodes=1)
         group.lead(N1)
-        group.read(N1, b"a").wait()
+        group.read(N1, b"a", "lease").wait()
         assert group[N1].replica().holds_lease(group[N1].now)
 
     def test_no_lease_without_leading_or_once_a_timeout_now_has_left(self, group: HostGroup) -> None:
         node, replica = group[N1], group[N1].replica()
-        group.read(N1, b"a").wait()
+        group.read(N1, b"a", "lease").wait()
         assert replica.holds_lease(node.now)
         replica.core.lease_forbidden = True
         assert not replica.holds_lease(node.now)
@@ -503,14 +503,14 @@ class TestLeases:
 
     def test_no_lease_rests_on_a_replica_that_was_damaged_since(self, group: HostGroup) -> None:
         node, replica = group[N1], group[N1].replica()
-        group.read(N1, b"a").wait()
+        group.read(N1, b"a", "lease").wait()
         replica.peer_damaged(group[N3].replica().me)
         assert not replica.holds_lease(node.now)
-        group.read(N1, b"a").wait()
+        group.read(N1, b"a", "lease").wait()
         assert replica.holds_lease(node.now), "the others are a quorum"
 
     def test_a_new_term_begins_without_a_lease(self, group: HostGroup) -> None:
-        group.read(N1, b"a").wait()
+        group.read(N1, b"a", "lease").wait()
         group.lead(N2)
         replica = group[N1].replica()
         assert (replica.lease.until, replica.lease.unanswered, replica.led_term) == (0.0, {}, None)

@@ -161,11 +161,6 @@ class TestAtAReplica:
 
 
 class TestSkippers:
-    @pytest.fixture(autouse=True)
-    def at_level_2(self, group: HostGroup) -> None:
-        for name in (N1, N2, N3):
-            group[name].host.features.rise(2)
-
     def skipping(self, group: HostGroup) -> Outcome:
         """Return a poll for `a`, the locks and etcd's keys, which has skipped a change of another key."""
         options = {"keys": [b"a"], "prefixes": [b"_locks/", PREFIX]}

@@ -2,7 +2,6 @@
 
 import pytest
 
-from kvstore.node.features import Features
 from kvstore.ports.etcd.api.status import Status
 from tests.support.etcd_calls import EtcdNode
 from tests.support.shares import few_rows
@@ -104,12 +103,3 @@ def test_only_the_members_are_listed_without_a_token():
     for method in ("Status", "Alarm"):
         assert outcome(node, method) == (3, "etcdserver: user name is empty")
         assert not isinstance(outcome(node, method, token=token_of("ann")), tuple)
-
-
-def test_the_grants_wait_until_all_nodes_can_parse_them():
-    node = EtcdNode()
-    node.access._features = Features()
-    node.access._features.rise(1)
-    reply = settled(node, node.ask_json("PUT", "/v1/roles/app", {"grants": [READ]}))
-    assert "kvctl cluster upgrade" in node.problem(reply, 501, "unsupported")["detail"]
-    assert node.access.directory.roles == {}

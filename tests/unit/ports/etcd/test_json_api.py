@@ -210,15 +210,6 @@ def test_version_and_health():
     assert ask(node, "/health?serializable=true", method="GET").content == {"health": "true"}
 
 
-def test_below_feature_level_2_calls_are_refused_with_the_remedy():
-    node = EtcdNode()
-    node.view.level = 1
-    refused = ask(node, "/v3/kv/put", {"key": "YQ=="})
-    assert (refused.content["code"], node.router.calls) == (14, [])
-    assert "kvctl cluster upgrade" in refused.content["message"]
-    assert "kvctl cluster upgrade" in ask(node, "/health", method="GET").content["reason"]
-
-
 def test_a_token_needs_no_scheme():
     node = EtcdNode()
     add_user(node, "root", "admin")

@@ -37,11 +37,6 @@ def test_ranges_from_outside_leave_the_keys_out(node):
     assert node.ask("GET", PATH).body == b"1"
 
 
-def test_below_level_2_they_are_ordinary_keys(node):
-    node.view.level = 1
-    assert listed(node) == ["A", STORED, "z"]
-
-
 def test_a_watch_sees_them_only_under_their_prefix(node):
     outside, inside = (node.ask("GET", f"/v1/watch?prefix={prefix}") for prefix in ("", "_etcd/"))
     node.call("Put", key=b"app/1")

@@ -9,7 +9,6 @@ import pytest
 from kvstore.base.config import Limits
 from kvstore.base.config.settings import Tls, TlsFiles
 from kvstore.errors import NoLeader, OutcomeUnknown, Overloaded, ReadTimeout
-from kvstore.store.request_identity import borrower
 from kvstore.types import NodeId
 from tests.support.api_node import ApiNode
 from tests.support.shares import few
@@ -590,13 +589,9 @@ def test_session_names_cannot_be_made_to_collide(node: ApiNode) -> None:
     assert len(sessions) == len(names)
 
 
-@pytest.mark.parametrize(
-    ("level", "principal"), [(5, b"10.9.9.9"), (6, borrower("", "10.9.9.9")), (7, b"=10.9.9.9")]
-)
-def test_session_is_charged_to_its_callers_address(node: ApiNode, level: int, principal: bytes) -> None:
-    node.view.level = level
+def test_session_is_charged_to_its_callers_address(node: ApiNode) -> None:
     node.put("a", "1", kv_session="s1", kv_sequence="1", authorization="Basic YW5uOndyb25n")
-    assert node.router.calls[-1][2][0].principal == principal
+    assert node.router.calls[-1][2][0].principal == b"=10.9.9.9"
 
 
 @pytest.mark.parametrize(

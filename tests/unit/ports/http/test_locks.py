@@ -477,10 +477,3 @@ def test_callers_must_agree_on_the_permits_while_the_name_is_in_use(
 def test_impossible_permits_are_refused(node: ApiNode, path: str, permits: object) -> None:
     reply = node.ask_json("POST", path, {"ttl": "9s", "value": "", "permits": permits})
     assert "permits" in node.problem(reply, 400, "invalid-argument")["detail"]
-
-
-def test_a_semaphore_needs_feature_level_3(node: ApiNode) -> None:
-    node.view.level = 2
-    reply = node.ask_json("POST", JOBS, {"ttl": "9s", "permits": 2})
-    assert "a semaphore needs feature level 3" in node.problem(reply, 501, "unsupported")["detail"]
-    taken(node.ask_json("POST", JOBS, {"ttl": "9s", "permits": 1}))

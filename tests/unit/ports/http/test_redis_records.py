@@ -53,9 +53,3 @@ def test_asking_for_them_is_refused(node):
         node.ask_json("POST", "/v1/txn", {"if": [{"key": STORED, "revision": {"eq": 0}}]}),
     ]
     assert [(reply.status, reply.content.get("reserved")) for reply in replies] == [(400, "_redis/")] * 9
-
-
-def test_below_level_2_they_are_ordinary_keys(node):
-    node.view.level = 1
-    assert listed(node) == ["A", STORED, "z"]
-    assert node.ask("GET", PATH).body == b"1"

@@ -227,32 +227,6 @@ def test_a_late_end_brings_no_removed_role_back() -> None:
     assert node.access.directory.roles == {}
 
 
-@pytest.mark.parametrize(
-    ("level", "key", "value", "says"),
-    few_rows(
-        [
-            (2, b"_etcd/a", b"", "the backup has the key _etcd/a"),
-            (1, b"_etcd/a", b"", None),
-            (
-                1,
-                b"_limits/a",
-                b'{"by":"all","rate":0}',
-                "`rate: 0` in the backup's _limits/a needs feature level 2",
-            ),
-            (2, b"_limits/a", b'{"by":"all","rate":0}', None),
-            (1, b"_limits/a", b"\xff", None),
-        ],
-        3,
-    ),
-)
-def test_a_key_that_does_not_fit_the_feature_level_is_named(level, key, value, says) -> None:
-    node = ApiNode()
-    node.view.level = level
-    restore_id = done(node, "begin")["id"]
-    reply = step(node, "keys", restore_id, rows=[[key, value, None, None, None]])
-    assert reply.status == 200 if says is None else says.encode() in reply.body
-
-
 def test_each_step_may_reach_a_node_that_has_not_heard_of_a_split() -> None:
     node = ApiNode(1)
     node.router.split(5, is_known=False)

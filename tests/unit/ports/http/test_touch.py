@@ -73,10 +73,3 @@ def test_an_incr_sets_its_ttl_only_on_a_key_that_it_creates(node, target, body):
         node.ask_json("POST", target, body)
         assert ttl_s(node) == kept
     assert node.ask("GET", "/v1/kv/k").body == b"3"
-
-
-@pytest.mark.parametrize(("target", "body"), [(TOUCH, {"ttl": 5}), *WAYS_TO_INCR])
-def test_both_are_refused_by_name_below_feature_level_3(node, target, body):
-    node.view.level = 2
-    detail = node.problem(node.ask_json("POST", target, body), 501, "unsupported")["detail"]
-    assert detail.startswith(("touch needs feature level 3", "an incr with a ttl needs feature level 3"))

@@ -152,10 +152,9 @@ def test_authentication_is_turned_on_by_a_retry_once_a_founding_node_has_written
 @pytest.mark.parametrize(
     ("levels", "reported", "unguarded"),
     [
-        ((7, 7), {"n7": True, "n8": True}, None),
-        ((7, 0), {"n7": True}, None),
-        ((7, 7), {"n7": True}, ["n8"]),
-        ((7, 6), {"n7": True, "n8": None}, ["n8"]),
+        ((8, 8), {"n7": True, "n8": True}, None),
+        ((8, 0), {"n7": True}, None),
+        ((8, 8), {"n7": True}, ["n8"]),
         ((0, 0), {"n7": True, "n8": False}, ["n8"]),
     ],
 )
@@ -199,16 +198,6 @@ def test_an_administrator_is_made_with_the_need_for_names_if_there_is_none() -> 
         "PUT", "/v1/auth", {"mode": "on", "admin": {"name": "eve", "tokens": {}}}, **as_user("admin")
     )
     assert (again.content["admins"], again.content["admin_made"]) == (["admin"], False)
-
-
-def test_an_earlier_feature_level_has_no_users() -> None:
-    from kvstore.node.features import Features
-
-    node = ApiNode()
-    node.access._features = Features()
-    node.access.follow()
-    assert node.put("a").status == 201
-    node.problem(node.ask_json("PUT", "/v1/auth", {"mode": "on"}), 501, "unsupported")
 
 
 def test_users_are_part_of_a_backup() -> None:

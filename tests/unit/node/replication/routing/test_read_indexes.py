@@ -39,7 +39,7 @@ def test_a_group_of_five_needs_a_round(node) -> None:
 
 
 @pytest.mark.parametrize("node", [N1, N2])
-def test_nodes_of_an_older_release_name_no_term_so_a_round_confirms(node) -> None:
+def test_without_a_term_in_the_messages_a_round_confirms(node) -> None:
     group = quiet_group()
     before = group[N1].replica().core.round
     group.network.sift = lambda source, target, message: (

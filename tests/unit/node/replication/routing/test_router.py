@@ -8,7 +8,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from kvstore import levels
 from kvstore.core.raft import Core
 from kvstore.core.wire import peer
 from kvstore.errors import (
@@ -444,7 +443,7 @@ def _ask(group: HostGroup) -> int:
 class TestLeaseReads:
     def test_a_lease_read_is_answered_in_the_call(self, group: HostGroup) -> None:
         group.write(N1, commands.put(b"a", b"1")).wait()
-        group.read(N1, b"a").wait()
+        group.read(N1, b"a", "lease").wait()
         read = group.read(N1, b"a", "lease")
         assert read.is_done
         assert value_of(read.answer) == b"1"
@@ -517,8 +516,6 @@ class TestStaleReads:
 
     @pytest.mark.parametrize("is_busy", [False, True])
     def test_the_age_includes_the_time_on_a_slow_link(self, group: HostGroup, is_busy: bool) -> None:
-        for name in (N1, N2):
-            group[name].host.features.rise(levels.DATED_MESSAGES)
         group.run(1.0)
         assert group.read(N2, b"a", "stale").answer.staleness_s < 0.25
         group.network.delays[N1, N2] = 0.5
@@ -527,23 +524,6 @@ class TestStaleReads:
                 group.write(N1, commands.put(b"a", b"1")).wait()
             group.run(0.05)
         assert 0.5 <= group.read(N2, b"a", "stale").answer.staleness_s < 1.3
-
-    @pytest.mark.parametrize("is_busy", [False, True])
-    def test_undated_messages_that_arrive_after_an_upgrade_do_not_lower_the_age(
-        self, group: HostGroup, is_busy: bool
-    ) -> None:
-        group.network.delays[N1, N2] = 0.5
-        for _ in range(60):
-            if is_busy:
-                group.write(N1, commands.put(b"a", b"1")).wait()
-            group.run(0.05)
-        for name in (N1, N2):
-            group[name].host.features.rise(levels.DATED_MESSAGES)
-        group.write(N1, commands.put(b"a", b"new")).wait()
-        group.run(0.4)
-        answer = group.read(N2, b"a", "stale").answer
-        assert value_of(answer) != b"new"
-        assert answer.staleness_s >= 0.4
 
     def test_what_is_too_old_is_read_from_the_leader(self, group: HostGroup) -> None:
         group.run(0.5)
@@ -653,9 +633,8 @@ class TestCharges:
     """Charges of rate limits: a charge that would be refused costs no log entry."""
 
     @pytest.fixture(autouse=True)
-    def _upgraded(self, group: HostGroup) -> None:
+    def _refusing(self, group: HostGroup) -> None:
         for node in group.nodes.values():
-            node.host.features.rise(1)
             node.router.add_shortcut(counter_commands.CHARGE, REFUSE)
         group.run(0.5)
 

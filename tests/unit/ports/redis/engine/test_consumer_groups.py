@@ -6,9 +6,9 @@ import pytest
 from msgspec import msgpack
 
 from kvstore.ports.redis.engine import consumer_groups, layout, tree
-from kvstore.ports.redis.engine.execution import run_command, run_multi
+from kvstore.ports.redis.engine.execution import run_command
 from kvstore.ports.redis.engine.outcomes import Blocked, finish
-from kvstore.ports.redis.engine.replies import OK, TooLarge
+from kvstore.ports.redis.engine.replies import TooLarge
 from kvstore.ports.redis.engine.stream import stream_of
 from tests.unit.ports.redis.engine.memory import MemoryRedis, as_words
 from tests.unit.ports.redis.engine.sweeps import sweep
@@ -168,26 +168,6 @@ def test_a_read_that_finds_nothing_writes_nothing():
 def test_a_name_is_limited():
     with pytest.raises(TooLarge, match="the name has 16385 bytes"):
         Queue(0)(f"xgroup createconsumer s g {'n' * 16385}")
-
-
-def test_below_level_3_groups_are_refused_and_a_stream_stays_as_release_0_3_stores_it():
-    old = MemoryRedis(feature_level=2)
-    for words in (("xadd", "s", number, "f", "v") for number in (1, 2, 3)):
-        old(*words)
-    old("xdel", "s", 2)
-    header, _ = old.records.rows[layout.key_of(b"s")]
-    assert header[41:43] + header[-2:] == b"\x93\x93\x00\x90", "the top has three fields"
-    refusal = finish(run_multi(old.database, [as_words(["xgroup", "create", "s", "g", 0])]))
-    assert b"'xgroup|create' needs feature level 3, and the cluster has 2" in refusal
-
-    queue = Queue(0)
-    # Release 0.3 does not count removed entries.
-    queue.records.rows = old.records.rows | {
-        layout.key_of(b"s"): (header[:17] + bytes(8) + header[25:], None)
-    }
-    assert queue("xgroup create s g 0") == OK
-    lags = [(fields(queue("xinfo groups s")[0])[b"lag"], queue.read("a", "count 1")) for _ in range(3)]
-    assert lags == [(2, [1]), (1, [3]), (0, [])]
 
 
 def test_the_stored_bytes():

@@ -225,10 +225,10 @@ def test_a_stopping_node_answers_a_command_that_was_on_its_way(node, client):
     assert (client("INCR", "a"), client.ending) == (1, "closed")
 
 
-def test_below_feature_level_2_everything_is_refused(node, client):
-    node.view.level = 1
-    assert all("kvctl cluster upgrade" in reply for reply in client.send("PING", "GET a", "SUBSCRIBE c"))
-    node.view.level = 2
+def test_before_the_founding_everything_gets_loading(node, client):
+    node.view.cluster_id = lambda: b""
+    assert all(reply.startswith("-LOADING") for reply in client.send("PING", "GET a", "SUBSCRIBE c"))
+    del node.view.cluster_id
     assert client("PING") == "+PONG"
 
 

@@ -28,13 +28,6 @@ def test_messages_of_all_databases_reach_channels_and_patterns(node, client):
     assert node.metric("kv_redis_messages_total") == 3 * 17
 
 
-def test_receivers_are_counted_for_commands_transactions_and_arguments_of_scripts(node, client):
-    client.send("SUBSCRIBE a b", "PSUBSCRIBE [bc]")
-    node.redis.held = []
-    node.client().send("PUBLISH a m", "MULTI", "PUBLISH b m", "EXEC", "EVAL text 0 c", "PUBLISH d m")
-    assert node.redis.batches[-1].receivers == {b"a": 1, b"b": 2, b"c": 1}
-
-
 def test_a_subscription_begins_after_what_was_answered_before_it(node, client):
     early, publisher = node.client(), node.client()
     early.send("SUBSCRIBE c")
@@ -116,17 +109,6 @@ def test_subscriptions_are_bounded(client, monkeypatch):
 def test_a_message_that_has_counted_a_subscriber_arrives_before_it_leaves(client, ending):
     client.send("HELLO 3", "SUBSCRIBE c")
     assert [b"message", b"c", b"last"] in client.send("PUBLISH c last", ending)[:-1]
-
-
-def test_below_level_3_a_node_counts_its_own_subscribers_and_refuses_what_is_new(node, client):
-    node.view.level = 2
-    node.client().send("SUBSCRIBE a")
-    assert client("PUBSUB", "NUMSUB", "a") == [b"a", 1]
-    assert node.redis.batches == []
-    assert client.send("MULTI", "PUBSUB CHANNELS", "EXEC")[-1] == [[b"a"]]
-    assert [type(command) for command in node.redis.batches[-1].commands[0].commands] == [bytes]
-    for command in ("SSUBSCRIBE a", "CONFIG SET notify-keyspace-events AE"):
-        assert "needs feature level 3" in client(*command.split())
 
 
 def test_config_set_names_what_it_does_not_support(client):

@@ -124,14 +124,6 @@ def test_unless_users_are_on_any_password_will_do_and_a_token_is_kept(node, clie
     assert (client("INCR", "a"), ann("INCR", "a"), subscribed.read()) == (NOAUTH, 2, [NOAUTH])
 
 
-def test_the_grants_need_feature_level_2():
-    node = PortNode()
-    node.access._features.level = 1
-    for grant in ("redis 0", "redis-pubsub"):
-        refused = node.ask_json("PUT", "/v1/roles/r", {"grants": [grant]})
-        assert "kvctl cluster upgrade" in refused.content["detail"]
-
-
 @pytest.mark.parametrize("grant", ["redis", "redis 16", "redis 01", "redis-pubsub a"])
 def test_malformed_grants_are_refused(grant):
     assert PortNode().ask_json("PUT", "/v1/roles/r", {"grants": [grant]}).status == 400
