@@ -60,7 +60,12 @@ def main() -> int:
 
 def copy_pages(place: Path) -> None:
     """Copies the pages, and every other file that they link to."""
-    pages = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob(HIDDEN + "*.md")]
+    pages = [
+        ROOT / "README.md",
+        ROOT / "CHANGELOG.md",
+        *ROOT.glob("docs/**/*.md"),
+        *ROOT.glob(HIDDEN + "*.md"),
+    ]
     linked = {(page.parent / link).resolve() for page in pages for link in LINK.findall(page.read_text())}
     for file in linked.union(pages):
         if file.is_file():
@@ -86,7 +91,7 @@ def menu() -> list[object]:
             {section.partition(":")[0]: [each for each in dict.fromkeys(links) if each not in listed]}
         )
         listed.update(links)
-    return [*entries, {"The developers' book": "docs/internals/README.md"}]
+    return [*entries, {"Changelog": "CHANGELOG.md"}, {"The developers' book": "docs/internals/README.md"}]
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ jobs:
           init-shell: none
       - uses: actions/checkout@v5
         with:
-          # The tests of upgrades take earlier releases from the history.
+          # The tests of upgrades take the previous release from the history.
           fetch-depth: 0
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run

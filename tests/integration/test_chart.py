@@ -74,9 +74,9 @@ def test_its_files_are_what_the_programs_read() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("maps", "shards"),
-    [({"kvstore-nodes": "shards: 8"}, "8"), ({"kvstore-nodes": "shards: auto"}, "auto"),
-     ({"kube-root-ca.crt": ""}, "auto"), ({}, "16")],
-    ids=["a number", "auto", "no store yet", "nothing to see"],
+    [({"kvstore-nodes": "shards: 8"}, "8"),
+     ({"kvstore-nodes": "shards: auto"}, "auto"), ({}, "auto")],
+    ids=["a number", "auto", "no store yet"],
 )  # fmt: skip
 def test_an_upgrade_keeps_the_shards_of_its_release(
     tmp_path: Path, maps: dict[str, str], shards: str
@@ -144,18 +144,17 @@ def test_a_port_is_open_everywhere_or_nowhere(
 
 
 @pytest.mark.parametrize(
-    ("pod", "variables", "usage", "saved", "options"),
+    ("pod", "variables", "saved", "options"),
     [
-        ("kvstore-0", {"MACHINE": "m", "CORES": "4"}, "--cores", "", {"--host": "m", "--cores": "4"}),
-        ("kvstore-3", {"MACHINE": "m", "CORES": "4"}, "--cores", "", {"--host": "m", "--cores": "4"}),
-        ("kvstore-3", {"MACHINE": "m", "CORES": "1"}, "--cores", "cores: 4", {"--host": "m", "--cores": "1"}),
-        ("kvstore-0", {"MACHINE": "m", "CORES": "1"}, "", "", {}),
-        ("kvstore-3", {}, "", "", {"--host": "kvstore-3"}),
+        ("kvstore-0", {"MACHINE": "m", "CORES": "4"}, "", {"--host": "m", "--cores": "4"}),
+        ("kvstore-3", {"MACHINE": "m", "CORES": "4"}, "", {"--host": "m", "--cores": "4"}),
+        ("kvstore-3", {"MACHINE": "m", "CORES": "1"}, "cores: 4", {"--host": "m", "--cores": "1"}),
+        ("kvstore-3", {}, "", {"--host": "kvstore-3"}),
     ],
-    ids=["a founder", "a later pod", "back to one core", "an older image", "an older pod"],
+    ids=["a founder", "a later pod", "back to one core", "no variables"],
 )
 def test_a_node_is_told_its_machine_and_its_cores(
-    tmp_path: Path, pod: str, variables: dict[str, str], usage: str, saved: str, options: dict[str, str]
+    tmp_path: Path, pod: str, variables: dict[str, str], saved: str, options: dict[str, str]
 ) -> None:
     (tmp_path / "kvstore").mkdir()
     (tmp_path / "kvstore" / "cluster.yaml").write_text("- id: kvstore-0\n")
@@ -439,7 +438,7 @@ def test_only_a_cluster_that_was_founded_for_a_restore_awaits_it(
 @pytest.mark.parametrize("source", ["archive", "backup"])
 @pytest.mark.parametrize(("directory", "path"), [(None, ""), ("a/b", "a/b"), ("/backups/a/b", "a/b")])
 def test_a_restore_reads_the_chosen_directory(source: str, directory: str | None, path: str) -> None:
-    """None removes a default, as `--reuse-values` does after an older chart."""
+    """None removes a default, as `--reuse-values` can."""
     restore = {"from": source, "directory": directory, "at": None}
     made = rendered(restore=restore, archive__enabled=True, backup__enabled=True)
     assert f"kvctl backup restore /backups/{path} --once;" in str(made)

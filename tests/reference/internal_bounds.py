@@ -4,7 +4,6 @@ Each is one of these:
 - the size of a batch, slice, page, queue or cache, beyond which the work goes on in another;
 - a pause, a time-out or a number of tries within one operation;
 - a threshold for a decision or a warning, or the length of a message's text;
-- a limit of an earlier feature level, which `docs/reference/releases.md` states;
 - a bound of a format, or a copy of a limit, that lies at or behind a limit with a row.
 
 A test fails for a setting that ends in `_max` or `_min`, or a constant with `MAX` or `MIN` in its name, that

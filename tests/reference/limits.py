@@ -451,7 +451,7 @@ GROUPS = {
         ),
         ("characters of a document's name", "rules.documents:NAME_CHARS_MAX", INVALID),
         (
-            "the nesting of a document that an earlier release has stored",
+            "the nesting of a stored document",
             "ports.http.documents:SHOWN_DEPTH_MAX",
             "it is shown as an error",
         ),

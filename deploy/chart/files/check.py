@@ -9,7 +9,7 @@ PRESENT and READY count the pods that Kubernetes has now. RESTARTS is 1 if the u
 It asks what `kvctl node can-stop` asks. With authentication on, that needs KVCTL_TOKEN. Without an answer, a
 pod can stop if the others are ready.
 
-It imports nothing of kvstore, because the chart may be used with an older image.
+It imports nothing of kvstore, because the chart may be used with another release's image.
 """
 
 import json

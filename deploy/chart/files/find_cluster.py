@@ -6,7 +6,7 @@ Silence never means that there is no cluster: its pods may all be restarting. So
 answer that they are empty, and a founder waits for that answer from each. The founders' nodes check each
 other. In the end this runs `start` again, with EMPTY_VOLUME set to "found" or "join".
 
-It imports nothing of kvstore, because the chart may be used with an older image.
+It imports nothing of kvstore, because the chart may be used with another release's image.
 """
 
 import os

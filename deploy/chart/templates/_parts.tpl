@@ -13,9 +13,8 @@
 {{- end }}
 
 {{- /*
-The value of `shards` in cluster.yaml. An upgrade keeps the number of a release that has one, because its older
-pods cannot read `auto`. If Helm cannot see Kubernetes, an upgrade assumes 16, the default of older charts.
-Every namespace has the ConfigMap kube-root-ca.crt.
+The value of `shards` in cluster.yaml. An upgrade keeps the number of a release that has one, because a
+cluster that was founded with a number would warn of `auto`.
 */}}
 {{- define "kvstore.shards" -}}
 {{- $shards := toString .Values.store.shards }}
@@ -23,8 +22,6 @@ Every namespace has the ConfigMap kube-root-ca.crt.
 {{- $present := lookup "v1" "ConfigMap" .Release.Namespace (printf "%s-nodes" (include "kvstore.name" .)) }}
 {{- if $present }}
 {{- $shards = (index $present.data "cluster.yaml" | fromYaml).shards }}
-{{- else if not (lookup "v1" "ConfigMap" .Release.Namespace "kube-root-ca.crt") }}
-{{- $shards = 16 }}
 {{- end }}
 {{- end }}
 {{- $shards }}

@@ -24,7 +24,7 @@ template:
           - name: MACHINE
             valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
           - name: CORES
-            {{- /* `helm upgrade --reuse-values` leaves out the values that an older chart did not have. */}}
+            {{- /* `helm upgrade --reuse-values` leaves out the values that the release was not installed with. */}}
             value: {{ .cores | default 1 | quote }}
           {{- range $section, $values := .settings }}
           {{- range $key, $value := $values }}

@@ -1,4 +1,4 @@
-{{- /* `helm upgrade --reuse-values` from a chart without an archive has no such section. */}}
+{{- /* `helm upgrade --reuse-values` may leave this section out. */}}
 {{- if (.Values.archive).enabled }}
 {{- if not .Values.store.enabled }}
 {{- fail "archive.enabled: needs store.enabled: there is no store to follow" }}
@@ -28,7 +28,6 @@ spec:
       {{- /* In this pod, because the claim may be mounted on only one machine. */}}
       {{- $command = list "sh" "-c" (printf "%s & exec %s" (include "kvstore.restore" $) (join " " $command)) }}
       {{- end }}
-      {{- /* A variable, because older images would refuse the option. */}}
       {{- $_ := set . "environment" (append (.environment | default list) (dict "name" "KVCTL_AWAIT_RESTORE" "value" "1")) }}
       {{- include "kvstore.backupContainer" (list $ $name . $command) | nindent 6 }}
 {{- end }}

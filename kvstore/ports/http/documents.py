@@ -23,8 +23,8 @@ from kvstore.service.documents.operations import Documents
 from kvstore.store.kv.ops import PutOptions
 
 SHOWN_DEPTH_MAX: Final = 256
-"""Documents nested deeper than this are not shown, because clients' parsers may fail on them. Only an earlier
-release can have stored such documents."""
+"""Documents nested deeper than this are not shown, because clients' parsers may fail on them. They can no
+longer be written, but may be stored."""
 
 _READ_ERRORS: Final = (501, 503, 504)
 _WRITE_ERRORS: Final = (412, 415, 422, 429, *_READ_ERRORS)

@@ -28,6 +28,11 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.node.peers.links",
         "kvstore.node.peers.names",
     ),
+    "tests.integration.test_outdated_directories (it runs before there is a node)": (
+        "kvstore.node.boot.migration",
+        "kvstore.server.listening",
+        "kvstore.server.migration",
+    ),
     "tests.sim.world.cluster (join)": ("kvstore.server.join",),
     "tests.sim.world.supervisor (the processes of a machine)": (
         "kvstore.base.runtime.linux",

@@ -10,7 +10,6 @@ import pytest
 from msgspec.structs import replace
 
 from kvstore.core.raft.messages import SnapshotMeta
-from kvstore.core.wire.snapshot_messages import SnapshotChunk
 from kvstore.errors import DiskFailed
 from kvstore.node.disk.maintenance import Maintenance
 from kvstore.node.replication.replica import Replica
@@ -114,8 +113,8 @@ def test_pitfall_36_an_install_out_of_order_is_caught_without_its_guard(
 
 def log_is_cut_again_and_again_under_a_slow_snapshot() -> None:
     script, written = _lagging_n3()
-    script.sift(lambda _source, _target, message: not isinstance(message, SnapshotChunk))
     script.restart(N3)
+    script.process(N3).node.replicas.snapshots.receiver._verify = lambda *_: script.world.sleep(3.5)
     for number in range(12):
         script.run(0.25)
         written |= script.fill(N1, 2, prefix=f"more{number}-")
@@ -123,7 +122,6 @@ def log_is_cut_again_and_again_under_a_slow_snapshot() -> None:
             script.process(name).node.maintenance.flush(script.replica(name))
             script.run(0.05)
             script.process(name).node.maintenance.cut(script.replica(name))
-    script.mend()
     script.run_until(lambda: _is_level(script, N3), 10.0, "n3 is level")
     assert script.process(N3).node.replicas.snapshots.installed == 1, (
         "a snapshot was too old by the time it was there"

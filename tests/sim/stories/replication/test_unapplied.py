@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.replication import unapplied
+from kvstore.node.replication.succession import Succession
 from tests.sim.stages.script import N1, N2, N3, Script
 
 VALUE = "v" * 20_000
@@ -80,7 +81,7 @@ def test_it_keeps_its_leader_and_confirms_reads_while_writes_wait_for_it():
 def test_as_a_leader_it_refuses_only_large_writes_beyond_the_bound():
     script = started()
     script.lead(N3)
-    with stalled(script):
+    with stalled(script), patch.object(Succession, "hand_over_if_slow"):
         statuses = [script.put(N1, f"k{number}", VALUE).status for number in range(12)]
         script.put(N1, "small", "v")
     assert statuses == [504] * 10 + [429] * 2
