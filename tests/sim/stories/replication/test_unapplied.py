@@ -4,18 +4,23 @@ from contextlib import contextmanager
 from unittest.mock import patch
 
 import pytest
+from msgspec.structs import replace
 
-from kvstore import levels
 from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.replication import unapplied
+from kvstore.node.replication.succession import Succession
 from tests.sim.stages.script import N1, N2, N3, Script
 
 VALUE = "v" * 20_000
 BOUND = 10 * len(VALUE)
 
 
-def started(shards=1, level=levels.BOUNDED_UNAPPLIED):
-    script = Script(shards=shards, level=level)
+def started(shards=1):
+    # Without a kept log, a follower's bound is that of its memory.
+    script = Script(
+        shards=shards,
+        edit=lambda config: replace(config, storage=replace(config.storage, kept_log_bytes_max=0)),
+    )
     script.start()
     script.lead(N1, *range(shards))
     return script
@@ -76,7 +81,7 @@ def test_it_keeps_its_leader_and_confirms_reads_while_writes_wait_for_it():
 def test_as_a_leader_it_refuses_only_large_writes_beyond_the_bound():
     script = started()
     script.lead(N3)
-    with stalled(script):
+    with stalled(script), patch.object(Succession, "hand_over_if_slow"):
         statuses = [script.put(N1, f"k{number}", VALUE).status for number in range(12)]
         script.put(N1, "small", "v")
     assert statuses == [504] * 10 + [429] * 2
@@ -90,10 +95,3 @@ def test_other_shards_of_its_node_go_on():
         put_many(script)
         script.kill(N2)
         put_many(script, shard=1)
-
-
-def test_it_takes_every_entry_below_the_feature_level():
-    script = started(level=levels.BOUNDED_UNAPPLIED - 1)
-    with stalled(script):
-        script.kill(N2)
-        put_many(script)
