@@ -145,6 +145,12 @@ def _check_users_keys(site: Site, keys: list[str]) -> None:
         return
     assert [site.get(key).body.decode() for key in keys] == keys
     assert {item["key"] for item in site.call("GET", "/v1/kv?prefix=_")["items"]} >= {*keys}
+    # The features work beside these keys, and leave them alone.
+    for route in ("caches", "experiments", "limits/policies", "queues"):
+        site.call("GET", f"/v1/{route}")
+    site.call("POST", "/v1/queues/mine/items", b"job")
+    assert site.call("POST", "/v1/queues/mine/take")["value"] == "job"
+    site.call("DELETE", "/v1/queues/mine")
     assert exported() == {key: key for key in keys}
     routes = {"_caches/mine": "caches", "_experiments/mine": "experiments", "_limits/mine": "limits/policies"}
     for key in keys:

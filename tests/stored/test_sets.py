@@ -56,6 +56,22 @@ def test_a_backup_of_an_opened_directory_restores_whole(site: Site, tmp_path: Pa
     contents.check(site, notes, is_copy=True)
 
 
+def test_a_mirror_copies_an_opened_directory_whole(site: Site, tmp_path: Path) -> None:
+    start(site)
+    with sets.cluster_in(tmp_path / "source") as cluster:
+        cluster.data["n1"], notes = sets.unpack("directory-0.1", tmp_path)
+        start(source := Site(cluster))
+        with source.start_kvctl("mirror", "--to", site.cluster.client["n1"]) as mirror:
+            try:
+                cluster.wait_until(lambda: site.get("twice").status == 200, WAIT_S, "nothing is copied")
+                source.put("_redis/streamed", b"1")
+                cluster.wait_until(lambda: site.get("_redis/streamed").status == 200, WAIT_S, "no cut")
+            finally:
+                mirror.kill()
+    site.kvctl("cluster", "promote")
+    contents.check(site, notes, is_copy=True)
+
+
 @pytest.mark.parametrize("name", [*sets.names("backup"), *sets.names("archive")])
 def test_a_backup_or_archive_restores_whole(site: Site, tmp_path: Path, name: str) -> None:
     stored, notes = sets.unpack(name, tmp_path)
