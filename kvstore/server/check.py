@@ -8,7 +8,8 @@ from pathlib import Path
 
 from kvstore.base.config import Config
 from kvstore.files import OsFiles
-from kvstore.node.boot import migration, refusal
+from kvstore.node import migration
+from kvstore.node.boot import refusal
 from kvstore.node.boot.founding import in_force
 from kvstore.node.boot.identity import DirectoryRefused, peek
 from kvstore.node.disk.tablets import check_kind

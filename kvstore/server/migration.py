@@ -1,4 +1,4 @@
-"""Waits until an outdated data directory may be raised (`node/boot/migration.py`), and raises it.
+"""Waits until an outdated data directory may be raised (`node/migration.py`), and raises it.
 
 Meanwhile the process writes nothing. It answers `/livez`, so that no supervisor restarts it, and gives every
 other request 503.
@@ -26,7 +26,8 @@ from kvstore.base.runtime.aio import wait_at_most
 from kvstore.core.wire.peer import Hello
 from kvstore.errors import NotReady
 from kvstore.files import OsFiles
-from kvstore.node.boot import migration, refusal
+from kvstore.node import migration
+from kvstore.node.boot import refusal
 from kvstore.node.boot.founding import in_force
 from kvstore.node.boot.identity import DataDirectory, peek
 from kvstore.node.disk.tablets import explaining_disk_errors

@@ -161,7 +161,7 @@ def test_a_node_is_told_its_machine_and_its_cores(
     (tmp_path / "data" / pod / "wal").mkdir(parents=True)
     (tmp_path / "data" / pod / "cluster.yaml").write_text(saved)
     script = (CHART / "files" / "start").read_text().replace("exec kvstored", "exec echo")
-    script = f"kvstored() {{ echo {usage}; }}\n" + script.replace("/etc/", "./").replace("/data/", "./data/")
+    script = script.replace("/etc/", "./").replace("/data/", "./data/")
     command = ["sh", "-c", script, "start", pod, "nodes", "all", "::1"]
     words = subprocess.check_output(command, cwd=tmp_path, env=variables, text=True).split()
     assert {flag: words[words.index(flag) + 1] for flag in ("--host", "--cores") if flag in words} == options
@@ -400,7 +400,7 @@ def started(place: Path, pod: str, volume: str, usage: str = "") -> list[str]:
         (place / name).mkdir(exist_ok=True)
     (place / "kvstore" / "cluster.yaml").write_text("- id: kvstore-0\n")
     script = (CHART / "files" / "start").read_text().replace("exec kvstored", "exec echo")
-    script = f"kvstored() {{ echo {usage}; }}\n" + script.replace("/etc/", "./").replace("/data/", "./data/")
+    script = script.replace("/etc/", "./").replace("/data/", "./data/")
     command = ["sh", "-c", script, "start", pod, "nodes", "all", "::1"]
     return subprocess.check_output(command, cwd=place, env={"EMPTY_VOLUME": volume}, text=True).split()
 

@@ -29,7 +29,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.node.peers.names",
     ),
     "tests.integration.test_outdated_directories (it runs before there is a node)": (
-        "kvstore.node.boot.migration",
+        "kvstore.node.migration",
         "kvstore.server.listening",
         "kvstore.server.migration",
     ),

@@ -59,7 +59,7 @@ class Stream(IdTree):
 
     @property
     def added_count(self) -> int:
-        """The number of entries ever added. It misses those removed before the stream's format had a count."""
+        """The number of entries ever added. It misses those removed before its record had a count."""
         return self.size + self.header.removed
 
     @property

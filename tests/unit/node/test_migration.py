@@ -4,8 +4,8 @@ import pytest
 
 from kvstore import levels
 from kvstore.core.wire.peer import PROTOCOL, Hello, NodeAddress
-from kvstore.node.boot.migration import obstacles
 from kvstore.node.features import SUPPORTED
+from kvstore.node.migration import obstacles
 
 
 def hello(level, supported, release="", cluster_id=b"a" * 16):
