@@ -13,7 +13,7 @@ from kvstore.rules.limits.headers import PolicyVerdict, headers_of, tightest_of,
 
 
 class Verdict(msgspec.Struct, frozen=True):
-    """A limiter's answer to one request."""
+    """A limiter's answer to one request. It is true if the request is allowed."""
 
     allowed: bool
     """Whether the request may proceed."""
@@ -27,6 +27,9 @@ class Verdict(msgspec.Struct, frozen=True):
     """The verdict of each policy that matches the request."""
     would_refuse: tuple[str, ...] = ()
     """The shadow policies that would have rejected this allowed request."""
+
+    def __bool__(self) -> bool:
+        return self.allowed
 
     @property
     def is_blocked(self) -> bool:

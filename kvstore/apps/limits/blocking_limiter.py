@@ -75,7 +75,7 @@ class BlockingLimiter(BaseLimiter):
                 )
             for held, call in prefetch_calls:  # outside of the lock, so that other threads continue
                 run(self._prefetch(held, call))
-            return verdict or run(self._ask(kind, cost, timeout, now_s()))
+            return run(self._ask(kind, cost, timeout, now_s())) if verdict is None else verdict
         except BaseException:
             for held in kind.prefetches if kind else ():
                 held.is_asking = False  # Otherwise an interrupted prefetch would be this subject's last.

@@ -180,10 +180,7 @@ class SharedLimits:
             raise InvalidArgument(
                 f'without_policies must be "open" or "closed", got {without_policies!r:.80}'
             )
-        self.breaker = CircuitBreaker(
-            is_starting=policies.was_read or without_policies is not None,
-            has_fallback=policies.has_file or without_policies is not None,
-        )
+        self.breaker = CircuitBreaker(is_starting=policies.was_read or without_policies is not None)
         self._policies = policies
         self._without_policies = without_policies
         self._has_warned = False
@@ -295,9 +292,7 @@ class SharedLimits:
             elif each.allowance.is_low:
                 self.is_low = True
         if not short:
-            return (
-                kind.last if self._outage_ms is None else self._charge_after_outage(kind, cost) or kind.last
-            )
+            return kind.last if self._outage_ms is None else self._after_outage(kind, cost, kind.last)
         for each in kind.prefetches:
             if each not in short:
                 each.allowance.left += cost
@@ -369,7 +364,7 @@ class SharedLimits:
             self._has_warned = False
         if kind.prefetches:
             kind.last = Verdict(True, judged=verdicts)
-        return self._charge_after_outage(kind, cost) or verdict
+        return verdict if self._outage_ms is None else self._after_outage(kind, cost, verdict)
 
     def settle_failure(self, kind: RequestKind, cost: int, error: Exception) -> Verdict:
         """Decide as in an outage. Raises `error` instead if it is the cluster's final answer."""
@@ -395,13 +390,11 @@ class SharedLimits:
             found.append(PolicyVerdict(name, _shown(rate, period_ms), verdict))
         return found
 
-    def _charge_after_outage(self, kind: RequestKind, cost: int) -> Verdict | None:
+    def _after_outage(self, kind: RequestKind, cost: int, admitted: Verdict) -> Verdict:
         """The cluster does not know of requests admitted during an outage, so the local counters are also
-        charged for one period afterwards. Returns their verdict if they reject the request, else None."""
-        if self._outage_ms is None:
-            return None
+        charged for one period afterwards. Returns their rejection, or else `admitted`."""
         verdict = self._charge_counters(self._since_outage(kind), cost)
-        return None if verdict.allowed else verdict
+        return admitted if verdict.allowed else verdict
 
     def _since_outage(self, kind: RequestKind) -> list[Match]:
         """Return the matching limits whose period has not passed since the last outage."""

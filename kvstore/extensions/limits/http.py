@@ -222,7 +222,7 @@ def _fields(outcome: Outcome, verdicts: list[PolicyVerdict]) -> dict[str, Any]:
         limits.append(shown)
         delay_ms = max(delay_ms, verdict.delay_ms)
     if len(clocks) > 1:
-        evaluated = compress(outcome.shards, outcome.verdicts)
+        evaluated = compress(outcome.shards, (each is not None for each in outcome.verdicts))
         for shown, shard in zip(limits, evaluated, strict=True):
             # A shard that failed reported no time. The check still has a verdict if another shard refused it.
             if shard in clocks:
@@ -236,7 +236,7 @@ def _fields(outcome: Outcome, verdicts: list[PolicyVerdict]) -> dict[str, Any]:
         "limits": limits,
     }
     if outcome.shadows:
-        # Kept out of `limits`, where an older client would mistake them for enforced policies.
+        # Kept out of `limits`, which lists the enforced policies.
         fields["shadow"] = [
             ShadowVerdict(
                 policy=policy, allowed=verdict.allowed, limit=limit.rate, remaining=verdict.remaining

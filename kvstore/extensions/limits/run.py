@@ -355,10 +355,9 @@ class Run:
             op = GiveBack(cost, outcome.at_ms[shard], tuple(counter.packed for counter in counters))
             refund(self._backend, [counter.home for counter in counters], op, identity)
             for number in numbers:
-                verdict = outcome.verdicts[number]
-                outcome.verdicts[number] = verdict and msgspec.structs.replace(
-                    verdict, remaining=verdict.remaining + cost
-                )
+                if (verdict := outcome.verdicts[number]) is not None:
+                    remaining = verdict.remaining + cost
+                    outcome.verdicts[number] = msgspec.structs.replace(verdict, remaining=remaining)
 
 
 def refund(backend: Backend, homes: Sequence[bytes], op: GiveBack, identity: RequestIdentity | None) -> None:

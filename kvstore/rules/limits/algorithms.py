@@ -35,6 +35,9 @@ class Verdict(msgspec.Struct, frozen=True, gc=False):
     delay_ms: int
     """Leaky bucket: how long the admitted request has to wait for its turn."""
 
+    def __bool__(self) -> bool:
+        return self.allowed
+
 
 def evaluate(state: bytes | None, now_ms: int, limit: Limit, cost: int = 1) -> tuple[Verdict, bytes | None]:
     """Evaluates a request of `cost` >= 1 and charges it if allowed. A state of None is a counter at zero.

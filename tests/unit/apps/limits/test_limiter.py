@@ -64,3 +64,9 @@ def test_a_program_that_only_limits_loads_no_node_and_no_client():
     loaded = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True).stdout
     assert "kvstore.apps" in loaded
     assert not any(name in loaded for name in ("kvstore.node", "kvstore.client", "kvstore.store"))
+
+
+@pytest.mark.parametrize("method", [Limiter.check, Limiter.judge])
+def test_a_verdict_is_true_only_if_it_allows(method):
+    limits = Limiter("2/day")
+    assert [bool(method(limits, "eve")) for _ in range(3)] == [True, True, False]
