@@ -1,7 +1,6 @@
 """The names of API tokens, stored as text under `_gateway/names/SHA256`.
 
-A name is not part of the token's record, because gateways reject a record with a field that they do not
-know, and gateways of different releases read the same records."""
+A name is not part of the token's record, which holds only what gateways need."""
 
 from __future__ import annotations
 

@@ -43,8 +43,7 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     """In UTC, like `2027-01-31T00:00:00Z`. None means that the token never expires."""
     allowed_routes: tuple[str, ...]
     tier: str | None = None
-    """The tier selects a rate in policies. The field is stored only if it is set. An older gateway rejects a
-    token that has this field, and so never admits that token at the wrong rate."""
+    """The tier selects a rate in policies. The field is stored only if it is set."""
 
     @property
     def key(self) -> str:

@@ -7,7 +7,7 @@ import pytest
 
 from kvstore.apps import AsyncLimiter, Limiter
 from kvstore.client import AsyncClient, Client
-from kvstore.errors import InvalidArgument, Unsupported
+from kvstore.errors import InvalidArgument
 from tests.support.live_cluster import LiveCluster, problem
 from tests.support.processes import until
 from tests.unit.apps.file_writes import wait_for_files
@@ -100,23 +100,6 @@ def test_without_policies_the_choice_holds_until_the_cluster_answers(cluster, pr
         assert {(each.allowed, each.is_outage) for each in verdicts} == {
             (choice == "open", choice == "closed")
         }
-        cluster.before = lambda seen: None
-        until(lambda: check(user="ann").policy == "api")
-
-
-@pytest.mark.slow
-def test_a_cluster_that_still_boots_is_an_outage_for_a_limiter_with_a_fallback(cluster, process, tmp_path):
-    cluster.put_policy("api", {"by": "user", "rate": "2/hour"})
-    save_policies(process, tmp_path / "policies")
-    cluster.before = lambda seen: problem(501, "unsupported")
-    with process() as check, pytest.raises(Unsupported):
-        check(user="ann")
-    with process(file=tmp_path / "policies") as check:
-        assert [check(user="ann").allowed for _ in range(3)] == [True, True, False]
-    with process(without_policies="closed") as check:
-        assert check(user="ann").status == 503
-    with process(without_policies="open") as check:
-        assert check(user="ann").allowed
         cluster.before = lambda seen: None
         until(lambda: check(user="ann").policy == "api")
 

@@ -11,7 +11,7 @@ from kvstore.base.config.settings import Limits
 from kvstore.client import Client, InvalidArgument
 from kvstore.node.telemetry.metrics import NodeMetrics
 from kvstore.rules.limits.counters import Counters
-from kvstore.rules.limits.policy import ALGORITHMS, levels_needed, parse_limit, parse_policy, stored_form
+from kvstore.rules.limits.policy import ALGORITHMS, parse_limit, parse_policy
 from kvstore.server.measures import measures_of
 from kvstore.server.scrape import fill_overflows
 from kvstore.service.diagnosis import checks
@@ -104,10 +104,8 @@ def test_a_closed_policy_also_refuses_when_the_counters_of_an_outage_are_full(cl
     assert caplog.text.count("no room to count new callers of logins") == 1
 
 
-def test_only_a_closed_policy_needs_a_new_level_and_wrong_options_are_refused():
+def test_wrong_options_are_refused():
     policy = {"by": "user", "rate": "3/hour"}
-    stored = [stored_form(parse_policy(policy | {"on_full": each})) for each in ("open", "closed")]
-    assert [*map(levels_needed, stored)] == [{}, {"on_full": 6}]
     with pytest.raises(InvalidArgument, match="prefetch must be 0 with `on_full: closed`"):
         parse_policy(policy | {"on_full": "closed", "prefetch": 0.1})
     with pytest.raises(InvalidArgument, match='on_full must be "open" or "closed"'):

@@ -381,9 +381,7 @@ def test_a_pattern_that_cannot_match_is_refused_but_stays_in_force_if_stored(
     document = {"by": "all", "rate": "1/hour", "endpoints": ["/a/:id", "GET /users/{id}"]}
     reply = node.ask_json("PUT", "/v1/limits/policies/api", document)
     assert node.problem(reply, 400, "invalid-argument")["field"] == "endpoints"
-    node.view.level = 0
-    node.put("_limits/api", json.dumps(document))
-    node.view.level = 1
+    write_elsewhere(node, b"_limits/api", json.dumps(document).encode())
     assert [check(node, endpoint=each)["allowed"] for each in ("GET /users/7", "HEAD //users/8")] == [
         True,
         False,
@@ -394,16 +392,9 @@ def test_a_pattern_that_cannot_match_is_refused_but_stays_in_force_if_stored(
 def test_policies_are_written_by_their_routes_only(node: ApiNode) -> None:
     refused = node.problem(node.put("_limits/api"), 400, "invalid-argument")
     assert "/v1/limits/policies" in refused["detail"]
-    node.view.level = 0
-    assert node.put("_limits/api").status == 201
-    node.problem(node.ask_json("POST", "/v1/limits/check", {}), 501, "unsupported")
-    node.problem(node.ask("GET", "/v1/limits/policies"), 501, "unsupported")
 
 
-def test_a_policy_written_elsewhere_is_in_force_within_a_second(node: ApiNode) -> None:
-    check(node)
-    value = b'{"by":"all","rate":1,"period":"minute"}'
-    key = b"_limits/late"
+def write_elsewhere(node: ApiNode, key: bytes, value: bytes) -> None:
     node.router.write_then(
         node.router.shard_of(key),
         commands.encode(None, [commands.put(key, value)]),
@@ -412,6 +403,11 @@ def test_a_policy_written_elsewhere_is_in_force_within_a_second(node: ApiNode) -
         lambda *_: None,
     )
     node.runtime.run(1.0)
+
+
+def test_a_policy_written_elsewhere_is_in_force_within_a_second(node: ApiNode) -> None:
+    check(node)
+    write_elsewhere(node, b"_limits/late", b'{"by":"all","rate":1,"period":"minute"}')
     assert check(node)["policy"] == "late"
 
 

@@ -112,18 +112,3 @@ def test_what_could_not_take_effect_is_refused(node, fields, says):
         "PUT", "/v1/limits/policies/a", {"by": "user", "rate": 1, "period": "hour"} | fields
     )
     assert says in node.problem(reply, 400, "invalid-argument")["detail"]
-
-
-@pytest.mark.parametrize(
-    ("fields", "name"),
-    [({"shadow": True}, "shadow"), ({"rate": 0}, "rate: 0"), ({"rates": {"user:a": 0}}, "rate: 0")],
-)
-def test_they_are_refused_by_name_below_feature_level_2(node, fields, name):
-    node.view.level = 1
-    assert b"shadow" not in policy(node, shadow=False).body
-    reply = node.ask_json(
-        "PUT", "/v1/limits/policies/a", {"by": "user", "rate": 1, "period": "hour"} | fields
-    )
-    assert (
-        f"`{name}` in the policy needs feature level 2" in node.problem(reply, 501, "unsupported")["detail"]
-    )

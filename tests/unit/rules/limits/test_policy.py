@@ -10,12 +10,10 @@ from kvstore.rules.limits.limit import Algorithm, Limit
 from kvstore.rules.limits.policy import (
     as_written,
     document_of,
-    levels_needed,
     parse_limit,
     parse_own_limit,
     parse_policies,
     parse_policy,
-    stored_form,
 )
 
 FILE = """
@@ -174,17 +172,18 @@ def test_limits_that_a_check_brings():
         parse_own_limit(given | {"revision": -1})
 
 
-def test_a_rate_may_have_its_own_period_and_is_stored_cautiously_for_older_programs():
+def test_a_rate_may_have_its_own_period():
     rates = {"tier:free": "2880/day", "tier:fast": "10/second", "user:a:b": "1/hour", "tier:same": "5/minute"}
     parsed = parse_policy({"by": "user", "rate": "100/minute", "rates": rates})
-    stored = stored_form(parsed)
-    assert {each: stored["rates"][each] for each in rates} == dict(zip(rates, (2, 10, 1, 5), strict=True))
-    assert all(isinstance(each, int) for each in stored["rates"].values())
-    assert stored["rates"]["tier:$kvstore.period:day:tier:free"] == 2880
+    assert document_of(parsed)["rates"] == rates | {"tier:same": 5}
+    assert parse_policy(document_of(parsed)) == parsed
+
+
+def test_a_stored_approximation_is_read_as_its_exact_rate():
+    parsed = parse_policy({"by": "user", "rate": 100, "period": "minute", "rates": {"user:a:b": "2880/day"}})
+    stored = document_of(parsed) | {"rates": {"user:a:b": 2, "tier:$kvstore.period:day:user:a:b": 2880}}
     assert parse_policy(stored) == parsed
     assert as_written(stored) == document_of(parsed)
-    assert document_of(parsed)["rates"] == rates | {"tier:same": 5}
-    assert levels_needed(stored) == {"a period in rates": 3}
 
 
 def test_a_bucket_with_a_shorter_period_keeps_the_least_burst():
@@ -208,13 +207,13 @@ def test_a_rate_with_its_own_period_keeps_the_burst_that_it_can_use(rate, burst)
         ("fixed-window-counter", "fixed-window"),
     ],
 )
-def test_an_algorithm_is_accepted_by_its_usual_name_and_stored_by_the_released_one(usual, stored):
+def test_an_algorithm_is_accepted_by_its_usual_name_and_stored_by_its_own(usual, stored):
     given, released = ({"rate": "5/s", "algorithm": name} for name in (usual, stored))
     own = {"name": "a", "subject": "b"}
     assert parse_limit(given) == parse_limit(released)
     assert parse_own_limit(own | given) == parse_own_limit(own | released)
     policy = parse_policy({"by": "user", **given})
-    assert stored_form(policy)["algorithm"] == document_of(policy)["algorithm"] == stored
+    assert document_of(policy)["algorithm"] == stored
 
 
 @pytest.mark.parametrize("name", ["sliding", "sliding-window", "Rolling_Window"])
