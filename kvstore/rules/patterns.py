@@ -41,9 +41,10 @@ _ANY: Final = "?"
 class Pattern:
     __slots__ = ("_shape", "is_open_ended", "method", "path", "prefix", "text")
 
-    def __init__(self, text: Any, where: str = "a pattern") -> None:
+    def __init__(self, text: Any, where: str = "a pattern", *, is_caseless: bool = False) -> None:
         """Parses a pattern; `where` names it in errors. A pattern that is well-formed but can never match
-        (see `problem`) is accepted, because it may already be stored."""
+        (see `problem`) is accepted, because it may already be stored. With `is_caseless`, it is for endpoints
+        that come from `caseless`."""
         match = _PATTERN.fullmatch(text.strip()) if isinstance(text, str) else None
         if match is None or len(text) > PATTERN_CHARS_MAX or "//" in text:
             raise InvalidArgument(f'{where} must be like "POST /api/*" or "/api/*", got {text!r:.80}')
@@ -65,6 +66,8 @@ class Pattern:
         """The canonical path, with `_ANY` for each wildcard. It is a plain string and not a regular
         expression, because a node may hold 64 MiB of patterns. Regular expressions would take 25 times as
         much memory, and minutes to compile."""
+        if is_caseless:
+            self._shape = caseless(self._shape)
         self.prefix = self._shape.partition(_ANY)[0]
         """The common prefix of all canonical paths that the pattern covers."""
 
@@ -171,6 +174,13 @@ def canonical_path(path: str) -> str:
     if kept != decoded and kept.endswith("/"):
         kept += "\n"
     return _SLASHES.sub("/", kept)
+
+
+def caseless(endpoint: str) -> str:
+    """Folds the case of the path in a canonical endpoint. Express and ASP.NET serve `/Login` as `/login`."""
+    method, slash, path = endpoint.partition("/")
+    # Routers that compare in upper case also take a dotless i for an i.
+    return method + slash + (path.lower() if path.isascii() else path.upper().casefold())
 
 
 def escaped(path: str) -> str:

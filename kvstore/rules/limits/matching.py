@@ -10,7 +10,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.rules.limits.limit import Limit
 from kvstore.rules.limits.policy import Policy, parse_network
 from kvstore.rules.limits.subject import Caller, named, parse_address, subject_of
-from kvstore.rules.patterns import Pattern
+from kvstore.rules.patterns import Pattern, caseless
 
 INDEXED_ABOVE: Final = 16
 """Up to this many patterns, trying each one is faster than using an index."""
@@ -36,7 +36,7 @@ class Rule:
         self.policy = policy
         self._is_strict = policy.on_full == "closed"
         self.limit = policy.limit(revision)
-        self._patterns = [Pattern(each) for each in policy.endpoints]
+        self._patterns = [Pattern(each, is_caseless=True) for each in policy.endpoints]
         self._index = _PatternIndex(self._patterns) if len(self._patterns) > INDEXED_ABOVE else None
         limit_of = cache(policy.limit)  # Many overrides have the same rate, and can share one object.
         self._limits = {
@@ -88,6 +88,10 @@ class Rule:
             expected = ", ".join("all" if each == "all" else f"{each}:…" for each in self.policy.by)
             raise InvalidArgument(
                 f"subject must be {expected}: that is what {self.name} counts by", field="subject"
+            )
+        if not self._patterns:  # The policy counts by the endpoints of requests, which are caseless.
+            subject = "\0".join(
+                caseless(each) if each.startswith("endpoint:") else each for each in subject.split("\0")
             )
         known = {kind: name for kind, _, name in parts}
         address = parse_address(known["ip"].partition("/")[0]) if "ip" in known else None

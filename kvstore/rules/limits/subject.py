@@ -11,7 +11,7 @@ import msgspec
 
 from kvstore.errors import InvalidArgument
 from kvstore.rules.documents import shown
-from kvstore.rules.patterns import canonical, canonical_path
+from kvstore.rules.patterns import canonical, canonical_path, caseless
 
 IdentityKind = Literal["user", "key", "ip", "endpoint", "all"]
 IDENTITIES: Final[tuple[IdentityKind, ...]] = get_args(IdentityKind)
@@ -21,8 +21,7 @@ NAME_CHARS_MAX: Final = 200
 """The longest name that is kept as it is. Longer names are hashed, so that they still fit into a subject."""
 MOUNTED: Final = "? under "
 """The separator between an endpoint and its mount point: `GET /api/hello? under /api` is `/hello` of an
-application mounted at `/api`. No real request target contains this text, and an older node ignores it as a
-query string."""
+application mounted at `/api`. No real request target contains this text."""
 _HASHED: Final = re.compile(r"sha256:[0-9a-f]{64}", re.ASCII)
 _OCTET: Final = r"(?:1[0-9][0-9]|2[0-4][0-9]|25[0-5]|[1-9]?[0-9])"
 PLAIN_IPV4: Final = re.compile(r"\.".join([_OCTET] * 4))
@@ -37,7 +36,7 @@ class Caller(msgspec.Struct, frozen=True):
     """The hash of the API key: `sha256:` and 64 hexadecimal digits."""
     address: Address | None = None
     endpoint: str | None = None
-    """In canonical form, and without the prefix at which the application is mounted."""
+    """In canonical form, caseless, and without the prefix at which the application is mounted."""
     tier: str | None = None
     full_endpoint: str | None = None
     """The endpoint including the mount prefix. None if the application is not mounted at a prefix."""
@@ -57,9 +56,9 @@ def caller(
         user or None,
         hashed_key(key) if key else None,
         parse_address(ip) if ip else None,
-        endpoint,
+        endpoint and caseless(endpoint),
         tier or None,
-        full_endpoint,
+        full_endpoint and caseless(full_endpoint),
     )
 
 

@@ -413,3 +413,9 @@ def test_each_kind_takes_its_own_client():
         Limiter(7)
     with pytest.raises(TypeError, match="expected an AsyncClient, not Client"), Client("127.0.0.1:1") as kv:
         AsyncLimiter(kv)
+
+
+def test_a_verdict_of_the_cluster_is_true_only_if_it_allows_in_any_case_of_the_path(cluster, shared):
+    cluster.put_policy("logins", {"by": "user", "rate": "2/day", "endpoints": ["POST /login"]})
+    verdicts = [shared(user="eve", endpoint=f"POST /{each}") for each in ("login", "Login", "LOGIN")]
+    assert [*map(bool, verdicts)] == [True, True, False]

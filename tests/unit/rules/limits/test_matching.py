@@ -147,3 +147,19 @@ def test_the_short_path_for_addresses_agrees_with_ipaddress():
                     subject_of_address(text)
             else:
                 assert (caller(ip=text).address, subject_of_address(text)) == (expected, f"ip:{expected}")
+
+
+@pytest.mark.parametrize("other_count", [0, 20], ids=["tried in turn", "indexed"])
+@pytest.mark.parametrize(
+    "path", ["/café/Login", "/CAF%C3%89/login", "/café/log\u0131n", "/api/CAFÉ/LOGIN? under /api"]
+)
+def test_no_case_of_a_path_passes_a_policy(path, other_count):
+    each = rule(by="endpoint", endpoints=["POST /café/Login", *(f"/{n}" for n in range(other_count))])
+    assert subject(each, endpoint=f"POST {path}") == "endpoint:POST /café/Login"
+    assert subject(each, endpoint=f"GET {path}") is None
+
+
+def test_all_cases_of_an_endpoint_share_a_counter():
+    each = rule(by="endpoint")
+    assert subject(each, endpoint="GET /Report") == "endpoint:GET /report"
+    assert each.match_subject("endpoint:GET /REPORT").subject == "endpoint:GET /report"
