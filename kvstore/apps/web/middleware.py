@@ -17,6 +17,8 @@ from kvstore.rules.patterns import Pattern, canonical, escaped
 log = logging.getLogger("kvstore.apps.middleware")
 
 UNIX: Final = "unix"
+NO_ADDRESS: Final = "0.0.0.0"
+"""All requests without an address count as this one caller, as those behind an untrusted proxy do."""
 UNKNOWN: Final = Verdict(False, 1.0, is_outage=True)
 """The verdict if the cluster is unreachable and the policies have never been read."""
 _AMBIGUOUS: Final = re.compile(r"//|\n|%0[Aa]")
@@ -62,9 +64,9 @@ class Requests:
         root = canonical(f"{endpoint.partition(' ')[0]} {endpoint.partition(MOUNTED)[2]}")
         return any(each.covers(full) and not each.covers(root) for each in self._skipped)
 
-    def address_of(self, peer: str | None, forwarded_for: str) -> str | None:
-        """Return the client's address, or None if no trusted source provides one. For a Unix socket, servers
-        report no `peer`, a word instead of an address, or 0.0.0.0 (uWSGI)."""
+    def address_of(self, peer: str | None, forwarded_for: str) -> str:
+        """Return the client's address, or `NO_ADDRESS` if no trusted source provides one. For a Unix socket,
+        servers report no `peer`, a word instead of an address, or 0.0.0.0 (uWSGI)."""
         hops = self._callers.peer(peer or "")
         address = _address(hops.caller)
         if forwarded_for and (hops.is_trusted or (address is None and self._trusts_sockets)):
@@ -72,10 +74,10 @@ class Requests:
         if address is None and not self._has_warned:
             self._has_warned = True
             log.warning(
-                "a request has no client address, so policies with `by: ip` do not limit it. Behind a Unix "
+                "requests without a client address share one limit by address. Behind a Unix "
                 'socket, pass trusted_proxies=["unix"] and let the proxy set X-Forwarded-For'
             )
-        return address
+        return address or NO_ADDRESS
 
 
 def _address(text: str) -> str | None:

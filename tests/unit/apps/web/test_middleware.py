@@ -172,12 +172,12 @@ async def test_a_request_that_cannot_be_checked_gets_a_503(before):
     assert (status, fields["retry-after"], json.loads(body)["code"]) == (503, "1", "unavailable")
 
 
-async def test_a_connection_over_a_unix_socket_has_no_address(before):
+async def test_connections_over_a_unix_socket_are_one_caller_unless_their_proxy_is_trusted(before):
     headers = [("X-Forwarded-For", "198.51.100.1")]
     await before(peer=None, headers=headers, trusted_proxies=["10.0.0.0/8"])
     await before(peer=None, headers=headers, trusted_proxies=["unix"])
     await before(peer=None, trusted_proxies=["unix"])
-    assert [who["ip"] for who in before.judge.asked] == [None, "198.51.100.1", None]
+    assert [who["ip"] for who in before.judge.asked] == ["0.0.0.0", "198.51.100.1", "0.0.0.0"]
 
 
 @pytest.mark.parametrize("peer", [None, "", "localhost", "0.0.0.0"])
@@ -185,7 +185,7 @@ def test_a_request_without_an_address_is_warned_of_once(peer, caplog):
     assert Requests(["unix"], []).address_of(peer, "198.51.100.1") == "198.51.100.1"
     assert not caplog.records
     requests = Requests([], [])
-    assert [requests.address_of(peer, "198.51.100.1") for _ in range(3)] == [None] * 3
+    assert [requests.address_of(peer, "198.51.100.1") for _ in range(3)] == ["0.0.0.0"] * 3
     [warning] = caplog.messages
     assert 'trusted_proxies=["unix"]' in warning
 
