@@ -21,7 +21,6 @@ STUCK_S: Final = 0.25
 """After this time, the query of a look-up may have been lost."""
 SHORTAGES: Final = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 """The errors by which the system says that this process or machine has run out of something."""
-_NO_SUCH_NAME: Final = frozenset({socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)})
 
 log = logging.getLogger(__name__)
 
@@ -31,18 +30,19 @@ class Name:
     there are no addresses to fall back on, a second one may overtake it, because the resolver repeats a lost
     query only after seconds.
 
-    `flags` are those of `getaddrinfo`. `on_end` gets the previous addresses after each look-up."""
+    `flags` are those of `getaddrinfo`. `on_end` is called after each look-up."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
         host: str,
         flags: int = 0,
-        on_end: Callable[[list[str]], None] = lambda before: None,
+        on_end: Callable[[], None] = lambda: None,
     ) -> None:
         self._loop, self._host, self._flags, self._on_end = loop, host, flags, on_end
         self.addresses: list[str] = []
-        """The last good answer. It is kept until DNS gives another, or denies the name."""
+        """The last good answer. It is kept until DNS gives another, because glibc may report an outage of
+        DNS as an unknown name."""
         self.error: OSError | None = None
         """Why the latest look-up that has ended failed."""
         self.began_s = 0.0
@@ -87,17 +87,14 @@ class Name:
     def _end(self, outcome: list[str] | OSError) -> None:
         self._running_count -= 1
         self._ended.set()
-        before = self.addresses
         if isinstance(outcome, list):
             self.addresses, self.error = outcome, None
-        elif isinstance(outcome, socket.gaierror) and outcome.errno in _NO_SUCH_NAME:
-            self.addresses, self.error = [], outcome
         else:
             self.error = outcome
             if self.addresses:
                 text = f"{self._host} cannot be looked up, so its last addresses are used: {outcome}"
                 self._failures.write(self._loop.time(), text)
-        self._on_end(before)
+        self._on_end()
 
 
 def is_address(host: str) -> bool:

@@ -110,8 +110,13 @@ async def test_a_peer_is_reached_behind_an_address_that_accepts_and_closes(dns, 
         await until(lambda: ours.links.is_connected(N2))
 
 
-@pytest.mark.parametrize("dialler", DIALLERS)
-@pytest.mark.parametrize("certified", [NAME, f"{NAME}."])
+@pytest.mark.parametrize(
+    ("dialler", "certified"),
+    [
+        *((each, NAME) for each in DIALLERS),
+        *((each, f"{NAME}.") for each in DIALLERS if each is not gateway_backend),
+    ],
+)
 async def test_a_trailing_dot_may_be_in_the_certificate_or_not(
     dialler, certified, dns, tmp_path, monkeypatch
 ):

@@ -12,7 +12,7 @@ from typing import Final
 from kvstore.base.names import SHORTAGES
 from kvstore.client.aio.listening import Clock, time_limit
 from kvstore.gateway.backends.connection import BackendConnection
-from kvstore.gateway.backends.names import ABANDONED_S, REFUSALS, BackendName
+from kvstore.gateway.backends.names import REFUSALS, BackendName
 
 NAME_S: Final = 5.0
 """A connection to a host name is reused only for this long. Each new connection resolves the name again, so
@@ -44,9 +44,7 @@ class Dial:
         self._handshakes: dict[str, float] = {}
         """When each handshake began that has not failed."""
         self._attempts: list[asyncio.Task[BackendConnection]] = []
-        self._error = OSError(
-            f"its name cannot be looked up, and its last addresses refused connections for {ABANDONED_S:g} s"
-        )
+        self._error = OSError("its name cannot be looked up, and its last addresses have refused connections")
 
     async def run(self, timeout_s: float) -> BackendConnection:
         """The caller must end this after `timeout_s`. Raises: OSError."""

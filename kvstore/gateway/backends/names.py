@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
-from collections import deque
+import socket
 from typing import Final
 from weakref import WeakValueDictionary
 
@@ -17,11 +17,9 @@ STALE_PATIENCE_S: Final = 2.0
 """The same for addresses older than `FRESH_S`, which the backend may have left long ago."""
 FRESH_S: Final = 6.0
 """Steady traffic causes a look-up more often than this."""
-SAMPLES: Final = 3
-"""The look-ups per address that it takes to learn the orders in which DNS answers."""
 ABANDONED_S: Final = 30.0
 """An address and port that refuses connections for this long, while no look-up succeeds, counts as abandoned
-by its backend. Another service may get it next."""
+by its backend. Another service may get it next. If DNS calls the name unknown, one refusal is enough."""
 PROBE_S: Final = 1.0
 REFUSALS: Final = frozenset({errno.ECONNREFUSED, errno.EHOSTUNREACH})
 """Nothing listens at the port, or no machine has the address, as after the removal of a container."""
@@ -31,13 +29,7 @@ class BackendName:
     def __init__(self, loop: asyncio.AbstractEventLoop, host: str) -> None:
         self._loop = loop
         self._name = Name(loop, host, on_end=self._on_look_up)
-        self._firsts: deque[str] = deque()
-        """The addresses that DNS has put first. They take turns, or a burst that shares one look-up would
-        defeat round-robin DNS."""
-        self._samples_left = 0
-        """How many more look-ups a burst makes, to learn which new addresses DNS puts first."""
-        self._repeat_count = 0
-        """How many answers in a row were the same. Enough of them show that the order is fixed."""
+        self._turn = -1
         self._stale_at_s = math.inf
         """Infinite while DNS fails, because a longer wait would not help then."""
         self._accepted_at_s: dict[tuple[str, int], float] = {}
@@ -55,15 +47,14 @@ class BackendName:
 
         Raises: OSError."""
         name = self._name
-        is_shared = name.join_or_begin()
+        name.join_or_begin()
         patience_s = PATIENCE_S if name.began_s < self._stale_at_s else STALE_PATIENCE_S
-        until_s = name.began_s + min(patience_s, timeout_s / 2)
-        await name.wait(until_s)
-        while is_shared and self._samples_left and self._loop.time() < until_s:
-            is_shared = name.join_or_begin()
-            await name.wait(until_s)
-        self._firsts.rotate(-1)
-        return self._firsts[-1]
+        await name.wait(name.began_s + min(patience_s, timeout_s / 2))
+        # The resolver's order says which IP version works here, but not whose turn it is: glibc sorts.
+        is_ipv6 = ":" in name.addresses[0]
+        candidates = sorted({each for each in name.addresses if (":" in each) == is_ipv6})
+        self._turn += 1
+        return candidates[self._turn % len(candidates)]
 
     def addresses(self, first: str) -> list[str]:
         """The last good addresses, beginning with `first` if it is still one of them."""
@@ -88,7 +79,8 @@ class BackendName:
                 if earlier := self._probes.get((address, port)):
                     earlier.cancel()
                 self._probes[address, port] = self._loop.create_task(self._probe(address, port))
-            if now_s - self._refused_since_s[address, port] >= ABANDONED_S:
+            is_unknown = getattr(self._name.error, "errno", None) == socket.EAI_NONAME
+            if is_unknown or now_s - self._refused_since_s[address, port] >= ABANDONED_S:
                 self.abandoned.add((address, port))
 
     async def _probe(self, address: str, port: int) -> None:
@@ -108,9 +100,9 @@ class BackendName:
                 transport.close()
                 self.on_accepted(address, port)
 
-    def _on_look_up(self, before: list[str]) -> None:
+    def _on_look_up(self) -> None:
         if self._name.error is not None:
-            self._samples_left, self._stale_at_s = 0, math.inf
+            self._stale_at_s = math.inf
             return
         self._refused_since_s.clear()
         while self._probes:
@@ -119,14 +111,6 @@ class BackendName:
         self._stale_at_s = self._loop.time() + FRESH_S
         found = self._name.addresses
         self._accepted_at_s = {place: at for place, at in self._accepted_at_s.items() if place[0] in found}
-        if len(found) > len(before) or len(self._firsts) == len(before):
-            self._samples_left = SAMPLES * len(found)
-        self._repeat_count = self._repeat_count + 1 if found == before else 1
-        if self._repeat_count >= SAMPLES * len(found):
-            self._firsts.clear()
-        others = set(found) - {found[0]}
-        self._firsts = deque([found[0], *(each for each in self._firsts if each in others)])
-        self._samples_left = max(0, self._samples_left - 1) if len(self._firsts) < len(found) else 0
 
 
 class Names:

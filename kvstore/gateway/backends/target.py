@@ -6,16 +6,14 @@ import asyncio
 import logging
 import math
 import socket
-import ssl
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from functools import partial
 from weakref import WeakSet
 
 from kvstore.base.failure_log import FailureLog
 from kvstore.base.names import SHORTAGES, is_address
 from kvstore.base.tcp.stages import StagedTransport
-from kvstore.base.tls.names import server_names
 from kvstore.client.aio.listening import time_limit
 from kvstore.gateway.backends.breaker import Breaker
 from kvstore.gateway.backends.connection import BackendConnection
@@ -162,23 +160,12 @@ class Target:
     async def _open(self, timeout_s: float) -> BackendConnection:
         """Connect to the first of the host's addresses that accepts. Raises: OSError."""
         if self._name is None:
-            return await self._open_at(self._host, self._host, math.inf)
-        has_tls = self._tls is not None
-        *dials, last = (
-            Dial(self._name, self._port, partial(self._open_at, each), self.clock, has_tls=has_tls)
-            for each in server_names(self._host, has_tls=has_tls)
-        )
-        for dial in dials:
-            with suppress(ssl.SSLError):
-                return await dial.run(timeout_s)
-        return await last.run(timeout_s)
+            return await self._open_at(self._host, math.inf)
+        dial = Dial(self._name, self._port, self._open_at, self.clock, has_tls=self._tls is not None)
+        return await dial.run(timeout_s)
 
     async def _open_at(
-        self,
-        server_name: str,
-        address: str,
-        age_s_max: float,
-        on_handshake: Callable[[], None] = lambda: None,
+        self, address: str, age_s_max: float, on_handshake: Callable[[], None] = lambda: None
     ) -> BackendConnection:
         connection = BackendConnection(self.loop, self._free, self._forget, age_s_max, self._resources)
         protocol = partial(StagedTransport, connection, self._resources.stages)
@@ -189,6 +176,7 @@ class Target:
             else:
                 accepted = await _connect(self.loop, address, self._port)
                 on_handshake()
+                server_name = self._host.removesuffix(".")  # RFC 6066 3
                 await self.loop.create_connection(
                     protocol, sock=accepted, ssl=self._tls.context, server_hostname=server_name
                 )

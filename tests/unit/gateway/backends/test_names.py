@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvstore.gateway.backends.dial import Dial
-from kvstore.gateway.backends.names import ABANDONED_S, SAMPLES, BackendName
+from kvstore.gateway.backends.names import ABANDONED_S, BackendName
 from tests.support.certificates import Certificates
 from tests.support.gateway import OK, backend, gateway, to
 from tests.support.http_socket import get, problem_of, status_of, until
@@ -99,12 +99,12 @@ async def test_last_addresses_serve_across_a_reload_until_dns_answers(dns, monke
         assert new.requests
 
 
-@pytest.mark.parametrize(("code", "status"), [(socket.EAI_AGAIN, 200), (socket.EAI_NONAME, 502)])
-async def test_only_a_name_that_no_longer_exists_loses_its_addresses(dns, caplog, code, status):
+@pytest.mark.parametrize("code", [socket.EAI_AGAIN, socket.EAI_NONAME, socket.EAI_NODATA])
+async def test_a_name_keeps_its_addresses_however_an_outage_of_dns_is_reported(dns, caplog, code):
     async with backend(CLOSING) as behind, gateway(named(behind)) as running:
         await running.exchange(LAST)
         dns.answer = socket.gaierror(code, "no luck")
-        assert status_of(await running.exchange(LAST)) == status
+        assert status_of(await running.exchange(LAST)) == 200
     assert "no luck" in caplog.text
 
 
@@ -115,6 +115,17 @@ async def test_first_address_that_accepts_is_used(dns):
             deaf.bind(("127.0.0.2", behind.port))
             assert status_of(await running.exchange(LAST)) == 200
         assert running.parts.registry.resources.files.backend_count == 1
+
+
+async def test_the_last_dot_of_a_name_is_not_sent_in_the_handshake(dns, tmp_path):
+    files, asked = Certificates(tmp_path).node("shop", hosts=("shop.test",)), []
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(files.certificate, files.key)
+    tls.sni_callback = lambda _, name, __: asked.append(name)
+    async with backend(tls=tls) as behind:
+        config = to(f"https://shop.test.:{behind.port}", more=f"timeout: 1h, tls: {{ca: '{files.ca}'}}")
+        async with gateway(config) as running:
+            assert (status_of(await running.exchange(LAST)), asked) == (200, ["shop.test"])
 
 
 async def test_lack_of_threads_opens_no_breaker(dns, monkeypatch):
@@ -139,35 +150,21 @@ async def test_lack_of_files_fails_no_health_check(dns):
         assert running.parts.registry.targets[0].breaker.is_closed
 
 
-async def test_burst_is_spread_over_the_addresses_that_dns_puts_first(dns):
+async def test_addresses_take_turns_in_whatever_order_dns_gives_them(dns):
     name = BackendName(asyncio.get_running_loop(), "shop.test")
-    for answer, firsts in ("abc", "aaaa"), ("abc", "aaaa"), ("bac", "baba"), ("cb", "cbcb"):
-        dns.answer = list(answer)
-        found = await asyncio.gather(*(ordered(name, 3600) for _ in firsts))
-        assert "".join(each[0] for each in found) == firsts
-        assert all(sorted(each) == sorted(answer) for each in found)
-
-
-async def test_first_burst_is_spread_over_new_addresses_of_round_robin_dns(dns, monkeypatch):
-    def rotating(*arguments, **options):
-        dns.answer.append(dns.answer.pop(0))
-        return dns(*arguments, **options)
-
-    monkeypatch.setattr(socket, "getaddrinfo", rotating)
-    name = BackendName(asyncio.get_running_loop(), "shop.test")
-    for answer in "abc", "abcde", "fgh":
+    for number, answer in enumerate(["abc", "abc", "cab", "abcde", "fg"], 1):
         dns.answer = list(answer)
         found = await asyncio.gather(*(ordered(name, 3600) for _ in answer * 20))
-        assert Counter(each[0] for each in found) == pytest.approx(dict.fromkeys(answer, 20), abs=1)
-    assert dns.asked["shop.test"] <= 11
+        assert Counter(each[0] for each in found) == dict.fromkeys(answer, 20)
+        assert all(sorted(each) == sorted(answer) for each in found)
+        assert dns.asked["shop.test"] == number
 
 
-async def test_bursts_share_one_look_up_once_the_order_is_known_to_be_fixed(dns):
-    dns.answer = ["a", "b"]
+async def test_addresses_of_the_other_ip_version_are_only_fallbacks(dns):
+    dns.answer = ["127.0.0.1", "127.0.0.2", "::1"]
     name = BackendName(asyncio.get_running_loop(), "shop.test")
-    for more in range(3):
-        assert await asyncio.gather(*(ordered(name, 3600) for _ in range(50))) == [["a", "b"]] * 50
-        assert dns.asked["shop.test"] == 2 * SAMPLES + more
+    found = [await ordered(name, 3600) for _ in range(4)]
+    assert [(each[0], each[-1]) for each in found] == [("127.0.0.1", "::1"), ("127.0.0.2", "::1")] * 2
 
 
 async def test_slow_look_up_is_awaited_if_the_last_address_refuses(dns, monkeypatch):
@@ -204,13 +201,6 @@ async def test_slow_look_up_is_awaited_after_a_pause_unless_dns_is_down(
             await asyncio.sleep(0)
     dns.is_back.set()
     assert await found == [used]
-
-
-async def test_address_that_dns_no_longer_puts_first_loses_its_turn(dns):
-    name = BackendName(asyncio.get_running_loop(), "shop.test")
-    for dns.answer in ["ab"] + ["ba"] * 2 * SAMPLES:
-        await ordered(name, 3600)
-    assert await asyncio.gather(*(ordered(name, 3600) for _ in range(4))) == [["b", "a"]] * 4
 
 
 @pytest.mark.parametrize("is_lost_once", [True, False])
@@ -261,6 +251,9 @@ async def test_slow_answer_overtakes_a_last_address_that_is_dead(dns, monkeypatc
         ("fail refuse accept pause refuse", 200),
         ("fail refuse pause answer refuse fail refuse", 200),
         ("refuse pause fail refuse", 200),
+        ("deny refuse", 502),
+        ("deny refuse answer", 200),
+        ("tls deny refuse", 200),
         ("tls fail refuse pause refuse", 200),
     ],
 )
@@ -286,6 +279,8 @@ async def test_address_is_given_up_once_it_has_only_refused_while_dns_was_down(
                 match step:
                     case "fail":
                         dns.answer = socket.gaierror(socket.EAI_AGAIN, "no luck")
+                    case "deny":
+                        dns.answer = socket.gaierror(socket.EAI_NONAME, "no luck")
                     case "hang":
                         dns.silent = {"shop.test"}
                         running.parts.registry.targets[0]._name._name.join_or_begin()
@@ -313,7 +308,7 @@ async def test_only_refusals_give_up_an_address_and_only_at_their_port(dns, monk
     await name.first_address(3600)
     dns.answer = socket.gaierror(socket.EAI_AGAIN, "no luck")
     for port in 1, 1, 1, 2:
-        with pytest.raises(OSError, match=r"no luck|refused connections for 30 s"):
+        with pytest.raises(OSError, match=r"no luck|have refused connections"):
             await Dial(name, port, open_at, loop, has_tls=False).run(3600)
         skip(monkeypatch, ABANDONED_S)
     assert open_at.await_count == count
