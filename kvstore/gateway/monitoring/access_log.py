@@ -10,6 +10,7 @@ import contextlib
 import fcntl
 import logging
 import os
+import re
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -29,6 +30,8 @@ STALLED_S: Final = 20.0
 """A stop gives up on a reader that needs this long for one piece."""
 
 _encode_lines: Final = msgspec.json.Encoder().encode_lines
+_CONTROLS: Final = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069]")
+"""What JSON leaves unescaped, although it controls a terminal, ends a line, or reorders the text."""
 
 log = logging.getLogger("kvstore.gateway.access_log")
 
@@ -120,9 +123,12 @@ class AccessLog:
 
 def _encoded(lines: list[Line]) -> bytes:
     try:
-        return _encode_lines(lines)
+        content = _encode_lines(lines)
     except UnicodeEncodeError:
-        return _encode_lines([Line(*map(_encodable, msgspec.structs.astuple(each))) for each in lines])
+        content = _encode_lines([Line(*map(_encodable, msgspec.structs.astuple(each))) for each in lines])
+    if content.isascii() and b"\x7f" not in content:
+        return content
+    return _CONTROLS.sub(lambda found: f"\\u{ord(found[0]):04x}", content.decode()).encode()
 
 
 def _encodable(value: Any) -> Any:
