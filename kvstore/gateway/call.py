@@ -11,6 +11,7 @@ import msgspec
 
 from kvstore.base.http.messages import BodyStream, Request, Response
 from kvstore.base.runtime.promises import Promise
+from kvstore.errors import KvError
 from kvstore.gateway.tokens import Token
 
 
@@ -70,6 +71,8 @@ class GatewayCall:
     principal: Principal | None = None
     token: Token | None = None
     """The caller's API token, on routes with `auth: token`."""
+    on_stream: Callable[[GatewayCall, Callable[[KvError], None]], object] | None = None
+    """Called once a response is being streamed, with the call and a function that cuts the stream."""
     has_api_key: bool = False
     """Whether the token came in X-API-Key. If not, that header is forwarded like any other."""
     backend: str = ""

@@ -81,6 +81,8 @@ class Gateway:
             return
         if isinstance(error, BackendFailure):
             error.detail = f"{error.title.lower()}; the gateway's log has the reason"
+        elif isinstance(error, Unauthenticated) and is_preflight(call):
+            error.detail += "; browsers send preflights without a token, so give this route `cors`"
         call.respond(_problem(error, call.id))
 
     def _request_id(self, headers: Headers) -> str:

@@ -10,7 +10,6 @@ from kvstore.base.runtime.promises import Promise, spawn
 from kvstore.errors import Unauthenticated
 from kvstore.gateway.call import GatewayCall, Principal
 from kvstore.gateway.problems import CallerGone, StoreUnavailable
-from kvstore.gateway.steps.preflights import is_preflight
 
 
 class UnknownKey(Unauthenticated):
@@ -31,8 +30,6 @@ class Authentication:
         self._wall_s = wall_s
 
     def __call__(self, call: GatewayCall) -> Promise[None] | None:
-        if is_preflight(call):
-            return None
         token = bearer_token(call.request.headers)
         try:
             call.principal = self._verifier.verify(token, self._wall_s())

@@ -11,7 +11,6 @@ from kvstore.base.runtime.promises import Promise
 from kvstore.errors import Unauthenticated
 from kvstore.gateway.call import GatewayCall, Step
 from kvstore.gateway.steps.authentication import bearer_token
-from kvstore.gateway.steps.preflights import is_preflight
 
 
 class ByIssuer:
@@ -22,8 +21,6 @@ class ByIssuer:
         self._steps = steps
 
     def __call__(self, call: GatewayCall) -> Promise[Any] | None:
-        if is_preflight(call):
-            return None
         token = bearer_token(call.request.headers)
         try:
             step = self._steps[json.loads(urlsafe_b64decode(token.split(".")[1] + "=="))["iss"]]

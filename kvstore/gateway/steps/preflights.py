@@ -32,7 +32,7 @@ def is_preflight(call: GatewayCall) -> bool:
 
 
 def answer_options(call: GatewayCall) -> None:
-    """Answer OPTIONS for a page. Preflights skip authentication, so they must never fetch its sections."""
+    """Answer OPTIONS for a page, without fetching its sections."""
     if call.method == "OPTIONS":
         head = f"Allow: GET, HEAD, OPTIONS\r\nX-Request-Id: {call.id}\r\n{call.answer_fields}"
         call.respond(Response(204, head.encode()))

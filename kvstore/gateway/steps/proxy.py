@@ -315,6 +315,8 @@ class _Relay:
             self._target.loop, upgrade, self._stream, connection, idle_s, lambda: self._give_up(late)
         )
         call.at_end(self._tunnel.stop)
+        if call.on_stream is not None and not self.done.is_done:
+            call.on_stream(call, self._give_up)
         if call.is_half_closed:
             self._tunnel.on_end_of_input()
 
@@ -342,6 +344,8 @@ class _Relay:
             self._end(None)
             return
         self._stream = call.respond_stream(response)
+        if call.on_stream is not None and not self.done.is_done:
+            call.on_stream(call, self._give_up)
         if call.is_late:
             self.leave()
         elif proxy.stream_idle_s and self._is_stream(head) and not call.is_half_closed:

@@ -15,8 +15,7 @@ class Scopes:
 
     def __call__(self, call: GatewayCall) -> None:
         """Raises: InsufficientScope."""
-        if call.principal is None:
-            return  # only a preflight passes authentication without a principal
+        assert call.principal is not None, "only routes with authentication have scopes"
         if missing := self._needed.difference(call.principal.scope.split(" "), call.principal.spaced_scopes):
             detail = f"the token lacks scopes that this route needs: {' '.join(sorted(missing))}"
             raise InsufficientScope(detail, error="insufficient_scope", scope=self._text)

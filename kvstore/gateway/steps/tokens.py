@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from hmac import compare_digest
+from typing import Final
 
 from kvstore.base.runtime.promises import Promise
 from kvstore.errors import Denied, InvalidArgument, KvError, Unauthenticated
@@ -14,10 +16,12 @@ from kvstore.gateway.problems import CallerGone, LimitReached, StoreUnavailable
 from kvstore.gateway.steps.authentication import bearer_token
 from kvstore.gateway.steps.lookups import Lookups
 from kvstore.gateway.steps.paths import why_unmatchable
-from kvstore.gateway.steps.preflights import is_preflight
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import ID_CHARS, PREFIX, Token, hash_of, read_token
 from kvstore.rules.patterns import Pattern
+
+RECHECK_S: Final = 2.0
+"""How often the token of an open stream is checked again."""
 
 log = logging.getLogger(__name__)
 
@@ -27,13 +31,12 @@ class TokenAuthentication:
         self._store = store
         self._wall_s = wall_s
         self._lookups = Lookups(store)
+        self._on_stream = partial(_StreamGuard, store)
 
     def __call__(self, call: GatewayCall, takes_bearer: bool = True) -> Promise[None] | None:
         """Authenticate the call by its token. Without `takes_bearer`, only X-API-Key is looked at.
 
         Raises, or the promise fails with: Unauthenticated, Denied, LimitReached, StoreUnavailable."""
-        if is_preflight(call):
-            return None
         try:
             secret = bearer_token(call.request.headers) if takes_bearer else None
         except Unauthenticated:
@@ -80,8 +83,46 @@ class TokenAuthentication:
             raise Unauthenticated("the token has expired", error="invalid_token")
         if not token.allows(call.endpoint):
             raise Denied("the token does not allow this route")
-        call.token = token
+        call.token, call.on_stream = token, self._on_stream
         call.principal = Principal(token.record.id, "token", "", token.record.tier or "")
+
+
+class _StreamGuard:
+    """Cuts a WebSocket or a streamed response once its token is revoked, or no longer allows the route. While
+    the store cannot tell, the stream goes on."""
+
+    def __init__(self, store: Store, call: GatewayCall, cut: Callable[[KvError], None]) -> None:
+        assert call.token is not None
+        self._store, self._key, self._endpoint = store, call.token.record.key, call.endpoint
+        self._cut: Callable[[KvError], None] | None = cut
+        self._wait()
+        call.at_end(self._stop)
+
+    def _wait(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(RECHECK_S, self._look_up)
+
+    def _stop(self) -> None:
+        self._cut = None
+        self._timer.cancel()
+
+    def _look_up(self) -> None:
+        value, is_current = self._store.tokens.peek(self._key)
+        if is_current and self._allows(value):
+            self._wait()
+        else:
+            self._store.run(self._store.tokens.get(self._key)).on_done(self._found)
+
+    def _found(self, found: Promise[bytes | None]) -> None:
+        if self._cut is None:
+            return
+        if found.error is not None or self._allows(found.result()):
+            self._wait()
+        else:
+            self._cut(_unknown())
+
+    def _allows(self, value: bytes | None) -> bool:
+        token = None if value is None else _token(value)
+        return token is not None and token.allows(self._endpoint)
 
 
 def _api_key(call: GatewayCall, takes_bearer: bool) -> str:

@@ -6,6 +6,7 @@ import asyncio
 import json
 from contextlib import asynccontextmanager
 
+import msgspec
 import pytest
 
 from kvstore.apps.caches import near as near_caches
@@ -13,8 +14,9 @@ from kvstore.errors import InvalidArgument, Unavailable
 from kvstore.gateway.steps.lookups import Lookups
 from kvstore.gateway.store import Store
 from kvstore.gateway.tokens import hash_of, parse_record, read_token
+from tests.support import http_socket
 from tests.support.gateway import backend, gateway, to
-from tests.support.http_socket import problem_of, status_of
+from tests.support.http_socket import get, problem_of, status_of
 from tests.support.live_cluster import LiveCluster, problem
 
 SECRET = "kvg_0123456789abcdef"
@@ -304,3 +306,48 @@ async def test_each_valid_token_that_has_waited_long_adds_a_slot(cluster, monkey
             each.set_exception(Unavailable("an outage"))
         await until(lambda: asyncio.sleep(0, all(each.error for each in found[sum(counts) :])))
         assert len(reads) == sum(counts) + counts[-1], "those that waited fail without a timeout of their own"
+
+
+@pytest.mark.parametrize("change", ["revoked", "other routes"])
+@pytest.mark.parametrize("kind", ["websocket", "events"])
+async def test_a_stream_ends_when_its_token_no_longer_allows_it(cluster, monkeypatch, kind, change):
+    monkeypatch.setattr("kvstore.gateway.steps.tokens.RECHECK_S", 0.01)
+    tokens = [parse_record(record(SECRET + each)) for each in "ab"]
+    cluster.fill({each.key.encode(): msgspec.json.encode(each) for each in tokens})
+    fields, head = "", b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\n"
+    if kind == "websocket":
+        fields = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: a\r\n"
+        head = (
+            b"HTTP/1.1 101 OK\r\nConnection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Accept: b\r\n\r\n"
+        )
+    feeds = []
+
+    async def feed(reader, writer):
+        feeds.append(writer)
+        writer.write(head + b"\x81\x05first")
+        await reader.read()
+
+    store = Store(cluster.endpoints)
+    async with backend(feed) as behind:
+        config = to(behind.url, more="timeout: 1h").replace("auth: none", "auth: token")
+        async with gateway(config, store=store) as running:
+            callers = [await running.connect() for _ in tokens]
+            for (reader, writer), each in zip(callers, "ab", strict=True):
+                writer.write(get("/a", f"{fields}X-API-Key: {SECRET}{each}\r\n".encode()))
+                await reader.readuntil(b"first")
+            if change == "revoked":
+                await store.kv.delete(tokens[0].key)
+            else:
+                narrowed = parse_record(record(SECRET + "a", allowed_routes=["/b"]))
+                await store.kv.put(narrowed.key, msgspec.json.encode(narrowed))
+            await http_socket.until(lambda: running.calls)
+            for each in feeds:
+                each.write(b"\x81\x06second")
+            assert b"second" not in await callers[0][0].read()
+            await callers[1][0].readuntil(b"second")
+            assert [(call.token.record, call.code) for call in running.calls] == [
+                (tokens[0], "unauthenticated")
+            ]
+            for _, writer in callers:
+                writer.close()
+    await store.close()
