@@ -55,9 +55,7 @@ def run(arguments: Sequence[str]) -> int:
     settings = loaded.settings
     certificates = GatewayCertificates(loaded.certificate, loaded.store_dates)
     for warning in settings.warnings() + certificates.warnings(datetime.now(UTC).timestamp()):
-        _complain(f"{settings.file}: {warning}" if warning in settings.ineffective else f"warning: {warning}")
-    if settings.ineffective:
-        return USAGE
+        _complain(f"warning: {warning}")
     print(f"{settings.file}: good")  # noqa: T201
     return OK
 

@@ -93,6 +93,7 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
 
     routes: list[tuple[Pattern, Sequence[Step]]] = []
     hosts: dict[Pattern, str] = {}
+    demands: dict[Pattern, frozenset[str]] = {}
     for path, page in settings.pages.items():
         sections = {
             name: PageSection(
@@ -107,11 +108,11 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
         last = PageComposer(parameters, sections, page.budget, parts.now, parts.call_later)
         before = steps(page, PAGE_ONLY_HEADERS)
         pattern = page.pattern(path)
-        hosts[pattern] = page.host_name
+        hosts[pattern], demands[pattern] = page.host_name, settings.demands_of(page)
         routes.append((pattern, [*before, answer_options, last]))
     for route in settings.routes:
         pattern = route.pattern()
-        hosts[pattern] = route.host_name
+        hosts[pattern], demands[pattern] = route.host_name, settings.demands_of(route)
         before = steps(route, frozenset(), _idempotency(route, parts))
         if route.body_bytes_max is not UNSET:
             before.insert(before.index(parts.bodies), BodyLimit(route.body_bytes_max))
@@ -120,7 +121,7 @@ def assemble(settings: Settings, parts: Parts, verifiers: Mapping[str, Verifier]
     callers = Callers(map(network_of, settings.trusted_proxies))
     address_limit = parts.registry.address_limit
     return Chain(
-        Routes(routes, hosts),
+        Routes(routes, hosts, demands),
         callers,
         parts.getrandbits,
         parts.scheme,

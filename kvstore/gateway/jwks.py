@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final
 from urllib.parse import urlsplit
 
+from kvstore import __version__
 from kvstore.base.runtime.promises import Promise
 from kvstore.errors import KvError
 from kvstore.gateway.backends.backend import Backend
@@ -26,6 +27,8 @@ RETRY_S: Final = 5.0
 UNKNOWN_KEY_S: Final = 10.0
 """Tokens with unknown keys trigger at most one fetch in this time, so forged tokens cannot cause a flood."""
 TIMEOUT_S: Final = 5.0
+_FIELDS: Final = f"Accept: application/json\r\nUser-Agent: kvgateway/{__version__}\r\n"
+"""Web firewalls refuse requests without a User-Agent."""
 
 log = logging.getLogger(__name__)
 
@@ -103,15 +106,16 @@ class JwtKeys:
 
         self._verifier = verifier = JwtVerifier(
             wanted.algorithms,
-            wanted.issuer,
-            wanted.audience,
+            wanted.issuers,
+            wanted.audiences,
             ClaimReader(
                 wanted.subject_claim,
                 wanted.scope_claim,
                 wanted.tier_claim,
                 wanted.claims,
-                splits_scopes=wanted.splits_scopes,
+                splits_scopes=wanted.split_scopes,
             ),
+            audience_claim=wanted.audience_claim,
             names_issuer=names_issuer,
         )
         if jwks is not None:
@@ -187,8 +191,7 @@ class _Refresher:
 
     def _refresh(self) -> None:
         self._fetched = fetched = Promise[None]()
-        accept = "Accept: application/json\r\n"
-        call, answer = fetch([self._proxy], self._path, accept, "jwks", self._now())
+        call, answer = fetch([self._proxy], self._path, _FIELDS, "jwks", self._now())
         self._set_timer(TIMEOUT_S, call.time_out)  # limits the whole fetch, because requests wait for it
         answer.on_done(self._take)
         answer.on_done(lambda _: fetched.resolve(None))

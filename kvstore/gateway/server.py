@@ -287,10 +287,9 @@ class Server:
         for target in self._parts.registry.targets:
             if not target.breaker.is_closed:
                 warnings.append(f"{target.name} has failed too often and gets no requests")
-        if self._parts.limits is not None and not self._parts.limits.knows_policies:
-            is_open = self._started_with.without_policies == "open"
-            effect = "shared rate limits are not enforced" if is_open else "requests are refused"
-            warnings.append(f"the store has not answered since the start: {effect}")
+        is_open = self._started_with.without_policies == "open"
+        if is_open and self._parts.limits is not None and not self._parts.limits.knows_policies:
+            warnings.append("the store has not answered since the start: shared rate limits are not enforced")
         if self._store is not None and self._store.problem:
             warnings.append(f"the store cannot be used: {self._store.problem}")
         if self._keys.problem and self._keys.are_loaded:
@@ -299,6 +298,8 @@ class Server:
             "running": "it is stopping" if self._is_leaving else "",
             "jwt_keys": "" if self._keys.are_loaded else f"not loaded: {self._keys.problem}",
         }
+        if self._store is not None and not (is_open or self._store.limiter.has_policies):
+            checks["policies"] = "not read from the store yet; see policies_file and without_policies"
         return Readiness(checks, warnings)
 
     def _publish(self, records: Sequence[RequestRecord]) -> None:

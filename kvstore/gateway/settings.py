@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from typing import Annotated, Any, Final, Literal
 from urllib.parse import urlsplit
 
@@ -24,8 +23,6 @@ Passport = Literal["signed", "plain"]
 Algorithm = Literal[
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA", "HS256"
 ]
-_GROUPS: Final = re.compile(r"((group|role|team)s?([-_]?(name|id)s?)?|member[-_]?of)$", re.IGNORECASE)
-"""Matches the names of claims that hold groups or roles, by how they end."""
 
 
 class Seconds(float):
@@ -262,9 +259,11 @@ class JwtSettings(SettingsGroup, frozen=True):
     keys: str
     """The path or the URL of a JWKS document."""
     issuer: str | tuple[str, ...] | None = None
-    """The token's `iss` must be one of these."""
+    """Required. The token's `iss` must be one of these."""
     audience: str | tuple[str, ...] | None = None
-    """The token's `aud` must have one of these."""
+    """Required. The token's `audience_claim` must have one of these."""
+    audience_claim: str = "aud"
+    """The claim that names the application for which a token was issued. Some issuers use `client_id`."""
     algorithms: tuple[Algorithm, ...] = ("RS256",)
     """The signatures that are accepted."""
     subject_claim: str = "sub"
@@ -272,23 +271,20 @@ class JwtSettings(SettingsGroup, frozen=True):
     scope_claim: str = "scope"
     """The claim that has the scopes, as a list or as one text."""
     split_scopes: bool | None = None
-    """Whether a scope claim that is a single string is split at spaces into several scopes. By default it is,
-    unless the claim's name suggests groups or roles."""
+    """Whether a scope claim that is a single string is split at spaces into several scopes. By default only
+    `scope` and `scp` are."""
     tier_claim: str = "tier"
-    """The claim that has the user's tier, by which policies choose a rate."""
+    """The claim that has the user's tier, by which policies choose a rate. A token with several gets 401."""
     claims: tuple[str, ...] = ()
     """The claims to copy into the passport, the signed header that tells backends who the caller is."""
 
     @property
     def issuers(self) -> tuple[str, ...]:
-        """Empty if every issuer is accepted."""
-        return (self.issuer,) if isinstance(self.issuer, str) else self.issuer or ()
+        return _several(self.issuer)
 
     @property
-    def splits_scopes(self) -> bool:
-        """Whether a claim that is one text is split at spaces. Groups are not, because some issuers send a
-        user's only group as text, and its name may hold a space."""
-        return not _GROUPS.search(self.scope_claim) if self.split_scopes is None else self.split_scopes
+    def audiences(self) -> tuple[str, ...]:
+        return _several(self.audience)
 
 
 class TlsSettings(SettingsGroup, frozen=True):
@@ -312,13 +308,13 @@ class StoreTlsSettings(SettingsGroup, frozen=True):
 
 
 class Settings(SettingsGroup, frozen=True):
-    NOT_IN_FILE = ("file", "passport_keys", "jwt_list", "unused", "ineffective")
+    NOT_IN_FILE = ("file", "passport_keys", "jwt_list", "unused")
 
     file: str = "gateway.yaml"
     listen: str = "0.0.0.0:8080"
     """The address for callers."""
     tls: TlsSettings | None = None
-    admin: str = "0.0.0.0:8081"
+    admin: str = "127.0.0.1:8081"
     """The address for `/livez`, `/readyz`, `/metrics` and `/openapi.json`. Keep callers away from it."""
     store: tuple[str, ...] = ()
     """Addresses of some nodes of the store."""
@@ -327,8 +323,8 @@ class Settings(SettingsGroup, frozen=True):
     """Authenticates the gateway to the store."""
     policies_file: str | None = None
     """Where the rate limit policies are saved, for a start during an outage of the store."""
-    without_policies: Literal["open", "closed"] = "open"
-    """Whether requests pass in an outage if no policies were ever seen."""
+    without_policies: Literal["open", "closed"] = "closed"
+    """What happens in an outage if no policies were ever seen: requests get 503, or with `open` they pass."""
     trusted_proxies: tuple[str, ...] = ()
     """Addresses or networks, like `10.0.0.0/8`, whose `X-Forwarded-For` is believed."""
     address_limit: str | None = None
@@ -351,8 +347,6 @@ class Settings(SettingsGroup, frozen=True):
     """Set only by an environment variable, to keep these secrets out of the file."""
     unused: tuple[str, ...] = ()
     """Warnings about ambiguous YAML values, misspelt environment variables and other likely mistakes."""
-    ineffective: tuple[str, ...] = ()
-    """Messages about settings that cannot take effect. They fail `--check`, but a gateway only warns."""
 
     @property
     def store_endpoints(self) -> list[str]:
@@ -371,6 +365,11 @@ class Settings(SettingsGroup, frozen=True):
     def auth_of(self, route: RouteSettings | PageSettings) -> Auth:
         return self.auth if route.auth is UNSET else route.auth
 
+    def demands_of(self, route: RouteSettings | PageSettings) -> frozenset[str]:
+        """What a caller needs to pass: a kind of token, and scopes. Empty for a public route."""
+        auth = self.auth_of(route)
+        return frozenset(() if auth == "none" else (auth, *(f"scope {each}" for each in route.scopes)))
+
     def passport_of(self, route: RouteSettings | PageSettings) -> Passport:
         return self.passport if route.passport is UNSET else route.passport
 
@@ -380,7 +379,7 @@ class Settings(SettingsGroup, frozen=True):
 
     def warnings(self) -> list[str]:
         """Messages about settings that are accepted but probably not intended."""
-        found = [*self.ineffective, *self.unused]
+        found = list(self.unused)
         patterns = [each.match for each in self.routes if self.auth_of(each) == "token"]
         patterns += [path for path, each in self.pages.items() if self.auth_of(each) == "token"]
         if patterns and not self.store:
@@ -392,6 +391,10 @@ class Settings(SettingsGroup, frozen=True):
             if jwt.claims and not (self.passport_keys or self.has_plain_passports):
                 found.append(f"{where}.claims reach no service: passports need KVGATEWAY_PASSPORT_KEYS")
         return found
+
+
+def _several(names: str | tuple[str, ...] | None) -> tuple[str, ...]:
+    return (names,) if isinstance(names, str) else names or ()
 
 
 def origin_of(url: str) -> str:

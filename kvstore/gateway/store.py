@@ -39,12 +39,11 @@ class Store:
         token: str | None = None,
         tls: ClientTls | None = None,
         policies_file: str | None = None,
-        without_policies: WithoutPolicies = "open",
+        without_policies: WithoutPolicies = "closed",
     ) -> None:
         self.kv = AsyncClient(*addresses, token=token, tls=tls)
         self.tokens = AsyncNearCache(self.kv, prefix=tokens.PREFIX, capacity=TOKENS_MAX, outage=TOKENS_OUTAGE)
         self.limiter = AsyncLimiter(self.kv, file=policies_file, without_policies=without_policies)
-        self._saves_policies = policies_file is not None
         self._tasks = set[asyncio.Task[Any]]()
         self._failures = FailureLog(log)
         self.problem = ""
@@ -81,8 +80,7 @@ class Store:
     async def watch_health(self) -> None:
         """Log when an outage of the store begins and ends, until cancelled. Requests may not reveal an
         outage, because known tokens are verified from the cache."""
-        if self._saves_policies:  # start now, so that even an idle gateway keeps the file current
-            self.limiter.start()
+        self.limiter.start()  # so that even an idle gateway knows the policies when an outage begins
         while True:
             await asyncio.sleep(HEALTH_S)
             problem = await self._find_problem()

@@ -105,9 +105,11 @@ def start_all(directory: Path, stack: ExitStack) -> dict[str, Running]:
     key = rsa.generate_private_key(65537, 2048)
     jwk = json.loads(RSAAlgorithm.to_jwk(key.public_key())) | {"kid": "a"}
     (directory / "jwks.json").write_text(json.dumps({"keys": [jwk]}))
-    token = jwt.encode({"sub": "ann", "exp": time.time() + 86_400}, key, "RS256", {"kid": "a"})
+    claims = {"iss": "id", "aud": "api", "sub": "ann", "exp": time.time() + 86_400}
+    token = jwt.encode(claims, key, "RS256", {"kid": "a"})
     (directory / "gateway.yaml").write_text(
-        f"listen: 127.0.0.1:{ours}\nadmin: 127.0.0.1:{admin}\njwt: {{keys: jwks.json}}\n"
+        f"listen: 127.0.0.1:{ours}\nadmin: 127.0.0.1:{admin}\n"
+        "jwt: {keys: jwks.json, issuer: id, audience: api}\n"
         f"backends: {{b: {{urls: ['http://127.0.0.1:{backend}'], concurrent: 1000}},\n"
         f"  dead: {{urls: ['http://127.0.0.1:{hanging}'], breaker: {{failures: 1000}}}}}}\n"
         "pages: {/page: {auth: none, sections: {a: {backend: b, path: /}, b: {backend: dead, path: /}}}}\n"

@@ -29,6 +29,7 @@ def test_environment_alone_serves_and_reports(tmp_path):
             "KVGATEWAY_STORE": f"127.0.0.1:{store}",
             "KVGATEWAY_ROUTES": f"/api/v1/*={users.url}",
             "KVGATEWAY_AUTH": "none",
+            "KVGATEWAY_WITHOUT_POLICIES": "open",
         }
         with gateway(tmp_path, None, **settings) as running:
             assert running.ask("/api/v1/x?key=secret", Authorization="Bearer secret") == (200, b"users")
@@ -138,9 +139,9 @@ def test_keys_come_from_a_url(tmp_path):
     jwk = json.loads(ECAlgorithm.to_jwk(key.public_key())) | {"kid": "a"}
     with service("api", json.dumps({"keys": [jwk]}).encode()) as api:
         config = to(api.url).replace("auth: none", "auth: jwt")
-        config += f"jwt: {{keys: '{api.url}/jwks', algorithms: [ES256], audience: api}}\n"
+        config += f"jwt: {{keys: '{api.url}/jwks', algorithms: [ES256], issuer: id, audience: api}}\n"
         with gateway(tmp_path, config) as running:
-            claims = {"sub": "ann", "aud": "api", "exp": time.time() + 60}
+            claims = {"sub": "ann", "iss": "id", "aud": "api", "exp": time.time() + 60}
             token = jwt.encode(claims, key, "ES256", {"kid": "a"})
             assert running.ask("/", Authorization=f"Bearer {token}") == (200, b"api")
             assert running.ask("/")[0] == 401

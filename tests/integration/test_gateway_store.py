@@ -164,7 +164,10 @@ def test_nodes_that_die_one_by_one_and_all_at_once(tmp_path: Path) -> None:
         until(lambda: post(running, unseen) == 200)
 
 
-def test_a_gateway_started_in_an_outage_begins_to_authorize_when_the_store_is_back(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_open", [False, True])
+def test_a_gateway_started_in_an_outage_begins_to_authorize_when_the_store_is_back(
+    tmp_path: Path, is_open: bool
+) -> None:
     limits = tmp_path / "limits.yaml"
     limits.write_text("strict: {by: ip, endpoints: [GET /open], rate: 2, period: hour, on_outage: closed}")
     with served_cluster(tmp_path / "cluster") as cluster, service("users") as users:
@@ -173,13 +176,17 @@ def test_a_gateway_started_in_an_outage_begins_to_authorize_when_the_store_is_ba
         for name in cluster.names:
             cluster.kill(name)
         unnamed = "routes: [{match: GET /open, backend: users, auth: none}, "
-        with gateway(tmp_path, config(cluster, users.url).replace("routes: [", unnamed)) as running:
-            assert [running.ask("/open")[0] for _ in range(3)] == [200] * 3
-            assert post(running, secret) == 503
-            assert "shared rate limits are not enforced" in running.readiness()["warnings"][0]
+        text = "without_policies: open\n" * is_open + config(cluster, users.url).replace("routes: [", unnamed)
+        with gateway(tmp_path, text, probe="/livez") as running:
+            status, words = (200, b"users") if is_open else (503, b"set policies_file or without_policies")
+            for answer in (running.ask("/open") for _ in range(3)):
+                assert (answer[0], words in answer[1]) == (status, True)
+            assert (post(running, secret), running.admin("/readyz")[0]) == (503, status)
+            assert ("shared rate limits are not enforced" in str(running.readiness())) == is_open
             until(lambda: "the store cannot be used" in str(running.readiness()["warnings"]))
             cluster.start()
             cluster.wait_until_served(60)
+            until(lambda: running.admin("/readyz")[0] == 200)
             until(lambda: post(running, secret) == 200)
             until(lambda: running.ask("/open")[0] == 429)
             until(lambda: running.readiness()["warnings"] == [])

@@ -126,7 +126,7 @@ async def jwks(_):
     async def reach(hosts):
         loop = asyncio.get_running_loop()
         urls = {host: f"http://{host}:{issuer.port}/keys" for host in hosts}
-        sections = {host: JwtSettings(keys=url, algorithms=("ES256",)) for host, url in urls.items()}
+        sections = {host: JwtSettings(url, "id", "api", algorithms=("ES256",)) for host, url in urls.items()}
         keys = _token_keys(loop, Names(loop))
         keys.configure(sections, {})
         keys.fetch()

@@ -70,7 +70,9 @@ def service(name: str, jwks: bytes = b"") -> Iterator[Service]:
 
 
 class Process:
-    def __init__(self, directory: Path, config: str | None, *arguments: str, **environment: str) -> None:
+    def __init__(
+        self, directory: Path, config: str | None, *arguments: str, probe: str = "/readyz", **environment: str
+    ) -> None:
         self.port, self.admin_port = free_ports(2)
         self.file, self.out, self.err = (directory / name for name in ("gateway.yaml", "out", "err"))
         command = [sys.executable, "-m", "kvstore.gateway", *arguments]
@@ -85,7 +87,7 @@ class Process:
             self.process = subprocess.Popen(
                 command, stdout=out, stderr=err, env=os.environ | addresses | environment
             )
-        until(lambda: self.process.poll() is not None or self.admin("/readyz")[0] == 200)
+        until(lambda: self.process.poll() is not None or self.admin(probe)[0] == 200)
 
     def ask(self, path: str, method: str = "GET", **headers: str) -> tuple[int, bytes]:
         return exchange(self.port, method, path, headers)

@@ -68,15 +68,17 @@ def _wrong_in_cors(where: str, cors: CorsSettings | None) -> Iterator[tuple[str,
 def _wrong_in_jwt(parsed: Settings) -> Iterator[tuple[str, str]]:
     seen: set[str] = set()
     for where, jwt in parsed.jwt_sections.items():
-        if len(parsed.jwt_sections) > 1 and not jwt.issuers:
-            yield where, "expected 'issuer', by which the keys for a token are chosen"
+        named = {"issuer": jwt.issuers, "audience": jwt.audiences}
+        if missing := [name for name, each in named.items() if not each or not all(map(str.strip, each))]:
+            yield (
+                where,
+                f"expected {' and '.join(map(repr, missing))}, or tokens for other applications would pass: "
+                "set issuer to the `iss` of your tokens, and audience to their `aud`",
+            )
         for issuer in sorted(seen.intersection(jwt.issuers)):
             yield f"{where}.issuer", f"expected each issuer once, found {issuer!r} again"
         seen.update(jwt.issuers)
-        for setting, value in (("issuer", jwt.issuer), ("audience", jwt.audience)):
-            if value == ():
-                yield f"{where}.{setting}", "expected at least one; leave the setting out to accept any"
-        for setting in ("subject_claim", "tier_claim"):
+        for setting in ("audience_claim", "subject_claim", "tier_claim"):
             if not getattr(jwt, setting):
                 yield f"{where}.{setting}", "expected the name of a claim"
         if "user_id" in jwt.claims and jwt.subject_claim != "user_id" and parsed.has_plain_passports:

@@ -27,7 +27,8 @@ from kvstore.gateway.settings import (
     origin_of,
 )
 from kvstore.gateway.steps.paths import base_path_of, why_unmatchable
-from kvstore.gateway.steps.routes import covers_host, in_order
+from kvstore.gateway.steps.routes import caseless_twin, covers_host, in_order
+from kvstore.gateway.steps.section_paths import PageParameters, placeholders_of
 from kvstore.rules.access.tokens import id_of
 from kvstore.rules.limits.policy import parse_rate
 from kvstore.rules.patterns import Pattern
@@ -37,7 +38,7 @@ _HOST: Final = re.compile(rb"[\w.:%-]+")
 
 
 def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
-    """Find the settings with which the gateway cannot start."""
+    """Find the settings from which no gateway can be built."""
     for name, address in (("listen", parsed.listen), ("admin", parsed.admin)):
         try:
             split_address(address)[0].encode("idna")
@@ -90,8 +91,8 @@ def _wrong_in_store(parsed: Settings) -> Iterator[tuple[str, str]]:
             yield "store_tls", "expected addresses in store, with https:// or without a scheme"
         if parsed.store_tls.key is not None and parsed.store_tls.certificate is None:
             yield "store_tls", "expected the certificate that belongs to the key"
-    if not addresses and (parsed.policies_file is not None or parsed.without_policies != "open"):
-        yield "store", "expected addresses, because policies_file or without_policies is set"
+    if not addresses and parsed.policies_file is not None:
+        yield "store", "expected addresses, because policies_file is set"
     if parsed.store_token is not None and id_of(parsed.store_token) is None:
         yield "store_token", "expected a token like kv_..., as `kvctl user add` prints it"
 
@@ -148,7 +149,7 @@ def _wrong_auth(where: str, auth: Auth, parsed: Settings) -> Iterator[tuple[str,
 
 
 def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
-    """Find the settings that do not stop the gateway but cannot take effect. Check `contradictions` first."""
+    """Find the settings that would not work as they are written. Check `contradictions` first."""
     yield from ((where, problem) for where, problem, is_missed in _without_effect(parsed) if is_missed)
     (host, port), (admin_host, admin_port) = split_address(parsed.listen), split_address(parsed.admin)
     if port == admin_port and (host == admin_host or "0.0.0.0" in (host, admin_host)):
@@ -161,19 +162,24 @@ def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
         if route.rewrite_cookie_paths and not (route.strip_prefix or any(map(base_path_of, urls))):
             yield f"routes[{number}].rewrite_cookie_paths", "expected strip_prefix, or a path in the URLs"
     for path, page in parsed.pages.items():
+        known = PageParameters(path, page.parameters).names
         for name, section in page.sections.items():
             where = f"pages.{path}.sections.{name}.path"
             if not _is_sendable(section.path):
                 yield where, f"expected a path with blanks written as %20, found {section.path!r}"
+            for word in sorted(set(placeholders_of(section.path)) - known):
+                yield (
+                    where,
+                    f"{{{word}}} has no value: add {word} to the page's parameters, or write %7B{word}%7D",
+                )
+            if found := re.search(r"/:(\w+)", section.path.partition("?")[0]):
+                yield where, f"a parameter is written {{{found[1]}}}; write %3A for the colon itself"
     for where, jwt in parsed.jwt_sections.items():
         if "://" in jwt.keys and not (_is_reachable(jwt.keys) and _is_sendable(jwt.keys)):
             expected = "expected a URL with a valid host and port, and without blanks"
             yield f"{where}.keys", f"{expected}, found {jwt.keys!r}"
         if not jwt.algorithms:
             yield f"{where}.algorithms", "expected at least one algorithm"
-        for setting, value in (("issuer", jwt.issuer), ("audience", jwt.audience)):
-            if value is not None and not "".join(value).strip():
-                yield f"{where}.{setting}", "is blank, so every token is refused; leave it out to accept any"
 
 
 def idle_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
@@ -203,6 +209,7 @@ def _unreachable_routes(parsed: Settings) -> Iterator[tuple[str, str, bool]]:
     }
     hosts = {pattern: each.host_name for pattern, (_, each) in places.items()}
     patterns = in_order(places, hosts)
+    twins = {pattern: caseless_twin(pattern) for pattern in patterns}
     for number, pattern in enumerate(patterns):
         where, own = places[pattern]
         earlier = [each for each in patterns[:number] if covers_host(hosts[each], hosts[pattern])]
@@ -213,7 +220,12 @@ def _unreachable_routes(parsed: Settings) -> Iterator[tuple[str, str, bool]]:
             taker = "others" if first is None else repr(first.text)
             problem = f"{pattern.text!r} is never taken, because its requests go to {taker}"
             is_missed = first is None or not _does_the_same(own, places[first][1], parsed)
-            yield where, f"{problem}: pages are tried first, then routes in their order", is_missed
+            yield where, f"{problem}: remove it, or change the order (pages come before routes)", is_missed
+        else:
+            demands = parsed.demands_of(own)
+            stricter = [twins[each] for each in earlier if not parsed.demands_of(places[each][1]) <= demands]
+            if stricter and twins[pattern].is_hidden_by(stricter):
+                yield where, f"{pattern.text!r} differs only in case from a protected route: rename it", True
 
 
 def _does_the_same(

@@ -8,8 +8,6 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
-import msgspec
-
 from kvstore.apps.document_file import DocumentFile
 from kvstore.base.config import ConfigError
 from kvstore.base.tls.certificates import (
@@ -63,24 +61,22 @@ def load(source: Source, content: bytes | None = None) -> Loaded:
     jwks = {}
     for where, path in _key_files(settings).items():
         jwks[where] = _content(path, name, f"{where}.keys")
-        settings = _check_jwks(settings, where, path, jwks[where])
+        _check_jwks(settings, where, path, jwks[where])
     return Loaded(
         settings, content, jwks, _certificate(settings), *_store_tls(settings), _policies_file(settings)
     )
 
 
-def _check_jwks(settings: Settings, where: str, path: str, jwks: bytes) -> Settings:
+def _check_jwks(settings: Settings, where: str, path: str, jwks: bytes) -> None:
     from kvstore.gateway.steps.jwt import JwtVerifier
 
-    verifier = JwtVerifier(settings.jwt_sections[where].algorithms, None, None)
+    verifier = JwtVerifier(settings.jwt_sections[where].algorithms, (), ())
     try:
         verifier.set_keys(jwks)
     except ValueError as error:
         raise ConfigError(settings.file, f"{where}.keys", f"{path}: {error}") from None
-    if verifier.problem is None:
-        return settings
-    problem = f"{where}.keys: {path}: {verifier.problem}"
-    return msgspec.structs.replace(settings, ineffective=(*settings.ineffective, problem))
+    if verifier.problem is not None:
+        raise ConfigError(settings.file, f"{where}.keys", f"{path}: {verifier.problem}")
 
 
 def _policies_file(settings: Settings) -> str | None:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from itertools import chain
 from typing import Any, Final
 
 import msgspec
 
 from kvstore.base.config import conversion
-from kvstore.base.config.blanks import Path, blank_error, dotted, find_blanks
+from kvstore.base.config.blanks import check_blanks
 from kvstore.base.config.errors import ConfigError, printable
 from kvstore.base.config.yaml_scalars import schema_of
 from kvstore.base.config.yaml_text import read_yaml, shown
@@ -37,7 +38,6 @@ MAY_BE_EMPTY: Final = (
 )
 """The settings that may be left blank. A blank setting takes its default, so do not add a setting whose
 default admits more callers than an explicit value would."""
-_UNSET_MEANS: Final = {"address_limit": "no limit", "cors": "the gateway's own `cors`"}
 _ROUTE: Final = re.compile(r"(.+?)=(https?://[^,]+)")
 
 
@@ -77,39 +77,12 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
         file=file,
         passport_keys=passport_keys,
     )
-    blanks = [
-        _defaulted(parsed, each) for each in find_blanks(content or "", file, schema, written, harmless)
-    ]
-    for path, problem in contradictions(parsed):
+    check_blanks(content or "", file, schema, written, harmless)
+    for path, problem in chain(contradictions(parsed), ineffective_settings(parsed)):
         raise ConfigError(file, path, problem)
-    ineffective = tuple(
-        printable(f"{path}: {problem}") for path, problem in (*blanks, *ineffective_settings(parsed))
-    )
-    doubts = (*idle_settings(parsed), *likely_mistakes(parsed), *_blank_variables(parsed, environment))
+    doubts = (*idle_settings(parsed), *likely_mistakes(parsed))
     warnings += [printable(f"{path}: {problem}") for path, problem in doubts]
-    return msgspec.structs.replace(parsed, unused=tuple(warnings), ineffective=ineffective)
-
-
-def _defaulted(parsed: Settings, path: Path) -> tuple[str, str]:
-    """The warning for a field without a value. Raises ConfigError instead for a field like `issuer`, whose
-    default would weaken a security check."""
-    name = str(path[-1])
-    if name in ("issuer", "audience", "ca") or not hasattr(parsed, str(path[0])):
-        raise blank_error(parsed.file, path)
-    default = getattr(parsed, name) if len(path) == 1 else None
-    taken = _UNSET_MEANS.get(name, "not set") if default is None else default
-    return dotted(path), f"has no value, so its default applies: {taken}"
-
-
-def _blank_variables(parsed: Settings, environment: Mapping[str, str]) -> Iterator[tuple[str, str]]:
-    """Find the blank variables that turn off the check of a token's issuer or audience. They are not refused,
-    because Compose passes a variable that is not set as a blank one."""
-    for variable, name, text in conversion.variables_of(environment, PREFIX):
-        if not text and name in ("jwt_issuer", "jwt_audience"):
-            setting = name.removeprefix("jwt_")
-            for where, jwt in parsed.jwt_sections.items():
-                if getattr(jwt, setting) is None:
-                    yield f"{where}.{setting}", f"{variable} is blank, so tokens of any {setting} pass"
+    return msgspec.structs.replace(parsed, unused=tuple(warnings))
 
 
 def _is_left_empty(name: str, value: Any) -> bool:

@@ -81,3 +81,5 @@ def _wrong_in_headers(
     for name, value in edit.set.items():
         if not (value.isascii() and value.isprintable()):
             yield f"{where}.set.{name}", "expected one line of printable ASCII"
+        if "${" in value:
+            yield f"{where}.set.{name}", "${...} is not expanded: write the value itself"

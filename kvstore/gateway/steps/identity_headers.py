@@ -88,7 +88,7 @@ def proxy_state(principal: Principal | None, agent: str) -> str:
     It is not signed, so it proves nothing."""
     status, subject, country = "anonymous", "", ""
     if principal is not None:
-        status, subject, country = "authenticated", principal.subject, principal.country
+        status, subject, country = "authenticated", principal.user, principal.country
     agent = agent.lower()
     platform = next((name for word, name in _PLATFORMS if word in agent), "other")
     # The claims of a JWT may contain lone surrogates.

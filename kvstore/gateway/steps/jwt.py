@@ -43,17 +43,18 @@ class JwtVerifier:
     def __init__(
         self,
         algorithms: Collection[str],
-        issuer: str | tuple[str, ...] | None,
-        audience: str | tuple[str, ...] | None,
+        issuers: tuple[str, ...],
+        audiences: tuple[str, ...],
         reader: ClaimReader | None = None,
         *,
+        audience_claim: str = "aud",
         names_issuer: bool = False,
     ) -> None:
         self._algorithms = list(algorithms)
-        self._issuers = (issuer,) if isinstance(issuer, str) else issuer
+        self._issuers = issuers
         self._reader = reader or ClaimReader()
         self._names_issuer = names_issuer
-        self._audience = audience
+        self._audiences, self._audience_claim = audiences, audience_claim
         self.fetch_keys: Callable[[], Promise[None] | None] = lambda: None
         """See `Verifier.fetch_keys`. `JwtKeys` replaces this default if the keys come from a URL."""
         self._keys: list[_Key] | None = None
@@ -118,8 +119,13 @@ class JwtVerifier:
             raise _refused(str(error)[:200]) from None
         except (ValueError, TypeError, RecursionError, OverflowError):
             raise _refused("it cannot be read") from None
-        if self._issuers is not None and claims.get("iss") not in self._issuers:
+        if claims.get("iss") not in self._issuers:
             raise _refused("Invalid issuer" if "iss" in claims else 'Token is missing the "iss" claim')
+        audience = claims.get(self._audience_claim)
+        if not any(
+            each in self._audiences for each in (audience if isinstance(audience, list) else [audience])
+        ):
+            raise _refused(f"its claim {self._audience_claim!r} names no audience of this gateway")
         return self._reader.principal(claims, claims["iss"] if self._names_issuer else ""), from_s, until_s
 
     def _claims(self, token: str, keys: list[_Key]) -> dict[str, Any]:
@@ -137,11 +143,10 @@ class JwtVerifier:
                     token,
                     key.material,
                     algorithms=key.algorithms,
-                    audience=self._audience,
                     options={
                         "require": ["exp"],
                         "verify_sub": False,
-                        "verify_aud": self._audience is not None,
+                        "verify_aud": False,
                         "verify_exp": False,
                         "verify_nbf": False,
                         "verify_iat": False,

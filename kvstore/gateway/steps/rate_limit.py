@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, Final
 
 from kvstore.apps.limits.limiter import Limiter
 from kvstore.apps.verdict import Verdict
@@ -15,6 +15,11 @@ from kvstore.gateway.store import Store
 from kvstore.rules.limits.limit import Algorithm
 from kvstore.rules.limits.policy import parse_rate
 from kvstore.rules.limits.subject import subject_of_address
+
+_WITHOUT_POLICIES: Final = (
+    "the store has not answered since the gateway started; to serve requests then, set policies_file or "
+    "without_policies"
+)
 
 
 class AddressLimit:
@@ -77,6 +82,8 @@ class SharedLimits:
             admitted.fail(verdict)
             return
         try:
+            if verdict.is_outage and not self._store.limiter.has_policies:
+                raise StoreUnavailable(_WITHOUT_POLICIES, retry_after=1)
             _admit(call, verdict)
         except Exception as error:  # noqa: BLE001 - passed on in the promise
             admitted.fail(error)

@@ -6,26 +6,40 @@ from collections.abc import Iterable, Mapping
 from typing import Generic, TypeVar
 
 from kvstore.base.http.messages import Request
-from kvstore.errors import MethodNotAllowed
+from kvstore.errors import InvalidArgument, MethodNotAllowed
 from kvstore.gateway.problems import NoRoute
 from kvstore.gateway.steps.paths import host_of
-from kvstore.rules.patterns import Pattern, canonical_path
+from kvstore.rules.patterns import Pattern, canonical_path, caseless
 
 T = TypeVar("T")
 
 
 class Routes(Generic[T]):
     """An ordered list of patterns, like `POST /api/*`, each with its destination. `hosts` restricts patterns
-    to one host each. A host is in lower case, and may begin with `*.`."""
+    to one host each. A host is in lower case, and may begin with `*.`. `demands` has what each route asks of
+    its callers, from `Settings.demands_of`."""
 
-    def __init__(self, routes: Iterable[tuple[Pattern, T]], hosts: Mapping[Pattern, str] = {}) -> None:
+    def __init__(
+        self,
+        routes: Iterable[tuple[Pattern, T]],
+        hosts: Mapping[Pattern, str] = {},
+        demands: Mapping[Pattern, frozenset[str]] = {},
+    ) -> None:
         destinations = dict(routes)
         listed = [(each, destinations[each]) for each in in_order(destinations, hosts)]
         self._routes = [route for route in listed if not hosts.get(route[0])]
         self._by_host: dict[str, Routes[T]] = {
-            host: Routes(route for route in listed if covers_host(hosts.get(route[0], ""), host))
+            host: Routes((each for each in listed if covers_host(hosts.get(each[0], ""), host)), {}, demands)
             for host in filter(None, set(hosts.values()))
         }
+        self._stricter: dict[Pattern, list[Pattern]] = {}
+        """For each route, the earlier ones that demand more of a caller, as caseless patterns."""
+        protected: list[tuple[Pattern, frozenset[str]]] = []
+        for pattern, _ in self._routes:
+            own = demands.get(pattern, frozenset())
+            self._stricter[pattern] = [twin for twin, theirs in protected if not theirs <= own]
+            if own:
+                protected.append((caseless_twin(pattern), own))
         self._wildcards = sorted((host for host in self._by_host if host[0] == "*"), key=len, reverse=True)
         self.has_hosts = bool(self._by_host)
 
@@ -40,7 +54,7 @@ class Routes(Generic[T]):
         """Return the first matching route. For a CORS preflight, return the route of `asked_method` instead,
         unless the first match is explicitly for OPTIONS.
 
-        Raises: NoRoute, MethodNotAllowed."""
+        Raises: NoRoute, MethodNotAllowed, InvalidArgument."""
         if "%" in path:
             path = canonical_path(path)
         found = self._first(method, path)
@@ -61,8 +75,23 @@ class Routes(Generic[T]):
         endpoint = f"{method} {path}"
         for route in self._routes:
             if path.startswith(route[0].prefix) and route[0].covers(endpoint):
+                if stricter := self._stricter[route[0]]:
+                    _check_case(caseless(endpoint), stricter)
                 return route
         return None
+
+
+def _check_case(endpoint: str, stricter: list[Pattern]) -> None:
+    for each in stricter:
+        if each.covers(endpoint):
+            raise InvalidArgument(
+                "the path differs only in case from that of a protected route, and many servers ignore case: "
+                "spell it as that route does, or rename one of the two"
+            )
+
+
+def caseless_twin(pattern: Pattern) -> Pattern:
+    return Pattern(f"{pattern.method} {pattern.path}", is_caseless=True)
 
 
 def in_order(patterns: Iterable[Pattern], hosts: Mapping[Pattern, str]) -> list[Pattern]:

@@ -1,6 +1,6 @@
 """Fills `{name}` placeholders in the backend path of a page's section. A page is a response composed of
 several backend responses, its sections. The values come from the path of the page's request, and from the
-query parameters that the page declares. Any other `{word}` is sent as it is written.
+query parameters that the page declares.
 
 Values are percent-encoded. That is not enough in a path, because many servers decode `%2F` before they route.
 So a value that could escape its path segment is rejected.
@@ -56,7 +56,7 @@ def filled(template: str, values: Values) -> str:
     for pair in query.split("&"):
         if _is_graphql(path, pair):
             pairs.append(pair)
-        elif all(values[name] for name in _names_in(pair) if name in values):
+        elif all(values[name] for name in _names_in(pair)):
             pairs.append(_substituted(pair, values))
     path, query = "/".join(_segment(each, values) for each in path.split("/")), "&".join(pairs)
     return f"{path}?{query}" if query else path
@@ -69,7 +69,7 @@ def _is_graphql(path: str, pair: str) -> bool:
 
 def _segment(template: str, values: Values) -> str:
     segment = _substituted(template, values)
-    names = [name for name in _names_in(template) if name in values]
+    names = _names_in(template)
     if names and _LEAVES_SEGMENT.search(_decoded(segment)):
         raise InvalidArgument(
             f"the parameter {names[0]!r} must be one segment of a path: not empty, '.' or '..', and without "
@@ -80,9 +80,7 @@ def _segment(template: str, values: Values) -> str:
 
 def _substituted(template: str, values: Values) -> str:
     def escaped(found: re.Match[str]) -> str:
-        given = values.get(found[1])
-        if given is None:
-            return found[0]
+        given = values[found[1]]
         if len(given) != 1:
             raise InvalidArgument(f"this page needs one query parameter {found[1]!r}, and got {len(given)}")
         return quote(given[0], safe="")

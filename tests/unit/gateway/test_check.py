@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
+import re
 
 import pytest
 
+from kvstore.base.config import ConfigError
 from kvstore.gateway import __main__ as main
 from kvstore.gateway import server
 from kvstore.gateway.config.loading import Source, load
@@ -16,6 +18,7 @@ GOOD = {
     "backends": {"b": {"urls": ["http://b"]}},
     "routes": [{"match": "/*", "backend": "b"}],
 }
+CLAIMS = {"issuer": "id", "audience": "api"}
 SECRET_KEY = {"kty": "oct", "k": "c2VjcmV0" * 6}
 
 
@@ -49,11 +52,12 @@ def check(tmp_path, capsys, monkeypatch):
     "changed",
     [
         routes("/users/me", "/users/{id}", "HEAD /a", "GET /a", "/café/*", "/*"),
+        routes("/a/*", "/A/*"),
         routes("GET /files/*", "HEAD /files/*"),
         {"address_limit": "100000/minute"},
         {"backends": {"b": {"urls": ["http://my_app-1.local.", "http://[fe80::1%eth0]:1", "http://bücher"]}}},
-        {"jwt": {"keys": "jwks.json", "algorithms": ["HS256"]}},
-        {"jwt": {"keys": "http://127.0.0.1:1/jwks?a=b"}, "store": ["127.0.0.1:1"]},
+        {"jwt": {"keys": "jwks.json", "algorithms": ["HS256"], **CLAIMS}},
+        {"jwt": {"keys": "http://127.0.0.1:1/jwks?a=b", **CLAIMS}, "store": ["127.0.0.1:1"]},
     ],
 )
 def test_a_good_file_passes_without_a_word(check, changed):
@@ -73,6 +77,10 @@ def test_a_good_file_passes_without_a_word(check, changed):
                 {"routes": [*GOOD["routes"], {"match": "/admin/*", "backend": "b", "auth": "token"}]},
                 "routes[1].match: '/admin/*' is never taken, because its requests go to '/*'",
             ),
+            (
+                {"routes": [{"match": "/a/*", "backend": "b", "auth": "token"}, *routes("/A/b")["routes"]]},
+                "routes[1].match: '/A/b' differs only in case from a protected route",
+            ),
             (routes("GET /home") | page("/home"), "routes[0].match: 'GET /home' is never taken"),
             (page("/users/<id>"), "pages./users/<id>: 'GET /users/<id>' cannot match"),
             (route(rewrite_cookie_paths=True), "rewrite_cookie_paths: expected strip_prefix"),
@@ -82,28 +90,29 @@ def test_a_good_file_passes_without_a_word(check, changed):
             ({"backends": {"b": {"urls": ["http://b:0"]}}}, "backends.b.urls[0]"),
             ({"backends": {"b": {"urls": ["http://${HOST}:9000"]}}}, "backends.b.urls[0]"),
             ({"backends": {"b": {"urls": ["http://a,b:9000"]}}}, "backends.b.urls[0]"),
-            ({"jwt": {"keys": "https://<tenant>.example/jwks"}}, "jwt.keys"),
-            ({"jwt": {"keys": "jwks.json"}}, "no key is for signatures by RS256"),
-            ({"jwt": {"keys": "http://id/a b"}}, "jwt.keys"),
+            ({"jwt": {"keys": "https://<tenant>.example/jwks", **CLAIMS}}, "jwt.keys"),
+            ({"jwt": {"keys": "jwks.json", **CLAIMS}}, "no key is for signatures by RS256"),
+            ({"jwt": {"keys": "http://id/a b", **CLAIMS}}, "jwt.keys"),
         ],
         6,
     ),
 )
-def test_what_cannot_take_effect_is_refused_and_still_loads_with_a_warning(check, tmp_path, changed, message):
+def test_what_cannot_take_effect_is_refused_by_the_check_and_at_the_start(check, tmp_path, changed, message):
     code, err = check(changed)
     assert code == 2
     assert message in err
-    assert message in load(Source(str(tmp_path / "gateway.yaml"), {})).settings.warnings()[0]
+    with pytest.raises(ConfigError, match=re.escape(message)):
+        load(Source(str(tmp_path / "gateway.yaml"), {}))
 
 
 @pytest.mark.parametrize(
     ("changed", "message"),
     few_rows(
         [
-            ({"jwt": {"keys": "htp://id/jwks"}}, "jwt.keys: expected a file, or an http(s) URL"),
-            ({"jwt": {"keys": "https://id:port/jwks"}}, "jwt.keys: expected a file"),
-            ({"jwt": {"keys": "https://[::1/jwks"}}, "jwt.keys: expected a file"),
-            ({"jwt": {"keys": "a\0b"}}, "jwt.keys: expected the name of a file"),
+            ({"jwt": {"keys": "htp://id/jwks", **CLAIMS}}, "jwt.keys: expected a file, or an http(s) URL"),
+            ({"jwt": {"keys": "https://id:port/jwks", **CLAIMS}}, "jwt.keys: expected a file"),
+            ({"jwt": {"keys": "https://[::1/jwks", **CLAIMS}}, "jwt.keys: expected a file"),
+            ({"jwt": {"keys": "a\0b", **CLAIMS}}, "jwt.keys: expected the name of a file"),
             ({"tls": {"certificate": "a\0b", "key": "k"}}, "gateway.yaml"),
             (route(sticky="header:"), "routes[0].sticky: expected cookie"),
             (route(sticky="user"), "routes[0].sticky: expected auth"),
@@ -159,3 +168,25 @@ async def test_a_change_that_cannot_be_built_leaves_the_running_gateway_as_it_wa
     await running._load_again(True, (None, None))
     assert (running._gateway.chain, running._parts.registry.targets) == (chain, targets)
     assert "the configuration was not reloaded" in running.readiness().warnings[0]
+
+
+async def test_a_change_that_hides_a_protected_route_is_not_loaded(tmp_path, monkeypatch):
+    monkeypatch.setattr(server, "raise_limit", lambda _: None)
+    both = [{"match": "/admin/*", "backend": "b", "auth": "token"}, *GOOD["routes"]]
+    (file := tmp_path / "gateway.yaml").write_text(json.dumps(GOOD | {"routes": both}))
+    source = Source(str(file), {})
+    running = server.Server(source, load(source))
+    chain = running._gateway.chain
+    file.write_text(json.dumps(GOOD | {"routes": both[::-1]}))
+    await running.reload()
+    assert running._gateway.chain is chain
+    assert "'/admin/*' is never taken" in running.readiness().warnings[-1]
+
+
+@pytest.mark.parametrize(("changed", "is_ready"), [({}, False), ({"without_policies": "open"}, True)])
+async def test_a_gateway_that_would_refuse_every_request_is_not_ready(monkeypatch, changed, is_ready):
+    monkeypatch.setattr(server, "raise_limit", lambda _: None)
+    source = Source(None, {})
+    content = json.dumps(GOOD | {"store": ["127.0.0.1:1"]} | changed).encode()
+    checks, _ = server.Server(source, load(source, content)).readiness()
+    assert bool(checks.get("policies")) != is_ready

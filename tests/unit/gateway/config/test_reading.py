@@ -49,7 +49,7 @@ def test_environment_alone_is_enough():
 
 def test_environment_overrides_the_file():
     settings = parse(
-        "listen: '127.0.0.1:1'\njwt: {keys: a, issuer: b}\n" + USERS + ROUTE,
+        "listen: '127.0.0.1:1'\njwt: {keys: a, issuer: b, audience: api}\n" + USERS + ROUTE,
         "gateway.yaml",
         {
             "KVGATEWAY_LISTEN": "127.0.0.1:2",
@@ -59,6 +59,15 @@ def test_environment_overrides_the_file():
     )
     assert settings.listen == "127.0.0.1:2"
     assert (settings.jwt.keys, settings.jwt.issuer, settings.jwt.algorithms) == ("c", "b", ("RS256", "ES256"))
+
+
+def test_the_admin_port_is_private_by_default():
+    assert parse(USERS + ROUTE, "gateway.yaml", {}).admin == "127.0.0.1:8081"
+
+
+def test_a_setting_without_a_value_is_refused():
+    with pytest.raises(ConfigError, match="address_limit: has no value"):
+        parse("address_limit:\n" + USERS + ROUTE, "gateway.yaml", {})
 
 
 def test_durations_are_written_as_people_write_them():

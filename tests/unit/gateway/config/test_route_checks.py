@@ -1,5 +1,7 @@
 """Settings of routes and backends that cannot take effect are refused by name."""
 
+from contextlib import nullcontext
+
 import pytest
 
 from kvstore.base.config import ConfigError
@@ -70,8 +72,8 @@ async def test_a_wrong_backend_is_refused(url, more, said):
 def test_a_route_is_hidden_only_by_routes_for_all_its_hosts(first, second, is_hidden):
     hosts = (f"host: {each}" if each else "" for each in (first, second))
     routes = ", ".join(f"{{match: /*, backend: b, {host}}}" for host in hosts)
-    settings = parse(f"backends: {{b: {{urls: ['http://a']}}}}\nroutes: [{routes}]", "gateway.yaml", {})
-    assert bool(settings.ineffective) == is_hidden
+    with pytest.raises(ConfigError, match="is never taken") if is_hidden else nullcontext():
+        parse(f"backends: {{b: {{urls: ['http://a']}}}}\nroutes: [{routes}]", "gateway.yaml", {})
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ class OneToken:
 async def guarded(place):
     async with web_service() as service, aiohttp.ClientSession() as session:
         config = to(service.url, route=f"token_from: {place}").replace("auth: none", "auth: jwt")
-        async with gateway(config + "jwt: {keys: k}", OneToken()) as running:
+        async with gateway(config + "jwt: {keys: k, issuer: id, audience: api}", OneToken()) as running:
             yield service, session, f"http://127.0.0.1:{running.port}/"
 
 

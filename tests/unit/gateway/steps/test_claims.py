@@ -17,22 +17,25 @@ from tests.support.gateway import backend, gateway, to
 from tests.support.http_socket import get, status_of
 
 SECRET = b"s" * 48
+ANN = {"iss": "id", "aud": "api", "sub": "ann"}
 
 
 @asynccontextmanager
 async def guarded(route):
     """Yields the backend, and a function that sends a token with the given claims and returns the status."""
-    verifier = JwtVerifier(["HS256"], None, None, ClaimReader(scope="groups", splits_scopes=False))
+    verifier = JwtVerifier(["HS256"], ("id",), ("api",), ClaimReader(scope="groups", splits_scopes=False))
     verifier.set_keys(json.dumps({"keys": [{"kty": "oct", "k": urlsafe_b64encode(SECRET).decode()}]}))
 
     async def ask(**claims):
-        token = jwt.encode({"sub": "ann", "exp": time.time() + 600, **claims}, SECRET)
+        token = jwt.encode({**ANN, "exp": time.time() + 600, **claims}, SECRET)
         fields = f"Authorization: Bearer {token}\r\nX-Passport: forged\r\nConnection: close\r\n"
         return status_of(await running.exchange(get("/", fields.encode())))
 
     async with backend() as behind:
         config = to(behind.url, route=route).replace("auth: none", "auth: jwt")
-        async with gateway(config + "jwt: {keys: k, scope_claim: groups}", verifier) as running:
+        async with gateway(
+            config + "jwt: {keys: k, issuer: id, audience: api, scope_claim: groups}", verifier
+        ) as running:
             yield behind, ask
 
 
@@ -88,32 +91,39 @@ def test_a_claim_that_is_an_object_gets_one_warning(caplog):
     assert caplog.text.count("realm_access") == 1
 
 
+def verify(settings, **claims):
+    section = f"jwt: {{keys: k, issuer: id, audience: api, algorithms: [HS256], {settings}}}"
+    keys = json.dumps({"keys": [{"kty": "oct", "k": urlsafe_b64encode(SECRET).decode()}]})
+    verifier = JwtKeys(None, None, None).configure(parse(to("http://b") + section, "f", {}).jwt, keys)
+    return verifier.verify(jwt.encode({**ANN, "exp": 100, **claims}, SECRET), 0)
+
+
 @pytest.mark.parametrize(
-    ("settings", "scope", "warning"),
+    ("claim", "split", "scope", "is_warned_of"),
     [
-        ("scope_claim: scope", "Former Admin", ""),
-        ("scope_claim: scp", "Former Admin", ""),
-        ("scope_claim: permissions", "Former Admin", "two scopes"),
-        ("scope_claim: groups", "", "one scope"),
-        ("scope_claim: 'https://a.example/claims/Role'", "", "one scope"),
-        ("scope_claim: memberOf", "", "one scope"),
-        ("scope_claim: roles, split_scopes: true", "Former Admin", ""),
-        ("scope_claim: permissions, split_scopes: false", "", ""),
+        ("scope", "null", "Former Admin", False),
+        ("scp", "null", "Former Admin", False),
+        ("scope", "false", "", False),
+        ("entitlements", "null", "", True),
+        ("groups", "null", "", True),
+        ("roles", "true", "Former Admin", False),
+        ("permissions", "false", "", False),
     ],
 )
-def test_a_single_text_is_split_unless_it_names_a_group(settings, scope, warning):
-    parsed = parse(to("http://b") + f"jwt: {{keys: k, algorithms: [HS256], {settings}}}", "gateway.yaml", {})
-    keys = json.dumps({"keys": [{"kty": "oct", "k": urlsafe_b64encode(SECRET).decode()}]})
-    verifier = JwtKeys(None, None, None).configure(parsed.jwt, keys)
-    token = jwt.encode({"sub": "ann", "exp": 100, parsed.jwt.scope_claim: "Former Admin"}, SECRET)
-    assert verifier.verify(token, 0).scope == scope
-    said = [f"counts as {warning}" in each for each in parsed.warnings() if "scope_claim" in each]
-    assert said == [True] * bool(warning)
+def test_by_default_only_the_scopes_of_oauth_are_split(claim, split, scope, is_warned_of, caplog):
+    who = verify(f"scope_claim: {claim}, split_scopes: {split}", **{claim: "Former Admin"})
+    assert (who.scope, "set split_scopes" in caplog.text) == (scope, is_warned_of)
 
 
-def test_a_tier_with_several_items_gets_one_warning(caplog):
-    reader = ClaimReader(tier="plan")
-    assert (reader.principal({"sub": "ann", "plan": ["pro"]}, "").tier, caplog.text) == ("pro", "")
-    for _ in range(2):
-        assert reader.principal({"sub": "ann", "plan": ["pro", "banned"]}, "").tier == "pro banned"
-    assert caplog.text.count("claim plan has several items") == 1
+@pytest.mark.parametrize("tiers", [["pro", "banned"], {"name": "banned"}, [["banned"]]])
+def test_a_token_whose_tier_is_not_one_value_is_refused(tiers):
+    assert verify("tier_claim: plan", plan=["pro"]).tier == "pro"
+    with pytest.raises(Unauthenticated, match="'plan' is not one tier; set tier_claim"):
+        verify("tier_claim: plan", plan=tiers)
+
+
+def test_another_claim_may_name_the_audience():
+    assert verify("audience_claim: client_id", aud="other", client_id="api").subject == "ann"
+    for claims in ({}, {"client_id": "other"}):
+        with pytest.raises(Unauthenticated, match="'client_id' names no audience"):
+            verify("audience_claim: client_id", **claims)

@@ -234,7 +234,8 @@ async def test_a_gateway_that_has_no_store_begins_nothing():
     """The gateway was started without a store, and a store was added to its configuration later."""
     async with backend(CREATED) as behind:
         config = (
-            f"store: ['127.0.0.1:1']\nbackends: {{b: {{urls: ['{behind.url}']}}}}\njwt: {{keys: x}}\n"
+            f"store: ['127.0.0.1:1']\nbackends: {{b: {{urls: ['{behind.url}']}}}}\n"
+            "jwt: {keys: x, issuer: id, audience: api}\n"
             "routes: [{match: /*, backend: b, auth: jwt, idempotency: optional}]\n"
         )
         async with gateway(config, Anybody()) as running:
@@ -286,7 +287,8 @@ async def test_equal_subjects_of_two_issuers_share_no_answer(cluster):
     async with keeping(cluster, CREATED, OK) as running:
         config = (
             f"store: {cluster.endpoints}\nbackends: {{b: {{urls: ['{running.behind.url}']}}}}\n"
-            "jwt: {keys: k}\nroutes: [{match: /*, backend: b, auth: jwt, idempotency: optional}]"
+            "jwt: {keys: k, issuer: id, audience: api}\n"
+            "routes: [{match: /*, backend: b, auth: jwt, idempotency: optional}]"
         )
         async with gateway(config, TokenIsIssuer(), store=running.store) as second:
             for issuer, body in (("a", b"first"), ("b", b"ok"), ("a", b"first")):

@@ -48,7 +48,7 @@ def token(claims=None, key=RSA_KEY, algorithm="RS256", kid="r1", **changed):
 
 @pytest.fixture
 def verifier():
-    verifier = JwtVerifier(["RS256", "ES256"], "https://id", "api")
+    verifier = JwtVerifier(["RS256", "ES256"], ("https://id",), ("api",))
     verifier.set_keys(JWKS)
     return verifier
 
@@ -57,6 +57,7 @@ def test_good_tokens_name_their_subject(verifier):
     who = Principal("ann", "jwt", scope="a", tier="gold")
     assert verifier.verify(token(), NOW) == who
     assert verifier.verify(token(), NOW + 50) == who
+    assert verifier.verify(token(aud=["other", "api"]), NOW) == who
     assert verifier.verify(token(key=EC_KEY, algorithm="ES256", kid="e1"), NOW) == who
 
 
@@ -66,7 +67,13 @@ def test_good_tokens_name_their_subject(verifier):
         "",
         "a.b.c",
         token(aud="other"),
+        token(aud=None),
+        token(aud="ap"),
+        token(aud=["other", ["api"]]),
+        token(aud={"api": 1}),
         token(iss="https://evil"),
+        token(iss="https://i"),
+        token(iss=None),
         token(exp=None),
         token(sub=None),
         token(sub=""),
@@ -88,7 +95,7 @@ def test_bad_tokens_are_refused(verifier, bad):
 
 
 def test_public_key_is_no_shared_secret():
-    verifier = JwtVerifier(["RS256", "HS256"], None, None)
+    verifier = JwtVerifier(["RS256", "HS256"], ("https://id",), ("api",))
     verifier.set_keys(JWKS)
     pem = RSA_KEY.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
     parts = ({"alg": "HS256", "kid": "r1"}, CLAIMS)
@@ -116,7 +123,7 @@ def jwk(key, **fields):
 
 
 def is_accepted(keys, bearer):
-    verifier = JwtVerifier(["RS256", "PS256"], None, None)
+    verifier = JwtVerifier(["RS256", "PS256"], ("https://id",), ("api",))
     verifier.set_keys(json.dumps({"keys": keys}).encode())
     try:
         return verifier.verify(bearer, NOW).subject == "ann"
@@ -200,6 +207,11 @@ def test_proxy_state_has_four_parts():
     assert b64decode(proxy_state(None, "curl")) == b"anonymous:::other"
 
 
+def test_users_of_two_issuers_differ_in_their_proxy_state():
+    who = Principal("1001", "jwt", issuer="https://id")
+    assert b64decode(proxy_state(who, "")) == b"authenticated:https%3A%2F%2Fid%231001::other"
+
+
 # --- through a gateway ---------------------------------------------------------------------------
 
 
@@ -212,7 +224,9 @@ class Ann:
 
 async def test_service_gets_a_passport_and_no_credentials():
     async with backend() as behind:
-        config = to(behind.url).replace("auth: none", "auth: jwt") + "jwt: {keys: x}\n"
+        config = (
+            to(behind.url).replace("auth: none", "auth: jwt") + "jwt: {keys: x, issuer: id, audience: api}\n"
+        )
         async with gateway(config, Ann(), {"KVGATEWAY_PASSPORT_KEYS": KEYS}) as running:
             last = b"Connection: close\r\n"
             received = await running.exchange(get(more=last))
@@ -228,11 +242,6 @@ async def test_service_gets_a_passport_and_no_credentials():
             issued_s = json.loads(b64decode(content + "=="))["iat"]
             who = passport.read(fields["x-passport"], keys=KEYS, now_s=issued_s)
             assert (who["sub"], who["auth"], who["req"]) == ("ann", "jwt", fields["x-request-id"])
-            preflight = (
-                b"OPTIONS / HTTP/1.1\r\nHost: x\r\nOrigin: y\r\nAccess-Control-Request-Method: PUT\r\n"
-            )
-            assert status_of(await running.exchange(preflight + last + b"\r\n")) == 200
-            assert b64decode(behind.fields()["x-proxy-state"]).startswith(b"anonymous:")
 
 
 def published(*keys):
@@ -246,8 +255,10 @@ async def with_issuer(*answers):
     loop = asyncio.get_running_loop()
     keys = JwtKeys(lambda url: Target(loop, url, Breaker(99, 0, 0)), loop.time, loop.call_later)
     async with backend(*answers) as issuer, backend() as behind:
-        verifier = keys.configure(settings.JwtSettings(keys=issuer.url), None)
-        config = to(behind.url).replace("auth: none", "auth: jwt") + "jwt: {keys: x}\n"
+        verifier = keys.configure(settings.JwtSettings(issuer.url, "https://id", "api"), None)
+        config = (
+            to(behind.url).replace("auth: none", "auth: jwt") + "jwt: {keys: x, issuer: id, audience: api}\n"
+        )
         async with gateway(config, verifier) as running:
 
             async def status(**how):
@@ -268,6 +279,12 @@ async def test_the_first_tokens_of_a_rotated_key_wait_for_one_fetch(kid, monkeyp
         assert await asyncio.gather(*(status(key=OTHER_KEY, kid=kid) for _ in range(5))) == [200] * 5
         assert [await status(kid=f"made-up-{number}") for number in range(3)] == [401] * 3
         assert len(issuer.requests) == 2
+
+
+async def test_the_request_for_keys_has_a_user_agent():
+    async with with_issuer(published(jwk(RSA_KEY, kid="r1"))) as (status, issuer):
+        assert await status() == 200
+        assert issuer.fields()["user-agent"].startswith("kvgateway/")
 
 
 @pytest.mark.slow

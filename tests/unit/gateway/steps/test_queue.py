@@ -165,7 +165,9 @@ async def test_users_at_one_address_have_a_share_each():
 
     it = Scene()
     async with backend(it.answer) as it.behind:
-        config = (CONFIG % (it.behind.url, "concurrent_per_caller: 1")).replace("none", "jwt\njwt: {keys: k}")
+        config = (CONFIG % (it.behind.url, "concurrent_per_caller: 1")).replace(
+            "none", "jwt\njwt: {keys: k, issuer: id, audience: api}"
+        )
         async with gateway(config, Names()) as it.running:
             for user, path in ((b"ann", "/1"), (b"bob", "/2"), (b"ann", "/3"), (b"bob", "/page")):
                 field = b"Authorization: Bearer %b\r\n" % user

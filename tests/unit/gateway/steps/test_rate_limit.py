@@ -125,7 +125,10 @@ async def test_a_claim_with_half_of_a_surrogate_pair_is_served_and_counted(clust
     cluster.put_policy("users", {"by": "user", "rate": "1/hour"})
     store = Store(cluster.endpoints)
     async with backend() as behind:
-        config = to(behind.url).replace("auth: none", "auth: jwt") + "jwt: {keys: keys.json}\n"
+        config = (
+            to(behind.url).replace("auth: none", "auth: jwt")
+            + "jwt: {keys: keys.json, issuer: id, audience: api}\n"
+        )
         async with gateway(config, jwt=Odd(), store=store) as running:
             statuses = [status_of(await ask(running)) for _ in range(2)]
     await store.close()
@@ -143,7 +146,10 @@ async def test_a_user_is_named_with_the_issuer_only_if_there_are_several(cluster
     cluster.put_policy("users", {"by": "user", "rate": "1/hour", "rates": rates})
     store = Store(cluster.endpoints)
     async with backend() as behind:
-        config = to(behind.url).replace("auth: none", "auth: jwt") + "jwt: {keys: keys.json}\n"
+        config = (
+            to(behind.url).replace("auth: none", "auth: jwt")
+            + "jwt: {keys: keys.json, issuer: id, audience: api}\n"
+        )
         async with gateway(config, jwt=EachIssuer(), store=store) as running:
             statuses = [status_of(await ask(running)) for _ in range(6)]
     await store.close()
@@ -196,8 +202,8 @@ async def test_a_gateway_that_starts_during_an_outage_goes_by_its_file_or_its_se
     cluster.stop()
     for options, statuses in (
         ({"policies_file": str(file)}, [200, 200, 429]),
-        ({"without_policies": "closed"}, [503] * 3),
-        ({}, [200] * 3),
+        ({}, [503] * 3),
+        ({"without_policies": "open"}, [200] * 3),
     ):
         store = Store(endpoints, **options)
         async with backend() as behind, gateway(to(behind.url), store=store) as running:
@@ -207,7 +213,7 @@ async def test_a_gateway_that_starts_during_an_outage_goes_by_its_file_or_its_se
 
 @pytest.mark.parametrize(("choice", "status"), [("open", 200), ("closed", 503)])
 async def test_a_cluster_that_still_boots_is_an_outage(cluster, choice, status):
-    cluster.before = lambda seen: problem(501, "unsupported")
+    cluster.before = lambda seen: problem(503, "unavailable")
     store = Store(cluster.endpoints, without_policies=choice)
     async with backend() as behind, gateway(to(behind.url), store=store) as running:
         assert [status_of(await ask(running)) for _ in range(3)] == [status] * 3
