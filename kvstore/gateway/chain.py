@@ -79,9 +79,10 @@ class Chain:
         routes = self._routes
         if routes.has_hosts:
             routes = routes.for_host(requested_host(call.request))
-        pattern, steps = routes.find(
-            call.method, path, asked_method(call) if call.method == "OPTIONS" else None
-        )
+        asked = asked_method(call) if call.method == "OPTIONS" else None
+        pattern, steps = routes.find(call.method, path, asked)
+        if call.method == "OPTIONS" and not (asked and isinstance(steps[0], Cors)):
+            pattern, steps = routes.guard_of_options(pattern, path) or (pattern, steps)
         call.route = pattern.text
         return steps
 

@@ -32,11 +32,12 @@ class Routes(Generic[T]):
             host: Routes((each for each in listed if covers_host(hosts.get(each[0], ""), host)), {}, demands)
             for host in filter(None, set(hosts.values()))
         }
+        self._demands = {each: demands.get(each, frozenset()) for each in destinations}
         self._stricter: dict[Pattern, list[Pattern]] = {}
         """For each route, the earlier ones that demand more of a caller, as caseless patterns."""
         protected: list[tuple[Pattern, frozenset[str]]] = []
         for pattern, _ in self._routes:
-            own = demands.get(pattern, frozenset())
+            own = self._demands[pattern]
             self._stricter[pattern] = [twin for twin, theirs in protected if not theirs <= own]
             if own:
                 protected.append((caseless_twin(pattern), own))
@@ -70,6 +71,12 @@ class Routes(Generic[T]):
             return found  # let the backend list the methods that it allows
         allow = ", ".join([*sorted(others - {"HEAD"}), *(["HEAD"] if others & {"GET", "HEAD"} else [])])
         raise MethodNotAllowed(f"no route covers {method} here; allowed: {allow}", allow=allow)
+
+    def guard_of_options(self, taken: Pattern, path: str) -> tuple[Pattern, T] | None:
+        """The route for GET, if an OPTIONS request has taken another method's route that demands less. Many
+        backends answer a method that they do not expect like GET."""
+        found = None if taken.method in ("", "OPTIONS") else self._first("GET", canonical_path(path))
+        return found if found and not self._demands[found[0]] <= self._demands[taken] else None
 
     def _first(self, method: str, path: str) -> tuple[Pattern, T] | None:
         endpoint = f"{method} {path}"

@@ -72,6 +72,28 @@ async def test_a_preflight_reaches_no_protected_backend(auth):
     assert "give this route `cors`" in refusal["detail"]
 
 
+@pytest.mark.parametrize(
+    ("path", "fields", "cors", "status"),
+    [
+        ("/orders", preflight("POST"), None, 401),
+        ("/orders", preflight("POST"), {"origins": ["*"]}, 204),
+        ("/orders", (), {"origins": ["*"]}, 401),
+        ("/Orders", preflight("POST"), None, 400),
+        ("/notes", preflight("POST"), None, 200),
+    ],
+)
+async def test_a_public_method_lets_no_options_reach_a_path_whose_get_is_protected(
+    path, fields, cors, status
+):
+    async with backend() as behind:
+        public = {"backend": "b", "auth": "none", "cors": cors}
+        listed = [public | {"match": "DELETE /*"}, public | {"match": "POST /*"}]
+        listed += [{"match": "GET /orders", "backend": "b"}, public | {"match": "GET /*"}]
+        async with gateway(routes(behind.url, auth="token", routes=listed)) as running:
+            assert status_of(await ask(running, f"OPTIONS {path}", *fields)) == status
+            assert len(behind.requests) == (status == 200)
+
+
 class Anybody:
     def verify(self, token, now_s):
         return Principal("ann", "jwt")
