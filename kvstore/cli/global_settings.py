@@ -250,15 +250,6 @@ class Settings:
         return self._context
 
 
-def text_of(content: bytes) -> str:
-    """Decodes a file. Windows programs may save UTF-16, or add a byte order mark. Raises ValueError."""
-    encoding = "utf-16" if content[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
-    try:
-        return content.decode(encoding)
-    except UnicodeDecodeError:
-        raise ValueError("neither UTF-8 nor UTF-16 text") from None
-
-
 def contexts_file() -> Path:
     base = os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config"
     return Path(base) / "kvctl" / "contexts.toml"
@@ -268,10 +259,12 @@ def read_context(name: str) -> dict[str, Any]:
     """Reads and validates the section `[name]` of the contexts file. Raises Failure."""
     import tomllib
 
+    from kvstore.base.user_files import read_file, text_of
+
     path = contexts_file()
     step = f'write {path} with a section [{name}] and endpoints = ["host:port", …]'
     try:
-        contexts = tomllib.loads(text_of(path.read_bytes()))
+        contexts = tomllib.loads(text_of(read_file(str(path))))
     except FileNotFoundError:
         raise Failure(f"context {name!r}: there is no {path}", exit_codes.USAGE, step) from None
     except (OSError, ValueError) as error:

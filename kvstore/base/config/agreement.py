@@ -42,7 +42,7 @@ def agreed_facts(config: Config) -> dict[str, Any]:
             facts[f"{section}.{name}"] = value
     del facts["history.yields"]  # Each leader decides by its own value.
     if not config.history.bytes:
-        # Releases before 0.5 lack this setting, and must get the same hash.
+        # Data directories store the hash, and some were founded without this setting.
         del facts["history.bytes"]
     return facts
 

@@ -1,13 +1,16 @@
 """Decides what an unquoted YAML scalar means.
 
 YAML 1.1 reads `NO` as false, `01067` as 567 and `1.10` as 1.1, wherever they appear. We instead read each
-scalar by the kind of value that a `Schema` expects at its position.
+scalar by the kind of value that a `Schema` expects at its position, and refuse it if that leaves a doubt.
 """
 
+import json
+import math
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from decimal import Decimal
 from enum import Enum, auto
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import inspect
 
@@ -19,23 +22,29 @@ class Expected(Enum):
     """A number or a boolean: `yes` is true, and `0100` is a hundred."""
     TEXT = auto()
     """Text, even if it looks like a number or a boolean."""
-    ANY = auto()
-    """Arbitrary data that is passed through."""
-    EQUAL = auto()
-    """Text, a number or a boolean that is compared for equality."""
     ORDERED = auto()
-    """Text or a number that is compared by order."""
+    """A bound: `1.50` is a number, and `no` is text."""
+    ANY = auto()
+    """A value of any type, so its spelling must tell which."""
 
 
-Schema = Expected | Mapping[str, "Schema"]
+class Checked(NamedTuple):
+    """A position where unquoted text may be a misspelt value of another type."""
+
+    expected: Expected
+    mistake_in: Callable[[str], str | None]
+    """Describes what is wrong with a text. Text in quotes is never checked."""
+
+
+Schema = Expected | Checked | Mapping[str, "Schema"]
 """The kinds of value that a file's positions expect. For a YAML mapping, it maps each field to its schema,
 and `*` to the schema of all other fields. For a list, it is the schema of the elements."""
 
 _LEADING_ZERO: Final = re.compile(r"[-+]?0[0-9_]+")
-_THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}(_[0-9]{3})+")
-_CODES: Final = {"NO": "YES", "ON": "OFF"}
-"""Words that YAML 1.1 reads as booleans but that are also region codes (Norway, Ontario), each with its
-boolean opposite. Such a word is taken for a code, unless the file also uses the opposite."""
+
+
+class Ambiguous(Exception):
+    """A scalar can be read in two ways. The message says how to spell each."""
 
 
 def schema_of(struct: type) -> Schema:
@@ -60,32 +69,24 @@ def _schema_of(kind: inspect.Type) -> Schema:
     return Expected.SETTING
 
 
-def intended_value(
-    text: str, value: bool | float, expected: Expected, words: frozenset[str], *, is_among_text: bool
-) -> tuple[Any, bool]:
-    """Return the intended value of `text`, which YAML 1.1 reads as `value`, and whether it needs a warning. A
-    warning is needed if the text is ambiguous. It is also needed if the result changes what the file did
-    under release 0.2, which followed YAML 1.1.
-
-    `words` holds `YES` and `OFF` if they occur in the file. `is_among_text` is True in a list that has
-    strings."""
-    is_boolean, has_zero = isinstance(value, bool), _LEADING_ZERO.fullmatch(text) is not None
-    if is_boolean and text.lower() in ("true", "false"):
-        return value, False
-    if expected is Expected.TEXT:
-        return text, False
-    decimal = int(text.replace("_", "")) if has_zero else value
-    if expected is Expected.SETTING:
-        return decimal, decimal != value
-    if text == str(value) or _THOUSANDS.fullmatch(text):
-        return value, False
-    is_code = ":" in text or (text in _CODES and _CODES[text] not in words)
-    if expected is Expected.ANY:
-        return text if is_code or has_zero else value, True
-    if expected is Expected.ORDERED:
-        return text if is_code or is_boolean else decimal, has_zero or ":" in text
-    # Keep `01067` as text: it is surely a postal code or the like, not octal for 567. `07` is the same in
-    # octal and decimal and may well mean 7, as for a month, so it stays a number.
-    if is_code or is_among_text or decimal != value:
-        return text, not (is_boolean and is_among_text)
-    return value, True
+def intended_value(text: str, value: float | str, expected: Expected) -> Any:
+    """Return the meaning of a scalar that looks like a boolean or a number. YAML 1.1 reads it as `value`.
+    Raises `Ambiguous`."""
+    if text.lower() in ("true", "false"):
+        return value
+    # A time like 12:30 is text, although YAML 1.1 reads it as a number to the base 60.
+    if expected is Expected.TEXT or ":" in text or (expected is Expected.ORDERED and type(value) is bool):
+        return text
+    is_disputed = True  # YAML 1.1 and 1.2 read it differently.
+    if _LEADING_ZERO.fullmatch(text):
+        value = int(text.replace("_", ""))
+    elif isinstance(value, str):
+        value = float(text)
+    else:
+        is_disputed = False
+    spelling = json.dumps(value) if type(value) is bool else f"{Decimal(str(value)):f}"
+    is_plain = not is_disputed and (expected is Expected.ORDERED or text in (spelling, str(value)))
+    if is_plain or expected is Expected.SETTING:
+        return value
+    other = f", or else write {spelling}" if len(spelling) <= 40 and math.isfinite(value) else ""
+    raise Ambiguous(f"is ambiguous: put it in quotes if it is text{other}")

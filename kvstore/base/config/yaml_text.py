@@ -1,48 +1,46 @@
 """Parses YAML into a tree of plain values. Every failure is a `ConfigError` with a helpful message."""
 
-import codecs
-import json
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any, Final, NamedTuple, NoReturn
 
 import yaml
 
 from kvstore.base.config.errors import ConfigError
-from kvstore.base.config.yaml_scalars import Expected, Schema, intended_value
+from kvstore.base.config.yaml_scalars import Ambiguous, Checked, Expected, Schema, intended_value
+from kvstore.base.user_files import text_of
 
 DEPTH_MAX: Final = 210
 """Maximum nesting of lists and mappings. It leaves room for the highest `limits.document_depth_max`."""
 ALIASED_BYTES_MAX: Final = 32 << 20
 """Maximum growth of a file when its aliases are expanded."""
+NUMBER_CHARS_MAX: Final = 1000
 _VALUE_BYTES: Final = 8
 """Size that is charged for each value, in addition to its text."""
 
 _TAG: Final = "tag:yaml.org,2002:"
-_TYPED: Final = frozenset(_TAG + name for name in ("null", "bool", "int", "float"))
+_NUMERAL: Final = "numeral"
+"""Our tag for the numbers that YAML 1.1 takes for text, like `089`, `1e3` and `-.5`."""
+_LIKE_A_NUMBER: Final = re.compile(r"[-+]?(0\d++|\.\d++|(\d++\.?\d*+|\.\d++)[eE][-+]?\d++)\Z", re.ASCII)
+_TYPED: Final = frozenset({_NUMERAL, *(_TAG + name for name in ("null", "bool", "int", "float"))})
 _TEXT: Final = frozenset(_TAG + name for name in ("str", "timestamp", "binary", "value", "merge"))
 _CONTAINERS: Final = frozenset(_TAG + name for name in ("map", "seq"))
-_CODE: Final = re.compile(r"0[0-9]+")
-_SAVE_AS: Final = "save the file again as UTF-8"
+_CURLY_QUOTES: Final = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
 _TOO_DEEP: Final = f"values are nested more than {DEPTH_MAX} levels deep"
 
 
-def read_yaml(
-    content: str | bytes,
-    file: str,
-    schema: Schema = Expected.SETTING,
-    warn: Callable[[str], None] = lambda warning: None,
-    null: Any = None,
-) -> Any:
+def read_yaml(content: str | bytes, file: str, schema: Schema = Expected.SETTING, *, null: Any = None) -> Any:
     """Return a tree that JSON can represent: keys are unique strings, numbers are finite, dates are strings.
 
-    `file` is only used in messages. `schema` marks the positions where text is expected. `warn` is called for
-    each value that may not be read as intended. `null` is the value of the word `null`; a blank is always
-    None. Raises `ConfigError`."""
-    text = content if isinstance(content, str) else _decoded(content, file)
+    `file` is only used in messages. `schema` says which kind of value each position expects. `null` is the
+    value of the word `null`; a blank is always None. Raises `ConfigError`."""
+    try:
+        text = content if isinstance(content, str) else text_of(content)
+    except ValueError as error:
+        raise ConfigError(file, "", str(error)) from None
     root = _composed(text, file)
-    return None if root is None else _Builder(text, file, warn, null).build(root, schema, "", 0).value
+    return None if root is None else _Builder(text, file, null).build(root, schema, "", 0).value
 
 
 def shown(value: Any) -> str:
@@ -57,17 +55,7 @@ def shown(value: Any) -> str:
     return text if len(text) <= 60 else f"{text[:57]}..."
 
 
-# --- from bytes to nodes -------------------------------------------------------------------------
-
-
-def _decoded(content: bytes, file: str) -> str:
-    """Decode as UTF-16 if there is such a byte-order mark, otherwise as UTF-8."""
-    marks = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-    try:
-        return content.decode("utf-16" if content.startswith(marks) else "utf-8-sig")
-    except UnicodeDecodeError as error:
-        line = content.count(b"\n", 0, error.start) + 1
-        raise ConfigError(file, "", f"expected UTF-8 text, which line {line} is not: {_SAVE_AS}") from None
+# --- from text to nodes --------------------------------------------------------------------------
 
 
 class _Composer(yaml.SafeLoader):
@@ -84,15 +72,16 @@ class _Composer(yaml.SafeLoader):
         self.depth -= 1
 
 
+_Composer.add_implicit_resolver(_NUMERAL, _LIKE_A_NUMBER, "+-.0123456789")
+
+
 def _composed(text: str, file: str) -> yaml.Node | None:
     try:
         root: yaml.Node | None = yaml.compose(text, _Composer)
     except yaml.reader.ReaderError as error:
         line, found = text.count("\n", 0, error.position) + 1, text[error.position]
-        # UTF-16 without a byte-order mark looks like text with a NUL beside every letter.
-        remedy = _SAVE_AS if found == "\0" else "remove it"
         raise ConfigError(
-            file, "", f"expected YAML: line {line} holds U+{ord(found):04X}: {remedy}"
+            file, "", f"expected YAML: line {line} holds U+{ord(found):04X}: remove it"
         ) from None
     except yaml.MarkedYAMLError as error:
         problem = f"{error.problem}{_hint(text, error.problem or '')}"
@@ -134,21 +123,16 @@ class _Builder:
     """Converts parsed YAML nodes to plain values. Each node is converted only once per schema, so that a file
     whose aliases expand enormously is rejected without being expanded."""
 
-    def __init__(self, text: str, file: str, warn: Callable[[str], None], null: Any) -> None:
+    def __init__(self, text: str, file: str, null: Any) -> None:
         self._file = file
         self._null = null
-        self._warn = warn
-        self._words = frozenset(re.findall(r"\b(?:YES|OFF)\b", text))
         self._size_max = ALIASED_BYTES_MAX + _VALUE_BYTES * len(text)
         self._built: dict[tuple[yaml.Node, int], _Built] = {}
         self._constructor = yaml.constructor.SafeConstructor()
 
-    def build(
-        self, node: yaml.Node, schema: Schema, path: str, depth: int, *, is_among_text: bool = False
-    ) -> _Built:
+    def build(self, node: yaml.Node, schema: Schema, path: str, depth: int) -> _Built:
         if isinstance(node, yaml.ScalarNode):
-            expected = schema if isinstance(schema, Expected) else Expected.SETTING
-            value = self._scalar(node, expected, path, is_among_text)
+            value = self._scalar(node, Expected.SETTING if isinstance(schema, Mapping) else schema, path)
             return _Built(value, _VALUE_BYTES + len(node.value), 0)
         if node.tag not in _CONTAINERS:
             self._refuse(node, f"the tag {shown(node.tag)} is not supported")
@@ -162,18 +146,8 @@ class _Builder:
         return built
 
     def _list(self, node: yaml.Node, schema: Schema, path: str, depth: int) -> _Built:
-        has_text = any(each.tag in _TEXT for each in node.value)
-        parts = [
-            self.build(each, schema, f"{path}[{number}]", depth, is_among_text=has_text)
-            for number, each in enumerate(node.value)
-        ]
-        values = [part.value for part in parts]
-        if schema is Expected.EQUAL and any(type(each) is str and _CODE.fullmatch(each) for each in values):
-            for each, value in zip(node.value, values, strict=True):
-                if type(value) is int:
-                    problem = f'{value} is a number among codes with leading zeros: write "{value}"'
-                    self._warn(str(self._error(each, path, problem)))
-        return self._container(node, values, parts)
+        parts = [self.build(each, schema, f"{path}[{at}]", depth) for at, each in enumerate(node.value)]
+        return self._container(node, [part.value for part in parts], parts)
 
     def _mapping(self, node: yaml.Node, schema: Schema, path: str, depth: int) -> _Built:
         merged: dict[str, Any] = {}
@@ -219,40 +193,46 @@ class _Builder:
             raise ConfigError(self._file, "", f"expected YAML: line {line}: {shown(key)} is given twice")
         return key
 
-    def _scalar(self, node: yaml.Node, expected: Expected, path: str, is_among_text: bool = False) -> Any:
+    def _scalar(self, node: yaml.ScalarNode, schema: Expected | Checked, path: str) -> Any:
         text: str = node.value
-        if node.tag in _TEXT:
-            try:
-                # JSON writes a character above U+FFFF as a pair of surrogate escapes, which PyYAML does not
-                # join.
-                return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16")
-            except UnicodeDecodeError:
-                self._refuse(node, f"{shown(text)} has half of a surrogate pair")
+        if node.tag not in _TEXT:
+            return self._typed(node, schema.expected if isinstance(schema, Checked) else schema, path)
+        if node.style is None and text.startswith(_CURLY_QUOTES):
+            self._doubt(node, path, "begins with a curly quote: put it in straight quotes")
+        if node.style is None and isinstance(schema, Checked) and (mistake := schema.mistake_in(text)):
+            self._doubt(node, path, f"{mistake}, or put it in quotes if it is text")
+        try:
+            # JSON writes a character above U+FFFF as a pair of surrogate escapes, which PyYAML does not join.
+            return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16")
+        except UnicodeDecodeError:
+            self._refuse(node, f"{shown(text)} has half of a surrogate pair")
+
+    def _typed(self, node: yaml.ScalarNode, expected: Expected, path: str) -> Any:
+        text: str = node.value
         if node.tag not in _TYPED:
             self._refuse(node, f"the tag {shown(node.tag)} is not supported")
+        if len(text) > NUMBER_CHARS_MAX:
+            self._refuse(node, f"a number may have at most {NUMBER_CHARS_MAX} characters: put text in quotes")
         try:
-            value = self._constructor.yaml_constructors[node.tag](self._constructor, node)
+            construct = self._constructor.yaml_constructors.get(node.tag)
+            value = construct(self._constructor, node) if construct else text
             if value is None:
                 return self._null if text else None
-            str(value)  # raises ValueError for an integer with thousands of digits
-            meant, is_ambiguous = intended_value(
-                text, value, expected, self._words, is_among_text=is_among_text
-            )
+            meant = intended_value(text, value, expected)
+        except Ambiguous as error:
+            self._doubt(node, path, str(error))
         except (ValueError, LookupError, OverflowError):
             self._refuse(
                 node, f"{shown(text)} is not a valid {node.tag.removeprefix(_TAG)}: put text in quotes"
             )
         if isinstance(meant, float) and not math.isfinite(meant):
             line = node.start_mark.line + 1
-            raise ConfigError(self._file, path, f"expected a finite number, found {value} in line {line}")
-        if is_ambiguous:
-            other = text if meant == value else value
-            problem = f"{text} is read as {json.dumps(meant)}: write it like that, or {json.dumps(other)}"
-            self._warn(str(self._error(node, path, f"{problem} if you mean that")))
+            raise ConfigError(self._file, path, f"expected a finite number, found {meant} in line {line}")
         return meant
 
-    def _error(self, node: yaml.Node, path: str, problem: str) -> ConfigError:
-        return ConfigError(self._file, path, f"{_position(node.start_mark)}: {problem}")
+    def _doubt(self, node: yaml.Node, path: str, problem: str) -> NoReturn:
+        where = _position(node.start_mark)
+        raise ConfigError(self._file, path, f"{where}: {shown(node.value)} {problem}") from None
 
     def _refuse(self, node: yaml.Node, problem: str) -> NoReturn:
         raise ConfigError(self._file, "", f"expected YAML: {_position(node.start_mark)}: {problem}") from None

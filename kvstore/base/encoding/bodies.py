@@ -23,11 +23,6 @@ T = TypeVar("T")
 _JSON_TYPES = frozenset({"application/json", "application/x-www-form-urlencoded", "text/plain"})
 """Content types that are parsed as JSON. The form type is included because `curl -d` sends it by default."""
 
-_MARKS = b"\xef\xfe\xff\0"
-"""A body that starts with one of these bytes has a byte-order mark, or is UTF-16 or UTF-32. Some systems send
-JSON that way, so its encoding must be detected."""
-
-
 _PLACE = re.compile(r" - at `\$\.?(.+)`$")
 _FIELD = re.compile(r"field `(.+?)`")
 
@@ -147,8 +142,8 @@ def decoded(decoder: Any, body: bytes, expected: str, what: str = "the body") ->
     try:
         if not isinstance(decoder, msgspec.json.Decoder):
             return decoder.decode(body)
-        is_marked = body[0] in _MARKS or body[1:2] == b"\0"
-        return _from_json(decoder, body.decode(json.detect_encoding(body)) if is_marked else body)
+        encoding = json.detect_encoding(body)
+        return _from_json(decoder, body if encoding == "utf-8" else body.decode(encoding))
     except msgspec.ValidationError as error:
         raise InvalidArgument(f"{what} is not {expected}: {error}", **_named_in(error)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as error:

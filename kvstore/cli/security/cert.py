@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
+from kvstore.base.user_files import read_file
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.directory_argument import LocalDirectory
@@ -125,7 +126,7 @@ def show(settings: Settings, file: str) -> None:
     Example:
       kvctl cert show certs/n1.crt
     """
-    pem = Path(file).read_bytes()
+    pem = read_file(file)
     try:
         facts = authority().describe(pem)
     except ValueError as error:
@@ -158,7 +159,7 @@ def _issue(directory: Path, name: str, days: int, hosts: Sequence[str] = ()) -> 
     maker = authority()
     certificate, key = (Path(directory, f"ca.{kind}") for kind in ("crt", "key"))
     try:
-        pair: KeyPair = maker.issue(certificate.read_bytes(), key.read_bytes(), name, days, hosts)
+        pair: KeyPair = maker.issue(read_file(str(certificate)), read_file(str(key)), name, days, hosts)
     except FileNotFoundError as error:
         raise Failure(
             f"{error.filename} is missing", exit_codes.USAGE, "create it with kvctl cert ca"
@@ -189,7 +190,7 @@ def _warn(file: Path, pem: bytes) -> None:
     """Prints expiry warnings, even if stderr is not a terminal: a renewal script should log them."""
     ca_file, ca_pem = file.with_name("ca.crt"), b""
     with suppress(OSError):
-        ca_pem = ca_file.read_bytes()
+        ca_pem = read_file(str(ca_file))
     for warning in authority().warnings(str(file), pem, str(ca_file), ca_pem):
         click.echo(f"warning: {warning}", err=True)
 

@@ -11,10 +11,11 @@ from itertools import takewhile
 
 import click
 
+from kvstore.base.user_files import read_all, text_of
 from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command, Root, global_options
 from kvstore.cli.failures import Failure, Quiet
-from kvstore.cli.global_settings import Settings, text_of
+from kvstore.cli.global_settings import Settings
 from kvstore.cli.shell.words import split
 
 ENDS = ("exit", "quit")
@@ -75,7 +76,7 @@ def _run_typed(root: Root, settings: Settings, lines: Iterable[str]) -> None:
 def _run_script(root: Root, settings: Settings) -> None:
     stdin = sys.stdin
     try:
-        script = text_of(sys.stdin.buffer.read())
+        script = text_of(read_all(sys.stdin.buffer, "stdin"))
     except ValueError as error:
         raise Failure(f"stdin: {error}", exit_codes.USAGE) from None
     sys.stdin = io.TextIOWrapper(_TakenInput())

@@ -13,8 +13,8 @@ def test_hash_is_the_same_whatever_the_order_and_layout_of_the_file() -> None:
     assert config_hash(parse_config(turned)) == config_hash(parse_config(TEXT))
 
 
-def test_hash_is_that_of_the_first_release() -> None:
-    """Stored proposals and nodes of the first release have this hash, so a new setting must not change it."""
+def test_the_hash_never_changes() -> None:
+    """Data directories store this hash, so a new setting must not change it."""
     assert config_hash(parse_config(TEXT)).hex() == "9c1e0db6abc57e12336905ba83c8e818"
 
 

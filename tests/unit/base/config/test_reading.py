@@ -218,8 +218,8 @@ def test_values_of_the_environment_are_checked_together_with_the_file() -> None:
     assert message == "cluster.yaml: shards: expected a power of two, found 6 (set by KVSTORE_SHARDS)"
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-@pytest.mark.parametrize("end", ["\n", "\r\n"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
 def test_a_file_is_read_however_an_editor_has_saved_it(encoding: str, end: str) -> None:
     text = TEXT.replace("zone: a", "zone: Zürich")
     assert parse_config(text.replace("\n", end).encode(encoding)) == parse(text)
@@ -228,14 +228,7 @@ def test_a_file_is_read_however_an_editor_has_saved_it(encoding: str, end: str) 
 @pytest.mark.parametrize(
     ("content", "message"),
     [
-        (
-            "# für uns\n".encode("cp1252"),
-            "expected UTF-8 text, which line 1 is not: save the file again as UTF-8",
-        ),
-        (
-            "cluster: demo".encode("utf-16-le"),
-            "expected YAML: line 1 holds U+0000: save the file again as UTF-8",
-        ),
+        ("# für uns\n".encode("cp1252"), "line 1 is not UTF-8: save the file as UTF-8"),
         (b"a: 1\n\x07: 2", "expected YAML: line 2 holds U+0007: remove it"),
         (
             b"limits:\n\tkey_bytes_max: 9",
@@ -246,7 +239,7 @@ def test_a_file_is_read_however_an_editor_has_saved_it(encoding: str, end: str) 
             "expected YAML: line 2, column 2: mapping values are not allowed here; line 1 has a ",
         ),
     ],
-    ids=["windows-1252", "utf-16 without its mark", "control character", "tab", "no-break space"],
+    ids=["windows-1252", "control character", "tab", "no-break space"],
 )
 def test_a_file_that_cannot_be_read_is_reported_with_line_and_remedy(content: bytes, message: str) -> None:
     with pytest.raises(ConfigError) as caught:

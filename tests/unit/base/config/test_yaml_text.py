@@ -1,9 +1,11 @@
 """Hand-written YAML: how values are converted to their setting's type, and errors with line numbers."""
 
+import json
+
 import pytest
 
 from kvstore.base.config.errors import ConfigError
-from kvstore.base.config.yaml_scalars import Expected
+from kvstore.base.config.yaml_scalars import Checked, Expected
 from kvstore.base.config.yaml_text import read_yaml
 
 
@@ -16,12 +18,11 @@ from kvstore.base.config.yaml_text import read_yaml
             [True, False, 100, 1000, 16, "2027-01-31"],
         ),
         (Expected.TEXT, "[no, 01067, 1.10, 12:30, true, null]", ["no", "01067", "1.10", "12:30", True, None]),
-        (Expected.ANY, "[NO, no, 01067, 12:30, 9.90, 7]", ["NO", False, "01067", "12:30", 9.9, 7]),
-        (Expected.ANY, "[YES, NO, ON, OFF]", [True, False, True, False]),
-        (Expected.EQUAL, "[NO, 01067, 12:30]", ["NO", "01067", "12:30"]),
-        (Expected.EQUAL, "[1.2.3, 1.10, no]", ["1.2.3", "1.10", "no"]),
-        (Expected.EQUAL, "[7, 1.5, 10_000, true]", [7, 1.5, 10_000, True]),
-        (Expected.ORDERED, "[9.90, 12:30, no]", [9.9, "12:30", "no"]),
+        (Expected.SETTING, "[089, 1e3, -.5, 1.50, 12:30]", [89, 1000.0, -0.5, 1.5, "12:30"]),
+        (Expected.TEXT, "[089, 1e3, -.5]", ["089", "1e3", "-.5"]),
+        (Expected.ANY, "[se, 1.2.3, 12:30, 'no', !!str 089]", ["se", "1.2.3", "12:30", "no", "089"]),
+        (Expected.ANY, "[7, -1.5, 1.0, 0.00001, 1.5e-07, True]", [7, -1.5, 1.0, 1e-5, 1.5e-7, True]),
+        (Expected.ORDERED, "[9.90, +5, 10_000, 12:30, no]", [9.9, 5, 10_000, "12:30", "no"]),
         (Expected.SETTING, "{on: 1, 01: 2, =: =}", {"on": 1, "01": 2, "=": "="}),
         (Expected.SETTING, r'"\ud83d\ude00"', "😀"),
     ],
@@ -31,46 +32,35 @@ def test_a_value_is_read_by_what_is_expected_in_its_place(expected, text, meant)
 
 
 @pytest.mark.parametrize(
-    ("expected", "text", "meant", "message"),
+    ("expected", "text", "spelling"),
     [
-        (
-            Expected.EQUAL,
-            "no",
-            False,
-            'f: a: line 1, column 4: no is read as false: write it like that, or "no"',
+        *((Expected.ANY, each, "false") for each in ("no", "NO", "Off")),
+        *((Expected.ANY, each, "true") for each in ("yes", "ON")),
+        (Expected.ANY, "1.10", "1.1"),
+        (Expected.ANY, "+49", "49"),
+        (Expected.ANY, "10_000", "10000"),
+        (Expected.ANY, "0x10", "16"),
+        *(
+            (expected, *each)
+            for expected in (Expected.ANY, Expected.ORDERED)
+            for each in (("01067", "1067"), ("089", "89"), ("1e-07", "0.0000001"), ("-.5", "-0.5"))
         ),
-        (Expected.EQUAL, "[1.9, 1.10]", [1.9, 1.1], "f: a[1]: line 1, column 10: 1.10 is read as 1.1"),
-        (Expected.EQUAL, "07", 7, 'or "07"'),
-        (Expected.EQUAL, "+49", 49, 'or "+49"'),
-        (Expected.EQUAL, "ON", "ON", 'ON is read as "ON": write it like that, or true'),
-        (Expected.EQUAL, "[NO]", ["NO"], "or false"),
-        (Expected.EQUAL, "12:30", "12:30", "or 750"),
-        (
-            Expected.EQUAL,
-            "[01067, 10115]",
-            ["01067", 10115],
-            "10115 is a number among codes with leading zeros",
-        ),
-        (Expected.ORDERED, "010", 10, "010 is read as 10"),
-        (Expected.SETTING, "010", 10, "010 is read as 10"),
     ],
 )
-def test_an_ambiguous_value_gets_a_warning_with_both_spellings(expected, text, meant, message):
-    warnings = []
-    assert repr(read_yaml(f"a: {text}", "f", expected, warnings.append)) == repr({"a": meant})
-    assert message in warnings[-1]
+@pytest.mark.parametrize("beside", ["", ", se", "] # YES, OFF ["])
+def test_an_ambiguous_value_is_refused_with_spellings_that_are_not(expected, text, spelling, beside):
+    with pytest.raises(ConfigError) as caught:
+        read_yaml(f"a: [{text}{beside}]", "f", expected)
+    advice = f"put it in quotes if it is text, or else write {spelling}"
+    assert str(caught.value) == f"f: a[0]: line 1, column 5: '{text}' is ambiguous: {advice}"
+    assert read_yaml(f'["{text}", {spelling}]', "f", expected) == [text, json.loads(spelling)]
 
 
-def test_a_code_among_text_needs_no_warning():
-    assert read_yaml("[SE, NO]", "f", Expected.EQUAL, pytest.fail) == ["SE", "NO"]
-
-
-@pytest.mark.parametrize(("word", "meant"), [("yes", True), ("Yes", True), ("on", True), ("off", False)])
-def test_a_boolean_that_is_no_code_stays_one_in_a_condition(word, meant):
-    warnings = []
-    assert read_yaml(f"a: {word}", "f", Expected.EQUAL, warn=warnings.append) == {"a": meant}
-    [warning] = warnings
-    assert f"{word} is read as {str(meant).lower()}" in warning
+def test_only_unquoted_text_is_checked():
+    schema = Checked(Expected.ORDERED, lambda text: "is odd" if text == "x" else None)
+    assert read_yaml("[y, 'x', 1.50, '\u201cx\u201d']", "f", schema) == ["y", "x", 1.5, "\u201cx\u201d"]
+    with pytest.raises(ConfigError, match="'x' is odd, or put it in quotes"):
+        read_yaml("[y, x]", "f", schema)
 
 
 def test_an_alias_is_read_by_the_place_where_it_is_used():
@@ -108,7 +98,12 @@ def repeated(first, template, times):
         ),
         ("a: 1\nb: !!set {x}", "line 2, column 4: the tag"),
         ("a: !!int ''", "line 1, column 4: '' is not a valid int"),
-        ("a: 0x" + "f" * 5000, "line 1, column 4: "),
+        *(
+            (f"a: {start}{'1' * 200_000}", "line 1, column 4: a number may have at most 1000 characters")
+            for start in ("", "0x", "0.", "09", "1e")
+        ),
+        ("a: \u201cde\u201d", "begins with a curly quote"),
+        ("\u201ca\u201d: de", "begins with a curly quote"),
         ('a: "\\ud800"', "line 1, column 4: '\\ud800' has half of a surrogate pair"),
         ("a: {<<: 1}", "<< takes mappings, found 1"),
         ('a: "open\nb: 1\nc: 2\n', "(while scanning a quoted scalar in line 1)"),
