@@ -163,7 +163,7 @@ class _BaseExperiments(Generic[C]):
         """Return the user's variant of the experiment. The same `user` always gets the same variant.
 
         Raises Unavailable if no experiments could be read yet, unless `on_outage` is "default"."""
-        user = _name_of(user)
+        user = _checked(user, attributes)
         if overrides and (variant := overridden(experiment)) is not None:
             return _private_copy(variant)
         if not self._has_experiments(has_default=False):
@@ -183,9 +183,7 @@ class _BaseExperiments(Generic[C]):
 
         Returns `default` if there is no such flag, if no flags could be read yet, if the flag needs a user
         and got none, or if its value is not true or false."""
-        user = _name_of(user)
-        if isinstance(attributes.get("attributes"), dict):
-            raise TypeError('attributes are keyword arguments: write plan="pro" or **attributes')
+        user = _checked(user, attributes)
         if overrides and (variant := overridden(flag)) is not None:
             return _switch_of(flag, variant, default)
         if not self._has_experiments(has_default=True):
@@ -276,7 +274,7 @@ class Experiments(_BaseExperiments["Client"]):
 
 class AsyncExperiments(_BaseExperiments["AsyncClient"]):
     """`Experiments` for an AsyncClient. `variant` is not awaited, so the experiments must be read first,
-    by `async with` or by `ready`.
+    by `async with` or by `ready`. Until then, `variant` and `is_enabled` raise Unavailable.
 
         async with AsyncExperiments(kv) as experiments:
             experiments.variant("button", user="ann").name
@@ -318,14 +316,15 @@ class AsyncExperiments(_BaseExperiments["AsyncClient"]):
             return True
         if self._copy.is_followed and (has_default or self._copy.expects_outage):
             self._copy.fall_back(has_default=has_default)
-        elif has_default:
-            self._copy.warn_once(f"the defaults apply, because {_NOT_READ}")
         else:
             raise Unavailable(_NOT_READ)
         return self._copy.is_current
 
 
-def _name_of(user: User) -> str | None:
+def _checked(user: User, attributes: dict[str, Any]) -> str | None:
+    """Check the arguments of an evaluation, and return the user as text."""
+    if isinstance(attributes.get("attributes"), dict):
+        raise TypeError('attributes are keyword arguments: write plan="pro" or **attributes')
     if user is not None and not isinstance(user, str):
         if isinstance(user, bool) or not isinstance(user, int | UUID):
             raise TypeError(f"user must be text, an integer or a UUID, not {type(user).__name__}")

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from kvstore.cli import exit_codes, output
 from kvstore.cli.apps.document_commands import Document, Documents
+from kvstore.cli.arguments import AfterDashes, as_typed
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
@@ -49,19 +51,31 @@ def _check_new(name: str, document: Document) -> None:
     from kvstore.rules.experiments.document import parse_definition
     from kvstore.rules.experiments.validation import validate_definition
 
-    validate_definition(parse_definition(document), f"{name}.")
+    validate_definition(parse_definition(document), f"{name}.", is_by_hand=True)
 
 
 def _schema() -> Schema:
-    from kvstore.base.config.yaml_scalars import Expected
-    from kvstore.rules.experiments.targeting import AFFIXES, ORDERS, VERSIONS
+    from kvstore.base.config.yaml_scalars import Checked, Expected
+    from kvstore.rules.experiments.targeting import AFFIXES, OPERATORS, ORDERS, VERSIONS
+    from kvstore.rules.experiments.validation import mistake_in
 
-    conditions = dict.fromkeys((*AFFIXES, *VERSIONS), Expected.TEXT) | dict.fromkeys(ORDERS, Expected.ORDERED)
+    def conditions(otherwise: Expected) -> Schema:
+        kinds = dict.fromkeys((*AFFIXES, *VERSIONS), Expected.TEXT) | dict.fromkeys(ORDERS, Expected.ORDERED)
+        return {each: Checked(kinds.get(each, otherwise), partial(mistake_in, each)) for each in OPERATORS}
+
     return {
         "variants": {"*": {"value": Expected.ANY}},
         "force": {"*": Expected.TEXT},
-        "target": {"user": {**conditions, "*": Expected.TEXT}, "*": {**conditions, "*": Expected.EQUAL}},
+        "target": {"user": conditions(Expected.TEXT), "*": conditions(Expected.ANY)},
     }
+
+
+def _kept_off(name: str, stored: Document, wanted: Document) -> Document:
+    """A deployment that applies its file again must not undo `kvctl experiment off`."""
+    if stored.get("enabled") is not False or wanted.get("enabled") is False:
+        return wanted
+    output.warn(f"{name} is switched off, and stays off until you run: kvctl experiment on {name}")
+    return {**wanted, "enabled": False}
 
 
 _EXPERIMENTS = Documents(
@@ -73,19 +87,21 @@ _EXPERIMENTS = Documents(
     ("variants",),
     _check_new,
     ("force", "variants.*.value.**"),
+    _kept_off,
 )
 _EXPERIMENTS.add_commands(
     experiment,
     ("enabled", "variants", "traffic", "target", "force"),
     "button: {variants: {old: 50, green: 50}, traffic: 20%}",
+    apply="One that is switched off stays off until `kvctl experiment on`.",
 )
 
 
 @experiment.command(is_write=True, short_help="Switch a flag or an experiment off.")
 @click.argument("name")
 def off(settings: Settings, name: str) -> None:
-    """Switch the flag or experiment NAME off for all users, and keep its other fields. Exits 3 if it does not
-    exist.
+    """Switch the flag or experiment NAME off for all users, and keep its other fields. It stays off until
+    `kvctl experiment on`, whatever `apply` gets. Exits 3 if it does not exist.
 
     \b
     Example:
@@ -108,7 +124,9 @@ def on(settings: Settings, name: str) -> None:
 
 
 def _switch(settings: Settings, name: str, *, enabled: bool) -> None:
-    def switched(document: Document) -> Document:
+    def switched(document: Document | None) -> Document:
+        if document is None:
+            raise _EXPERIMENTS.not_found(name)
         return document if document.get("enabled", True) == enabled else {**document, "enabled": enabled}
 
     _EXPERIMENTS.update(settings, name, switched)
@@ -117,7 +135,7 @@ def _switch(settings: Settings, name: str, *, enabled: bool) -> None:
 
 @experiment.command("eval", short_help="Show a user's variant.")
 @click.argument("name")
-@click.argument("user", required=False)
+@click.argument("user", required=False, type=as_typed)
 @click.argument("attributes", nargs=-1, metavar="[ATTRIBUTE=VALUE]...")
 @click.option("--no-user", is_flag=True, help="Evaluate without a user: all words after NAME are attributes.")
 def evaluate(
@@ -142,8 +160,10 @@ def evaluate(
     texts = dict(map(_attribute, attributes))
     definition = parse_definition(_EXPERIMENTS.fetch(settings, name))
     conditions = [each for rule in definition.rules for each in rule]
-    if user is not None and any(user.startswith(f"{each.attribute}=") for each in conditions):
-        output.warn(f"{user!r} is read as the user: give --no-user if it is an attribute")
+    is_like_attribute = any((user or "").startswith(f"{each.attribute}=") for each in conditions)
+    if is_like_attribute and not isinstance(user, AfterDashes):
+        step = "give --no-user if it is an attribute, or put -- before it if it is the user"
+        raise Failure(f"{user!r} looks like an attribute, but stands for USER", exit_codes.USAGE, step)
     versions = {each.attribute for each in conditions if each.operator in VERSIONS}
     by_name = {each: text.strip('"') if each in versions else _value(text) for each, text in texts.items()}
     variant = Experiment(name, definition).assign(user, by_name)

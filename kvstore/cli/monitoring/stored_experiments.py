@@ -10,7 +10,6 @@ from kvstore.errors import InvalidArgument, KvError
 from kvstore.reserved import EXPERIMENTS
 from kvstore.rules.documents import check_name
 from kvstore.rules.experiments import stored
-from kvstore.rules.experiments.experiment import Definition
 from kvstore.rules.experiments.validation import likely_mistakes, validate_definition
 from kvstore.service.diagnosis.checks import OK, WARNING, Finding
 
@@ -21,11 +20,8 @@ CHECK: Final = "experiments"
 
 
 def check(client: Client) -> Finding:
-    """Reports the experiments that cannot work as they are written. It also names those whose conditions
-    compare with a text like ON or NO. That may be intended, as for a country code, but release 0.2 read the
-    same words in a YAML file as true or false."""
+    """Reports the experiments that cannot work as they are written."""
     problems: list[str] = []
-    with_codes: list[str] = []
     try:
         items = list(client.scan(prefix=EXPERIMENTS))
     except KvError as error:
@@ -38,22 +34,12 @@ def check(client: Client) -> Finding:
         except (InvalidArgument, ValueError, RecursionError):
             continue  # an invalid document is not in force
         problems += likely_mistakes(definition, f"{name}.")
-        with_codes += [name] if _has_code(definition) else []
         try:
-            validate_definition(definition, f"{name}.")
+            validate_definition(definition, f"{name}.", is_by_hand=True)
         except InvalidArgument as error:
             problems.append(str(error))
-    notes = [f"ON and NO are text, not true and false, in {_some(with_codes, ', ')}"] if with_codes else []
-    if problems:
-        step = "correct them, and run `kvctl experiment apply`"
-        return Finding(CHECK, WARNING, "; ".join([_some(problems, "; "), *notes]), step)
-    return Finding(CHECK, OK, "; ".join(["all experiments can work as they are written", *notes]))
-
-
-def _has_code(definition: Definition) -> bool:
-    return any(each.wanted in ("ON", "NO", ["ON"], ["NO"]) for rule in definition.rules for each in rule)
-
-
-def _some(texts: list[str], separator: str) -> str:
-    more = len(texts) - NAMED_MAX
-    return separator.join(texts[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+    if not problems:
+        return Finding(CHECK, OK, "all experiments can work as they are written")
+    more = len(problems) - NAMED_MAX
+    found = "; ".join(problems[:NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
+    return Finding(CHECK, WARNING, found, "correct them, and run `kvctl experiment apply`")

@@ -2,7 +2,7 @@
 
 - experiment: assigns a user to a variant
 - document: parses the document of an experiment
-- stored: the form in which a document is stored, for the clients of all releases
+- stored: the form in which a document is stored
 - validation: rejects definitions that parse but cannot work, and names likely mistakes
 - targeting: conditions on a user's attributes
 - versions: the order of version numbers

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Callable, Mapping
 from itertools import accumulate, pairwise, zip_longest
+from numbers import Number
 from typing import Any, Final, Literal, NamedTuple
 
 from kvstore.rules.experiments.buckets import BUCKETS, HASHES
@@ -14,7 +15,8 @@ Reason = Literal["split", "traffic", "target", "off", "forced", "match", "no_use
 
 
 class Variant(NamedTuple):
-    """The result of assigning a user."""
+    """The result of assigning a user. Test its `name` or `value`: using the variant itself as a condition, or
+    comparing it with text or a number, raises TypeError."""
 
     name: str
     value: Any
@@ -31,6 +33,20 @@ class Variant(NamedTuple):
     def is_exposed(self) -> bool:
         """Whether the user takes part in the experiment."""
         return self.reason == "split"
+
+    def __bool__(self) -> bool:
+        raise TypeError("a Variant is neither true nor false: test its .value or .name, or call is_enabled")
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, str | bytes | Number):
+            raise TypeError(f"a Variant never equals {type(other).__name__}: compare its .name or .value")
+        return tuple.__eq__(self, other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return tuple.__hash__(self)
 
 
 UNKNOWN = Variant("", None, "unknown")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import operator
+import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -24,6 +25,8 @@ Convert = Callable[[Condition, Any], Any]
 
 PLAIN: Final = str | int | float
 COLLECTION: Final = list | tuple | set | frozenset
+_NUMBER: Final = re.compile(r"[-+]?[0-9]{1,100}(\.[0-9]{1,100})?")
+_BOOLEANS: Final = {"true": True, "True": True, "false": False, "False": False}
 
 
 class Target:
@@ -97,10 +100,18 @@ def _contains(wanted: Any) -> Meets:
 def _not(ready: Callable[[Any], Meets]) -> Callable[[Any], Meets]:
     """Negates an operator, as `not_in` negates `in`. A list meets the negated condition only if none of its
     elements is excluded. A value of a type that cannot be compared never meets it, because that value might
-    represent an excluded value."""
+    represent an excluded value. For the same reason, 7 excludes "7", and "7" excludes 7."""
 
     def negated(wanted: Any) -> Meets:
-        is_excluded = ready(wanted)
+        is_listed, values = ready(wanted), wanted if isinstance(wanted, list) else [wanted]
+        has_numbers = not all(isinstance(each, str) for each in values)
+        spelt = dict.fromkeys(_spelt_by(each) for each in values if isinstance(each, str))
+        spelt.pop(None, None)
+
+        def is_excluded(found: Any) -> bool:
+            if isinstance(found, str):
+                return is_listed(found) or (has_numbers and is_listed(_spelt_by(found)))
+            return is_listed(found) or found in spelt
 
         def meets(found: Any) -> bool:
             if isinstance(found, PLAIN):
@@ -112,6 +123,13 @@ def _not(ready: Callable[[Any], Meets]) -> Callable[[Any], Meets]:
         return meets
 
     return negated
+
+
+def _spelt_by(text: str) -> float | None:
+    """The number or boolean that a text spells, as in a URL or a form."""
+    if found := _NUMBER.fullmatch(text):
+        return float(text) if found[1] else int(text)
+    return _BOOLEANS.get(text)
 
 
 def _equals(wanted: Any) -> Meets:

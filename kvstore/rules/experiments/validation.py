@@ -30,13 +30,14 @@ _LIKE_A_DATE: Final = re.compile(
 """A date, perhaps with a time, in another spelling than 2027-01-31."""
 _ISO_DATE: Final = re.compile(r"((?:19|20)\d\d)-(\d\d)-(\d\d)(?:[T ]\d\d:\d\d.*)?")
 _LIKE_A_VERSION: Final = re.compile(r"\d{4}\.\d+\.\d+")
+_CODE: Final = re.compile(r"0[0-9]+")
 _CURLY_QUOTES: Final = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
 _EQUALITIES: Final = ("eq", "ne", "in", "not_in")
 
 
-def validate_definition(definition: Definition, at: str = "") -> None:
+def validate_definition(definition: Definition, at: str = "", *, is_by_hand: bool = False) -> None:
     """Raise InvalidArgument if the experiment is on and cannot work. `at` is put before field names in
-    errors."""
+    errors. With `is_by_hand`, the slips of templates and of YAML are refused too."""
     if definition.enabled is False:
         return
     for traffic in definition.by_traffic():
@@ -45,6 +46,8 @@ def validate_definition(definition: Definition, at: str = "") -> None:
         _check_shares(definition._replace(traffic=traffic), at, f"{at}{owner}traffic")
     for number, rule in enumerate(definition.rules):
         _check_rule(rule, at + _place_of(definition, number))
+        if is_by_hand:
+            _check_slips(rule, at + _place_of(definition, number))
 
 
 def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
@@ -61,29 +64,28 @@ def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
     for number, rule in enumerate(definition.rules):
         for attribute, operator, wanted in rule:
             where = f"{at}{_place_of(definition, number)}.{attribute}.{operator}"
-            values = wanted if isinstance(wanted, list) else [wanted]
-            texts = [each for each in values if isinstance(each, str)]
+            texts = [each for each in _values_of(wanted) if isinstance(each, str)]
             if quoted := _first_in_curly_quotes([attribute]) or _first_in_curly_quotes(texts):
                 yield _quotes_warning(where, quoted)
-            elif operator in (*_EQUALITIES, *ORDERS) and (
-                day := next(filter(_is_impossible_date, texts), None)
-            ):
-                problem = f": the date {shown(day)} does not exist"
-                yield str(field_error(where, f"{problem}: write year, month and day, like 2027-01-31"))
-            elif operator in _EQUALITIES and (day := next(filter(_is_misspelt_date, texts), None)):
-                problem = f": {shown(day)} is text, which no date equals"
-                yield str(field_error(where, f"{problem}: write it like 2027-01-31"))
-            elif wanted == "" and operator in (*AFFIXES, "contains"):
-                yield str(field_error(where, " is empty, so every text meets it"))
-            elif operator in ORDERS and _LIKE_A_DATE.fullmatch(str(wanted)):
-                yield str(
-                    field_error(where, f": {shown(wanted)} is ordered as text: write it like 2027-01-31")
-                )
-            elif _is_like_a_number(wanted) and (
-                operator in ORDERS or (operator in ("eq", "ne") and "," in wanted)
-            ):
-                problem = f": {shown(wanted)} is text, which no number is compared with"
-                yield str(field_error(where, f"{problem}: write a number like 1200 or 1200.5"))
+            elif text := next((each for each in texts if mistake_in(operator, each)), None):
+                yield str(field_error(where, f": {shown(text)} {mistake_in(operator, text)}"))
+
+
+def mistake_in(operator: str, text: str) -> str | None:
+    """Describe the mistake if a text in a condition looks like a misspelt date or number."""
+    if operator not in (*_EQUALITIES, *ORDERS):
+        return None
+    if _is_impossible_date(text):
+        return "is a date that does not exist: write year, month and day, like 2027-01-31"
+    if _LIKE_A_DATE.fullmatch(text) and (operator in ORDERS or not _LIKE_A_VERSION.fullmatch(text)):
+        return "is not compared as a date: write it like 2027-01-31"
+    if _is_like_a_number(text) and (operator in ORDERS or (operator in ("eq", "ne") and "," in text)):
+        return "is not compared as a number: write it like 1200 or 1200.5"
+    return None
+
+
+def _values_of(wanted: Any) -> list[Any]:
+    return wanted if isinstance(wanted, list) else [wanted]
 
 
 def _first_in_curly_quotes(texts: Sequence[str]) -> str | None:
@@ -109,14 +111,10 @@ def _is_impossible_date(text: str) -> bool:
     return not (1 <= month <= 12 and 1 <= day <= monthrange(year, month)[1])
 
 
-def _is_misspelt_date(text: str) -> bool:
-    return bool(_LIKE_A_DATE.fullmatch(text)) and not _LIKE_A_VERSION.fullmatch(text)
-
-
-def _is_like_a_number(wanted: Any) -> bool:
+def _is_like_a_number(text: str) -> bool:
     """Whether the text was probably meant as a number. Plain digits do not count: they were quoted on
     purpose, as postal codes are."""
-    return isinstance(wanted, str) and not wanted.isdigit() and bool(_LIKE_A_NUMBER.fullmatch(wanted))
+    return not text.isdigit() and bool(_LIKE_A_NUMBER.fullmatch(text))
 
 
 def _place_of(definition: Definition, number: int) -> str:
@@ -181,8 +179,20 @@ def _check_rule(rule: Rule, at: str) -> None:
             raise field_error(f"{at}.{attribute}", problem)
 
 
+def _check_slips(rule: Rule, at: str) -> None:
+    for attribute, operator, wanted in rule:
+        where, values = f"{at}.{attribute}.{operator}", _values_of(wanted)
+        if wanted == "" and operator in (*AFFIXES, "contains"):
+            raise field_error(where, " is empty, so every text would meet it: give it a value, or remove it")
+        # YAML reads 1.2.3 as text and 1.5 as a number, though a list that has both means versions.
+        texts = [each for each in values if isinstance(each, str)]
+        kinds = (int, float) if any(map(_CODE.fullmatch, texts)) else (float,)
+        if texts and (numbers := [each for each in values if type(each) in kinds]):
+            raise field_error(where, f": {shown(numbers[0])} is a number among texts: put it in quotes")
+
+
 def _check_user(operator: str, wanted: Any, at: str) -> None:
-    for each in wanted if isinstance(wanted, list) else [wanted]:
+    for each in _values_of(wanted):
         if not isinstance(each, str):
             hint = "; compare numbers in an attribute of their own" if operator in ORDERS else ""
             refuse(at, f"text, as every user is{hint}", each)

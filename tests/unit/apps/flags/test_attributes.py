@@ -56,9 +56,32 @@ def test_what_cannot_be_compared_meets_no_condition_and_is_logged_once(meets, ca
     assert caplog.text.count("compares with") == 1
 
 
+@pytest.mark.parametrize(
+    ("written", "excluded", "other"),
+    [
+        *((7, each, "9") for each in ("7", "07", "7.0")),
+        (7, "7", "seven"),
+        (2**60 + 1, str(2**60 + 1), str(2**60)),
+        (-1.5, "-1.50", "1.5"),
+        ("7", 7, 9),
+        ("007", 7, "7"),
+        (True, "true", "false"),
+        ("false", False, True),
+    ],
+)
+def test_a_negation_excludes_a_value_whether_it_comes_as_text_or_not(meets, written, excluded, other):
+    for excluding in ({"ne": written}, {"not_in": [written]}):
+        assert [meets(excluding, each) for each in (excluded, [other, excluded])] == [False, False]
+        assert [meets(excluding, each) for each in (other, [other])] == [True, True]
+
+
+def test_a_version_is_excluded_if_it_comes_as_a_number(meets):
+    assert [meets({"version_ne": "2.10"}, each) for each in (2.10, 3)] == [False, True]
+
+
 @pytest.mark.parametrize(("written", "given"), [(7, "7"), ("7", 7), ("ON", True)])
-def test_text_differs_from_every_number_but_not_silently(meets, caplog, written, given):
-    assert meets({"not_in": [written]}, given)
+def test_text_equals_no_number_but_not_silently(meets, caplog, written, given):
+    assert not meets({"in": [written]}, given)
     assert f"but got a value of the type {type(given).__name__}" in caplog.text
 
 

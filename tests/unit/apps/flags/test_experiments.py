@@ -249,8 +249,8 @@ async def test_without_any_experiments_the_callers_choice_applies_at_once(tmp_pa
         with pytest.raises(InvalidArgument, match='on_outage must be "raise" or "default"'):
             Experiments(down, on_outage="allow")
     async with AsyncClient(NOWHERE, timeout=FOREVER) as down:
-        assert AsyncExperiments(down).is_enabled("f", default=True)
-        assert "`await ready()` first" in caplog.text
+        with pytest.raises(Unavailable, match=r"`await ready\(\)` first"):
+            AsyncExperiments(down).is_enabled("f", default=True)
         async with AsyncExperiments(down, on_outage="default", wait=FOREVER) as flags:
             assert (flags.is_enabled("f", default=True), flags.variant("f").reason) == (True, "unavailable")
 
@@ -275,5 +275,6 @@ def test_integers_and_uuids_are_users_by_their_text(kv):
         assert flags.variant("co", 7).reason == "forced"
         with pytest.raises(TypeError, match="not bool"):
             flags.is_enabled("co", True)
-        with pytest.raises(TypeError, match="attributes are keyword arguments"):
-            flags.is_enabled("co", 7, attributes={"plan": "pro"})
+        for evaluate in (flags.is_enabled, flags.variant):
+            with pytest.raises(TypeError, match="attributes are keyword arguments"):
+                evaluate("co", 7, attributes={"plan": "pro"})

@@ -5,6 +5,7 @@ import pytest
 
 from kvstore.apps import AsyncExperiments, Experiments, override_flags
 from kvstore.client import AsyncClient, Client
+from kvstore.errors import Unavailable
 
 
 def test_overrides_nest_end_and_need_no_cluster():
@@ -40,6 +41,7 @@ async def test_it_decorates_plain_and_async_functions_and_refuses_a_class():
         assert inspect.iscoroutinefunction(look)
         assert await asyncio.gather(look(1), look(3)) == [True, True]
         assert override(lambda: flags.is_enabled("a"))()
-        assert not flags.is_enabled("a")
+        with pytest.raises(Unavailable):
+            flags.is_enabled("a")
     with pytest.raises(TypeError, match="cannot decorate a class"):
         override(dict)

@@ -68,9 +68,9 @@ def evaluated(run: Run, *words: str) -> dict[str, object]:
     ("target", "who"),
     few_rows(
         [
-            ("country: {not_in: [NO]}", ("ann", "country=NO")),
-            ("country: {not_in: [se, no]}", ("ann", "country=no")),
-            ("zip: {ne: 01067}", ("ann", "zip=01067")),
+            ("country: {not_in: ['NO']}", ("ann", "country=NO")),
+            ("customer: {not_in: [7]}", ("ann", 'customer="7"')),
+            ("zip: {ne: '01067'}", ("ann", "zip=01067")),
             ("since: {lt: 2027-01-31}", ("ann", "since=2027-02-01")),
             ("user: {not_in: [101, 007]}", ("101",)),
             ("user: {not_in: [101, 007]}", ("007",)),
@@ -85,10 +85,9 @@ def test_a_target_means_the_text_that_was_written(run: Run, target: str, who) ->
 
 
 def test_names_and_values_of_variants_are_kept_as_written(run: Run) -> None:
-    text = b"e: {variants: {on: {weight: 1, value: {until: 2027-01-31, zip: 01067, new: yes}}, off: 0}}"
+    text = b"e: {variants: {on: {weight: 1, value: {until: 2027-01-31, zip: '01067', new: true}}, off: 0}}"
     applied = run("experiment", "apply", "-", stdin=text)
-    assert applied.exit_code == 0
-    assert "yes is read as true" in applied.stderr
+    assert (applied.exit_code, applied.stderr) == (0, "")
     found = evaluated(run, "ann")
     assert (found["name"], found["value"]) == ("on", {"until": "2027-01-31", "zip": "01067", "new": True})
 
@@ -143,15 +142,28 @@ def test_an_apply_that_ends_halfway_says_what_it_has_written(run: Run) -> None:
 
 
 @pytest.mark.parametrize(
-    ("condition", "warning"),
-    [("eq: ON", 'ON is read as "ON"'), ("eq: 9.90", "9.90 is read as 9.9"), ("ge: 1,200", "'1,200' is text")],
+    ("operator", "text", "problem"),
+    few_rows(
+        [
+            ("ne", "ON", "is ambiguous"),
+            ("ge", "1,200", "is not compared as a number"),
+            ("eq", "9.90", "is ambiguous"),
+            ("ne", "31/01/2027", "is not compared as a date"),
+            ("lt", "2027-31-01", "is a date that does not exist"),
+            ("ne", "\u201cde\u201d", "begins with a curly quote"),
+        ],
+        2,
+    ),
 )
-def test_a_doubtful_value_is_applied_with_a_warning(run: Run, condition: str, warning: str) -> None:
-    text = f"e:\n variants: {{a: 1}}\n target:\n  total:\n   {condition}\n"
-    applied = run("experiment", "apply", "-", stdin=text.encode())
-    assert applied.exit_code == 0
-    assert "e.target.total" in applied.stderr
-    assert warning in applied.stderr
+def test_a_doubtful_value_is_applied_only_in_quotes(
+    run: Run, cluster: LiveCluster, operator, text, problem
+) -> None:
+    start = f"fine: {{enabled: true}}\ne:\n enabled: true\n target:\n  total:\n   {operator}: "
+    refused = run("experiment", "apply", "-", stdin=f"{start}{text}".encode())
+    assert (refused.exit_code, cluster.keys) == (2, {})
+    assert f"e.target.total.{operator}: line 6, column 8: '{text}' {problem}" in refused.stderr
+    assert run("experiment", "apply", "-", stdin=f"{start}'{text}'".encode()).exit_code == 0
+    assert cluster.ask("GET", "/v1/experiments/e")["target"] == {"total": {operator: text}}
 
 
 @pytest.mark.slow
@@ -174,8 +186,42 @@ def test_a_flag_is_switched_off_and_on_and_keeps_its_fields(run: Run) -> None:
     cases = (["007"], ["ann", "app=2.10"], ["ann", "app=2.9"], ["--no-user", "plan=pro"], [])
     reasons = [evaluated(run, *words)["reason"] for words in cases]
     assert reasons == ["forced", "split", "target", "match", "target"]
-    assert "give --no-user" in run("experiment", "eval", "e", "plan=pro").stderr
+    refused = run("experiment", "eval", "e", "plan=pro")
+    assert (refused.exit_code, "give --no-user" in refused.stderr) == (2, True)
+    assert "target" in run("experiment", "eval", "e", "--", "plan=pro").stdout
     assert run("experiment", "off", "none").exit_code == 3
+
+
+@pytest.mark.parametrize("fields", ["enabled: true", "variants: {old: 0, new: 1}"])
+def test_only_the_switch_turns_on_what_is_off(run: Run, cluster: LiveCluster, fields: str) -> None:
+    run("experiment", "apply", "-", stdin=f"e: {{{fields}}}".encode())
+    run("experiment", "off", "e")
+    for traffic, options, change in (
+        ("100%", ["-q"], "same"),
+        ("50%", ["--dry-run"], "changed"),
+        ("50%", [], "changed"),
+    ):
+        text = f"e: {{{fields}, traffic: {traffic}}}".encode()
+        done = run("experiment", "apply", "-", "-o", "json", *options, stdin=text)
+        [row] = json.loads(done.stdout)["experiments"]
+        assert (done.exit_code, row["change"], "enabled" in row["difference"]) == (0, change, False)
+        assert "stays off until you run: kvctl experiment on e" in done.stderr
+        assert evaluated(run, "ann")["reason"] == "off"
+    run("experiment", "on", "e")
+    stored = cluster.ask("GET", "/v1/experiments/e")
+    assert (stored["enabled"], stored["traffic"]) == (True, "50%")
+
+
+def test_a_file_can_switch_off_and_does_not_undo_a_simultaneous_switch(
+    run: Run, cluster: LiveCluster
+) -> None:
+    for name in "ab":
+        cluster.ask("PUT", f"/v1/experiments/{name}", {"enabled": True})
+    change_before_put(cluster, "/v1/experiments/b", {"enabled": False})
+    done = run("experiment", "apply", "-", stdin=b"a: {enabled: false}\nb: {enabled: true, traffic: 20%}")
+    assert (done.exit_code, done.stderr.count("stays off")) == (0, 1)
+    stored = cluster.ask("GET", "/v1/experiments")["experiments"].values()
+    assert [(each["enabled"], each["traffic"]) for each in stored] == [(False, "100%"), (False, "20%")]
 
 
 def test_an_exported_flag_can_be_imported(run: Run) -> None:
@@ -199,4 +245,4 @@ def test_the_switch_gives_up_if_every_write_conflicts(run: Run, cluster: LiveClu
     cluster.ask("PUT", "/v1/experiments/e", {"enabled": True})
     cluster.before = lambda seen: problem(412, "precondition-failed") if seen.method == "PUT" else None
     refused = run("experiment", "off", "e")
-    assert (refused.exit_code, "nothing was written" in refused.stderr) == (4, True)
+    assert (refused.exit_code, "was not written" in refused.stderr) == (4, True)

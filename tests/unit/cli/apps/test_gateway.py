@@ -8,8 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from kvstore.gateway.tokens import PREFIX, hash_of, parse_record
-from tests.support.live_cluster import Answer, LiveCluster, problem
-from tests.support.status import CLUSTER
+from tests.support.live_cluster import LiveCluster, problem
 from tests.unit.cli.conftest import Run
 
 
@@ -48,11 +47,6 @@ def test_create_names_what_is_wrong_and_writes_nothing(run: Run, cluster: LiveCl
         refused = run("gateway", "token", "create", *arguments)
         assert (refused.exit_code, refused.stdout) == (2, "")
         assert named in refused.stderr
-    not_upgraded = Answer(200, CLUSTER | {"feature_level": 0})
-    cluster.before = lambda seen: not_upgraded if seen.target == "/v1/cluster" else None
-    refused = run("gateway", "token", "create")
-    assert (refused.exit_code, refused.stdout) == (1, "")
-    assert "kvctl cluster upgrade" in refused.stderr
     assert not cluster.keys
 
 
@@ -101,13 +95,13 @@ def test_a_stored_record_cannot_command_the_terminal(run: Run, cluster: LiveClus
     assert listed.replace("\n", "").isprintable()
 
 
-def test_doctor_names_a_token_with_a_placeholder(
+def test_doctor_names_a_token_whose_route_cannot_match(
     run: Run, cluster: LiveCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvstore.cli.monitoring.doctor.INTERVAL_S", 0.0)
-    record = {"api_key": "sha256:" + "a" * 64, "allowed_routes": ["/users/{id}"]}
+    record = {"api_key": "sha256:" + "a" * 64, "allowed_routes": ["TRACE /x"]}
     run("put", PREFIX + "a" * 64, json.dumps(record))
-    assert f"token {'a' * 16} '/users/{{id}}'" in run("doctor").stdout
+    assert f"token {'a' * 16} 'TRACE /x'" in run("doctor").stdout
 
 
 def test_a_name_is_listed_exported_and_revoked_with_its_token(run: Run, cluster: LiveCluster) -> None:

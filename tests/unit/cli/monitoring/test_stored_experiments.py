@@ -1,10 +1,9 @@
-"""What `kvctl doctor` and `apply` say of experiments that an earlier release has stored."""
+"""What `kvctl doctor` and `apply` say of stored experiments that cannot work."""
 
 import json
 from types import SimpleNamespace
 
 from kvstore.cli.monitoring import stored_experiments
-from kvstore.rules.experiments import stored
 
 
 def finding_for(**documents):
@@ -19,21 +18,18 @@ def targeting(**conditions):
     return {"variants": {"a": 1}, "target": {"total": conditions}}
 
 
-def test_doctor_names_what_cannot_work_and_what_release_0_2_read_otherwise():
+def test_doctor_names_what_cannot_work():
     _, state, text, _ = finding_for(comma=targeting(ge="1,200"), never=targeting(ge=2, lt=1), unreadable=7)
     assert state == stored_experiments.WARNING
     assert "comma.target.total.ge" in text
     assert "never.target.total" in text
-    _, state, text, _ = finding_for(code=targeting(eq="ON"), good=targeting(ge=1200))
-    assert (state, text.endswith("not true and false, in code")) == (stored_experiments.OK, True)
+    assert finding_for(code=targeting(eq="ON"), good=targeting(ge=1200)).state == stored_experiments.OK
 
 
-def test_a_file_is_applied_again_although_its_stored_experiment_would_be_refused_today(run, monkeypatch):
+def test_a_file_is_applied_again_although_its_stored_experiment_would_be_refused(run, cluster):
     text = b"e: {variants: {a: 1, b: 1}, traffic: 1%, hash: fnv1a-mod100}"
-    with monkeypatch.context() as as_earlier:
-        as_earlier.setattr(stored, "validate_definition", lambda *_: None)
-        as_earlier.setattr("kvstore.rules.experiments.validation.validate_definition", lambda *_: None)
-        assert run("experiment", "apply", "-", stdin=text).exit_code == 0
+    document = {"variants": {"a": 1, "b": 1}, "traffic": "1%", "hash": "fnv1a-mod100"}
+    cluster.fill({b"_experiments/e": json.dumps(document).encode()})
     again = run("experiment", "apply", "-", stdin=text + b"\nnew: {enabled: true}")
     assert (again.exit_code, "it is stored already" in again.stderr) == (0, True)
     assert run("experiment", "apply", "-", stdin=text.replace(b"1%", b"3%")).exit_code == 2

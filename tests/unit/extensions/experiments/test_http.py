@@ -64,16 +64,6 @@ def test_only_its_route_writes_an_experiment(node: ApiNode) -> None:
     assert node.value("_experiments/x") is None
 
 
-def test_before_the_feature_level_there_are_none(node: ApiNode) -> None:
-    node.view.level = 0
-    for reply in (
-        node.ask_json("PUT", "/v1/experiments/x", BUTTON),
-        node.ask("GET", "/v1/experiments"),
-        evaluate(node, targetingKey="ann"),
-    ):
-        assert "experiments need a later feature level" in node.problem(reply, 501, "unsupported")["detail"]
-
-
 # ---- OpenFeature ---------------------------------------------------------------------------------
 
 
@@ -207,22 +197,10 @@ def test_a_flag_is_shown_as_it_was_written(node: ApiNode) -> None:
     }
 
 
-@pytest.mark.parametrize(
-    ("fields", "named"),
-    [
-        ({"enabled": False}, "enabled"),
-        ({"force": {"old": ["ann"]}}, "force"),
-        ({"target": [{"a": {"eq": 1}}, {"b": {"eq": 1}}]}, "target[1]"),
-        ({"target": {"app": {"version_ge": "2"}}}, "version_ge"),
-    ],
-)
-def test_below_level_2_the_new_fields_are_refused_by_name(node: ApiNode, fields: Any, named: str) -> None:
-    node.view.level = 1
-    write(node)
-    refused = node.problem(
-        node.ask_json("PUT", "/v1/experiments/button", BUTTON | fields), 501, "unsupported"
-    )
-    assert f"`{named}` in the experiment needs feature level 2" in refused["detail"]
+def test_an_excluded_id_is_excluded_as_text_too(node: ApiNode) -> None:
+    write(node, "f", {"enabled": True, "target": {"customer": {"not_in": [7, 8]}}})
+    found = [evaluate(node, "/f", customer=each).content["value"] for each in (7, "7", ["9", "8"], 9, "9")]
+    assert found == [False, False, False, True, True]
 
 
 def test_without_a_user_all_flags_are_evaluated_and_the_experiments_are_errors(node: ApiNode) -> None:

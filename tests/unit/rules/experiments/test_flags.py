@@ -17,6 +17,26 @@ def assign(document, user="ann", **attributes):
     return Experiment("e", stored.read(stored.normalize(document))).assign(user, attributes)
 
 
+@pytest.mark.parametrize(
+    "use",
+    [
+        bool,
+        *(lambda found, other=each: found == other for each in ("off", b"off", False, 0, 0.5)),
+        lambda found: found != "on",
+    ],
+)
+def test_a_variant_cannot_be_mistaken_for_its_name_or_value(use):
+    with pytest.raises(TypeError, match=r"its \.(name|value)"):
+        use(assign({"enabled": False}))
+
+
+def test_variants_compare_with_each_other_and_with_none():
+    on, off = assign(FLAG), assign({"enabled": False})
+    assert [on == each for each in (assign(FLAG), off, None)] == [True, False, False]
+    assert [on != each for each in (assign(FLAG), off, None)] == [False, True, True]
+    assert len({on, off, assign(FLAG)}) == 2
+
+
 def test_a_plain_flag_is_on_for_its_traffic():
     assert assign(FLAG) == ("on", True, "split")
     given = [assign(FLAG | {"traffic": "25%"}, user) for user in USERS]

@@ -35,17 +35,15 @@ def test_without_a_user_only_a_rule_with_all_the_traffic_decides():
     assert reasons == ["match", "no_user"]
 
 
-def test_the_new_fields_are_read_back_and_need_level_3():
+def test_the_traffic_of_rules_is_read_back():
     definition, form = parse_definition(ROLLOUT), stored.normalize(ROLLOUT)
     assert parse_definition(document_of(definition)) == definition == stored.read(form)
     assert stored.normalize(form) == form
-    assert stored.levels_needed(form) == {"target.traffic": 3, "ends_with": 3, "enabled": 2, "target[1]": 2}
 
 
 def test_an_attribute_may_still_be_called_traffic():
     document = {"variants": {"a": 1}, "target": {"traffic": {"ge": 5}}}
     assert (taking_part(document, traffic=5), taking_part(document, traffic=4)) == (set(USERS), set())
-    assert stored.levels_needed(stored.normalize(document)) == {}
 
 
 @pytest.mark.parametrize(
@@ -71,7 +69,7 @@ def test_a_rule_that_cannot_work_is_refused_by_name(target, field):
         *(({"ge": text}, 1) for text in ("1,200", "1 200", "1e3", "$100", "10%", "1.200,50")),
         *(({"ge": text}, 1) for text in ("31/01/2027", "31.01.2027", "31 Jan 2027", "Jan 31, 2027")),
         *(({"ge": text}, 0) for text in (1200, "01067", "2027-01-31", "12:30", "m")),
-        ({"ne": "1,200", "ends_with": ""}, 2),
+        ({"ne": "1,200"}, 1),
         ({"eq": "1.2.3"}, 0),
         *(({"ge": text, "ne": text}, 2) for text in ("2027-31-01", "2027-02-29 10:00", "31-Jan-27")),
         *(({"ge": text}, 1) for text in ("2027\u201301\u201331", "January 31st, 2027")),

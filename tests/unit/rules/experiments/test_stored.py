@@ -1,28 +1,20 @@
-"""What the clients of release 0.2 make of the stored form is in `tests/integration/test_old_flags.py`."""
+"""The approximations that stores may still hold are in `tests/compat/test_experiment_bytes.py`."""
 
 import pytest
 
 from kvstore.errors import InvalidArgument
 from kvstore.rules.experiments import stored
 
-FLAG = {"enabled": True, "traffic": "20%", "force": {"on": ["ann"]}, "hash": "fnv1a"}
-
-
-def test_a_document_of_level_1_is_stored_as_it_is():
-    document = {"variants": {"a": 1}, "traffic": "100%", "target": {"b": {"eq": 1}}, "hash": "fnv1a"}
-    assert stored.normalize(document) == document
-    assert stored.levels_needed(document) == {}
-
-
-def test_the_stored_form_holds_the_document_and_can_be_imported():
-    form = stored.normalize(FLAG)
-    assert stored.as_written(form) == FLAG
-    assert stored.normalize(form) == form
-
 
 @pytest.mark.parametrize(
-    "document", [stored.normalize(FLAG) | {"traffic": "0%"}, {"variants": {stored.CARRIER: 1}}]
+    "fields",
+    [{"variants": {"a": 1}, "target": {"b": {"eq": 1}}}, {"enabled": True, "force": {"on": ["ann"]}}],
 )
-def test_an_edit_of_the_stored_form_is_refused_because_it_would_have_no_effect(document):
+def test_a_document_is_stored_as_it_is(fields):
+    document = fields | {"traffic": "20%", "hash": "fnv1a"}
+    assert stored.normalize(document) == stored.as_written(document) == document
+
+
+def test_a_variant_that_would_be_read_as_the_real_document_is_refused():
     with pytest.raises(InvalidArgument, match="this name is reserved"):
-        stored.normalize(document)
+        stored.normalize({"variants": {"$kvstore.definition": 1}})

@@ -52,6 +52,20 @@ def test_a_traffic_that_mod100_takes_is_exact_and_starves_nobody(weights):
     assert {30, 100} <= set(taken)
 
 
+@pytest.mark.parametrize(
+    ("conditions", "message"),
+    [
+        *(({each: ""}, "is empty, so every text") for each in ("starts_with", "ends_with", "contains")),
+        ({"in": ["01067", 10115]}, "10115 is a number among texts"),
+        ({"not_in": ["1.2.3", 1.5]}, "1.5 is a number among texts"),
+    ],
+)
+def test_a_slip_is_refused_in_a_file_but_not_in_an_import(conditions, message):
+    definition = checked(target={"x": conditions})
+    with pytest.raises(InvalidArgument, match=message):
+        validate_definition(definition, is_by_hand=True)
+
+
 def test_a_number_names_the_user_with_its_digits():
     experiment = Experiment("e", checked(target={"user": {"not_in": [101, "bob"]}}))
     assert [experiment.assign(user, {}).reason for user in ("101", "102")] == ["target", "split"]
