@@ -1,14 +1,30 @@
-"""Separates the options of a command line from keys and values that merely begin with a dash."""
+"""Separates the options of a command line from keys and values that merely begin with a dash, and reads the
+arguments that stand for a file or for stdin."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
+import sys
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, TypeVar
 
 import click
 
+F = TypeVar("F", bound=Callable[..., Any])
+
 _OPTION = re.compile(r"--[A-Za-z][\w-]*(=.*)?|-[A-Za-z][A-Za-z-]*(=.*)?", re.DOTALL)
 """Matches what looks like an option, even a misspelt one, but not negative numbers, PEM blocks or YAML."""
+
+
+class AfterDashes(str):
+    """An argument that followed "--". Scripts put the text of others there."""
+
+    __slots__ = ()
+
+
+def as_typed(word: str) -> str:
+    """The type of a click argument that may be `AfterDashes`, which click would turn into a plain str."""
+    return word
 
 
 def options_first(arguments: Sequence[str], parameters: Iterable[click.Parameter]) -> list[str]:
@@ -21,7 +37,7 @@ def options_first(arguments: Sequence[str], parameters: Iterable[click.Parameter
     words = iter(arguments)
     for word in words:
         if word == "--":
-            rest += words
+            rest += map(AfterDashes, words)
         elif not _is_option(word, options):
             rest.append(word)
         else:
@@ -57,8 +73,8 @@ def repeated(arguments: Sequence[str], parameters: Iterable[click.Parameter]) ->
     return [option for option, given in values.items() if len(given) > 1 and not option.multiple]
 
 
-def misplaced_command_warning(arguments: Sequence[str], parameters: Sequence[click.Parameter]) -> str | None:
-    """Returns a warning if kvctl would take a word for itself that was probably meant for CMD, else None.
+def misplaced_command(arguments: Sequence[str], parameters: Sequence[click.Parameter]) -> str | None:
+    """Returns the problem if kvctl would take a word for itself that was probably meant for CMD, else None.
 
     This concerns commands like `lock NAME -- CMD...`, when "--" is missing or comes too early."""
     leading = [each for each in parameters if isinstance(each, click.Argument)]
@@ -68,17 +84,56 @@ def misplaced_command_warning(arguments: Sequence[str], parameters: Sequence[cli
     words = iter(arguments)
     for word in words:
         if word == "--":
-            # No warning if the next word begins with a dash: such a name or value has to follow "--".
+            # It is fine if the next word begins with a dash: such a name or value has to follow "--".
             if 0 < count < len(leading) and not next(words, "-").startswith("-"):
-                return f"the first word after -- is taken as {leading[count].human_readable_name}, not as CMD"
+                return f"{leading[count].human_readable_name} is missing: put it before --, and CMD after it"
             return None
         if not _is_option(word, options):
             count += 1
         elif count > len(leading):
-            return f"{word.partition('=')[0]} is taken as an option of kvctl, not of CMD: put -- before CMD"
+            return f"{word.partition('=')[0]} may be an option of kvctl or of CMD: put -- before CMD"
         elif _consumes_next_word(word, options):
             next(words, None)
     return None
+
+
+def value_argument(*, required: bool = True) -> Callable[[F], F]:
+    """Adds VALUE to a command, with the options that `value_of` takes."""
+    value = click.argument("value", type=as_typed, required=required)
+    text = click.option("--text", "is_text", is_flag=True, help='VALUE is text, even "-" or "@x".')
+    file = click.option("--file", "is_file", is_flag=True, help='VALUE is "-" or a file, with or without @.')
+    return lambda function: value(text(file(function)))
+
+
+def value_of(argument: str, *, is_text: bool = False, is_file: bool = False) -> bytes:
+    """Returns the bytes of a VALUE argument: its text, stdin for "-", or a file's content for "@file"."""
+    if is_text and is_file:
+        raise click.UsageError("give either --text or --file")
+    if is_file:
+        return content_of(argument.removeprefix("@"))
+    if not is_text and (argument == "-" or argument.startswith("@")):
+        if isinstance(argument, AfterDashes):
+            raise click.UsageError('after --, a VALUE that is "-" or begins with @ needs --text or --file')
+        if argument == "-":
+            return content_of(argument)
+        if not argument.startswith("@@"):
+            return _read(argument[1:], f"VALUE {argument}")
+        argument = argument[1:]
+    return argument.encode("utf-8", "surrogateescape")
+
+
+def content_of(file: str) -> bytes:
+    """Returns the bytes of a FILE argument, or stdin for "-"."""
+    return _read(None, "stdin") if file == "-" else _read(file, file)
+
+
+def _read(path: str | None, shown: str) -> bytes:
+    from kvstore.base.user_files import read_all, read_file
+
+    try:
+        return read_all(sys.stdin.buffer, shown) if path is None else read_file(path)
+    except OSError as error:
+        raise click.UsageError(f"{shown}: {error.strerror or error}") from error
 
 
 def _by_name(parameters: Iterable[click.Parameter]) -> dict[str, click.Option]:

@@ -12,7 +12,7 @@ import click
 from click.core import ParameterSource
 
 from kvstore.cli import exit_codes, failures, output
-from kvstore.cli.arguments import misplaced_command_warning, options_first, repeated
+from kvstore.cli.arguments import misplaced_command, options_first, repeated
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.output import FORMS
 from kvstore.errors import KvError
@@ -178,8 +178,8 @@ class Command(click.Command):
         parameters = self.get_params(context)
         ordered = options_first(args, parameters)
         _check_repeats(context, ordered)
-        if not context.resilient_parsing and (warning := misplaced_command_warning(args, parameters)):
-            output.warn(warning)
+        if not context.resilient_parsing and (problem := misplaced_command(args, parameters)):
+            raise click.UsageError(problem, context)
         top_name = self.name if self.name and context.parent is context.find_root() else ""
         try:
             rest = super().parse_args(context, ordered)

@@ -302,24 +302,33 @@ def test_a_repetition_names_a_drained_queue_and_deletes_it_on_request(cluster, s
     assert_equal(old, new)
 
 
-def test_functions_events_and_deadlines_of_fields_are_named(cluster, server, old, new, monkeypatch):
+def test_functions_and_events_are_named(cluster, server, old, new):
     old("FUNCTION", "LOAD", "#!lua name=billing\nredis.register_function('f', function() end)")
     old("CONFIG", "SET", "notify-keyspace-events", "Ex")
-    old("HSET", "session", "user", "ann", "code", 1)
+    stderr = import_(cluster, server.url).stderr
+    for text in ("libraries: billing", "notify-keyspace-events xE"):
+        assert text in stderr
+
+
+@pytest.mark.parametrize("field_count", [1, 5000])
+@pytest.mark.parametrize(("ttl_ms", "reason"), [(5, "a field has a deadline"), (-2, "it changed")])
+def test_a_hash_in_which_a_field_expires_is_left_out(
+    cluster, server, old, new, monkeypatch, field_count, ttl_ms, reason
+):
+    old("HSET", "session", *(word for number in range(field_count) for word in (number, "v")), "code", 1)
     old("HSET", "plain", "user", "ann")
     exchange = Source.exchange
 
     def as_redis_7_4(self, commands):
         return [
-            [5 if field == b"code" else -1 for field in words[4:]] if words[0] == b"HPTTL" else reply
+            [ttl_ms if field == b"code" else -1 for field in words[4:]] if words[0] == b"HPTTL" else reply
             for words, reply in zip(commands, exchange(self, commands), strict=True)
         ]
 
     monkeypatch.setattr(Source, "exchange", as_redis_7_4)
-    before_the_comparison(monkeypatch, old, "HDEL session code")
-    stderr = import_(cluster, server.url).stderr
-    for text in ("libraries: billing", "notify-keyspace-events xE", "key session: its fields", "in 1 hash"):
-        assert text in stderr
+    done = import_(cluster, server.url, exit_code=1)
+    assert f"key session: {reason}" in done.stderr
+    assert new("KEYS", "*") == [b"plain"]
 
 
 def test_commands_that_we_lack_are_named(cluster, server, old, new):

@@ -11,6 +11,7 @@ from kvstore.cli.keys import json_input
 from kvstore.errors import InvalidArgument
 
 _START: Final = re.compile(rb'\s*\{\s*"(header|kvs|count|more)"')
+_NO_VALUES: Final = 'no key has a value: leave out --keys-only, or give one key "value": "" if all are empty'
 
 
 class DumpedKey(msgspec.Struct, frozen=True):
@@ -72,10 +73,10 @@ def read(start: bytes, rest: IO[bytes]) -> Dump:
                 f"it counts {answer.count} keys and has none: leave out --count-only and filters"
             )
         if len(kvs) > 1 and all(each.value is None for each in kvs):
-            raise InvalidArgument(
-                'no key has a value: leave out --keys-only, or give one key "value": "" if all are empty'
-            )
+            raise InvalidArgument(_NO_VALUES)
     found = [each for answer in answers for each in answer.kvs or ()]
+    if all(each.value is None for each in found) and not all(each.lease for each in found):
+        raise InvalidArgument(_NO_VALUES)
     found.sort(key=lambda each: each.mod_revision)
     revisions = [each.header.revision for each in answers if each.header]
     revision = max([0, *revisions, *(each.mod_revision for each in found[-1:])])

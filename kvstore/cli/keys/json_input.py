@@ -33,8 +33,7 @@ class _Transcoder(RawIOBase):
     """It passes on bad UTF-8 and lone surrogates, so that only their line is refused."""
 
     def __init__(self, head: bytes, rest: IO[bytes]) -> None:
-        # A damaged file may begin with zeros, which would look like UTF-32.
-        self._encoding = json.detect_encoding(head) if any(head[:4]) else "utf-8"
+        self._encoding = json.detect_encoding(head)
         self._errors = "surrogateescape" if self._encoding.startswith("utf-8") else "surrogatepass"
         self._decoder = codecs.getincrementaldecoder(self._encoding)(self._errors)
         self._rest = rest

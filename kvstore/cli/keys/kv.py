@@ -5,12 +5,12 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from itertools import chain
-from pathlib import Path
 from typing import Any
 
 import click
 
 from kvstore.cli import exit_codes, output
+from kvstore.cli.arguments import value_argument, value_of
 from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import READ_BACK, Failure, Quiet
 from kvstore.cli.global_settings import DURATION, Settings
@@ -25,30 +25,6 @@ _consistency_option = click.option(
 )
 
 
-def value_of(argument: str) -> bytes:
-    """Returns the bytes of a VALUE argument: its text, stdin for "-", or a file's content for "@file"."""
-    if argument == "-":
-        try:
-            return sys.stdin.buffer.read()
-        except OSError as error:
-            raise click.UsageError(f"stdin: {error.strerror or error}") from error
-    if argument.startswith("@@"):
-        return key_of(argument[1:])
-    return _read(argument[1:], f"VALUE {argument}") if argument.startswith("@") else key_of(argument)
-
-
-def content_of(file: str) -> bytes:
-    """Returns the bytes of a FILE argument, or stdin for "-"."""
-    return value_of(file) if file == "-" else _read(file, file)
-
-
-def _read(path: str, shown: str) -> bytes:
-    try:
-        return Path(path).read_bytes()
-    except OSError as error:
-        raise click.UsageError(f"{shown}: {error.strerror}") from error
-
-
 def key_of(argument: str) -> bytes:
     """Returns the original bytes of a command-line argument, even if they are not UTF-8."""
     return argument.encode("utf-8", "surrogateescape")
@@ -56,7 +32,7 @@ def key_of(argument: str) -> bytes:
 
 @click.command(cls=Command, is_write=True, if_unknown=READ_BACK)
 @click.argument("key")
-@click.argument("value")
+@value_argument()
 @click.option(
     "--if-revision", type=click.IntRange(0), metavar="N", help="Only if N is the key's revision (0: absent)."
 )
@@ -69,6 +45,8 @@ def put(
     settings: Settings,
     key: str,
     value: str,
+    is_text: bool,
+    is_file: bool,
     ttl: float | None,
     lease: str | None,
     if_revision: int | None,
@@ -77,7 +55,7 @@ def put(
     prev: bool,
 ) -> None:
     """Write VALUE under KEY. VALUE is the text itself, "-" for stdin, or @FILE for a file's bytes
-    ("@@x" is the text "@x").
+    ("@@x" is the text "@x"). After --, a VALUE of these forms needs --text or --file.
 
     Prints nothing, except the previous value with --prev; -o json prints the new revision and version. If a
     condition does not hold, nothing is changed and the exit code is 4.
@@ -86,6 +64,7 @@ def put(
     Examples:
       kvctl put user/1 ann
       kvctl put config @app.yaml --content-type application/yaml
+      kvctl put --text -- comment/7 "$TEXT"
       kvctl put lock me --if-absent || echo taken
       kvctl put user/1 bob --if-revision 7
       kvctl put session/42 ann --ttl 30m
@@ -93,7 +72,7 @@ def put(
     """
     if if_revision is not None and if_absent:
         raise click.UsageError("give either --if-revision or --if-absent")
-    content = value_of(value)
+    content = value_of(value, is_text=is_text, is_file=is_file)
     with settings.client() as client:
         result = client.put(
             key_of(key),
@@ -149,10 +128,17 @@ def get(
 @click.argument("key", required=False)
 @click.option("--if-revision", type=click.IntRange(1), metavar="N", help="Only if N is the key's revision.")
 @click.option("--prev", is_flag=True, help="Print the previous value.")
-@click.option("--prefix", metavar="PREFIX", help='All keys that begin with PREFIX ("" is every key).')
-@click.option("-y", "--yes", is_flag=True, help="Do not ask before a --prefix delete.")
+@click.option("--prefix", metavar="PREFIX", help="All keys that begin with PREFIX.")
+@click.option("--all", "is_all", is_flag=True, help="Every key.")
+@click.option("-y", "--yes", is_flag=True, help="With --prefix or --all: do not ask.")
 def delete(
-    settings: Settings, key: str | None, if_revision: int | None, prev: bool, prefix: str | None, yes: bool
+    settings: Settings,
+    key: str | None,
+    if_revision: int | None,
+    prev: bool,
+    prefix: str | None,
+    is_all: bool,
+    yes: bool,
 ) -> None:
     """Delete KEY. A missing key is not an error: -o json shows how many keys were deleted.
 
@@ -162,14 +148,15 @@ def delete(
       kvctl del user/1 --if-revision 7
       kvctl del --prefix session/ --yes
     """
-    if (key is None) == (prefix is None):
-        raise click.UsageError("give either a KEY or --prefix")
-    if prefix is not None:
+    if prefix == "" and not is_all:
+        raise click.UsageError("--prefix is empty: to delete every key, give --all")
+    if [key is not None, bool(prefix), is_all].count(True) != 1:
+        raise click.UsageError("give either a KEY or --prefix, or --all")
+    if key is None:
         if prev or if_revision is not None:
             raise click.UsageError("--prev and --if-revision are for a single KEY")
-        _delete_range(settings, key_of(prefix), yes)
+        _delete_range(settings, key_of(prefix or ""), yes)
         return
-    assert key is not None
     with settings.client() as client:
         result = client.delete(key_of(key), if_revision=if_revision, prev=prev)
     _report(settings, {"deleted": result.deleted, "revision": result.revision}, result.prev, has_prev=prev)
@@ -230,7 +217,7 @@ def ls(
     revision, but different shards may be read at different times.
 
     \b
-    Output: table shortens values; json and jsonl have them in full; raw prints only the keys, one per line.
+    Output: table shortens values; json and jsonl have them in full, with ttl_ms; raw prints only the keys.
 
     \b
     Examples:
@@ -258,7 +245,8 @@ def ls(
             return
         form = settings.form()
         is_bare = keys_only or form == "raw"
-        items = client.scan(**bounds, limit=limit, keys_only=is_bare, reverse=reverse)
+        with_ttl = not is_bare and form != "table"
+        items = client.scan(**bounds, limit=limit, keys_only=is_bare, with_ttl=with_ttl, reverse=reverse)
         # Fetch the first page before printing anything, so that a failure leaves no partial output.
         first = next(items, None)
         _list(form, chain([] if first is None else [first], items), keys_only)

@@ -13,10 +13,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli import exit_codes, output
+from kvstore.cli.arguments import value_argument, value_of
 from kvstore.cli.command import Command, require_unix, warn_unused
 from kvstore.cli.failures import Failure, Quiet
 from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
-from kvstore.cli.keys.kv import key_of, value_of
+from kvstore.cli.keys.kv import key_of
 from kvstore.cli.processes.child import TERMINATING, graceful_termination, run_while_held
 from kvstore.cli.waiting import INTERVAL_S, show_status
 from kvstore.client.coordination import ClaimQueue
@@ -123,7 +124,7 @@ def lock(
 
 @click.command(cls=Command)
 @click.argument("name")
-@click.argument("value", required=False)
+@value_argument(required=False)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED, metavar="[-- CMD...]")
 @click.option("--observe", is_flag=True, help="Print the leader of NAME, now and after every change.")
 @_TTL
@@ -133,6 +134,8 @@ def elect(
     settings: Settings,
     name: str,
     value: str | None,
+    is_text: bool,
+    is_file: bool,
     command: tuple[str, ...],
     observe: bool,
     ttl: float,
@@ -166,7 +169,7 @@ def elect(
         return
     if command:
         require_unix("kvctl elect with a command")
-    candidate = value_of(value)
+    candidate = value_of(value, is_text=is_text, is_file=is_file)
     with graceful_termination(), settings.client(is_long=True) as client, ExitStack() as holding:
         with _showing_queue(settings, client, ClaimQueue.election(_as_utf8(name)), name):
             held = holding.enter_context(client.elect(_as_utf8(name), candidate, ttl=ttl, wait=wait))

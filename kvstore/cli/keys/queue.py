@@ -11,10 +11,11 @@ from typing import Any, TypeVar
 import click
 
 from kvstore.cli import exit_codes, output
+from kvstore.cli.arguments import value_argument, value_of
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import DURATION, DURATION_OR_ZERO, Settings
-from kvstore.cli.keys.kv import key_of, value_of
+from kvstore.cli.keys.kv import key_of
 from kvstore.client.clock import claim_s
 from kvstore.client.queue_takes import Taking
 from kvstore.client.queues import Listed, QueueCalls
@@ -39,18 +40,19 @@ queue = LazyGroup("queue", help=_HELP, no_args_is_help=True)
 
 @queue.command("put", is_write=True, short_help="Append an item and print its id.")
 @click.argument("name")
-@click.argument("value")
+@value_argument()
 @click.option("--delay", type=DURATION_OR_ZERO, default="0", help="No take gets the item for this long.")
-def put(settings: Settings, name: str, value: str, delay: float) -> None:
+def put(settings: Settings, name: str, value: str, is_text: bool, is_file: bool, delay: float) -> None:
     """Append VALUE to the queue NAME, and print the item's id. VALUE is the text itself, "-" for stdin, or
-    @FILE for a file's bytes.
+    @FILE for a file's bytes. After --, a VALUE of these forms needs --text or --file.
 
     \b
     Examples:
       kvctl queue put mail ann@example.org
       echo hello | kvctl queue put mail - -o json
     """
-    item_id = _call(settings, QueueCalls(key_of(name)).put(value_of(value), delay))
+    content = value_of(value, is_text=is_text, is_file=is_file)
+    item_id = _call(settings, QueueCalls(key_of(name)).put(content, delay))
     settings.show_value(item_id, {"id": item_id})
 
 

@@ -11,10 +11,11 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from kvstore.cli import exit_codes, output
+from kvstore.cli.arguments import content_of, value_of
 from kvstore.cli.command import Command
 from kvstore.cli.failures import READ_BACK, Quiet
-from kvstore.cli.global_settings import DURATION, Settings, text_of
-from kvstore.cli.keys.kv import content_of, item_fields, key_of, value_of
+from kvstore.cli.global_settings import DURATION, Settings
+from kvstore.cli.keys.kv import item_fields, key_of
 from kvstore.client import op
 from kvstore.client.item import Item
 from kvstore.client.op import Operation
@@ -87,7 +88,7 @@ def txn(
     if source is not None:
         if compares or then or otherwise:
             raise click.UsageError("give either a document, or --if, --then and --else")
-        parts = _of_document(value_of(source) if source.startswith("@") else content_of(source))
+        parts = _of_document(content_of(source.removeprefix("@")))
     else:
         if not compares and not then:
             raise click.UsageError("give --if and --then, or a document: -, @FILE")
@@ -168,7 +169,7 @@ def _of_document(content: bytes) -> _Parts:
     from kvstore.base.encoding.txn_bodies import EXPECTED, Txn, tests_of
 
     try:
-        found = decoded(msgspec.json.Decoder(Txn), text_of(content).encode(), EXPECTED, "the document")
+        found = decoded(msgspec.json.Decoder(Txn), content, EXPECTED, "the document")
         return (
             [_document_compare(each) for each in tests_of(found)],
             [_document_op(each, f"$.then[{number}]") for number, each in enumerate(found.then)],

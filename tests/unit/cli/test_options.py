@@ -41,15 +41,25 @@ def test_a_second_value_of_an_option_is_refused(
             ("backup restore --abort --rate 1", "--rate has no effect"),
             ("-o json user add ann", "--output has no effect"),
             ("shard ls --leader n9", "there is no node n9"),
-            ("import --from-line 7", "beyond the input"),
-            ("lock job true -q", "-q is taken as an option of kvctl"),
-            ("elect boss -- echo true", "is taken as VALUE"),
         ],
-        6,
+        5,
     ),
 )
 def test_what_does_not_do_what_it_seems_to_gets_a_warning(run: Run, typed: str, warning: str) -> None:
     assert warning in run(*typed.split()).stderr
+
+
+@pytest.mark.parametrize(
+    ("typed", "problem"),
+    [
+        ("import --from-line 7", "beyond the input"),
+        ("lock job true -q", "-q may be an option of kvctl or of CMD: put -- before CMD"),
+        ("elect boss -- echo true", "VALUE is missing"),
+    ],
+)
+def test_what_would_do_something_else_than_it_seems_to_is_refused(run: Run, typed: str, problem: str) -> None:
+    refused = run(*typed.split())
+    assert (refused.exit_code, problem in refused.stderr) == (2, True)
 
 
 @pytest.mark.parametrize(

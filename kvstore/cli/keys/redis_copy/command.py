@@ -148,7 +148,11 @@ def _copy(settings: Settings, source: Readable, target: Database, pruning: Pruni
                 for names in names_of(source):
                     copier.copy(names)
             settings.tell(copied.text())
-            _warn_of_losses(copier)
+            if copier.vanished_count:
+                output.warn(
+                    f"of the source's keys, {copier.vanished_count:,} vanished before they were copied. That "
+                    "is normal if keys expire. Otherwise stop the programs that write, and repeat the command"
+                )
             comparer = Comparer(copier)
             with Progress("compared", is_quiet=settings.is_quiet) as compared:
                 comparer.run(differences, compared)
@@ -162,16 +166,3 @@ def _copy(settings: Settings, source: Readable, target: Database, pruning: Pruni
     if copier.left_out_count:
         raise Failure(f"{copier.left_out_count} key(s) were left out, and {copied.keys:,} {verb}ed")
     settings.tell(f"compared {compared.keys:,} key(s): the target has all, with their values and deadlines")
-
-
-def _warn_of_losses(copier: Copier) -> None:
-    if copier.vanished_count:
-        output.warn(
-            f"of the source's keys, {copier.vanished_count:,} vanished before they were copied. That is "
-            "normal if keys expire. Otherwise stop the programs that write, and repeat the command"
-        )
-    if copier.expiring_hashes:
-        output.warn(
-            "deadlines of single fields (HEXPIRE) are not copied: such fields stay for ever in "
-            f"{len(copier.expiring_hashes):,} hash(es)"
-        )

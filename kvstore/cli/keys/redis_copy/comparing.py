@@ -85,23 +85,8 @@ class Comparer:
             return "the target lacks it"
         if kind != copied_kind:
             return "its type differs"
-        if kind == b"hash" and hash(name) in self._copier.expiring_hashes:
-            is_equal = self._has_all_fields(name)
-        elif kind == b"stream" and isinstance(self._target.exchange([[b"XINFO", b"GROUPS", name]])[0], Error):
-            # A cluster below feature level 3 has no consumer groups, so compare only the stream's entries.
-            is_equal = _are_equal(kind, *(elements.entries_of(side, name) for side in sides))
-        else:
-            is_equal = _are_equal(kind, *(elements.reader(side, kind, name)() for side in sides))
+        is_equal = _are_equal(kind, *(elements.reader(side, kind, name)() for side in sides))
         return None if is_equal else "its value differs"
-
-    def _has_all_fields(self, name: bytes) -> bool:
-        """Whether the target's hash has all fields of the source's. It may have more, because fields that
-        expire at the source stay in the copy."""
-        return all(
-            elements.ask(self._target, b"HMGET", name, *(field for field, _ in piece))
-            == [value for _, value in piece]
-            for piece in elements.pieces(elements.reader(self._source, b"hash", name)())
-        )
 
     def _deadline_difference(self, name: bytes, *, may_correct: bool = True) -> str | None:
         began_at = time.monotonic()

@@ -10,7 +10,6 @@ from __future__ import annotations
 import time
 
 from kvstore.cli import output
-from kvstore.cli.keys.comparison import NAMED_MAX
 from kvstore.cli.keys.redis_copy import elements
 from kvstore.cli.keys.redis_copy.connection import Error, Unavailable, Words
 from kvstore.cli.keys.redis_copy.database import TEMPORARY_MS, Database, temporary_name
@@ -35,9 +34,6 @@ class Copier:
         self.left_out: list[dict[str, str]] = []
         self.left_out_hashes: set[int] = set()
         """The `hash` of each name that was left out. The names themselves may be very long."""
-        self.expiring_hashes: set[int] = set()
-        """The `hash` of the name of each key in which single fields have deadlines, as they can from Redis
-        7.4 on."""
         [reply] = source.exchange([[b"HPTTL", temporary_name(), b"FIELDS", b"1", b""]])
         self._has_field_deadlines = not (isinstance(reply, Error) and reply.code == "ERR")
 
@@ -59,7 +55,8 @@ class Copier:
         """Copies small keys in one pipeline, and returns the names of those that must be copied one by one
         after all."""
         found = elements.read_whole(self.source, keys)
-        self._note_field_deadlines({key: each.elements for key, each in found.items()})
+        for key in self._obstacles({key: each.elements for key, each in found.items()}):
+            del found[key]
         sizes = {key.name: _bytes_of(each.elements) for key, each in found.items()}
         transactions = [_replacement(key, *each) for key, each in found.items()]
         for name, result in zip(list(sizes), self.target.run(transactions), strict=True):
@@ -68,19 +65,23 @@ class Copier:
         self._progress.add(len(sizes), sum(sizes.values()))
         return [key.name for key in keys if key.name not in sizes]
 
-    def _note_field_deadlines(self, found: dict[Key, list[Element]]) -> None:
-        asked = [
-            [b"HPTTL", key.name, b"FIELDS", b"%d" % len(pairs), *(field for field, _ in pairs)]
+    def _obstacles(self, found: dict[Key, list[Element]]) -> dict[Key, Changed | LeftOut]:
+        """Finds the hashes in which a field may have a deadline, as it can from Redis 7.4 on. In a copy, that
+        field would stay for ever."""
+        asked = {
+            key: [b"HPTTL", key.name, b"FIELDS", b"%d" % len(pairs), *(field for field, _ in pairs)]
             for key, pairs in found.items()
-            if self._has_field_deadlines
-            and key.kind == b"hash"
-            and hash(key.name) not in self.expiring_hashes
-        ]
-        for (_, name, *_), ttls in zip(asked, self.source.exchange(asked), strict=True):
-            if isinstance(ttls, list) and set(ttls) != {-1}:
-                self.expiring_hashes.add(hash(name))
-                if len(self.expiring_hashes) <= NAMED_MAX:
-                    self._progress.say(f"key {output.printable(name, 200)}: its fields lose their deadlines")
+            if self._has_field_deadlines and key.kind == b"hash"
+        }
+        obstacles = dict[Key, Changed | LeftOut]()
+        for key, ttls in zip(asked, self.source.exchange(list(asked.values())), strict=True):
+            if isinstance(ttls, Error):
+                obstacles[key] = LeftOut(f"the deadlines of its fields cannot be read: {ttls.text}")
+            elif max(ttls) >= 0:
+                obstacles[key] = LeftOut("a field has a deadline: HPERSIST it, or make it a key of its own")
+            elif ABSENT in ttls:
+                obstacles[key] = Changed()
+        return obstacles
 
     def _copy_alone(self, name: bytes) -> None:
         for _ in range(COPIES_MAX):
@@ -128,7 +129,8 @@ class Copier:
         read = elements.reader(self.source, kind, name)
         count = difference = 0
         for piece in elements.pieces(read(), piece_bytes):
-            self._note_field_deadlines({key: piece})
+            for obstacle in self._obstacles({key: piece}).values():
+                raise obstacle
             draft.write(elements.writes(kind, draft.name, piece))
             difference += sum(elements.fingerprint(kind, *each) for each in enumerate(piece, count))
             count += len(piece)

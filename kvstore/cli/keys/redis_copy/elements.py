@@ -238,7 +238,7 @@ def _stream(source: Readable, name: bytes, first_facts: Callable[[], dict[bytes,
         yield b"XADD", b"MAXLEN", b"0", b"0-1", b"", b""
     added_count = facts.get(b"entries-added", length)
     deleted_id = facts.get(b"max-deleted-entry-id", b"0-0")
-    # Send XSETID only if it is needed, so that a plain stream can be copied below feature level 3.
+    # Send XSETID only if it is needed, because Redis 6 refuses these options.
     is_plain = length and not groups and facts[b"last-entry"][0] == last_id
     if not is_plain or added_count != length or deleted_id != b"0-0":
         yield b"XSETID", last_id, b"ENTRIESADDED", b"%d" % added_count, b"MAXDELETEDID", deleted_id
@@ -253,11 +253,6 @@ def _stream(source: Readable, name: bytes, first_facts: Callable[[], dict[bytes,
                 b"ENTRIESREAD",
                 b"%d" % read_count,
             )
-
-
-def entries_of(source: Readable, name: bytes) -> Iterator[Element]:
-    rows = _rows(_Pages(source), lambda start, count: [b"XRANGE", name, start, b"+", b"COUNT", count])
-    return ((id_, *fields) for _, (id_, fields) in rows)
 
 
 def _entries_and_claims(

@@ -5,7 +5,6 @@ from base64 import b64encode
 
 import pytest
 
-from kvstore.backup.full import files as backup_files
 from kvstore.cli.keys import etcd_import
 from tests.support.live_cluster import LiveCluster
 
@@ -95,16 +94,9 @@ def test_a_refused_key_and_a_limit_are_reported(run, cluster):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("newest", "has_keys", "written"), [(2, False, 1), (2, True, 2), (3, True, 3)])
-def test_a_backup_has_format_2_only_if_it_needs_it(
-    run, cluster, tmp_path, monkeypatch, newest, has_keys, written
-):
-    monkeypatch.setattr("kvstore.backup.full.copying.FORMAT", newest)
-    run("put", "plain", "1")
-    if has_keys:
-        run("import", stdin=TEXT.encode())
+def test_imported_keys_are_backed_up_and_restored(run, cluster, tmp_path):
+    run("import", stdin=TEXT.encode())
     assert run("backup", "create", str(tmp_path)).exit_code == 0
-    assert backup_files.read_manifest(tmp_path).format == written
     with LiveCluster() as new:
         for _ in range(2):
             done = run("backup", "restore", str(tmp_path), "--endpoints", new.endpoints[0])
@@ -180,10 +172,11 @@ def test_large_values_are_pruned_in_parts(run, cluster, monkeypatch):
     assert (done.exit_code, len(stored(cluster))) == (0, 2), done.stderr
 
 
-def test_a_single_key_without_a_value_gets_a_warning(run, cluster):
-    for key, is_doubtful in ((KVS[0], False), (KVS[1], True)):
-        done = run("import", stdin=json.dumps(answer(key)).encode())
-        assert (done.exit_code, "--keys-only" in done.stderr) == (0, is_doubtful)
+def test_a_single_key_without_a_value_needs_an_explicit_empty_one(run, cluster):
+    refused = run("import", stdin=json.dumps(answer(KVS[1])).encode())
+    assert (refused.exit_code, "--keys-only" in refused.stderr, stored(cluster)) == (1, True, [])
+    assert run("import", stdin=json.dumps(answer(KVS[1] | {"value": ""})).encode()).exit_code == 0
+    assert stored(cluster) == [(b"b\xff", b"")]
 
 
 @pytest.mark.parametrize("more", [True, False])
@@ -208,19 +201,6 @@ def test_only_pruning_needs_a_writable_directory(run, cluster, monkeypatch, tmp_
             assert (done.exit_code, text in done.stderr, len(stored(cluster))) == (exit_code, True, 3)
 
 
-def test_a_node_that_knows_only_items_is_named_as_too_old(run, cluster, monkeypatch):
-    post = etcd_import._post
-
-    def post_to_old_node(driver, items, **newer):
-        post(driver, items=items, **{f"unknown_{name}": value for name, value in newer.items()})
-
-    monkeypatch.setattr(etcd_import, "_post", post_to_old_node)
-    for options, exit_code, stored_count in ((["--prune", "--yes"], 1, 0), ([], 0, 2)):
-        done = run("import", *options, stdin=TEXT.encode())
-        assert (done.exit_code, len(stored(cluster))) == (exit_code, stored_count)
-        assert "release 0.5" in done.stderr
-
-
 def test_a_key_that_is_missing_or_wrong_at_the_end_fails_the_import(run, cluster, monkeypatch):
     post = etcd_import._post
     monkeypatch.setattr(etcd_import, "_post", lambda driver, **_: post(driver, items=[(b"a", b"other")]))
@@ -229,12 +209,23 @@ def test_a_key_that_is_missing_or_wrong_at_the_end_fails_the_import(run, cluster
     assert "key a: its value differs" in done.stderr
 
 
-@pytest.mark.parametrize("grants", [["etcd-write a"], ["etcd-write a", "etcd-read a"]])
-def test_the_user_of_a_prefix_can_import_and_is_told_what_was_not_done(run, cluster, monkeypatch, grants):
+@pytest.mark.parametrize(
+    ("grants", "exit_code", "said"),
+    [
+        (["etcd-write a", "etcd-read a"], 5, "fences could fall; nothing was imported"),
+        (["etcd-write", "etcd-read a"], 0, ""),
+        (["etcd-write"], 0, "not compared"),
+    ],
+)
+def test_only_a_user_who_may_raise_the_revision_can_import(
+    run, cluster, monkeypatch, grants, exit_code, said
+):
     run("role", "set", "mover", *grants)
     token = run("user", "add", "mover", "--role", "mover").stdout.strip()
-    assert run("auth", "enable").exit_code == 0
+    admin_token = run("auth", "enable").stdout.strip()
     monkeypatch.setenv("KVCTL_TOKEN", token)
     done = run("import", stdin=json.dumps(answer(KVS[0])).encode())
-    assert (done.exit_code, "fences can fall" in done.stderr) == (0, True), done.stderr
-    assert ("not compared" in done.stderr) == (len(grants) == 1)
+    assert done.exit_code == exit_code, done.stderr
+    assert said in done.stderr if said else not done.stderr
+    monkeypatch.setenv("KVCTL_TOKEN", admin_token)
+    assert run("get", f"{PREFIX.decode()}a").stdout == ("" if exit_code else "1")

@@ -44,7 +44,7 @@ def test_what_was_exported_comes_back_whole(run: Run, cluster: LiveCluster) -> N
     run("lease", "grant", "90s", "--id", "w7")
     run("put", "c", "here", "--lease", "w7")
     taken = run("export").stdout_bytes
-    run("del", "--prefix", "", "--yes")
+    run("del", "--all", "--yes")
     run("lease", "revoke", "w7")
     assert run("import", stdin=taken).exit_code == 0
     found = {key: (each.value, each.content_type, each.lease) for key, each in cluster.keys.items()}
@@ -150,13 +150,22 @@ def test_an_import_says_how_to_go_on_and_does(run: Run, cluster: LiveCluster, tm
     assert len(cluster.keys) == 2500
 
 
-def test_a_line_without_end_is_not_held_in_memory(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_line_without_end_ends_the_import(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(export, "LINE_BYTES_MAX", 100)
     done = run("import", "-o", "json", stdin=b'{"key": "a", "value": "' + b"x" * 350 + b'"}\n'
                + lines({"key": "b", "value": "1"}))  # fmt: skip
-    assert done.exit_code == 1
-    assert done.stderr.startswith("line 1: ")
-    assert json.loads(done.stdout) == {"imported": 1, "refused": 1}
+    assert (done.exit_code, "line 1 has more than" in done.stderr) == (1, True)
+
+
+def test_keys_that_are_copied_by_ls_keep_their_time_to_live(run: Run, cluster: LiveCluster) -> None:
+    lease = run("lease", "grant", "1h").stdout.strip()
+    for words in (("session", "--ttl", "10m"), ("plain",), ("worker", "--lease", lease)):
+        run("put", words[0], "v", *words[1:])
+    listed = run("ls", "-o", "jsonl").stdout
+    run("del", "--all", "--yes")
+    assert run("import", stdin=listed.encode()).exit_code == 0
+    plain, session, worker = json.loads(run("ls", "-o", "json").stdout)["items"]
+    assert ("ttl_ms" in plain, 0 < session["ttl_ms"] <= 600_000, worker["lease"]) == (False, True, lease)
 
 
 def test_a_file_that_is_not_there_is_wrong_usage(run: Run, cluster: LiveCluster) -> None:

@@ -6,7 +6,7 @@ from io import BytesIO
 
 import pytest
 
-from kvstore.cli.keys import export, item_formats, json_input
+from kvstore.cli.keys import export, json_input
 
 # In UTF-16, some of these contain the byte of a line feed.
 VALUES = {"a": "YQ==", "Łódź": "5 € \u010a\u0a05\u2028 😀", "c/": "", "d": '[{"\n\ufeff'}
@@ -28,7 +28,6 @@ LAYOUTS = {
     "indented objects": text_of(*ITEMS, indent=2),
     "wrapped lines": text_of(*ITEMS, separators=(",\n ", ":")),
     "consul": text_of(CONSUL, indent="\t"),
-    "consul as lines": text_of(*CONSUL),
 }
 
 
@@ -66,6 +65,7 @@ def test_other_input_gets_one_message_and_stores_nothing(run, cluster):
         (LAYOUTS["consul"].encode()[:-9], "incomplete"),
         ('[\n{"key": "é", "value": "s3cret"}]'.encode("latin-1"), "line 2 is not UTF-8"),
         (LAYOUTS["lines"].encode("utf-16")[:-1], "begins as UTF-16"),
+        (bytes(512) + LAYOUTS["lines"].encode(), "begins as UTF-32"),
     ]:
         done = run("import", stdin=content)
         assert (done.exit_code, stored(cluster), found in done.stderr) == (1, {}, True), done.stderr
@@ -74,7 +74,7 @@ def test_other_input_gets_one_message_and_stores_nothing(run, cluster):
 
 
 def test_bad_first_lines_are_named_and_the_rest_is_stored(run, cluster):
-    for first in (b"[INFO] start", b"[1]", b'{"key": "x",', b"\xff", bytes(512)):
+    for first in (b"[INFO] start", b"[1]", b'{"key": "x",', b"\xff"):
         other_encoding = '{"key": "y", "value": "1"}'.encode("utf-16")
         done = run(
             "import", "-o", "json", stdin=b"\n".join((first, other_encoding, LAYOUTS["lines"].encode()))
@@ -95,7 +95,7 @@ def test_so_are_first_lines_that_look_like_the_start_of_another_layout(run, clus
 
 def test_the_items_of_an_array_are_numbered_and_lost_flags_are_reported(run, cluster):
     items = [CONSUL[0], CONSUL[1] | {"flags": 42}, CONSUL[2] | {"value": None}, CONSUL[3] | {"value": "?"}, 7]
-    done = run("import", "--from-line", "2", stdin=text_of(items).encode())
+    done = run("import", "--from-line", "2", "--format", "consul", stdin=text_of(items).encode())
     assert (done.exit_code, stored(cluster)) == (1, {key: VALUES[key] for key in ("Łódź", "c/")})
     for said in ("item 4: value: not base64", "item 5: expected an object", "flags of 1 key(s)"):
         assert said in done.stderr
@@ -106,46 +106,40 @@ def items_of(*values, **more):
 
 
 @pytest.mark.parametrize(
-    ("items", "format_", "exit_code", "values", "said"),
+    ("text", "format_", "exit_code", "values", "said"),
     [
-        (items_of("YQ==", "YWJj", ""), None, 0, {"YQ==", "YWJj", ""}, "look like base64"),
-        (items_of("YQ==", "YWJj"), "consul", 0, {"a", "abc"}, ""),
-        (items_of("YQ=="), "kvctl", 0, {"YQ=="}, ""),
-        (items_of("true", "5432"), None, 0, {"true", "5432"}, ""),
-        (items_of("5432", "db.lan", flags=0), None, 1, set(), " 2 does not look like"),
-        (items_of("<redacted>", "YQ==", "YWJj", flags=0), None, 1, {"a", "abc"}, " 1: value: not base64"),
-        (items_of("YQ==", "true", "db.lan", flags=0), None, 1, set(), " 3 does not look like"),
-        (items_of("5432", "db.lan", flags=7), "kvctl", 0, {"5432", "db.lan"}, "flags of 2 key(s)"),
-        (items_of("AAAA", flags=0), None, 0, {"\0\0\0"}, "may be text"),
-        (items_of("YWJj") + items_of("YQ==", flags=0), None, 0, {"YWJj", "a"}, "look like base64"),
-        (items_of("YQ==", flags=0) + items_of("true"), None, 0, {"a", "true"}, ""),
-        (items_of("x") + items_of("YQ==", flags=0), None, 0, {"x", "a"}, ""),
-        (items_of("x") + items_of("true", "db.lan", flags=0), None, 1, {"x"}, " 3 does not look like"),
-        (items_of("YQ==", flags=0) * 3 + items_of("YWJj"), None, 0, {"a", "YWJj"}, "look like base64"),
-        (items_of("x"), "etcd", 1, set(), "cannot read the output of etcdctl"),
+        (text_of(*items_of("YQ==", "YWJj")), None, 0, {"YQ==", "YWJj"}, ""),
+        (text_of(items_of("YQ==", "YWJj")), None, 0, {"YQ==", "YWJj"}, ""),
+        (text_of(*items_of("YQ==", "YWJj")), "consul", 0, {"a", "abc"}, ""),
+        (text_of(items_of("YQ==", "AAAA", flags=0)), None, 0, {"a", "\0\0\0"}, ""),
+        (text_of(items_of("YQ==", "YWJj", "db.lan", flags=0)), None, 1, set(), "item 3 is not base64"),
+        (text_of(items_of("5432", "db.lan", flags=7)), "kvctl", 0, {"5432", "db.lan"}, "flags of 2 key(s)"),
+        (text_of(*items_of("5432", "true", flags=0)), None, 1, set(), "give --format"),
+        (text_of(*items_of("YQ==", "Yg==", flags=0)), None, 1, set(), "give --format"),
+        (text_of(*items_of("YQ==", flags=0), indent=1), None, 1, set(), "give --format"),
+        (text_of(*items_of("x"), *items_of("YQ==", flags=0)), None, 1, {"x"}, "line 2: it has `flags`"),
+        (text_of(*items_of("YQ==", flags=0)), "consul", 0, {"a"}, ""),
+        (text_of(*items_of("YQ==", flags=0)), "kvctl", 0, {"YQ=="}, ""),
+        (text_of(*items_of("x")), "etcd", 1, set(), "cannot read the output of etcdctl"),
     ],
+    ids=range(13),
 )
-def test_the_beginning_or_an_option_decides_the_format(
-    run, cluster, monkeypatch, items, format_, exit_code, values, said
-):
-    monkeypatch.setattr(item_formats, "BATCH_OPS_MAX", 3)
-    for text in (text_of(*items), text_of(items, indent=1)):
-        done = run("import", *(["--format", format_] if format_ else []), stdin=text.encode())
-        assert (done.exit_code, {*stored(cluster).values()}) == (exit_code, values)
-        assert said in done.stderr if said else not done.stderr
+def test_the_shape_or_an_option_decides_the_format(run, cluster, text, format_, exit_code, values, said):
+    done = run("import", *(["--format", format_] if format_ else []), stdin=text.encode())
+    assert (done.exit_code, {*stored(cluster).values()}) == (exit_code, values)
+    assert said in done.stderr if said else not done.stderr
 
 
 @pytest.mark.parametrize("first", ["", "[\n", '{\n"key"\n'])
 @pytest.mark.parametrize("more", [{}, {"flags": 0}])
 def test_only_a_beginning_is_read_before_the_first_line_is_stored(first, more):
     file = BytesIO((first + text_of(*items_of(*map(str, range(1000, 4000)), **more))).encode())
-    item_formats.choose(None, *export._numbered_items(json_input.start_of(file, 1000), file), 1)
+    next(export._input_of(json_input.start_of(file, 1000), file).items)
     assert len(file.readlines()) > 1900
 
 
 @pytest.mark.parametrize(("from_line", "exit_code", "count"), [("2", 1, 0), ("3", 0, 1)])
 def test_a_skipped_value_that_is_not_base64_stops_no_import(run, cluster, from_line, exit_code, count):
-    items = items_of("true", "a b", "YQ==", flags=0)
-    for text in (text_of(*items), text_of(items, indent=1)):
-        done = run("import", "--from-line", from_line, stdin=text.encode())
-        assert (done.exit_code, len(stored(cluster))) == (exit_code, count)
+    text = text_of(items_of("true", "a b", "YQ==", flags=0))
+    done = run("import", "--from-line", from_line, stdin=text.encode())
+    assert (done.exit_code, len(stored(cluster))) == (exit_code, count)

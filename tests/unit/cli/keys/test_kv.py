@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.live_cluster import LiveCluster, problem
-from tests.support.shares import few
+from tests.support.shares import few, few_rows
 from tests.unit.cli.conftest import Run
 
 
@@ -24,6 +24,64 @@ def test_a_value_can_come_from_stdin_or_a_file(run: Run, tmp_path: Path) -> None
     assert run("get", "a").stdout_bytes == b"from\nstdin\xff"
     assert run("get", "b").stdout_bytes == b"\x00\xff\n"
     assert run("get", "c").stdout_bytes == b"@home"
+
+
+@pytest.mark.parametrize("command", [("put",), ("queue", "put")])
+@pytest.mark.parametrize(
+    ("typed", "value"),
+    few_rows(
+        [
+            ("-- k @.env", None),
+            ("--text -- k @.env", b"@.env"),
+            ("--file -- k @.env", b"secret"),
+            ("k -- -", None),
+            ("-- k @@x", None),
+            ("--text --file k x", None),
+            ("--text -- k -", b"-"),
+            ("k @@x --text", b"@@x"),
+            ("--file -- k -", b"piped"),
+            ("k --file .env", b"secret"),
+            ("k @.env --", b"secret"),
+            ("-- k a@b", b"a@b"),
+        ],
+        3,
+    ),
+)
+def test_after_two_dashes_a_value_is_a_file_only_on_request(
+    run: Run, tmp_path: Path, monkeypatch, command, typed, value
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / ".env").write_text("secret")
+    done = run(*command, *typed.split(), stdin=b"piped")
+    assert (done.exit_code, "--text or --file" in done.stderr) == ((0, False) if value else (2, True))
+    found = run("get", "k") if command == ("put",) else run("queue", "peek", "k", "-o", "raw")
+    assert found.stdout_bytes.strip() == (value or b"")
+
+
+@pytest.mark.parametrize(
+    "typed", few(["put k @/dev/zero", "limit apply /dev/zero", "txn /dev/zero", "cert show /dev/zero"], 1)
+)
+def test_a_file_without_end_is_refused(run: Run, typed: str) -> None:
+    refused = run(*typed.split())
+    assert refused.exit_code != 0
+    assert "/dev/zero: a file may have at most 64 MiB" in refused.stderr
+
+
+@pytest.mark.parametrize(
+    ("words", "exit_code"),
+    [
+        (("--prefix", ""), 2),
+        (("--prefix", "a", "--all"), 2),
+        (("a", "--all"), 2),
+        (("--all",), 0),
+        (("--prefix", "", "--all"), 0),
+    ],
+)
+def test_deleting_every_key_needs_a_word_of_its_own(run: Run, cluster: LiveCluster, words, exit_code) -> None:
+    run("put", "a", "1")
+    assert (run("del", *words).exit_code, list(cluster.keys)) == (2, [b"a"])
+    done = run("del", *words, "--yes")
+    assert (done.exit_code, "--all" in done.stderr, bool(cluster.keys)) == (exit_code, *[bool(exit_code)] * 2)
 
 
 def test_a_file_that_is_not_there_is_wrong_usage(run: Run, cluster: LiveCluster) -> None:
