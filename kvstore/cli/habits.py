@@ -20,7 +20,7 @@ _COMMANDS = {
     "getset": ("put KEY VALUE --prev",),
     "getdel": ("del KEY --prev",),
     "unlink": ("del",),
-    "flushdb flushall": ("del --prefix PREFIX",),
+    "flushdb flushall": ("del --all",),
     "decr decrby": ("incr KEY -1",),
     "mset multi": ("txn",),
     "subscribe psubscribe monitor": ("watch",),
@@ -32,6 +32,7 @@ _COMMANDS = {
     "alarm": ("doctor",),
     "move-leader": ("shard transfer",),
     "make-mirror": ("mirror",),
+    "followers": ("change-readers",),
     "flag flags feature feature-flag toggle": ("experiment",),
 }
 COMMANDS = {word: ours for words, ours in _COMMANDS.items() for word in words.split()}

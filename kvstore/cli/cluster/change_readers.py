@@ -15,11 +15,10 @@ from kvstore.client.transport import codec
 
 TIMEOUT_S = 10.0
 ROUTE = "/v1/followers"
-_retire = click.option("--retire", metavar="NAME", help="Forget this reader, which has stopped for good.")
 
 
 @click.command("change-readers", cls=Command)
-@_retire
+@click.option("--retire", metavar="NAME", help="Forget this reader, which has stopped for good.")
 def readers(settings: Settings, retire: str | None) -> None:
     """List the continuous backups and mirrors that follow the cluster, and how far each lags.
 
@@ -31,22 +30,6 @@ def readers(settings: Settings, retire: str | None) -> None:
       kvctl cluster change-readers
       kvctl cluster change-readers --retire offsite
     """
-    _list_or_retire(settings, retire, "change reader")
-
-
-@click.command(cls=Command)
-@_retire
-def followers(settings: Settings, retire: str | None) -> None:
-    """The earlier name of `kvctl cluster change-readers`. It is not about Raft's followers.
-
-    \b
-    Examples:
-      kvctl cluster followers
-    """
-    _list_or_retire(settings, retire, "follower")
-
-
-def _list_or_retire(settings: Settings, retire: str | None, noun: str) -> None:
     with closing(settings.driver(TIMEOUT_S, is_long=False)) as driver:
         if retire is not None:
             target = f"{ROUTE}/{codec.path_segment(codec.key_bytes(retire))}"
@@ -58,6 +41,6 @@ def _list_or_retire(settings: Settings, retire: str | None, noun: str) -> None:
         settings.show(found)
     elif found["followers"]:
         rows = ([each["name"], f"{each['lag_ms'] / 1000:,.1f}s"] for each in found["followers"])
-        output.table([noun.upper(), "LAG"], rows)
+        output.table(["CHANGE READER", "LAG"], rows)
     else:
-        settings.hint(f"the cluster has no {noun}s")
+        settings.hint("the cluster has no change readers")

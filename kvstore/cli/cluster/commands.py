@@ -13,7 +13,6 @@ from kvstore.cli.global_settings import Settings
 from kvstore.types import shard_name
 
 _READERS = ("kvstore.cli.cluster.change_readers:readers", "List or retire continuous backups and mirrors.")
-_FOLLOWERS = ("kvstore.cli.cluster.change_readers:followers", "The earlier name of change-readers.")
 _RECOVER = ("kvstore.cli.cluster.recover:recover", "Recover shards that have lost their majority for good.")
 _RECLAIM = ("kvstore.cli.cluster.reclaim:reclaim", "Free the disk space of deleted keys now.")
 _PROMOTE = ("kvstore.cli.cluster.promote:promote", "Make a standby writable.")
@@ -31,7 +30,6 @@ _SET = ("kvstore.cli.cluster.resize:set_", "Change the number of shards, or the 
     table={
         "change-readers": _READERS,
         "promote": _PROMOTE,
-        "followers": _FOLLOWERS,
         "reclaim": _RECLAIM,
         "recover": _RECOVER,
         "set": _SET,

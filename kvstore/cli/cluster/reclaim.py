@@ -19,7 +19,7 @@ RECLAIM_S = 300.0
 ROUTE = "/v1/cluster/reclaim"
 _SPARED = (
     "kvctl: history is kept, because {} may not have read it. Run this again later, or with --force. If a "
-    "follower is gone for good: kvctl cluster followers --retire NAME"
+    "reader is gone for good: kvctl cluster change-readers --retire NAME"
 )
 _CUT_OFF = (
     "kvctl: history that {} may not have read is deleted, because {}. A mirror that has missed a change "
@@ -54,10 +54,9 @@ def reclaim(settings: Settings, keep_history: bool, force: bool) -> None:
         settings.hint(f"freed {_megabytes(found['freed_bytes'])}")
     else:
         settings.show(found)
-    # Nodes of release 0.4 send neither `spared` nor `cut_off`.
-    if spared := found.get("spared"):
+    if spared := found["spared"]:
         click.echo(_SPARED.format(", ".join(spared)), err=True)
-    if cut_off := found.get("cut_off"):
+    if cut_off := found["cut_off"]:
         click.echo(
             _CUT_OFF.format(", ".join(cut_off), "--force was given" if force else "a disk was full"), err=True
         )

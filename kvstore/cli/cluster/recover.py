@@ -52,16 +52,15 @@ def recover(settings: Settings, dead: tuple[str, ...], avoids_wrong: bool, is_su
     names, is_table = ", ".join(nodes), settings.form() == "table"
     driver = settings.driver(TAKE_S, is_long=False)
     torn: list[dict[str, Any]] = []
-    choice = {"avoid_wrong": True} if avoids_wrong else {}  # Releases before 0.7 refuse the field.
     with closing(driver):
-        plan = _step(driver, "plan", dead=nodes, **choice)
+        plan = _step(driver, "plan", dead=nodes, avoid_wrong=avoids_wrong)
         is_needed = bool(plan["shards"] or plan["unsettled"])
         if is_table:
             _show_plan(plan)
         _warn_of_wrong_copies(plan, avoids_wrong)
         gone = ", ".join(str(shard_name(each["shard"])) for each in plan["shards"] if each["node"] is None)
         if is_sure and is_needed and not gone:
-            _step(driver, "take", dead=nodes, **choice)
+            _step(driver, "take", dead=nodes, avoid_wrong=avoids_wrong)
             torn = rows_of(_step(driver, "settle"), "torn", PATH)
             _step(driver, "open")
     if not is_table:

@@ -305,7 +305,7 @@ class _Cluster:
         return time.monotonic() - begun
 
     def wait_for_other_ports(self, limit_s: float) -> None:
-        """The etcd and Redis ports refuse calls until the new cluster raises its feature level."""
+        """The etcd and Redis ports may refuse calls for a moment after a node is ready."""
         deadline = time.monotonic() + limit_s
         for node, planned in zip(self.nodes, self._plan, strict=True):
             while _is_loading(planned["resp"]) or (

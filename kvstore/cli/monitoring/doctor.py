@@ -162,7 +162,7 @@ def _print(findings: list[Finding], *, has_color: bool) -> None:
 
 def _print_links(matrix: links.Matrix, settings: Settings) -> None:
     if not matrix:
-        settings.tell("no node reports a link: that takes two nodes, and release 0.5")
+        settings.tell("no node reports a link: that takes two nodes")
     if settings.form() != "table":
         rows = [{"from": a, "to": b, "round_trip_ms": ms} for a in matrix for b, ms in matrix[a].items()]
         settings.show_rows("links", rows, ("from", "to", "round_trip_ms"))

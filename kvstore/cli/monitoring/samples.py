@@ -64,7 +64,7 @@ def take(client: Client, settings: Settings, before: ClusterSample | None = None
 
 
 def _relayed(client: Client) -> dict[str, NodeScrape]:
-    """The result is empty if the endpoint's release is before 0.8."""
+    """The metrics of all nodes, as the endpoint has fetched them. Empty if that fails too."""
     asked_s = time.time()  # noqa: TID251 - wall clocks are compared
     try:
         found = decode_status(client.fetch("GET", "/v1/overview/metrics")["nodes"], dict[str, RelayedMetrics])

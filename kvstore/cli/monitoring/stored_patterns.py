@@ -24,8 +24,7 @@ NAMED_MAX: Final = 20
 
 
 def check(client: Client) -> Finding:
-    """Reports the stored patterns that can match no path, and those with a `{name}` placeholder. A
-    placeholder matches any path segment, but older releases took it as literal text."""
+    """Reports the stored patterns that can match no path."""
     problems: dict[str, str] = {}
     """Maps each problem to its remedy."""
 
@@ -44,15 +43,10 @@ def check(client: Client) -> Finding:
     if unmatchable:
         step = "fix them: `kvctl limit apply` and `kvctl gateway token import` explain the errors"
         problems[f"cannot match: {_named(unmatchable)}"] = step
-    if widened := [each for each in tokens if each[1].has_placeholder]:
-        step = "revoke the tokens that should not have access to these routes"
-        problems[f"{{name}} allows any single segment: {_named(widened)}"] = step
-    counting = [each for each in policies if each[1].has_placeholder]
-    notes = [f"{{name}} matches any single segment: {_named(counting)}"] if counting else []
     if problems:
         steps = dict.fromkeys(problems.values())
-        return Finding(CHECK, WARNING, "; ".join([*problems, *notes]), "; ".join(steps))
-    return Finding(CHECK, OK, "; ".join(["all policy and token patterns can match", *notes]))
+        return Finding(CHECK, WARNING, "; ".join(problems), "; ".join(steps))
+    return Finding(CHECK, OK, "all policy and token patterns can match")
 
 
 _Parse = Callable[[str, bytes], tuple[str, tuple[str, ...]]]

@@ -140,7 +140,7 @@ def test_the_documents_of_kvctl(run, command, kind, sample, documents, widening)
 
 
 def test_a_null_that_is_spelled_out_means_the_default(run, cluster):
-    """Released programs send such documents, and tools write such files."""
+    """Programs send such documents, and tools write such files."""
     text = "jwt: {keys: jwks.json, audience: null}\naddress_limit: ~\n"
     assert gateway_file.parse(text, "f", {"KVGATEWAY_ROUTES": "/*=http://users"}).jwt.audience is None
     assert run("experiment", "apply", "-", stdin=b"x: {enabled: true, target: null}").exit_code == 0

@@ -55,7 +55,7 @@ def test_a_wrong_copy_is_warned_of_and_can_be_avoided(run: Run, cluster: LiveClu
     warning = "n1's copy of shard 0 is known to have wrong records: "
     assert warning + "--avoid-wrong" in run("cluster", "recover", "-o", "json").stderr
     assert warning + "no better copy" in run("cluster", "recover", "--avoid-wrong", "--yes").stderr
-    assert [step.get("avoid_wrong") for step in steps.seen[:3]] == [None, True, True]
+    assert [step.get("avoid_wrong") for step in steps.seen[:3]] == [False, True, True]
 
 
 def test_with_yes_it_is_done_and_torn_transactions_are_listed(run: Run, cluster: LiveCluster) -> None:

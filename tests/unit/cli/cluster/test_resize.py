@@ -88,10 +88,3 @@ def test_a_change_that_is_replaced_meanwhile_does_not_count_as_done(run: Run, cl
     cluster.before = lambda seen: answer if seen.method == "GET" else None
     replaced = run("cluster", "set", "--shards", "8", "--wait")
     assert (replaced.exit_code, "a later change has set 4 shards" in replaced.stderr) == (1, True)
-
-
-def test_a_node_of_an_earlier_release_is_named_as_the_reason(run: Run, cluster: LiveCluster) -> None:
-    problem = {"code": "method-not-allowed", "detail": "PATCH is not for /v1/cluster"}
-    cluster.before = lambda seen: Answer(405, problem)
-    refused = run("cluster", "set", "--shards", "8")
-    assert (refused.exit_code, "kvctl cluster upgrade" in refused.stderr) == (1, True)

@@ -1,9 +1,8 @@
 """kvctl cluster verify --trust says when it has decided nothing, and takes a shard that was split."""
 
-from kvstore import levels
-from kvstore.phrases import DISPUTED, WRONG
+from kvstore.phrases import WRONG
 from tests.support.live_cluster import Answer, LiveCluster
-from tests.support.status import CLUSTER, SHARD
+from tests.support.status import SHARD
 from tests.unit.cli.conftest import Run
 
 
@@ -13,7 +12,6 @@ def answer_with(cluster: LiveCluster, shard: int, **found: tuple[str, str | None
         {"node": node, "state": state, "index": None, "detail": why} for node, (state, why) in found.items()
     ]
     answers = {
-        "/v1/cluster": Answer(200, CLUSTER | {"feature_level": levels.WITNESSES}),
         "/v1/shards": Answer(200, {"shards": [SHARD | {"id": 1}, SHARD | {"id": 2}]}),
         f"/v1/shards/{shard}/verify": Answer(200, {"run": 1, "replicas": rows}),
     }
@@ -21,7 +19,12 @@ def answer_with(cluster: LiveCluster, shard: int, **found: tuple[str, str | None
 
 
 def test_a_trusted_replica_that_was_not_compared_is_named(run: Run, cluster: LiveCluster) -> None:
-    answer_with(cluster, 1, n1=("differs", DISPUTED), n2=("unchecked", "its node does not answer"))
+    answer_with(
+        cluster,
+        1,
+        n1=("differs", "no majority of the replicas agrees"),
+        n2=("unchecked", "its node does not answer"),
+    )
     done = run("cluster", "verify", "1", "--trust", "n2")
     assert done.exit_code == 7
     assert "n2 cannot be trusted: its node does not answer" in done.stderr

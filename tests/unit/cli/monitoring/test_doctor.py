@@ -52,7 +52,7 @@ def survey(
     **cluster: Any,
 ) -> ClusterSample:
     rows = [
-        {"id": name, "up": True, "release": "0.2.0"} | (nodes or {}).get(name, {}) for name in ("n1", "n2")
+        {"id": name, "up": True, "release": "0.10.0"} | (nodes or {}).get(name, {}) for name in ("n1", "n2")
     ]
     replicas = [{"node": "n1", "role": "leader"}, {"node": "n2", "role": role}]
     scrapes = {
@@ -62,8 +62,8 @@ def survey(
     return sample_of(0.0, cluster, rows, [{"id": 0, "leader": "n1", "replicas": replicas}], scrapes)
 
 
-def trouble(name: str) -> dict[str, Any]:
-    return {"troubles": [{"node": "n2", "name": name, "detail": "it is so"}]}
+def trouble(name: str, *codes: str, detail: str = "it is so") -> dict[str, Any]:
+    return {"troubles": [{"node": "n2", "name": name, "detail": detail, "codes": list(codes)}]}
 
 
 def findings(before: ClusterSample, now: ClusterSample) -> dict[str, Finding]:
@@ -137,49 +137,50 @@ def test_a_split_that_copies_is_shown_and_is_no_problem() -> None:
 
 
 @pytest.mark.parametrize(
-    ("reason", "cause"),
+    ("wait", "cause"),
     [
-        ("its replica on n2, which is down", {"nodes": {"n2": {"up": False}}}),
-        ("the copy on n2", trouble("disk_space")),
-        ("a leader", {"shards_without_leader": [0]}),
+        ({"code": "nodes", "nodes": ["n2"]}, {"nodes": {"n2": {"up": False}}}),
+        ({"code": "nodes", "nodes": ["n2"]}, trouble("disk_space")),
+        ({"code": "leader"}, {"shards_without_leader": [0]}),
     ],
 )
-def test_a_split_that_waits_for_something_broken_is_stuck(reason: str, cause: dict[str, Any]) -> None:
-    now = survey(waiting=[WAITS + reason], **cause)
-    assert findings(now, now)["splits"][1:3] == (WARNING, f"stuck: {WAITS}{reason}")
+def test_a_split_that_waits_for_something_broken_is_stuck(
+    wait: dict[str, Any], cause: dict[str, Any]
+) -> None:
+    now = survey(waiting=[WAITS + "it"], waiting_for=[wait], **cause)
+    assert findings(now, now)["splits"][1:3] == (WARNING, f"stuck: {WAITS}it")
 
 
 @pytest.mark.parametrize(
-    ("reason", "detail", "verdict"),
+    ("wait", "codes", "verdict"),
     [
-        ("the end of a backup", "", "held back"),
-        ("the copy on n2", "shard 0 cannot be copied to split: the disk has 300 MiB free", "stuck"),
-        ("a change of its members", "no split has advanced for 600 s", "no progress"),
+        ("backup", [], "held back"),
+        ("nodes", ["copy-failed"], "stuck"),
+        ("other", ["splits-stalled"], "no progress"),
     ],
 )
-def test_a_split_that_cannot_go_on_is_a_warning(reason: str, detail: str, verdict: str) -> None:
-    now = survey(waiting=[WAITS + reason], troubles=[{"node": "n2", "name": "placement", "detail": detail}])
+def test_a_split_that_cannot_go_on_is_a_warning(wait: str, codes: list[str], verdict: str) -> None:
+    now = survey(waiting=[WAITS + "it"], waiting_for=[{"code": wait}], **trouble("placement", *codes))
     found = findings(now, now)["splits"]
     assert (found.state, found.found.startswith(verdict)) == (WARNING, True)
 
 
 @pytest.mark.parametrize(
-    ("level", "detail", "verdict", "step"),
+    ("codes", "verdict", "step"),
     [
-        (3, "nearly full: other nodes take the writes", "writes go on", "kvctl cluster reclaim"),
-        (3, "nearly full: only deletes are accepted", "writes are refused", "kvctl cluster reclaim"),
-        (2, "nearly full: only deletes are accepted", "writes are refused", "deleting keys frees little"),
-        (3, "nearly full: only deletes are accepted (0 MiB free)", "writes are refused", "cannot delete"),
+        ([], "writes go on", "kvctl cluster reclaim"),
+        (["only-deletes"], "writes are refused", "kvctl cluster reclaim"),
+        (["only-deletes", "no-space"], "writes are refused", "cannot delete"),
     ],
 )
-def test_the_advice_on_a_full_disk_fits_the_cluster(level: int, detail: str, verdict: str, step: str) -> None:
-    now = survey(feature_level=level, troubles=[{"node": "n2", "name": "disk_space", "detail": detail}])
+def test_the_advice_on_a_full_disk_fits_the_cluster(codes: list[str], verdict: str, step: str) -> None:
+    now = survey(**trouble("disk_space", *codes))
     found = findings(now, now)["disk space"]
     assert (found.found.startswith(verdict), step in found.next) == (True, True)
 
 
 @pytest.mark.parametrize(
-    ("name", "code", "old_words"),
+    ("name", "code", "words"),
     [
         ("restored", "recovering", "shards are being recovered"),
         ("state_hash", "wrong", "its records are not those of a majority"),
@@ -193,17 +194,15 @@ def test_the_advice_on_a_full_disk_fits_the_cluster(level: int, detail: str, ver
         ("certificates", "invalid-certificate", "ca.crt is not valid yet"),
     ],
 )
-def test_advice_follows_the_code_and_only_without_codes_the_words(
-    name: str, code: str, old_words: str
-) -> None:
-    def advice(detail: str, **more: Any) -> list[tuple[str, ...]]:
-        now = survey(feature_level=6, troubles=[{"node": "n2", "name": name, "detail": detail, **more}])
+def test_advice_follows_the_code_and_not_the_words(name: str, code: str, words: str) -> None:
+    def advice(detail: str, *codes: str) -> list[tuple[str, ...]]:
+        now = survey(**trouble(name, *codes, detail=detail))
         return [
             (each.state, each.found.replace(detail, ""), each.next) for each in findings(now, now).values()
         ]
 
-    assert advice("reworded", codes=[code, "of-a-later-release"]) == advice(old_words)
-    assert advice(old_words) != advice(old_words, codes=[]) == advice("reworded")
+    assert advice("reworded", code, "of-a-later-release") == advice(words, code)
+    assert advice(words, code) != advice(words) == advice("reworded")
 
 
 @pytest.mark.parametrize(
@@ -220,7 +219,7 @@ def test_a_split_is_judged_by_its_code(wait: dict[str, Any], verdict: str) -> No
 
 
 def test_a_log_that_waits_for_room_is_not_blamed_on_the_hardware() -> None:
-    now = survey(troubles=[{"node": "n2", "name": "log_disk", "detail": "the disk is full: 9 s old"}])
+    now = survey(**trouble("log_disk", "no-space"))
     assert findings(now, now)["syncs"].next == "see the check `disk space`"
 
 
@@ -277,11 +276,10 @@ def test_a_healthy_cluster_has_nothing_to_do() -> None:
          survey(n2=NodeScrape(Metrics.parse("kv_disk_free_bytes 5e10\n"
                                       "process_open_fds 900\nprocess_max_fds 1000")))),
         ("clocks", WARNING, "n2 is 60 s ahead of n1", survey(clock_s=60.0)),
-        ("versions", WARNING, "0.1.0: n2", survey(nodes={"n2": {"release": "0.1.0"}})),
-        ("versions", WARNING, "level 0", survey(feature_level=0, feature_levels={"n1": 1, "n2": 1})),
+        ("versions", WARNING, "0.9.0: n2", survey(nodes={"n2": {"release": "0.9.0"}})),
+        ("versions", WARNING, "level 8", survey(feature_level=8, feature_levels={"n1": 9, "n2": 9})),
         ("certificates", WARNING, "n2: it is so", survey(**trouble("certificates"))),
-        ("certificates", FAILED, "ca.crt",
-         survey(troubles=[{"node": "n2", "name": "certificates", "detail": "ca.crt has expired"}])),
+        ("certificates", FAILED, "it is so", survey(**trouble("certificates", "invalid-certificate"))),
         ("settings", WARNING, "it is so", survey(**trouble("member"))),
         ("health", WARNING, "it is so", survey(**trouble("of a later release"))),
     ],
@@ -424,7 +422,7 @@ def unchecked(now: ClusterSample) -> set[str]:
 def test_no_check_passes_for_lack_of_answers() -> None:
     by_figures = {"scrubs", "lag", "disk space", "syncs", "processor", "open files", "clocks", "interpreter"}
     assert unchecked(survey(n2=NodeScrape(None, "refused"))) == by_figures
-    silent = survey(feature_level=0, feature_levels={"n1": 1, "n2": None})
+    silent = survey(feature_level=8, feature_levels={"n1": 8, "n2": None})
     assert unchecked(silent) >= {"serving", "replicas", "transactions", "versions", "settings", "health"}
     assert unchecked(survey(shards_without_leader=[0])) == {"replicas"}
     assert unchecked(survey()._replace(nodes=[*survey().nodes, RESERVED])) == set()

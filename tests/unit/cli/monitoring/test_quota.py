@@ -116,17 +116,3 @@ def test_a_backup_brings_its_quotas_even_if_the_keys_exceed_them(run: Run, tmp_p
         assert done.exit_code == 0, done.stderr
         [row] = other.ask("GET", "/v1/quotas")["quotas"]
         assert (row["name"], row["max_keys"], list(other.keys)) == ("logs", 0, [b"logs/1"])
-
-
-@pytest.mark.slow
-def test_a_backup_with_quotas_is_refused_below_their_level_before_it_begins(run: Run, tmp_path: Path) -> None:
-    run("put", "logs/1", "v")
-    run("quota", "set", "logs", "--prefix", "logs/", "--keys", "1")
-    run("backup", "create", str(tmp_path / "with"))
-    run("quota", "rm", "logs")
-    run("backup", "create", str(tmp_path / "without"))
-    with patch("tests.sim.world.cluster.SUPPORTED", 2), LiveCluster() as other:
-        restore = ("--endpoints", other.endpoints[0], "backup", "restore")
-        refused = run_kvctl(*restore, str(tmp_path / "with"))
-        assert (refused.exit_code, "feature level 3" in refused.stderr, list(other.keys)) == (7, True, [])
-        assert run_kvctl(*restore, str(tmp_path / "without")).exit_code == 0

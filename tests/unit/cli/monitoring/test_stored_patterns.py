@@ -20,7 +20,7 @@ def client(cluster):
 
 
 def put_policy(cluster, name, *patterns):
-    """Store a policy as an earlier release did. The API now refuses a pattern that cannot match."""
+    """Store a policy directly, because the API refuses a pattern that cannot match."""
     policy = {"by": "ip", "rate": "1/hour", "endpoints": patterns}
     cluster.fill({f"_limits/{name}".encode(): json.dumps(policy).encode()})
 
@@ -31,7 +31,7 @@ def put_token(client, digit, *patterns):
     )
 
 
-def test_doctor_warns_of_widened_tokens_and_of_patterns_that_cannot_match(client, cluster):
+def test_doctor_warns_of_patterns_that_cannot_match(client, cluster):
     put_policy(cluster, "old", "/users/:id", "/fine")
     put_token(client, "a", "GET /users/{id}", "/fine")
     put_token(client, "b", "TRACE /x")
@@ -39,16 +39,13 @@ def test_doctor_warns_of_widened_tokens_and_of_patterns_that_cannot_match(client
     finding = stored_patterns.check(client)
     assert (finding.state, finding.found) == (
         WARNING,
-        f"cannot match: policy old '/users/:id', token {'b' * 16} 'TRACE /x'; "
-        f"{{name}} allows any single segment: token {'a' * 16} 'GET /users/{{id}}'",
+        f"cannot match: policy old '/users/:id', token {'b' * 16} 'TRACE /x'",
     )
 
 
-def test_doctor_names_a_policy_with_a_placeholder_without_a_warning(client, cluster):
+def test_a_placeholder_can_match(client, cluster):
     put_policy(cluster, "users", "/users/{id}")
-    finding = stored_patterns.check(client)
-    assert finding.state == OK
-    assert "policy users '/users/{id}'" in finding.found
+    assert stored_patterns.check(client).state == OK
 
 
 def test_doctor_does_not_pass_what_it_could_not_read(client, cluster):
