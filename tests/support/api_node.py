@@ -29,7 +29,7 @@ from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.core.wire.peer import Measures
 from kvstore.errors import KvError
 from kvstore.node.backup.change_readers import ChangeReaders
-from kvstore.node.features import SUPPORTED, Features
+from kvstore.node.features import SUPPORTED
 from kvstore.node.health import Check
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings, NodeRecord
@@ -135,9 +135,6 @@ class InstantRouter:
     def level(self) -> int:
         return SUPPORTED
 
-    def may_ask(self, query: type[Query]) -> bool:
-        return True
-
     def clock_of(self, shard: ShardId) -> int | None:
         return self.clock_ms if self.knows_clocks else None
 
@@ -240,10 +237,6 @@ class InstantRouter:
             raise AssertionError(f"the API has let a malformed command through: {error}") from error
         identity, ops = commands.decode(command)
         assert call.identified == (identity is not None or all(map(_is_repeatable, ops)))
-        if identity is not None and call.shard < self.shard_map.founding:
-            assert isinstance(identity.indexes, int), (
-                "a founding shard may be on a node of an earlier release"
-            )
         self.calls.append(("write", call.shard, commands.decode(command)))
         self.deadlines.append(call.deadline)
         self._run(call, lambda: self._apply(call.shard, command))
@@ -737,11 +730,9 @@ def config_of(**sections: Any) -> Config:
 
 def access_on(router: Any, runtime: Any) -> Access:
     """The access state of a node whose copy of the meta shard is up to date."""
-    features = Features()
-    features.rise(features.supported)
     cluster_map = ClusterMap({}, ClusterSettings(3, 8))
     cluster_map.revision = 1
-    return Access(router, runtime, MetaRecords(router, runtime), features, cluster_map)
+    return Access(router, runtime, MetaRecords(router, runtime), cluster_map, lambda: True)
 
 
 class ApiNode:

@@ -42,7 +42,7 @@ def agreed_facts(config: Config) -> dict[str, Any]:
             facts[f"{section}.{name}"] = value
     del facts["history.yields"]  # Each leader decides by its own value.
     if not config.history.bytes:
-        # Data directories store the hash, and some were founded without this setting.
+        # Data directories store the hash, and those from before this setting must keep theirs.
         del facts["history.bytes"]
     return facts
 
