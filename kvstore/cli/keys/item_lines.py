@@ -1,4 +1,6 @@
-"""The line format of `export` and `import`: one key as a JSON object. Consul's form is read too."""
+"""The line format of `export` and `import`: one key as a JSON object. Consul's form is read too.
+
+Errors never quote a value, because it may be a secret."""
 
 from __future__ import annotations
 
@@ -48,11 +50,6 @@ def fields_of(item: Item, lease_ttl_ms: int | None) -> dict[str, Any]:
     if item.lease is not None:
         fields |= {"lease": item.lease, "lease_ttl_ms": lease_ttl_ms}
     return fields
-
-
-def parse(text: bytes) -> Line:
-    """Parses one line. Raises InvalidArgument, whose message never quotes a value: it may be a secret."""
-    return from_fields(fields_in(text))
 
 
 def fields_in(item: Any) -> dict[str, Any]:

@@ -17,8 +17,6 @@ BYTES_MAX: Final = 4 << 30
 """Input other than JSON lines is held in memory."""
 _PIECE_BYTES: Final = 1 << 16
 _BLANK_LINES: Final = 1000
-_LAYOUT_LINES: Final = 1000
-_LAYOUT_BYTES: Final = 1 << 20
 _ARRAY_OR_INDENTED: Final = re.compile(rb'\s*+(\[\s*+[{\]]|\{([^\n]*,)?[ \t\r]*+\n\s*+")')
 _SPACE: Final = re.compile(r"[\s\ufeff]*")
 """Files that were joined may each have a byte order mark."""
@@ -76,34 +74,11 @@ def has_lines(start: bytes) -> bool:
     return _ARRAY_OR_INDENTED.match(start) is None
 
 
-def beginning_of(start: bytes, rest: IO[bytes], line_bytes_max: int) -> bytes:
-    """Returns `start` and some more whole lines."""
-    beginning = bytearray(start)
-    for _ in range(_LAYOUT_LINES):
-        if len(beginning) > _LAYOUT_BYTES or not (line := rest.readline(line_bytes_max)):
-            break
-        beginning += line
-    return bytes(beginning)
-
-
-def is_broken(beginning: bytes) -> bool:
-    """Whether these lines are not JSON, whatever follows them."""
-    try:
-        list(values(beginning))
-    except InvalidArgument as error:
-        cause = error.__context__
-        return not isinstance(cause, json.JSONDecodeError) or cause.pos < len(cause.doc)
-    return False
-
-
-def content_of(start: bytes, rest: IO[bytes], line_bytes_max: int = 0) -> bytearray:
-    """Reads the whole input, or else beyond `BYTES_MAX` and on to the end of that line."""
+def content_of(start: bytes, rest: IO[bytes]) -> bytearray:
+    """Reads the whole input, or else just beyond `BYTES_MAX`."""
     content = bytearray(start)
-    while piece := rest.read(_PIECE_BYTES):
+    while len(content) <= BYTES_MAX and (piece := rest.read(_PIECE_BYTES)):
         content += piece
-        if len(content) > BYTES_MAX:
-            content += rest.readline(line_bytes_max)
-            break
     return content
 
 

@@ -49,7 +49,7 @@ def test_a_copy_that_cannot_be_read_is_listed_too(data: Path) -> None:
 def test_the_export_can_be_imported(data: Path) -> None:
     lines = aside("export", data, "0-1", "a/")
     assert lines == [{"key": "a/1", "value_b64": "/w=="}, {"key": "a/2", "value": "two", "ttl_ms": 5000}]
-    assert [item_lines.parse(json.dumps(each).encode()).put.key for each in lines] == [b"a/1", b"a/2"]
+    assert [item_lines.of_kvctl(each).put.key for each in lines] == [b"a/1", b"a/2"]
     assert [each["key"] for each in aside("export", data, "0-1")] == ["a/1", "a/2", "b/1"]
 
 

@@ -83,14 +83,21 @@ def test_bad_first_lines_are_named_and_the_rest_is_stored(run, cluster):
         assert (json.loads(done.stdout), stored(cluster)) == ({"imported": 4, "refused": 2}, VALUES)
 
 
-def test_so_are_first_lines_that_look_like_the_start_of_another_layout(run, cluster, monkeypatch):
-    monkeypatch.setattr(json_input, "_PIECE_BYTES", 7)
-    for bytes_max in (json_input.BYTES_MAX, 50):
-        monkeypatch.setattr(json_input, "BYTES_MAX", bytes_max)
-        for first in ("[\n", " [\r\n", "[{\n", "[\n{bad\n", "[] x\n", '{\n"key"\n'):
-            done = run("import", "-o", "json", stdin=(first + LAYOUTS["lines"]).encode())
-            assert (done.exit_code, done.stderr[:7], stored(cluster)) == (1, "line 1:", VALUES)
-            assert json.loads(done.stdout) == {"imported": 4, "refused": first.count("\n")}
+def test_lines_behind_the_start_of_another_layout_are_refused_as_a_whole(run, cluster):
+    for first in ("[\n", " [\r\n", "[{\n", "[\n{bad\n", "[] x\n", '{\n"key"\n'):
+        done = run("import", stdin=(first + LAYOUTS["lines"]).encode())
+        assert (done.exit_code, "not JSON" in done.stderr, "line" in done.stderr, stored(cluster)) == (
+            1,
+            True,
+            True,
+            {},
+        )
+
+
+def test_input_that_is_held_in_memory_has_a_limit(run, cluster, monkeypatch):
+    monkeypatch.setattr(json_input, "BYTES_MAX", 50)
+    done = run("import", stdin=LAYOUTS["array"].encode())
+    assert (done.exit_code, "one prefix at a time" in done.stderr, stored(cluster)) == (1, True, {})
 
 
 def test_the_items_of_an_array_are_numbered_and_lost_flags_are_reported(run, cluster):
@@ -130,10 +137,9 @@ def test_the_shape_or_an_option_decides_the_format(run, cluster, text, format_, 
     assert said in done.stderr if said else not done.stderr
 
 
-@pytest.mark.parametrize("first", ["", "[\n", '{\n"key"\n'])
 @pytest.mark.parametrize("more", [{}, {"flags": 0}])
-def test_only_a_beginning_is_read_before_the_first_line_is_stored(first, more):
-    file = BytesIO((first + text_of(*items_of(*map(str, range(1000, 4000)), **more))).encode())
+def test_only_a_beginning_is_read_before_the_first_line_is_stored(more):
+    file = BytesIO(text_of(*items_of(*map(str, range(1000, 4000)), **more)).encode())
     next(export._input_of(json_input.start_of(file, 1000), file).items)
     assert len(file.readlines()) > 1900
 
