@@ -101,10 +101,6 @@ class Pattern:
         return self._shape.split("/")[1:]
 
     @property
-    def has_placeholder(self) -> bool:
-        return any(map(is_placeholder, self.path.split("/")))
-
-    @property
     def problem(self) -> str | None:
         """A sentence that explains why the pattern cannot match the intended requests. None if it can."""
         reason = next(self._problems(), None)

@@ -795,6 +795,8 @@ GROUPS = {
         ("a duration in gateway.yaml", "gateway.settings:DURATION_MS_MAX", "the file is invalid"),
     ),
     "kvctl, files and the Python library": (
+        ("a file for kvctl or kvstored", "base.user_files:FILE_BYTES_MAX", "the file is refused"),
+        ("characters of a number in YAML", "base.config.yaml_text:NUMBER_CHARS_MAX", "the file is invalid"),
         ("the nesting of a YAML file", "base.config.yaml_text:DEPTH_MAX", "the file is invalid"),
         ("what its aliases stand for", "base.config.yaml_text:ALIASED_BYTES_MAX", "the file is invalid"),
         ("a duration among kvctl's options", "cli.global_settings:DURATION_S_MAX", "the option is refused"),

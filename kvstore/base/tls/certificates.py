@@ -8,10 +8,10 @@ from __future__ import annotations
 import logging
 import ssl
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvstore.base.tls.dates import Dates, Described, authority_periods, chain_periods
+from kvstore.base.user_files import read_file
 
 log = logging.getLogger("kvstore.tls.certificates")
 
@@ -219,7 +219,7 @@ def _contents(files: PemFiles) -> list[bytes] | None:
 
 def _read(path: str) -> bytes:
     try:
-        return Path(path).read_bytes()
+        return read_file(path)
     except OSError as error:
         raise CertificateError(f"{path}: {error.strerror or error}") from error
 

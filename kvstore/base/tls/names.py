@@ -6,4 +6,4 @@ def server_names(host: str, *, has_tls: bool = True) -> list[str]:
 
     TLS leaves out a name's trailing dot (RFC 6066), and so do most certificates. But `kvctl cert` up to
     release 0.8 wrote such a name only with its dot, and OpenSSL compares letter by letter."""
-    return [host, host[:-1]] if has_tls and host.endswith(".") else [host]
+    return [host[:-1], host] if has_tls and host.endswith(".") else [host]

@@ -45,7 +45,7 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
     """`content` is None if there is no file. Raises: ConfigError."""
     warnings: list[str] = []
     schema, harmless = schema_of(Settings), list(MAY_BE_EMPTY)
-    tree = None if content is None else read_yaml(content, file, schema, warnings.append)
+    tree = None if content is None else read_yaml(content, file, schema)
     if not isinstance(tree, dict | None):
         raise ConfigError(file, "", f"expected a mapping with backends and routes, found {shown(tree)}")
     written = tree or {}

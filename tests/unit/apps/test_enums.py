@@ -50,7 +50,7 @@ limiter._has_policies.wait(60)
 [limiter._limits.kind_of((user, "k", "::1", "/a", "gold")).matches for user in ("cy", "bob")]
 kv.fetch("PUT", "/v1/experiments/e", {"variants": {"a": 1, "b": 1}, "target": {"land": {"eq": "de"}}})
 flags = apps.Experiments(kv, on_outage="raise")
-[flags.variant("e", user=user, attributes={"land": "de"}) for user in ("a", "b", "c", "d", "e", "f")]
+[flags.variant("e", user=user, land="de") for user in ("a", "b", "c", "d", "e", "f")]
 with apps.override_flags({"e": "b"}): note(flags.variant("e", user="a"))
 """
 

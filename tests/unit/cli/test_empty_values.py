@@ -32,7 +32,7 @@ CLUSTER = {
 GATEWAY = {
     "auth": "none",
     "tls": {"certificate": "c.pem", "key": "k.pem"},
-    "jwt": {"keys": "jwks.json"},
+    "jwt": {"keys": "jwks.json", "issuer": "id", "audience": "api"},
     "cors": CORS,
     "backends": {"x": {"urls": ["https://users"], "health": {"path": "/"}}},
     "routes": [{"match": "/users/*", "backend": "x", "cors": dict(CORS)}],
@@ -92,23 +92,12 @@ def reads(parse):
 def test_gateway_yaml():
     widening = ["jwt.audience", "jwt.issuer", "address_limit", "without_policies", "store_tls.ca"]
     widening += [f"routes.0.{name}" for name in ("auth", "scopes", "host", "cors", "body_bytes_max")]
-
-    def check(text):
-        for each in gateway_file.parse(text, "f", {}).ineffective:
-            if "has no value" in each:
-                raise ConfigError("f", "", each)
-
-    is_accepted = reads(check)
+    is_accepted = reads(lambda text: gateway_file.parse(text, "f", {}))
     assert_only_the_harmless_pass(Settings, GATEWAY, is_accepted, gateway_file.MAY_BE_EMPTY, widening)
 
 
-def test_a_gateway_starts_with_the_default_of_an_empty_value_and_names_it():
-    parsed = gateway_file.parse("auth: none\naddress_limit:\n", "f", {"KVGATEWAY_ROUTES": "/*=http://users"})
-    assert parsed.ineffective == ("address_limit: has no value, so its default applies: no limit",)
-
-
 def test_a_variable_may_fill_in_what_the_file_leaves_empty():
-    text = "jwt: {keys: jwks.json, audience: }\naddress_limit:\n"
+    text = "jwt: {keys: jwks.json, issuer: id, audience: }\naddress_limit:\n"
     variables = {"KVGATEWAY_JWT_AUDIENCE": "api", "KVGATEWAY_ADDRESS_LIMIT": "9/second"}
     variables["KVGATEWAY_ROUTES"] = "/*=http://users"
     assert gateway_file.parse(text, "f", variables).jwt.audience == "api"
@@ -141,8 +130,8 @@ def test_the_documents_of_kvctl(run, command, kind, sample, documents, widening)
 
 def test_a_null_that_is_spelled_out_means_the_default(run, cluster):
     """Programs send such documents, and tools write such files."""
-    text = "jwt: {keys: jwks.json, audience: null}\naddress_limit: ~\n"
-    assert gateway_file.parse(text, "f", {"KVGATEWAY_ROUTES": "/*=http://users"}).jwt.audience is None
+    text = "address_limit: ~\n"
+    assert gateway_file.parse(text, "f", {"KVGATEWAY_ROUTES": "/*=http://users"}).address_limit is None
     assert run("experiment", "apply", "-", stdin=b"x: {enabled: true, target: null}").exit_code == 0
     with Client(*cluster.endpoints) as client:
         client.fetch("PUT", "/v1/limits/policies/x", {"by": "ip", "rate": "1/day", "endpoints": None})

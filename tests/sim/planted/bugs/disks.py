@@ -111,7 +111,10 @@ def full_node_gets_leaderships() -> Iterator[None]:
 
 @planted(0, "the pins of a finished backup only expire", aim=_day("backups"), sign="block a split")
 def backup_keeps_its_pins() -> Iterator[None]:
-    with patch.object(Backups, "_names_pins", lambda backups: False):
+    async def release_nothing(*_: object) -> None:
+        return None
+
+    with patch.object(Backups, "release", release_nothing):
         yield
 
 

@@ -47,10 +47,10 @@ def promise_ends_with_the_use() -> Iterator[None]:
 @planted(
     39,
     "a message that names no promise is taken to ask for none",
-    shown_by=STORIES + "test_a_leader_that_does_not_know_the_level_gets_the_whole_promise",
+    shown_by=STORIES + "test_a_message_that_names_no_promise_gets_the_whole_one",
     sign="stale read",
 )
-def older_leader_gets_no_promise() -> Iterator[None]:
+def unnamed_promise_is_none() -> Iterator[None]:
     promise = Failover.promise
     with patch.object(
         Failover, "promise", lambda self, replica, ms, now: promise(self, replica, ms or 0, now)

@@ -9,11 +9,12 @@ from unittest.mock import patch
 
 from kvstore.client.transport.plan import _Execution
 from kvstore.core.backup.switchover import is_last_cut
+from kvstore.node.replication.routing.parts import ask_by_key
 from kvstore.service.backup import standby as service
 from kvstore.store.kv.ops import Put
 from kvstore.store.ops import Runs
 from kvstore.store.standby import apply
-from kvstore.store.standby.ops import Drain
+from kvstore.store.standby.ops import Drain, Stage
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
@@ -35,16 +36,26 @@ def standby_takes_puts() -> Iterator[None]:
 @planted(0, "a mirror commits after another has claimed", shown_by=UNCOMMITTED, sign="an earlier epoch")
 def any_epoch_commits() -> Iterator[None]:
     with (
-        _at_level_3(),
+        _without_checks_of_batches(),
         patch.object(apply, "may_commit", _unless_promoted),
         patch.object(service, "may_commit", _unless_promoted),
     ):
         yield
 
 
-def _at_level_3() -> AbstractContextManager[object]:
-    """From level 4 on, the shards' check of each batch hides these bugs from the test."""
-    return patch.object(service._AllShards, "_allows", lambda _, op: op.SPEC.level <= 3)
+def _without_checks_of_batches() -> AbstractContextManager[object]:
+    """The shards' check of each batch would hide these bugs from the test."""
+
+    async def stage(shards: Any, standby_id: bytes, mark: bytes, rows: list[Any], *_: Any, **__: Any) -> bool:
+        async def stage_part(part: Any) -> None:
+            await shards._write(
+                part.shard, Stage(standby_id, mark, [(at, rows[at]) for at in part.positions])
+            )
+
+        await ask_by_key(shards._router, [row.home for row in rows], stage_part)
+        return True
+
+    return patch.object(service._AllShards, "stage", stage)
 
 
 def _unless_promoted(ledger: Any, epoch: int) -> bool:
@@ -63,7 +74,7 @@ def claim_keeps_staged_rows() -> Iterator[None]:
             return [service.standby_of(each.standby) for each in (await shards.states()).values()]
         return await repeat(shards, op)
 
-    with _at_level_3(), patch.object(service._AllShards, "repeat", without_drops):
+    with _without_checks_of_batches(), patch.object(service._AllShards, "repeat", without_drops):
         yield
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
 from kvstore.core.wire import peer
@@ -31,12 +33,12 @@ def upgrade(script: Script, *names) -> None:
 
 
 @pytest.mark.slow
-def test_upgraded_nodes_write_nothing_new_while_one_node_is_old(monkeypatch) -> None:
+def test_upgraded_nodes_write_nothing_new_while_one_node_is_old() -> None:
     # Pretend that the previous release lacks a message that every leader sends.
-    monkeypatch.setitem(LEVELS, SUPPORTED, LEVELS[SUPPORTED]._replace(messages=(peer.ShardReports,)))
-    script = founded_by_the_previous_release()
-    upgrade(script, N1, N2)
-    script.check()
+    with patch.dict(LEVELS, {SUPPORTED: LEVELS[SUPPORTED]._replace(messages=(peer.ShardReports,))}):
+        script = founded_by_the_previous_release()
+        upgrade(script, N1, N2)
+        script.check()
 
 
 @pytest.mark.slow

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from kvstore.core.raft.messages import Heartbeat, VoteRequest
 from kvstore.core.wire import peer
+from kvstore.core.wire.peer import RaftMessages
 from kvstore.node.replication.leader_lease import IN_USE_S
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.support.shares import few
@@ -157,6 +159,16 @@ def test_one_follower_without_a_link_deposes_no_leader() -> None:
     script.run(2.0)
     assert script.replica(N1).led_term == term
     assert script.value(N2, "a") == "old"
+
+
+def test_a_message_that_names_no_promise_gets_the_whole_one() -> None:
+    script = led_by_n1()
+    script.network.sift = lambda _source, _target, message: (
+        replace(message, promise_ms=None) if isinstance(message, RaftMessages) else message
+    )
+    use_lease(script, 0.02)
+    reset_links_of_n1(script)
+    assert_no_stale_read(script)
 
 
 @pytest.mark.slow

@@ -47,15 +47,13 @@ def test_the_stream_continues_a_backup_and_shows_its_lag(run: Run, cluster: Live
         assert cuts == [[b"gone", b"leased"], [b"leased"]]
         assert copy.rows[b"leased"] == [b"leased", b"here", "a/b", b"w7", None, 1, 1, 1]
         assert copy.leases == {b"w7": [b"w7", 90_000]}
-    listed = json.loads(run("cluster", "followers", "-o", "json").stdout)["followers"]
+    listed = json.loads(run("cluster", "change-readers", "-o", "json").stdout)["followers"]
     assert [each["name"] for each in listed] == ["offsite"]
-    for command, heading in (("change-readers", "CHANGE READER"), ("followers", "FOLLOWER")):
-        table = run("cluster", command, "-o", "table").stdout
-        assert table.startswith(heading)
-        assert "offsite" in table
-    assert "there is no follower 'other'" in run("cluster", "followers", "--retire", "other").stderr
+    table = run("cluster", "change-readers", "-o", "table").stdout
+    assert (table.startswith("CHANGE READER"), "offsite" in table) == (True, True)
+    assert "'other'" in run("cluster", "change-readers", "--retire", "other").stderr
     assert run("cluster", "change-readers", "--retire", "offsite").exit_code == 0
-    assert "offsite" not in run("cluster", "followers").stdout
+    assert "offsite" not in run("cluster", "change-readers").stdout
 
 
 def test_another_cluster_is_named(cluster: LiveCluster) -> None:

@@ -18,13 +18,14 @@ ROUTE = "routes: [{match: /a, backend: users, auth: none}]\n"
 def test_a_fallback_keeps_its_text_and_required_stays_a_boolean():
     sections = (
         "{a: {backend: users, path: /a, required: yes}, "
-        "no: {backend: users, path: /b, fallback: {country: NO, zip: 01067, on: 2027-01-31, sale: off}}}"
+        "no: {backend: users, path: /b, fallback: {country: 'NO', zip: '01067', on: 2027-01-31, up: false}}}"
     )
     settings = parse(f"{USERS}auth: none\npages: {{/p: {{sections: {sections}}}}}", "gateway.yaml", {})
     found = settings.pages["/p"].sections
     assert found["a"].required is True
-    assert found["no"].fallback == {"country": "NO", "zip": "01067", "on": "2027-01-31", "sale": False}
-    assert "fallback.sale: line 3, column 160: off is read as false" in settings.warnings()[2]
+    assert found["no"].fallback == {"country": "NO", "zip": "01067", "on": "2027-01-31", "up": False}
+    with pytest.raises(ConfigError, match=r"fallback\.up: .* 'off' is ambiguous"):
+        parse(f"{USERS}auth: none\npages: {{/p: {{sections: {sections.replace('false', 'off')}}}}}", "f", {})
 
 
 def test_environment_alone_is_enough():
