@@ -18,13 +18,14 @@ ROUTE = "routes: [{match: /a, backend: users, auth: none}]\n"
 def test_a_fallback_keeps_its_text_and_required_stays_a_boolean():
     sections = (
         "{a: {backend: users, path: /a, required: yes}, "
-        "no: {backend: users, path: /b, fallback: {country: NO, zip: 01067, on: 2027-01-31, sale: off}}}"
+        "no: {backend: users, path: /b, fallback: {country: 'NO', zip: '01067', on: 2027-01-31, up: false}}}"
     )
     settings = parse(f"{USERS}auth: none\npages: {{/p: {{sections: {sections}}}}}", "gateway.yaml", {})
     found = settings.pages["/p"].sections
     assert found["a"].required is True
-    assert found["no"].fallback == {"country": "NO", "zip": "01067", "on": "2027-01-31", "sale": False}
-    assert "fallback.sale: line 3, column 160: off is read as false" in settings.warnings()[2]
+    assert found["no"].fallback == {"country": "NO", "zip": "01067", "on": "2027-01-31", "up": False}
+    with pytest.raises(ConfigError, match=r"fallback\.up: .* 'off' is ambiguous"):
+        parse(f"{USERS}auth: none\npages: {{/p: {{sections: {sections.replace('false', 'off')}}}}}", "f", {})
 
 
 def test_environment_alone_is_enough():
@@ -49,7 +50,7 @@ def test_environment_alone_is_enough():
 
 def test_environment_overrides_the_file():
     settings = parse(
-        "listen: '127.0.0.1:1'\njwt: {keys: a, issuer: b}\n" + USERS + ROUTE,
+        "listen: '127.0.0.1:1'\njwt: {keys: a, issuer: b, audience: api}\n" + USERS + ROUTE,
         "gateway.yaml",
         {
             "KVGATEWAY_LISTEN": "127.0.0.1:2",
@@ -59,6 +60,15 @@ def test_environment_overrides_the_file():
     )
     assert settings.listen == "127.0.0.1:2"
     assert (settings.jwt.keys, settings.jwt.issuer, settings.jwt.algorithms) == ("c", "b", ("RS256", "ES256"))
+
+
+def test_the_admin_port_is_private_by_default():
+    assert parse(USERS + ROUTE, "gateway.yaml", {}).admin == "127.0.0.1:8081"
+
+
+def test_a_setting_without_a_value_is_refused():
+    with pytest.raises(ConfigError, match="address_limit: has no value"):
+        parse("address_limit:\n" + USERS + ROUTE, "gateway.yaml", {})
 
 
 def test_durations_are_written_as_people_write_them():
