@@ -26,7 +26,7 @@ def test_the_tests_and_examples_of_the_last_release_pass(tmp_path_factory):
     options = ["-m", "", "--tb=short", "--junitxml=report.xml", f"--basetemp={tmp_path_factory.mktemp('t')}"]
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", *options, *arguments],
+        [sys.executable, "-m", "pytest", "--continue-on-collection-errors", *options, *arguments],
         cwd=root,
         env=environment | {"PYTHONPATH": str(root)},
         capture_output=True,
