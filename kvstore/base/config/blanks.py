@@ -22,28 +22,13 @@ def check_blanks(
 
     `may_be_empty` has the paths where a blank is harmless. In them, `*` is any name, a list's elements have
     the path of the list, and a final `**` covers all that is below."""
-    for path in find_blanks(content, file, schema, tree, may_be_empty):
-        raise blank_error(file, path)
-
-
-def find_blanks(
-    content: str | bytes, file: str, schema: Schema, tree: Any, may_be_empty: Sequence[str]
-) -> Iterator[Path]:
-    """The fields that have no value. The arguments are those of `check_blanks`."""
     patterns = [each.split(".") for each in may_be_empty]
     # If the file has any null, read it again to tell blank values from the word `null`.
     if any(_nulls(tree, patterns, ())):
-        yield from _nulls(read_yaml(content, file, schema, null=""), patterns, ())
-
-
-def blank_error(file: str, path: Path) -> ConfigError:
-    return ConfigError(
-        file, dotted(path), "has no value: give it one, or leave the field out to get its default"
-    )
-
-
-def dotted(path: Path) -> str:
-    return "".join(f"[{each}]" if isinstance(each, int) else f".{each}" for each in path).removeprefix(".")
+        for path in _nulls(read_yaml(content, file, schema, null=""), patterns, ()):
+            dotted = "".join(f"[{each}]" if isinstance(each, int) else f".{each}" for each in path)
+            problem = "has no value: give it one, or leave the field out to get its default"
+            raise ConfigError(file, dotted.removeprefix("."), problem)
 
 
 def _nulls(value: Any, patterns: list[list[str]], path: Path) -> Iterator[Path]:

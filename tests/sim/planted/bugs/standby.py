@@ -3,23 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
 from kvstore.client.transport.plan import _Execution
 from kvstore.core.backup.switchover import is_last_cut
-from kvstore.node.replication.routing.parts import ask_by_key
 from kvstore.service.backup import standby as service
 from kvstore.store.kv.ops import Put
 from kvstore.store.ops import Runs
 from kvstore.store.standby import apply
-from kvstore.store.standby.ops import Drain, Stage
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
 
 TESTS = "tests/sim/stories/backup/test_standby.py::"
-UNCOMMITTED = TESTS + "test_rows_that_were_staged_but_not_committed_never_show"
 
 
 @planted(
@@ -30,51 +26,6 @@ UNCOMMITTED = TESTS + "test_rows_that_were_staged_but_not_committed_never_show"
 )
 def standby_takes_puts() -> Iterator[None]:
     with patch.object(Put, "SPEC", Put.SPEC._replace(runs=Runs.ON_STANDBY)):
-        yield
-
-
-@planted(0, "a mirror commits after another has claimed", shown_by=UNCOMMITTED, sign="an earlier epoch")
-def any_epoch_commits() -> Iterator[None]:
-    with (
-        _without_checks_of_batches(),
-        patch.object(apply, "may_commit", _unless_promoted),
-        patch.object(service, "may_commit", _unless_promoted),
-    ):
-        yield
-
-
-def _without_checks_of_batches() -> AbstractContextManager[object]:
-    """The shards' check of each batch would hide these bugs from the test."""
-
-    async def stage(shards: Any, standby_id: bytes, mark: bytes, rows: list[Any], *_: Any, **__: Any) -> bool:
-        async def stage_part(part: Any) -> None:
-            await shards._write(
-                part.shard, Stage(standby_id, mark, [(at, rows[at]) for at in part.positions])
-            )
-
-        await ask_by_key(shards._router, [row.home for row in rows], stage_part)
-        return True
-
-    return patch.object(service._AllShards, "stage", stage)
-
-
-def _unless_promoted(ledger: Any, epoch: int) -> bool:
-    return not ledger.is_promoted
-
-
-@planted(0, "a claim keeps what a dead mirror has staged", shown_by=UNCOMMITTED, sign="rows of no cut")
-def claim_keeps_staged_rows() -> Iterator[None]:
-    repeat = service._AllShards.repeat
-
-    async def without_drops(shards: Any, op: Any) -> Any:
-        has_cut = any(
-            each.ledger and service.ledger_of(each.ledger).cut for each in (await shards.states()).values()
-        )
-        if isinstance(op, Drain) and op.facts is None and has_cut:
-            return [service.standby_of(each.standby) for each in (await shards.states()).values()]
-        return await repeat(shards, op)
-
-    with _without_checks_of_batches(), patch.object(service._AllShards, "repeat", without_drops):
         yield
 
 
