@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -16,11 +18,12 @@ from kvstore import __version__, levels
 from kvstore.base.config import Config
 from kvstore.base.config.settings import SECTIONS
 from kvstore.client import Client
+from kvstore.node.features import SUPPORTED
 from kvstore.node.meta.joining import settings_for
 from tests.stored import contents
 from tests.stored.site import Site
 from tests.support.busy_cluster import BusyCluster, BusyEtcdPort, busy
-from tests.support.local_cluster import LocalCluster, served_cluster
+from tests.support.local_cluster import LocalCluster, kvctl, served_cluster
 from tests.support.redis_nodes import wait_until_answering
 from tests.support.releases import LAST_RELEASE, LAST_VERSION, PROJECT, released, released_program
 
@@ -95,6 +98,45 @@ async def test_etcds_clients_go_on_through_an_upgrade(cluster: LocalCluster) -> 
             await asyncio.to_thread(Site(cluster).kvctl, "cluster", command)
         await load.acknowledge(WRITES_BETWEEN)
     assert load.contradictions() == []
+
+
+async def test_the_level_is_raised_only_when_all_are_upgraded_and_then_none_goes_back(
+    cluster: LocalCluster, release: Path
+) -> None:
+    for name in ("n1", "n2"):
+        await replace(cluster, name, PROJECT)
+    refused = kvctl(cluster, "cluster", "upgrade", asked="n1")
+    assert (refused.returncode, f"n3 runs release {LAST_VERSION}" in refused.stderr) == (7, True)
+    await replace(cluster, "n3", PROJECT)
+    Site(cluster).kvctl("cluster", "upgrade")
+    cluster.wait_until(
+        lambda: cluster.get("n3", "/v1/cluster")["feature_level"] == SUPPORTED, 60, "not raised"
+    )
+    cluster.stop("n3")
+    cluster.node_environment["n3"] = {"PYTHONPATH": str(release)}
+    cluster.start("n3")
+    assert cluster.wait_for_exit("n3") == 1
+    assert f"belongs to a cluster at feature level {SUPPORTED}" in cluster.log("n3")
+
+
+async def test_a_range_delete_is_applied_once_if_its_retry_meets_the_other_release(
+    cluster: LocalCluster,
+) -> None:
+    await replace(cluster, "n1", PROJECT)
+
+    def delete_all(name: str, identity: str) -> int:
+        headers = {"Idempotency-Key": f'"{identity}"', "KV-Timeout": "60s"}
+        request = Request(cluster.url(name, "/v1/kv?prefix=&confirm=*"), headers=headers, method="DELETE")
+        with urlopen(request) as answer:
+            return json.load(answer)["deleted"]
+
+    with Client(*cluster.client.values(), timeout=60) as kv:
+        for first, second in (("n1", "n2"), ("n2", "n1")):
+            for name in (first, second):
+                for key in ("A", "_k", "z"):
+                    kv.put(key, "1")
+                assert delete_all(name, identity=first) == 3
+            assert [item.key for item in kv.scan()] == [b"A", b"_k", b"z"]
 
 
 @pytest.mark.parametrize("old", ["source", "kvctl", "target"])

@@ -63,7 +63,7 @@ def unpack(name: str, place: Path) -> tuple[Path, Notes]:
 class Backlog(NamedTuple):
     unapplied_entries: int
     open_transactions: int
-    """The transactions that are prepared but undecided when the whole log is applied, summed over the shards."""
+    """Prepared but undecided when the whole log is applied. Each counts once for each of its shards."""
 
 
 def backlog_of(directory: Path) -> Backlog:
