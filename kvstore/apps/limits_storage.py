@@ -103,7 +103,7 @@ def _weighted(key: str, period_s: int) -> Fields:
 
 
 def _spent(answer: Fields) -> int:
-    """Return the current count. Our limit is the last, because older nodes list global policies before it."""
+    """Return the current count."""
     found = answer["limits"][-1]
     return int(found["count"] if found["limit"] is None else found["limit"] - found["remaining"])
 

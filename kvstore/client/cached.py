@@ -69,8 +69,7 @@ class CachedOperation(Operation[T]):
 
 
 def get(cache: str, key: str | bytes) -> Operation[bytes | str | None]:
-    """Build a get, whose result is the entry's value. That of a miss is its fill token, as text, or None
-    below feature level 6."""
+    """Build a get, whose result is the entry's value. That of a miss is its fill token, as text."""
     return CachedOperation(cache, "get", key, {})
 
 

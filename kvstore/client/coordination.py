@@ -81,8 +81,8 @@ Release = ApiCall[bool]
 class Granted(NamedTuple):
     id: str
     ttl_s: float
-    generation: str | None = None
-    """Tells the lease from later ones with its id. None below feature level 7."""
+    generation: str
+    """Tells the lease from later ones with its id."""
 
 
 def grant(ttl: Duration, lease: str | None) -> ApiCall[Granted]:
@@ -94,10 +94,10 @@ def grant(ttl: Duration, lease: str | None) -> ApiCall[Granted]:
 
 def _granted(reply: Reply) -> Granted:
     fields = codec.document(reply)
-    lease = fields.get("lease")
-    if not isinstance(lease, str):
-        raise Garbled("a grant without a lease")
-    return Granted(lease, codec.integer(fields, "ttl_ms") / 1000, reply.headers.get("kv-generation"))
+    lease, generation = fields.get("lease"), reply.headers.get("kv-generation")
+    if not isinstance(lease, str) or generation is None:
+        raise Garbled("a grant without a lease or its generation")
+    return Granted(lease, codec.integer(fields, "ttl_ms") / 1000, generation)
 
 
 def keep_lease(lease: str) -> ApiCall[float]:

@@ -9,7 +9,7 @@ does so only before it starts a thread that makes requests.
 
 import msgpack
 
-from kvstore import phrases, reserved
+from kvstore import reserved
 from kvstore.client import listed, results
 from kvstore.client.transport import probes, resolver, sites
 from kvstore.core.placement import hashing

@@ -26,7 +26,6 @@ _WATCH_MODULES: Final = ("kvstore.client.eager", "kvstore.client.blocking.watch"
 """The modules that a watch imports lazily. They are loaded before the watch's thread starts."""
 
 log = logging.getLogger("kvstore.apps.following")
-"""The logger keeps this old name, because existing programs configure it."""
 
 
 class WatchCallbacks(NamedTuple):

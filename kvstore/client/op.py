@@ -108,9 +108,7 @@ class Operation(Generic[T]):
             return ApiCall(Kind.READ, "GET", target, self.decode, key=self.key, absent=codec.KEY_ABSENT)
         if self.name == "incr":
             method, target = "POST", codec.query(path, op="incr")
-            # Nodes of earlier releases refuse the field `ttl`, even if it is null.
-            names = ("by", "min", "max", "ttl") if "ttl" in fields else ("by", "min", "max")
-            body = json.dumps({name: fields.get(name) for name in names}).encode()
+            body = json.dumps({name: fields.get(name) for name in ("by", "min", "max", "ttl")}).encode()
         else:
             method, body, prev = self.name.upper(), fields.get("value", b""), 1 if "prev" in fields else None
             target = codec.query(path, ttl=fields.get("ttl"), lease=fields.get("lease"), prev=prev)

@@ -25,7 +25,7 @@ REPLICATED_TTL_S: Final = 600.0
 
 
 class MemoryEntries:
-    """Entries in the memory of the nodes. From feature level 6, a miss comes with a token for the fill."""
+    """Entries in the memory of the nodes. A miss comes with a token for the fill."""
 
     def __init__(self, kv: Client | AsyncClient, name: str, ttl_s: float | None) -> None:
         self._kv, self._name, self.ttl_s = kv, name, ttl_s
@@ -36,7 +36,7 @@ class MemoryEntries:
     def put(self, key: str | bytes, value: str | bytes, ttl: Duration | None) -> Operation[Any]:
         return cached.put(self._name, key, value, self.ttl_s if ttl is None else ttl)
 
-    def fill(self, key: str | bytes, value: bytes, ttl_s: float | None, token: str | None) -> Operation[Any]:
+    def fill(self, key: str | bytes, value: bytes, ttl_s: float | None, token: str) -> Operation[Any]:
         return cached.put(self._name, key, value, ttl_s or self.ttl_s, if_absent=True, fill_token=token)
 
     def delete(self, key: str | bytes) -> Steps[bool]:
@@ -58,7 +58,7 @@ class MemoryEntries:
 
 
 class ReplicatedEntries:
-    """Entries that are ordinary keys. From feature level 6, their loads have markers."""
+    """Entries that are ordinary keys. Their loads have markers."""
 
     def __init__(self, kv: Client | AsyncClient, name: str, ttl_s: float | None, runner: Runner) -> None:
         self._kv, self.ttl_s = kv, ttl_s or REPLICATED_TTL_S
@@ -70,10 +70,6 @@ class ReplicatedEntries:
 
     def put(self, key: str | bytes, value: str | bytes, ttl: Duration | None) -> Operation[Any]:
         return op.put(self.key_of(key), value, ttl=self.ttl_s if ttl is None else ttl)
-
-    def fill(self, key: str | bytes, value: bytes, ttl_s: float | None, token: None) -> Operation[Any]:
-        """Build the fill of a load without a marker."""
-        return op.put(self.key_of(key), value, ttl=ttl_s or self.ttl_s, if_absent=True)
 
     def delete(self, key: str | bytes) -> Steps[bool]:
         yield from self.markers.delete(self.key_of(key))

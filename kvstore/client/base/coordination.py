@@ -130,9 +130,8 @@ class BaseLease(Generic[Flag]):
         """The seconds for which each renewal extends the lease."""
         self._driver = driver
         self._renewer = self._renewer_type(driver, claim, coordination.revoke(self.id), self.id, "lease")
-        if granted.generation is not None:
-            self._renewer.late_release = partial(coordination.revoke, self.id, granted.generation)
-            driver.attached.setdefault(BaseLease, WeakValueDictionary())[self.id] = self._renewer
+        self._renewer.late_release = partial(coordination.revoke, self.id, granted.generation)
+        driver.attached.setdefault(BaseLease, WeakValueDictionary())[self.id] = self._renewer
 
     @property
     def lost(self) -> Flag:

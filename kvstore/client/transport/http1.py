@@ -11,8 +11,6 @@ HEAD_BYTES_MAX = 1 << 17
 CHUNK_HEAD_BYTES_MAX = 64
 _WITHOUT_BODY = (204, 304)
 _NOT_HTTP = "this is no HTTP/1.1"
-"""Do not reword this text. It appears in the field `tried` of errors, where existing programs may match
-it."""
 
 
 def encode(request: Request, address: str, token: str | None = None) -> bytes:

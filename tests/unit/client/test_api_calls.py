@@ -42,7 +42,7 @@ def test_a_consistency_that_is_none_is_refused(consistency: str, bound_s: float 
 def test_an_increment_says_by_how_much_and_within_what() -> None:
     call = op.incr("n", -3, min=0).as_call()
     assert call.target == "/v1/kv/n?op=incr"
-    assert json.loads(call.body) == {"by": -3, "min": 0, "max": None}
+    assert json.loads(call.body) == {"by": -3, "min": 0, "max": None, "ttl": None}
     assert call.kind is Kind.WRITE
 
 

@@ -30,7 +30,6 @@ from kvstore.client import (
 )
 from kvstore.client.op import Operation
 from kvstore.client.transport.plan import _Execution
-from tests.support.first_release import refuse_newer_requests
 from tests.support.live_cluster import Answer, Drop, LiveCluster, Seen, problem
 
 
@@ -186,18 +185,6 @@ def test_a_count_takes_any_time_unless_it_has_a_deadline(kv: Any, cluster: LiveC
     is_endless = True
     with pytest.raises(Unavailable):
         kv.count(timeout=0.3)
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("short_slices")
-def test_a_node_that_counts_only_whole_is_asked_so(kv: Any, cluster: LiveCluster) -> None:
-    cluster.fill(MANY)
-    cluster.before = refuse_newer_requests
-    assert kv.count(prefix="p/") == 1203
-    # The first slice comes from an upgraded node, the rest from a node of the first release.
-    cluster.before = lambda seen: None if seen.target.endswith("cursor=") else refuse_newer_requests(seen)
-    assert kv.count(prefix="p/") == 1203
-    assert any(cursors_of(cluster))
 
 
 @pytest.mark.slow

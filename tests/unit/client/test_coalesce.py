@@ -30,7 +30,6 @@ from kvstore.client.results import IncrResult
 from kvstore.client.transport.exchange import Event, Failure, Fault, Reply, Send
 from kvstore.errors import Unavailable
 from tests.support.client_script import Script, known_core
-from tests.support.first_release import omit_ttls
 from tests.support.live_cluster import Answer, LiveCluster, Seen, problem
 from tests.support.virtual_client import VirtualConnections, VirtualLoop
 
@@ -241,11 +240,7 @@ def alone_and_together(kind: str, cluster: LiveCluster, *call: Any, **options: A
 
 @pytest.mark.slow
 @BOTH
-@pytest.mark.parametrize("is_released", [False, True], ids=["", "node of the first release"])
-def test_a_read_says_the_same_alone_and_with_others(
-    kind: str, cluster: LiveCluster, is_released: bool
-) -> None:
-    cluster.after = omit_ttls if is_released else None
+def test_a_read_says_the_same_alone_and_with_others(kind: str, cluster: LiveCluster) -> None:
     for options in ({"ttl": 60, "content_type": "text/plain"}, {}):
         with Client(*cluster.endpoints) as client:
             client.put("{one}two", "v", **options)  # type: ignore[arg-type]

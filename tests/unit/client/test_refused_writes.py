@@ -4,7 +4,7 @@
 
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
@@ -12,7 +12,6 @@ from kvstore.client import op, when
 from kvstore.client.base.supervisor import is_excused
 from kvstore.errors import DiskFull, QuotaExceeded, ReadOnly
 from tests.support.either_client import cluster, kv, loop_over  # noqa: F401
-from tests.support.live_cluster import problem
 from tests.support.store_states import closed, full
 
 WAIT_S = 60
@@ -123,16 +122,6 @@ def test_a_leader_whose_write_is_refused_campaigns_again(cluster, kv, refusing):
 
     kv.lead("boss", job, ttl=600)
     assert (len(fences), kv.get("runs").text) == (2, "1")
-
-
-@pytest.mark.parametrize("refusal", [(400, "invalid-argument"), (501, "unsupported")])
-def test_an_older_cluster_gets_an_ordinary_release(cluster, kv, refusal):
-    queue = kv.queue("q", max_deliveries=1)
-    queue.put("a")
-    cluster.before = lambda seen: problem(*refusal) if "excused" in seen.target else None
-    with suppress(DiskFull), queue.take():
-        raise DiskFull
-    assert "DiskFull" in queue.dead_letters()[0].error
 
 
 def test_a_job_is_excused_only_if_a_refused_write_is_its_whole_failure():

@@ -23,17 +23,13 @@ def asked(cluster, ending):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("fault", ["none", "lost replies", "no route"])
+@pytest.mark.parametrize("fault", ["none", "lost replies"])
 def test_each_job_runs_once_and_none_is_prefetched(kv, cluster, fault):
     queue, ran, held, numbers = kv.queue("q", ttl=600), [], [], count()
 
     def lose(seen):
         if seen.target.endswith(("/turn", "/batch")) and next(numbers) % 3 == 0:
             raise Drop
-
-    def refuse(seen):
-        is_new = seen.target.endswith("q/batch") or (ran and seen.target.endswith("/turn"))
-        return problem(404, "not-found") if is_new else None
 
     def handle(job):
         held.append(cluster.ask("GET", "/v1/queues/q")["held"])
@@ -43,13 +39,11 @@ def test_each_job_runs_once_and_none_is_prefetched(kv, cluster, fault):
 
     if fault == "lost replies":
         cluster.after = lose
-    elif fault == "no route":
-        cluster.before = refuse
     with Client(*cluster.endpoints, timeout=60) as producer:
         ids = producer.queue("q").put_many(["job"] * 20)
     queue.work(handle, concurrency=4)
     assert (sorted(ran), queue.length(), max(held) <= 4) == ([(each, 1) for each in ids], 0, True)
-    assert bool(asked(cluster, "/ack")) == (fault == "no route")
+    assert not asked(cluster, "/ack")
 
 
 def test_an_acknowledgement_does_not_wait_for_a_poll(kv, cluster, monkeypatch):
@@ -151,7 +145,7 @@ async def test_puts_share_requests_and_each_has_its_own_outcome():
                 await queue.put_many("abc")
 
 
-def test_puts_that_may_have_been_applied_are_not_sent_to_the_old_route(kv, cluster):
+def test_puts_that_may_have_been_applied_are_not_sent_again_one_by_one(kv, cluster):
     def lose(seen):
         if seen.target.endswith("q/batch"):
             cluster.before, cluster.after = lambda _: problem(404, "not-found"), lambda _: None

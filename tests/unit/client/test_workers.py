@@ -86,17 +86,6 @@ def test_a_delayed_item_is_held_and_counts_compare_and_print_as_in_release_0_4(k
         queue.take(timeout=60).ack()
 
 
-@pytest.mark.slow
-def test_a_worker_with_the_defaults_sends_nothing_that_needs_level_4(kv, cluster):
-    queue = kv.queue("q")
-    queue.put("1")
-    queue.work(lambda job: (queue.stop(), 1 / 0), concurrency=1)
-    until(lambda: any("/release" in seen.target for seen in cluster.seen))
-    assert not [
-        seen for seen in cluster.seen for new in ("error=", "max_del", "items?") if new in seen.target
-    ]
-
-
 def test_a_retried_transaction_acknowledges_and_enqueues_once(kv, cluster):
     shop, runs = kv.namespace("shop/"), []
     shop.commit([], [op.put("total", "0"), op.enqueue("in", "5")])

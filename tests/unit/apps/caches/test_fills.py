@@ -8,7 +8,6 @@ from itertools import accumulate, count
 
 import pytest
 
-from kvstore import levels
 from kvstore.apps import AsyncNearCache, AsyncSharedCache, NearCache, SharedCache
 from kvstore.apps.caches import markers
 from kvstore.apps.caches.loads import _Load
@@ -16,7 +15,7 @@ from kvstore.base.config.settings import Limits
 from kvstore.client import AsyncClient, Client
 from kvstore.client.steps import ASYNC
 from kvstore.client.transport.routes import Routes
-from kvstore.errors import Conflict, ReadOnly, Unavailable, Unsupported
+from kvstore.errors import Conflict, ReadOnly, Unavailable
 from tests.support.live_cluster import LiveCluster, problem
 from tests.support.virtual_client import VirtualLoop
 
@@ -241,12 +240,10 @@ async def test_loads_that_fail_do_not_cancel_a_good_one(cluster, caches, good, d
 
 
 @pytest.mark.parametrize("replicated", [True])
-@pytest.mark.parametrize("state", ["usual", "slow shards", "older level"])
+@pytest.mark.parametrize("state", ["usual", "slow shards"])
 async def test_concurrent_misses_share_requests(cluster, caches, state, monkeypatch):
     keys, database, alone = list(map(str, range(100))), asyncio.Barrier(100), []
     monkeypatch.setattr("kvstore.client.transport.plan.ATTEMPT_S_MIN", 60)
-    if state == "older level":
-        monkeypatch.setattr(levels, "FILL_TOKENS", 1000)
 
     async def load(key):
         await database.wait()
@@ -339,16 +336,13 @@ def test_a_hit_is_one_read(cluster, caches):
 
 
 @pytest.mark.parametrize("replicated", [False])
-def test_a_miss_without_a_token_is_filled_by_a_plain_put(cluster, caches):
+def test_a_miss_without_a_token_is_not_filled(cluster, caches):
     cluster.before = lambda seen: (
         problem(404, "key-not-found") if (seen.method, seen.target) == ("GET", "/v1/caches/roles/k") else None
     )
-    caches[0].get_or_load("k", str)
+    assert caches[0].get_or_load("k", str) == b"k"
     cluster.before = None
-    assert (cluster.requests("PUT", "/v1/caches")[-1].target, caches[1].get("k")) == (
-        "/v1/caches/roles/k",
-        b"k",
-    )
+    assert caches[1].get("k") is None
 
 
 @pytest.mark.parametrize("replicated", [True])
@@ -380,25 +374,6 @@ def test_a_load_stores_whatever_a_put_can():
         cache = SharedCache(kv, "c", replicated=True)
         cache.get_or_load(key, lambda _: value)
         assert cache.get(key) == value
-
-
-@pytest.mark.parametrize("direct", [False, True])
-def test_there_are_no_markers_until_the_cluster_has_their_level(cluster, direct, monkeypatch):
-    with Client(*cluster.endpoints, timeout=60, direct=direct) as kv:
-        cache = SharedCache(kv, "old", replicated=True)
-        with monkeypatch.context() as patch:
-            patch.setattr(levels, "FILL_TOKENS", 1000)
-            cluster.seen.clear()
-            cache.get_or_load("k", str)
-            assert cache.delete("k")
-            cache.clear()
-            methods = [each.method for each in cluster.seen if "_cached" in each.target]
-            assert methods == ["GET", "PUT", "DELETE", "DELETE"]
-            assert not cluster.requests("POST", "/v1/txn")
-            with pytest.raises(Unsupported, match="feature level"):
-                NearCache(kv, prefix="k", markers="m").get_or_load("k", str)
-        assert cache.get_or_load("k", lambda _: str(kv.count(prefix="_cached/~old/"))) == b"1"
-        cache.clear()
 
 
 async def test_with_markers_a_near_caches_load_undoes_no_delete(cluster):

@@ -64,15 +64,6 @@ def test_scripts_share_a_named_function(run):
     assert [run(file, source, file) for file in ("a.py", "b.py")] == ["a.py", "a.py"]
 
 
-def test_forget_also_removes_the_keys_of_earlier_releases(cluster, run):
-    former = {b"_cached/reports/%b.load[[7],{}]" % module for module in (b"__main__", b"__mp_main__")}
-    cluster.fill(dict.fromkeys(former, b'["former"]'))
-    source = FORMS["function"].format(body=1)
-    assert run("a/main.py", source, "first") == "first"
-    assert run("b/main.py", source + "cache.forget(load, number=7)\n", "second") == "second"
-    assert former.isdisjoint(cluster.keys)
-
-
 SPAWNING = """
 import dataclasses, multiprocessing, os, sys
 from kvstore.apps import SharedCache

@@ -440,7 +440,7 @@ def test_a_read_leaves_a_leader_that_is_cut_off_from_the_other_nodes() -> None:
 
 
 def test_an_attempt_of_a_long_call_gets_half_the_time_that_is_left() -> None:
-    script = Script(known_core(), api_calls.count(api_calls.key_range("p", None, None)), 30.0)
+    script = Script(known_core(), api_calls.count_slice(api_calls.key_range("p", None, None), ""), 30.0)
     assert script.send.timeout_s == 15.0
     script.time_out()
     assert script.send.timeout_s == 7.5

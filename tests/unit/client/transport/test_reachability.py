@@ -23,7 +23,7 @@ from tests.support.processes import until
 TUNNEL, NODE = "tunnel:1", "n0:1"
 OUTCOMES = {
     "answers": (0.0, Reply(200, {"kv-cluster": "own"}, b"")),
-    "runs an old release": (0.0, Reply(200, {}, b"")),
+    "names no cluster": (0.0, Reply(200, {}, b"")),
     "refuses": (0.0, Failure(Fault.NOT_SENT, "")),
     "is another program": (0.0, Reply(404, {}, b"")),
     "is silent": (reachability.ANSWER_S, Failure(Fault.NOT_SENT, "")),
@@ -54,7 +54,7 @@ class Stage:
     ("how", "order"),
     [
         ("answers", [NODE, TUNNEL]),
-        ("runs an old release", [NODE, TUNNEL]),
+        ("names no cluster", [NODE, TUNNEL]),
         ("refuses", [TUNNEL, NODE]),
         ("is another program", [TUNNEL, NODE]),
         ("is silent", [TUNNEL]),

@@ -26,7 +26,6 @@ from kvstore.client import (
     op,
 )
 from kvstore.client.coalesce import OPS_MAX
-from tests.support.first_release import refuse_newer_requests
 from tests.support.live_cluster import SHARDS, Answer, Drop, LiveCluster, Seen, problem
 
 BOTH = pytest.mark.parametrize("kind", ["blocking", "asyncio"])
@@ -270,22 +269,13 @@ def test_large_values_are_sent_in_several_requests(cluster: LiveCluster) -> None
 
 @pytest.mark.slow
 @BOTH
-def test_a_node_of_the_first_release_is_asked_one_by_one(kind: str, cluster: LiveCluster) -> None:
-    cluster.before = refuse_newer_requests
+def test_the_calls_of_a_refused_shared_request_are_sent_one_by_one(kind: str, cluster: LiveCluster) -> None:
+    cluster.before = lambda seen: problem(400, "invalid-argument") if seen.target == "/v1/requests" else None
     for count in range(1, 3):
         outcomes = together(kind, cluster, [("incr", (key,), {}) for key in keys_of(cluster) * 4])
         assert sorted(each.value for each in outcomes) == sorted(
             number + 4 * (count - 1) for number in [1, 2, 3, 4] * SHARDS
         )
-
-
-async def test_a_node_that_knows_no_shared_requests_is_not_asked_again(cluster: LiveCluster) -> None:
-    cluster.before = refuse_newer_requests
-    async with AsyncClient(*cluster.endpoints, timeout=10.0) as client:
-        await client.get("routes")
-        for _ in range(3):
-            await asyncio.gather(*map(client.incr, keys_of(cluster) * 2))
-    assert len(cluster.requests("POST", "/v1/requests")) == 1
 
 
 @pytest.mark.slow

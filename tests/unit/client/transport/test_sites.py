@@ -160,15 +160,12 @@ def test_endpoints_that_are_the_addresses_of_nodes_need_no_survey():
     assert (next(stage.put(30.0)).request.headers["KV-Cluster"], stage.surveys) == ("old", [])
 
 
-def test_routes_are_taken_only_from_the_present_cluster_even_without_an_id():
+def test_routes_are_taken_only_from_the_present_cluster():
     routes = Stage("old").core.routes
-    own, foreign = (
-        {key: each for key, each in routes_of(name).items() if key != "cluster"} for name in NODES
-    )
-    for document in (routes_of("new"), foreign):
+    for document in (routes_of("new"), routes_of("old") | {"cluster": None}):
         with pytest.raises(Garbled, match="another cluster"):
             routes.learn(document, 1.0)
-    routes.learn(own | {"epoch": 2}, 1.0)
+    routes.learn(routes_of("old") | {"epoch": 2}, 1.0)
     assert (routes.cluster, routes.epoch) == ("old", "2")
 
 

@@ -179,13 +179,6 @@ def test_a_shard_that_is_away_fails_only_its_own(node: ApiNode) -> None:
     assert {200, 503} == set(expected)
 
 
-def test_caches_wait_for_the_feature_level(node: ApiNode) -> None:
-    node = ApiNode()
-    node.view.level = 0
-    for method, target in (("GET", HOME), ("PUT", HOME), ("GET", "/v1/caches"), ("GET", "/v1/caches/pages")):
-        assert "kvctl cluster upgrade" in node.problem(node.ask(method, target), 501, "unsupported")["detail"]
-
-
 def test_metrics_report_each_cache(node: ApiNode) -> None:
     put(node)
     node.ask("GET", HOME)
