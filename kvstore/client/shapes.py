@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
+import msgspec
+
 
 class Shape:
     """What a type allows at one place of its JSON. A union has several alternatives."""
@@ -20,6 +22,10 @@ class Shape:
                 waiting += (inner for name in ("anyOf", "oneOf", "allOf") for inner in each.get(name, ()))
         objects = [each for each in self._alternatives if each.get("type") == "object"]
         self.is_mapping = bool(objects) and not any("properties" in each for each in objects)
+        self.defaults = [
+            msgspec.json.encode(each["default"]) for each in self._alternatives if "default" in each
+        ]
+        """The JSON of this field's default, if it has one."""
         self._declared = {step for each in self._alternatives for step in _declared_parts(each)}
         self._parts: dict[str | int | None, Shape] = {}
 

@@ -123,7 +123,7 @@ class Typed(BaseTyped[T]):
         timeout: Duration | None = None,
     ) -> T:
         """Replace the value with `change(value)`, and return that. The key keeps its lease, the time that
-        it had left to live, and fields that the class does not have, where their object remains.
+        it had left to live, and the stored fields that the class does not have.
         If another client writes the key meanwhile, `change` is called again.
 
         Args:
@@ -132,6 +132,7 @@ class Typed(BaseTyped[T]):
 
         Raises:
             Conflict: other clients changed the key during every attempt.
+            InvalidValue: a value does not fit, or it is unclear which object has to keep such fields.
         """
         return run(self._update(key, change, default, timeout))
 

@@ -4,10 +4,9 @@ libraries' rules. It imports pydantic only for a type of pydantic's."""
 from __future__ import annotations
 
 import dataclasses
-import logging
 from codecs import BOM_UTF8
-from collections.abc import Callable, Collection, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from datetime import datetime
 from functools import cached_property, lru_cache
 from itertools import count
@@ -17,7 +16,7 @@ import msgspec
 
 from kvstore.base.interruptions import raise_if_from_signal
 from kvstore.client.shapes import Shape
-from kvstore.client.unknown_fields import Merge, Node, fields_of, items_of
+from kvstore.client.unknown_fields import Merge, Node, Read, Unclear, fields_of, items_of
 
 T = TypeVar("T")
 
@@ -26,11 +25,13 @@ _UNREADABLE: Final = (ValueError, RecursionError, msgspec.MsgspecError)
 _CODECS: Final = 256
 """Preparing a codec takes up to a millisecond, so the codecs of this many types are kept."""
 
-log = logging.getLogger("kvstore.client")
-
 
 class InvalidValue(ValueError):
     """A value does not fit its type. The text names the field. Nothing was written."""
+
+    def __init__(self, message: str = "") -> None:
+        # The message may quote the keys of a stored dict, which must not forge lines in a log.
+        super().__init__("".join(each if each.isprintable() else ascii(each)[1:-1] for each in message))
 
 
 class JsonCodec(Generic[T]):
@@ -79,28 +80,36 @@ class JsonCodec(Generic[T]):
 
     def rewriter(self, stored: bytes, old: T) -> Callable[[T], bytes]:
         """Return a function like `encode` that preserves unknown fields: those that the JSON `stored` has,
-        but that were ignored when it was decoded into `old`. The caller may modify `old` afterwards."""
+        but that were ignored when it was decoded into `old`. The caller may modify `old` afterwards.
+        Both raise InvalidValue if it is unclear which object such a field belongs to."""
         stored, known = stored.removeprefix(BOM_UTF8).strip(), self._dump(old)
         if stored == known:
             return self.encode
-        merge, shape = None, Shape([self._schema], self._schema.get("$defs", {}))
-        with suppress(*_UNREADABLE):
-            merge = Merge(_node_of(old, known, shape))
+        with self._keeping_unknown_fields():
+            read = Read(_node_of(old, known, self._shape), stored)
+        if not any(each.unknown for each in read.walk()):
+            return self.encode
 
         def encode(new: T) -> bytes:
             plain = self.encode(new)
-            if type(new) is not type(old):
-                return plain
-            # Keep the unknown fields only if the result still decodes to the new value. A validator that
-            # renames an old field could otherwise undo the change.
-            with suppress(*_UNREADABLE):
-                merged = merge and merge.into(_node_of(new, plain, shape), stored)
-                if merged and (merged == plain or _difference(new, self.decode(merged), False) is None):
-                    return merged
-            log.warning("the stored fields that %s does not write cannot be kept in this update", self.name)
-            return plain
+            with self._keeping_unknown_fields():
+                merged = Merge(read, _node_of(new, plain, self._shape)).text()
+                # A validator that renames an unknown field could undo the change.
+                if merged != plain and _difference(new, self.decode(merged), False) is not None:
+                    raise Unclear("with them, the new value would be read back changed")
+            return merged
 
         return encode
+
+    @contextmanager
+    def _keeping_unknown_fields(self) -> Iterator[None]:
+        try:
+            yield
+        except (Unclear, *_UNREADABLE) as error:
+            raise InvalidValue(
+                f"this update cannot keep the stored fields that {self.name} does not have: {error}. Modify "
+                "objects in place, give them an `id`, or declare the fields; `put` drops them"
+            ) from None
 
     def unknown_fields(self, stored: bytes, value: T) -> list[str]:
         """The top-level fields of `stored` that `value`, which was decoded from it, has ignored."""
@@ -115,6 +124,10 @@ class JsonCodec(Generic[T]):
         return sorted(given.keys() - written.keys() - set(left_out))
 
     @cached_property
+    def _shape(self) -> Shape:
+        schema = self._schema()
+        return Shape([schema], schema.get("$defs", {}))
+
     def _schema(self) -> Any:
         """Empty if the type has none. Every dict then counts as a TypedDict, which inherits less."""
         try:
@@ -144,20 +157,19 @@ _kept_codec: Callable[[Any], JsonCodec[Any]] = lru_cache(_CODECS)(JsonCodec)
 def _node_of(value: Any, text: bytes, shape: Shape) -> Node:
     """Pair a value and the objects in it with their parts of the JSON `text`."""
     if not text.startswith((b"{", b"[")) or b"{" not in text:
-        return Node(value, None, text, {}, [])
+        return Node(value, None, text, shape, {}, [])
     kind = _unparametrized(type(value)) if _is_model(type(value)) else None
     inner = value.root if getattr(value, "__pydantic_root_model__", False) else value
     if text.startswith(b"{"):
         texts = fields_of(text)
         values = _by_json_name(inner, list(texts))
         fields = {name: _node_of(values.get(name), texts[name], shape.part(name)) for name in texts}
-        is_mapping = shape.is_mapping and isinstance(inner, Mapping)
-        return Node(value, kind, text, fields, [], is_mapping, _with_defaults(inner, fields, shape))
+        return Node(value, kind, text, shape, fields, [], _with_defaults(inner, fields, shape))
     items = items_of(text)
     if isinstance(inner, msgspec.Struct):
         inner = (None,) * (inner.__struct_config__.tag is not None) + msgspec.structs.astuple(inner)
     known = inner if isinstance(inner, Collection) and len(inner) == len(items) else [None] * len(items)
-    return Node(value, kind, text, {}, list(map(_node_of, known, items, map(shape.part, count()))))
+    return Node(value, kind, text, shape, {}, list(map(_node_of, known, items, map(shape.part, count()))))
 
 
 def _with_defaults(value: Any, written: dict[str, Node], shape: Shape) -> dict[str, Node] | None:

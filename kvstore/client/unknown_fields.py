@@ -1,23 +1,24 @@
 """Carries the stored fields that a class does not have into an updated value, byte for byte.
 
-They stay with their object. Where it is unclear which new object continues an old one they are dropped,
-because a field like `is_admin` must not pass to another object. `docs/guides/typed.md` has the rule.
+They stay with their object. Where it is unclear whether a new object continues an old one, the update is
+refused: a field like `is_admin` must neither pass to another object nor vanish. `docs/guides/typed.md` has
+the rule.
 """
 
 from __future__ import annotations
 
-import re
-from collections import Counter
-from collections.abc import Callable, Hashable, Iterator
-from operator import attrgetter
-from typing import Final, NamedTuple
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvstore.client.shapes import Shape
+
 _IDS: Final = ("id", "_id", "Id", "ID")
 _NO_ID: Final = (None, b"null", b'""')
-_NAMING: Final = re.compile(r"(?i:.*name|(.*_)?(id|uid|uuid|key))|.*[a-z](Id|ID)")
-"""Matches the fields that usually say which thing an object stands for."""
+
+Place = tuple[str | int, ...]
+"""Where an object is in the enclosing one: the name of a field, and then its index in each array."""
 
 
 class Node(NamedTuple):
@@ -27,13 +28,21 @@ class Node(NamedTuple):
     kind: type | None
     """The class, if the value is a model."""
     text: bytes
+    shape: Shape
     fields: dict[str, Node]
     items: list[Node]
     """Empty for an array without objects, which can have no unknown fields."""
-    is_mapping: bool = False
-    """The value is a `dict[K, V]`, whose keys are data and identify nothing."""
     with_defaults: dict[str, Node] | None = None
     """All fields of a dataclass whose JSON leaves some out."""
+
+    @property
+    def is_object(self) -> bool:
+        return self.text.startswith(b"{")
+
+    @property
+    def is_mapping(self) -> bool:
+        """Whether the value is a `dict[K, V]`, whose keys are data and identify nothing."""
+        return self.shape.is_mapping and isinstance(getattr(self.value, "root", self.value), Mapping)
 
     @property
     def all_fields(self) -> dict[str, Node]:
@@ -44,81 +53,223 @@ class Node(NamedTuple):
         fields = tuple((name, each.content()) for name, each in self.all_fields.items())
         return fields or tuple(map(Node.content, self.items)) or self.text
 
-    @property
-    def is_object(self) -> bool:
-        return self.text.startswith(b"{")
-
-    def address(self) -> int | None:
-        """Identify the Python object, which stays the same if it is modified in place."""
-        return id(self.value) if self.value is not None and (self.is_object or self.items) else None
-
-    def own_id(self) -> Hashable:
-        return next(((self.kind, found) for found in self.ids().values()), None)
-
-    def written_id(self) -> Hashable:
-        """An id that is only the default of its class does not tell the items of a list apart."""
-        return self._replace(with_defaults=None).own_id()
-
-    def label(self) -> Hashable:
-        """An empty `id`, or that of a mapping, is no identity. It still helps to find an item in a list."""
-        found = next((self.field(name) for name in _IDS if name in self.fields), b"null")
-        return None if found == b"null" else (self.kind, found)
-
-    def ids(self) -> dict[str, Hashable]:
-        names = () if self.is_mapping else _IDS
-        return {name: found for name in names if (found := self.field(name)) not in _NO_ID}
-
     def field(self, name: str) -> Hashable:
         return self.all_fields[name].content() if name in self.all_fields else None
 
-    def first_field(self) -> Hashable:
-        return next(((name, self.field(name)) for name in self.fields), None)
+    def ids(self) -> dict[str, Hashable]:
+        names = (name for name in _IDS if name in self.all_fields and not self.is_mapping)
+        return {name: found for name in names if (found := self.field(name)) not in _NO_ID}
 
-    def walk(self) -> Iterator[Node]:
+    def identity(self) -> Hashable:
+        """None without an id. The default of the class is no id, because every new object has it."""
+        ids = self.ids()
+        is_own = any(self.all_fields[name].text not in self.shape.part(name).defaults for name in ids)
+        return (self.kind, *ids.items()) if is_own else None
+
+    def objects(self, place: Place = ()) -> Iterator[tuple[Place, Node]]:
+        """Yield the objects in the fields and arrays of this node, without those inside them."""
+        for step, each in self.fields.items() or enumerate(self.items):
+            if each.is_object:
+                yield (*place, step), each
+            elif each.items:
+                yield from each.objects((*place, step))
+
+    def with_objects(self, texts: Iterator[bytes], unknown: dict[str, bytes]) -> bytes:
+        """Return the JSON with `texts` in the place of its `objects`, and with further fields."""
+
+        def text_of(part: Node) -> bytes:
+            return next(texts) if part.is_object else part.with_objects(texts, {})
+
+        if self.is_object:
+            fields = {name: text_of(each) for name, each in self.fields.items()}
+            fields |= {name: text for name, text in unknown.items() if name not in fields}
+            return msgspec.json.encode({name: msgspec.Raw(text) for name, text in fields.items()})
+        return b"[%b]" % b",".join(map(text_of, self.items)) if self.items else self.text
+
+
+class Unclear(Exception):
+    """The unknown fields can be neither kept nor dropped. The text says why."""
+
+
+class Read:
+    """An object as it was read, with the stored fields that decoding has ignored."""
+
+    def __init__(self, node: Node, stored: bytes, path: Place = ()) -> None:
+        self.node, self.stored, self.path = node, stored, path
+        self.ids, self.unknown = node.ids(), dict[str, bytes]()
+        self.parts: dict[Place, Read] = {}
+        self._add_parts(node, stored, ())
+
+    def _add_parts(self, node: Node, stored: bytes, place: Place) -> None:
+        given: dict[Any, bytes] = {}
+        if stored != node.text and node.is_object and stored.startswith(b"{"):
+            given = fields_of(stored)
+            if node.is_mapping and len(given) == len(node.fields) and given.keys() != node.fields.keys():
+                given = dict(zip(node.fields, given.values(), strict=True))  # decoding has respelled the keys
+            self.unknown = {name: text for name, text in given.items() if name not in node.fields}
+            self.ids = {name: found for name, found in self.ids.items() if name in given}
+        elif stored != node.text and node.items and stored.startswith(b"["):
+            if len(items := items_of(stored)) == len(node.items):
+                given = dict(enumerate(_in_order_of([each.text for each in node.items], items)))
+            elif not _names_in(msgspec.json.decode(stored)) <= _names_in(msgspec.json.decode(node.text)):
+                raise Unclear(f"decoding changes the length of `{_shown((*self.path, *place))}`")
+        for step, each in node.fields.items() or enumerate(node.items):
+            if each.is_object:
+                self.parts[*place, step] = Read(each, given.get(step, each.text), (*self.path, *place, step))
+            elif each.items:
+                self._add_parts(each, given.get(step, each.text), (*place, step))
+
+    def walk(self) -> Iterator[Read]:
         yield self
-        for each in (*self.fields.values(), *self.items):
+        for each in self.parts.values():
             yield from each.walk()
+
+    def may_become(self, new: Node) -> bool:
+        """Whether `new` has this object's class and all the ids that were stored."""
+        return new.kind is self.node.kind and all(new.field(name) == it for name, it in self.ids.items())
 
 
 class Merge:
-    def __init__(self, old: Node) -> None:
-        self._old = old
-        self._old_addresses = {each.address() for each in old.walk()} - {None}
+    """Writes one new value with the unknown fields of the value that was read."""
 
-    def into(self, new: Node, stored: bytes) -> bytes:
-        """Return the JSON of `new` with the fields that `stored` has and the old value lacks."""
-        return self._merged(stored, self._old, new)
+    def __init__(self, old: Read, new: Node) -> None:
+        self._old, self._new = old, new
+        self._heirs: dict[int, Read] = {}
+        """For the `id()` of each new node that continues an old object: that object."""
+        self._kept: set[Read] = set()
+        self._replaced: set[Read] = set()
+        """The objects in a field or list that now has a stranger."""
+        self._strangers: list[Node] = []
+        """The new objects that continue no old one."""
 
-    def _merged(self, stored: bytes, old: Node, new: Node) -> bytes:
-        has_moved_here = new.value is not old.value and new.address() in self._old_addresses
-        if stored == old.text or has_moved_here or not _has_same_identity(stored, old, new):
+    def text(self) -> bytes:
+        """Raises Unclear."""
+        old, new = self._old, self._new
+        by_address = _grouped({each: each for each in old.walk()}, lambda _, each: id(each.node.value))
+        by_address.pop(id(None), None)
+        self._find_same_objects(new, by_address)
+        if old.may_become(new):
+            self._pair(new, old)
+        else:
+            self._replaced.add(old)
+        text = self._write(new, None, False)
+        self._check()
+        return text
+
+    def _pair(self, new: Node, old: Read) -> None:
+        self._heirs[id(new)] = old
+        self._kept.add(old)
+
+    def _find_same_objects(self, new: Node, by_address: dict[Hashable, list[Read]]) -> None:
+        """Pair the Python objects that were read, wherever they are now."""
+        if len(found := by_address.get(id(new.value), ())) == 1 and found[0].may_become(new):
+            self._pair(new, found[0])
+        for _, each in new.objects():
+            self._find_same_objects(each, by_address)
+
+    def _write(self, new: Node, before: Read | None, is_same_owner: bool) -> bytes:
+        """`before` was in the same field. `is_same_owner` is false below an object that may stand for another
+        thing than it did, where an equal copy may be that other thing's."""
+        old = self._heirs.get(id(new))
+        if old is not None:
+            before, is_same_owner = old, True
+        elif before is not None and new.is_mapping and is_same_owner:
+            self._pair(new, old := before)
+        else:
+            self._strangers.append(new)
+            is_same_owner = is_same_owner and before is not None and _has_same_scalars(before.node, new)
+        olds, news = before.parts if before else {}, dict(new.objects())
+        if not news and not (old and old.unknown):
             return new.text
-        if stored.startswith(b"{") and old.is_object and new.is_object:
-            after = {name: each.text for name, each in new.fields.items()}
-            for name, text in fields_of(stored).items():
-                if name not in old.fields:
-                    after.setdefault(name, text)
-                elif name in after:
-                    after[name] = self._merged(text, old.fields[name], new.fields[name])
-            return msgspec.json.encode({name: msgspec.Raw(text) for name, text in after.items()})
-        if stored.startswith(b"[") and new.items and len(given := items_of(stored)) == len(old.items):
-            given = _in_order_of([each.text for each in old.items], given)
-            texts = [each.text for each in new.items]
-            ambiguous = _ambiguous(given, old.items, new.items)
-            for at, origin in _origins(old.items, new.items).items():
-                if origin not in ambiguous or _is_same_object(old.items[origin], new.items[at]):
-                    texts[at] = self._merged(given[origin], old.items[origin], new.items[at])
-            return b"[%b]" % b",".join(texts)
-        return new.text
+        for pair_copies in (self._pair_by_id, self._pair_unchanged)[: 1 + is_same_owner]:
+            if olds and not all(id(each) in self._heirs for each in news.values()):
+                pair_copies(olds, news)
+        texts, with_strangers = [], set()
+        for place, each in news.items():
+            there = olds.get(place) if isinstance(place[-1], str) else None
+            is_free = there is not None and there not in self._kept and there.may_become(each)
+            texts.append(self._write(each, there if is_free else None, is_same_owner))
+            if id(each) not in self._heirs:
+                with_strangers.add(_holder(place))
+        self._replaced.update(each for place, each in olds.items() if _holder(place) in with_strangers)
+        return new.with_objects(iter(texts), old.unknown if old else {})
+
+    def _pair_by_id(self, olds: dict[Place, Read], news: dict[Place, Node]) -> None:
+        """Look in the same field or list first, because two lists may use the same ids."""
+        before = {place: found for place, each in olds.items() if (found := each.node.identity())}
+        for scope in (_holder, lambda _: ()):
+            after = {place: each.identity() for place, each in news.items() if id(each) not in self._heirs}
+            origins, copies = (_grouped(it, lambda at, found: (scope(at), found)) for it in (before, after))  # noqa: B023
+            for mark, places in copies.items():
+                if len(places) == len(origins.get(mark, ())) == 1:
+                    self._pair_if_free(news[places[0]], olds[origins[mark][0]])
+
+    def _pair_unchanged(self, olds: dict[Place, Read], news: dict[Place, Node]) -> None:
+        origins = _grouped(olds, lambda place, each: (_holder(place), each.node.kind, each.node.content()))
+        copies = _grouped(news, lambda place, each: (_holder(place), each.kind, each.content()))
+        for mark, places in copies.items():
+            equals = origins.get(mark, [])
+            if len({olds[place].stored for place in equals}) <= 1:
+                places = [place for place in places if id(news[place]) not in self._heirs]
+                equals = [place for place in equals if olds[place] not in self._kept]
+            elif places != equals or any(
+                self._heirs.get(id(news[at]), olds[at]) != olds[at] for at in places
+            ):
+                continue  # They differ only in unknown fields, so only their places tell them apart.
+            for place, origin in zip(places, equals, strict=False):
+                self._pair_if_free(news[place], olds[origin])
+
+    def _pair_if_free(self, new: Node, old: Read) -> None:
+        if old not in self._kept:
+            self._pair(new, old)
+
+    def _check(self) -> None:
+        """Raise Unclear if a stranger may be an edited copy of an object whose unknown fields are gone."""
+        kinds = {each.kind for each in self._strangers if each.is_object and not each.is_mapping}
+        ids = {(each.kind, found) for each in self._strangers for found in each.ids().items()}
+        waiting = [(self._old, False)]
+        while waiting:
+            old, is_removed = waiting.pop()
+            is_id_gone = bool(old.ids) and not any((old.node.kind, each) in ids for each in old.ids.items())
+            is_removed = old not in self._kept and (is_removed or is_id_gone)
+            waiting += ((each, is_removed) for each in old.parts.values())
+            if is_removed or old in self._kept or not (old in self._replaced or old.node.kind in kinds):
+                continue
+            # A struct may leave its defaults out, but it does have these fields.
+            if names := old.unknown.keys() - set(getattr(old.node.value, "__struct_encode_fields__", ())):
+                raise Unclear(
+                    f"the object at `{_shown(old.path)}` has {sorted(names)!r:.200}, and a new object may or "
+                    "may not be its copy"
+                )
 
 
-def _has_same_identity(stored: bytes, old: Node, new: Node) -> bool:
-    if (old.kind, old.own_id()) == (new.kind, new.own_id()):
-        return True
-    if old.address() is None or new.value is not old.value or not stored.startswith(b"{"):
-        return False
-    # The object may have got its first id. One that was not stored is only the default of its class.
-    return all(new.field(name) == old.field(name) for name in old.ids().keys() & fields_of(stored))
+def _holder(place: Place) -> Place:
+    """Return the place of the field or list in which an object is."""
+    return place[:-1] if isinstance(place[-1], int) else place
+
+
+def _grouped(things: dict[Any, Any], mark: Callable[[Any, Any], Hashable]) -> dict[Hashable, list[Any]]:
+    """Group the keys of `things` by a mark of the key and its value."""
+    groups: dict[Hashable, list[Any]] = {}
+    for key, each in things.items():
+        groups.setdefault(mark(key, each), []).append(key)
+    return groups
+
+
+def _has_same_scalars(old: Node, new: Node) -> bool:
+    """Whether the two differ only in fields that hold objects."""
+    nested = {place[0] for side in (old, new) for place, _ in side.objects()}
+    return all(old.field(name) == new.field(name) for name in {*old.fields, *new.fields} - nested)
+
+
+def _shown(path: Place) -> str:
+    return "$" + "".join(f"[{step}]" if isinstance(step, int) else f".{step:.80}" for step in path)
+
+
+def _names_in(value: Any) -> set[str]:
+    if isinstance(value, dict):
+        return set(value) | _names_in(list(value.values()))
+    return {name for each in value for name in _names_in(each)} if isinstance(value, list) else set()
 
 
 def fields_of(text: bytes) -> dict[str, bytes]:
@@ -127,67 +278,6 @@ def fields_of(text: bytes) -> dict[str, bytes]:
 
 def items_of(text: bytes) -> list[bytes]:
     return list(map(bytes, msgspec.json.decode(text, type=list[msgspec.Raw])))
-
-
-def _origins(old: list[Node], new: list[Node]) -> dict[int, int]:
-    """Map the index of each new item that continues an old one to the old item's index."""
-    origins: dict[int, int] = {}
-
-    def pairs(mark: Callable[[Node], Hashable]) -> dict[int, int]:
-        before, after = _unique(old, mark, {*origins.values()}), _unique(new, mark, {*origins})
-        return {at: before[found] for found, at in after.items() if found in before}
-
-    origins |= pairs(Node.address)
-    origins |= pairs(Node.written_id)
-    origins |= {at: origin for at, origin in pairs(Node.content).items() if new[at].text == old[origin].text}
-    # Matching the copies that spell out their defaults must not make a shared default id look unique.
-    labelled = pairs(Node.label)
-    origins |= pairs(Node.content)
-    origins |= labelled.items() & pairs(Node.label).items()
-    if len(new) < len(old) or any(at != origin for at, origin in origins.items()):
-        return origins
-    # Nothing has moved, so each remaining item is either an edited copy or a replacement.
-    is_unchanged = all(one.content() == other.content() for one, other in zip(old, new, strict=False))
-    before, after = (_unique(side, Node.first_field, set()) for side in (old, new))
-    last_kept = max(origins, default=-1)
-    for at, (one, other) in enumerate(zip(old, new, strict=False)):
-        changed = [name for name in one.fields | other.fields if one.field(name) != other.field(name)]
-        has_same_key = before.get(one.first_field()) == after.get(one.first_field()) == at
-        # Removing an item and appending another would have moved the items behind it.
-        is_reset = at < last_kept and other.fields.keys().isdisjoint(changed)
-        is_edit = has_same_key or is_reset
-        is_renamed = not one.is_mapping and any(map(_NAMING.fullmatch, changed))
-        if is_unchanged or not one.is_object or (is_edit and not is_renamed):
-            origins[at] = at
-    return origins
-
-
-def _ambiguous(stored: list[bytes], old: list[Node], new: list[Node]) -> set[int]:
-    """Return the indexes of the old items that are equal but stored differently, unless they have all kept
-    their places. A copy of one could as well be a copy of another."""
-    equals: dict[Hashable, list[int]] = {}
-    for at, each in enumerate(old):
-        equals.setdefault(each.content(), []).append(at)
-
-    def are_in_place(places: list[int]) -> bool:
-        mark = Node.content if len({old[at].text for at in places}) == 1 else attrgetter("text")
-        return places[-1] < len(new) and all(
-            _is_same_object(old[at], new[at]) or mark(old[at]) == mark(new[at]) for at in places
-        )
-
-    differing = (places for places in equals.values() if len({stored[at] for at in places}) > 1)
-    return {at for places in differing if not are_in_place(places) for at in places}
-
-
-def _is_same_object(old: Node, new: Node) -> bool:
-    return old.address() is not None and old.value is new.value
-
-
-def _unique(items: list[Node], mark: Callable[[Node], Hashable], matched: set[int]) -> dict[Hashable, int]:
-    """Return the marks that exactly one of the unmatched items has, each with the index of that item."""
-    marks = {at: mark(each) for at, each in enumerate(items) if at not in matched}
-    counts = Counter(marks.values())
-    return {found: at for at, found in marks.items() if found is not None and counts[found] == 1}
 
 
 def _in_order_of(known: list[bytes], stored: list[bytes]) -> list[bytes]:

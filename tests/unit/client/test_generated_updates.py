@@ -1,7 +1,7 @@
 """The rule of docs/guides/typed.md, for generated types, values and edits.
 
 Each stored object has a unique `serial`, and an unknown field `mark` with the same number. An edit notes the
-serials that must lose their mark. All others must keep their own."""
+serials that must lose their mark, and whether it must be refused. All others must keep their own."""
 
 import copy
 import json
@@ -16,7 +16,7 @@ import pytest
 from typing_extensions import TypedDict
 
 from kvstore.client import typed_json
-from kvstore.client.typed_json import JsonCodec
+from kvstore.client.typed_json import InvalidValue, JsonCodec
 
 IDS = ("id", "Id", "ID")
 MAKERS = {
@@ -55,6 +55,7 @@ def marks_in(stored):
 class Trial:
     def __init__(self, seed, make):
         self.rng, self.make, self.numbers, self.lost = Random(seed), make, count(1), set()
+        self.is_careless = self.is_refused = self.has_new_id = self.has_removed = False
 
     def model(self, depth, form=None):
         form = form or self.rng.choice(("class", "TypedDict", *("dict", "list") * depth))
@@ -77,29 +78,31 @@ class Trial:
         return found | ({"inner": self.stored(model.inner)} if model.inner else {})
 
     def edit(self, model, value, is_lost=False, place="field"):
-        """`place` is "field", "item", or "moved item"."""
-        rng = self.rng
+        """`place` is "root", "field", or "elsewhere". With `is_lost`, the enclosing object is another one."""
+        rng, is_object = self.rng, model.form in ("class", "TypedDict")
         old_id = model.id and fields_of(value)[model.id]
-        is_copy_recognised = (
-            place == "field" or old_id or (place == "item" and model.form not in ("dict", "list"))
-        )
-        if is_copy := is_copy_recognised and rng.random() < 0.4:
+        is_recognised = place == "root" or old_id or (place == "field" and not is_object)
+        if is_copy := (is_recognised or (is_object and self.is_careless)) and rng.random() < 0.4:
             value = copy.copy(value)
         if model.form == "list":
-            place = rng.choice(("item", "moved item"))
-            items = value if place == "item" else rng.sample(value, rng.randint(1, len(value)))
-            value[:] = [self.edit(model.inner, each, is_lost, place) for each in items]
-        elif model.form == "dict":
+            items = rng.choice((value, rng.sample(value, rng.randint(1, len(value)))))
+            self.has_removed |= len(items) < len(value)
+            value[:] = [self.edit(model.inner, each, is_lost, "elsewhere") for each in items]
+            return value
+        is_lost = is_lost and is_copy
+        if model.form == "dict":
             if rng.random() < 0.15:
                 value["moved"] = value.pop(rng.choice([*value]))
-            value.update(
-                {key: self.edit(model.inner, value[key], is_lost or key == "moved") for key in value}
-            )
+            for key, each in value.items():
+                value[key] = self.edit(model.inner, each, is_lost, "elsewhere" if key == "moved" else "field")
         else:
             assign(value, "size", rng.randint(0, 1))
+            if is_copy and not is_recognised:
+                assign(value, "size", 2)
+                self.is_refused |= not is_lost
             if model.id and rng.random() < 0.3:
                 assign(value, model.id, next(self.numbers))
-                is_lost = is_lost or is_copy or old_id is not None
+                is_lost, self.has_new_id = is_lost or old_id is not None, True
             if is_lost:
                 self.lost.add(fields_of(value)["serial"])
             if model.inner:
@@ -116,8 +119,17 @@ def test_exactly_the_objects_that_continue_a_stored_one_keep_its_fields(library,
         codec = JsonCodec(model.kind)
         for _ in range(5):
             stored = json.dumps(trial.stored(model)).encode()
-            old = codec.decode(stored)
-            marks = dict(marks_in(json.loads(codec.rewriter(stored, old)(trial.edit(model, old)))))
+            rewrite = codec.rewriter(stored, old := codec.decode(stored))
+            trial.is_careless = trial.rng.random() < 0.3
+            trial.is_refused = trial.has_new_id = trial.has_removed = False
+            new = trial.edit(model, old, place="root")
+            try:
+                marks = dict(marks_in(json.loads(rewrite(new))))
+            except InvalidValue:
+                # An object with a new id may also be the copy of a removed one that had none.
+                assert trial.is_refused or (trial.has_new_id and trial.has_removed), seed
+                continue
+            assert not trial.is_refused, seed
             assert marks == {serial: None if serial in trial.lost else serial for serial in marks}, seed
 
 
@@ -143,8 +155,9 @@ Row = msgspec.defstruct("Row", [("id", str), ("inner", Inner), ("note", str)])
 
 
 @pytest.mark.parametrize("row", [Row, dict[str, str | Inner]])
-def test_moved_and_edited_copies_are_found_by_an_id_that_is_no_identity(row):
+def test_an_empty_id_or_that_of_a_mapping_does_not_identify_an_edited_copy(row):
     codec, rows = JsonCodec(list[row]), [{"id": each, "inner": {"x": each}, "note": ""} for each in ("", "a")]
     stored, wanted = msgspec.json.encode(rows), [each | {"note": "new"} for each in reversed(rows)]
     encode = codec.rewriter(stored, codec.decode(stored))
-    assert msgspec.json.decode(encode(msgspec.convert(wanted, list[row]))) == wanted
+    with pytest.raises(InvalidValue, match=r"`\$\[\d\]\.inner` has \['x'\]"):
+        encode(msgspec.convert(wanted, list[row]))

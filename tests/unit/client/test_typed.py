@@ -259,14 +259,33 @@ def test_the_repeated_hour_and_a_default_written_as_text_are_no_changes(other):
     [
         (lambda old: old[::-1], b'[{"SIZE":3,"b":[]},{"SIZE":2,"a":1.10}]'),
         (lambda old: old[1:], b'[{"SIZE":3,"b":[]}]'),
-        (lambda old: [AsStruct(), old[1]], b'[{"a":1.10},{"SIZE":3,"b":[]}]'),
-        (lambda old: [AsStruct(9), old[0]], b'[{"SIZE":9},{"SIZE":2,"a":1.10}]'),
+        (lambda old: [AsStruct(9), *old], b'[{"SIZE":9},{"SIZE":2,"a":1.10},{"SIZE":3,"b":[]}]'),
     ],
 )
 def test_an_update_keeps_unknown_fields_with_their_objects(other, change, expected):
     other.put("k", '{"gone": [], "x": [{"SIZE": 2, "a": 1.10}, {"SIZE": 3, "b": []}]}')
     other.typed(dict[str, list[AsStruct]]).update("k", lambda old: {"x": change(old["x"])})
     assert other.get("k").value == b'{"x":%b}' % expected
+
+
+def test_an_update_that_replaces_an_object_with_unknown_fields_writes_nothing(other):
+    other.put("k", stored := '[{"SIZE": 2, "secret": 1}]')
+    with pytest.raises(InvalidValue, match=r"`\$\[0\]` has \['secret'\]"):
+        other.typed(list[AsStruct]).update("k", lambda _: [AsStruct(9)])
+    assert other.get("k").text == stored
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        pydantic.create_model("Limits", __config__={"extra": "forbid"}),
+        msgspec.defstruct("Limits", [], forbid_unknown_fields=True),
+    ],
+)
+def test_stored_text_forges_no_line_in_the_log(other, kind, caplog):
+    other.put("k", r'{"eve\nERROR \u001b[2J": 1}')
+    with other.typed(kind).live("k", default=kind()):
+        assert r"eve\nERROR \x1b[2J" in caplog.messages[0]
 
 
 FORKING = """
