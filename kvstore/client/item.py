@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from kvstore.client import arguments
 
 
-@arguments.warns_if_compared(str | bytes, "`value` or `text`")
+@arguments.not_a_plain_value("`value` or `text`")
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A key with its value and metadata."""
+    """A key with its value and metadata. Items of the same write are equal, however and whenever they were
+    read."""
 
     key: bytes
     value: bytes
@@ -22,12 +23,12 @@ class Item:
     """The number of writes since the key was created, starting at 1."""
     lease: str | None = None
     """The id of the lease that the key is attached to."""
-    ttl_s: float | None = None
+    ttl_s: float | None = field(default=None, compare=False)
     """The seconds until the key expires. Set by gets, also in a batch, and by scans with `with_ttl`; None in
     the results of transactions and in `prev`."""
-    content_type: str | None = None
-    """The media type that was stored with the value."""
-    staleness_s: float | None = None
+    content_type: str | None = field(default=None, compare=False)
+    """The media type that was stored with the value. None stands for `application/octet-stream`."""
+    staleness_s: float | None = field(default=None, compare=False)
     """For a read with `consistency="stale"`: the maximum age of the value, in seconds."""
 
     @property

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Self, TypeVar
 
 from kvstore.base.forks import now_s
 from kvstore.base.interruptions import Latch
+from kvstore.client import arguments
 from kvstore.client.changes import Change, Delete, Expire, Put, Resynced
 from kvstore.client.following import AsyncBackgroundWatch, BackgroundWatch, WatchCallbacks, is_refusal
 from kvstore.client.typed_json import InvalidValue, JsonCodec
@@ -110,6 +111,7 @@ class _Copy(Generic[T]):
         return value
 
 
+@arguments.not_a_plain_value("`value`")
 class BaseLive(Generic[T]):
     def __init__(
         self,
@@ -144,9 +146,13 @@ class BaseLive(Generic[T]):
     def _keep_following(self) -> None:
         raise NotImplementedError
 
-    def _stop_when_dropped(self, stop: Callable[[], object]) -> None:
+    def _set_lifetime(self, start: Callable[[], None], stop: Callable[[], object]) -> None:
+        """A watch that calls `on_change` is needed until `close`, also in forked children. Any other is
+        needed only for reads of this object."""
         if self._copy.on_change is None:
             weakref.finalize(self, stop).atexit = False
+        else:
+            self._kv._root._driver.followers[start] = None
 
 
 class Live(BaseLive[T]):
@@ -157,7 +163,7 @@ class Live(BaseLive[T]):
         self._copy.begin(self._kv.get(self._key))
         self._watch = BackgroundWatch(self._kv, self._copy.callbacks(), key=self._key, snapshot=True)
         self._watch.start()
-        self._stop_when_dropped(self._watch.close)
+        self._set_lifetime(self._watch.start, self._watch.close)
 
     def __enter__(self) -> Self:
         return self
@@ -168,6 +174,7 @@ class Live(BaseLive[T]):
     def close(self) -> None:
         """Stop following the key. Closing the client does that too."""
         self._is_closed = True
+        self._kv._root._driver.followers.pop(self._watch.start, None)
         self._watch.close()
 
     def _keep_following(self) -> None:
@@ -199,7 +206,7 @@ class AsyncLive(BaseLive[T]):
                 with suppress(RuntimeError):  # the loop has ended, and the watch with it
                     loop.call_soon_threadsafe(watch.close)
 
-            self._stop_when_dropped(stop)
+            self._set_lifetime(watch.start, stop)
         self._watch.start()
         deadline = now_s() + FORK_WAIT_S
         while not self._copy.answered.is_set() and now_s() < deadline:  # noqa: ASYNC110 - a thread's event
@@ -215,6 +222,7 @@ class AsyncLive(BaseLive[T]):
             self._watch.check_loop()
         self._is_closed = True
         if self._watch is not None:
+            self._kv._root._driver.followers.pop(self._watch.start, None)
             self._watch.close()
             await self._watch.wait_closed()
 

@@ -32,6 +32,7 @@ T = TypeVar("T")
 _OP_OVERHEAD_BYTES = 32
 
 
+@arguments.not_a_plain_value("result()")
 class Pending(Generic[T]):
     """The result of one operation in a batch, available after the batch's block has ended."""
 
@@ -63,11 +64,11 @@ class Pending(Generic[T]):
         return self._outcome[0]
 
     def __bool__(self) -> bool:
-        # Do not warn if the operation's result is true as well. `if pending:` then does the right thing even
+        # No error if the operation's result is true as well. `if pending:` then does the right thing even
         # if the user meant `if pending.result():`.
         if isinstance(self._outcome, tuple) and self._outcome[0]:
             return True
-        return arguments.always_true("a Pending", "ask its result() after the block")
+        arguments.no_truth("a Pending", "ask its result() after the block")
 
     def resolve(self, value: T) -> None:
         self._outcome = (value,)
@@ -97,7 +98,7 @@ class Operation(Generic[T]):
         self.pending: Pending[Any] = Pending()
 
     def __bool__(self) -> bool:
-        return arguments.always_true("an operation", "it does nothing until commit() or a batch sends it")
+        arguments.no_truth("an operation", "it does nothing until commit() or a batch sends it")
 
     def as_call(self) -> ApiCall[T]:
         """Return the HTTP request that sends this operation on its own. It is not built in advance, because a
@@ -152,7 +153,7 @@ class Operation(Generic[T]):
 
     def result(self, fields: dict[str, Any], *, replayed: bool = False) -> Any:
         if not self.is_write:
-            return codec.item(fields, self.key, content_type=codec.OCTETS)
+            return codec.item(fields, self.key)
         if self.name == "incr":
             value = codec.integer(fields, "value")
             return _results().IncrResult(value, codec.integer(fields, "revision"), replayed)

@@ -22,7 +22,7 @@ class LeaseInfo:
     """The keys that are attached to it."""
 
 
-@arguments.warns_if_compared(str | bytes, "`value` or `text`")
+@arguments.not_a_plain_value("`value` or `text`")
 @dataclass(frozen=True, slots=True)
 class Leader:
     """The leader of an election."""
@@ -38,6 +38,7 @@ class Leader:
         return self.value.decode()
 
 
+@arguments.not_a_plain_value("`revision` or `created`")
 @dataclass(frozen=True, slots=True)
 class PutResult:
     """The result of `put`."""
@@ -54,7 +55,7 @@ class PutResult:
     """True if an earlier attempt of this call had already been applied."""
 
 
-@arguments.warns_if_compared(int, "`deleted`")
+@arguments.not_a_plain_value("`deleted`")
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
     """The result of `delete`. It is true if a key was deleted."""
@@ -72,7 +73,7 @@ class DeleteResult:
         return self.deleted > 0
 
 
-@arguments.warns_if_compared(int, "`value`")
+@arguments.not_a_plain_value("`value`")
 @dataclass(frozen=True, slots=True)
 class IncrResult:
     """The result of `incr`."""
@@ -85,7 +86,7 @@ class IncrResult:
     """True if an earlier attempt of this call had already been applied."""
 
 
-@arguments.warns_if_compared(int, "`touched`")
+@arguments.not_a_plain_value("`touched`")
 @dataclass(frozen=True, slots=True)
 class TouchResult:
     """The result of `touch`. It is true in an `if` when the key existed."""

@@ -41,7 +41,7 @@ class Compare(NamedTuple):
     operand: int | bytes | str
 
     def __bool__(self) -> bool:
-        return arguments.always_true("a compare", "only commit() evaluates it, and takes several as a list")
+        arguments.no_truth("a compare", "only commit() evaluates it, and takes several as a list")
 
     def fields(self) -> dict[str, Any]:
         return {"key": self.key, self.subject: {self.relation: self.operand}}
@@ -122,7 +122,7 @@ def when(key: str | bytes) -> When:
     return When(key)
 
 
-@arguments.warns_if_compared(int, "`succeeded`")
+@arguments.not_a_plain_value("`succeeded`")
 @dataclass(frozen=True, slots=True)
 class Committed:
     """The result of a transaction. It is true if it `succeeded`."""

@@ -162,7 +162,7 @@ class Merge:
 
     def _find_same_objects(self, new: Node, by_address: dict[Hashable, list[Read]]) -> None:
         """Pair the Python objects that were read, wherever they are now."""
-        if len(found := by_address.get(id(new.value), ())) == 1 and found[0].may_become(new):
+        if len(found := by_address.get(id(new.value), [])) == 1 and found[0].may_become(new):
             self._pair(new, found[0])
         for _, each in new.objects():
             self._find_same_objects(each, by_address)
@@ -196,7 +196,7 @@ class Merge:
 
     def _pair_by_id(self, olds: dict[Place, Read], news: dict[Place, Node]) -> None:
         """Look in the same field or list first, because two lists may use the same ids."""
-        before = {place: found for place, each in olds.items() if (found := each.node.identity())}
+        before = {place: found for place, each in olds.items() if (found := each.node.identity()) is not None}
         for scope in (_holder, lambda _: ()):
             after = {place: each.identity() for place, each in news.items() if id(each) not in self._heirs}
             origins, copies = (_grouped(it, lambda at, found: (scope(at), found)) for it in (before, after))  # noqa: B023

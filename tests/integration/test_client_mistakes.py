@@ -13,10 +13,10 @@ from tests.support.live_cluster import LiveCluster
 
 
 @pytest.mark.slow
-def test_a_lock_tells_whether_it_is_taken_and_warns_as_a_condition(kv_cluster):
+def test_a_lock_tells_whether_it_is_taken_and_is_no_condition(kv_cluster):
     with Client(*kv_cluster.endpoints) as kv:
         for lock in (kv.lock("asked"), kv.elect("asked", "ann")):
-            with pytest.warns(RuntimeWarning, match="always true"):
+            with pytest.raises(TypeError, match="neither true nor false"):
                 assert lock
             assert not lock.locked()
             with lock:

@@ -54,7 +54,7 @@ class BaseScan:
         return self._pages.pos
 
     def __bool__(self) -> bool:
-        return arguments.always_true("a scan", "use list(scan), or count()")
+        arguments.no_truth("a scan", "use list(scan), or count()")
 
     def _pop_item(self) -> Item:
         item = self._pages.ready[0]

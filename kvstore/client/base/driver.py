@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
 from kvstore.base import forks
+from kvstore.base.interruptions import ignoring
 from kvstore.client import arguments
 from kvstore.client.transport.exchange import CLIENT_CLOSED, CLOSED, Event, Send, Sleep
 from kvstore.client.transport.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
@@ -64,6 +65,8 @@ class BaseDriver(forks.PerProcess):
         """The default timeout of a call."""
         self.attached: dict[object, Any] = {}
         """State shared by all queues and objects of `kvstore.apps` that use this client."""
+        self.followers: dict[Callable[[], None], None] = {}
+        """Each starts a background watch that a forked child needs even if it never reads the copy."""
         self._endpoints, self._follows_endpoints = endpoints, follows_endpoints
         self._token = arguments.token(token)
         self._is_routing, self._is_patient = is_routing, is_patient
@@ -80,6 +83,7 @@ class BaseDriver(forks.PerProcess):
     def _reset(self) -> None:
         """Create the state of this process. A forked child must not keep its parent's session: the store
         would take the writes of one process for retries of the other's."""
+        self._must_start_followers = bool(self.followers)
         self.ackers: dict[Callable[[], bool], None] = {}
         """Each tells whether `close` must still wait for an acknowledgement."""
         self.lapsed: deque[Any] = deque(maxlen=LAPSED_MAX)
@@ -117,7 +121,15 @@ class BaseDriver(forks.PerProcess):
     @property
     def core(self) -> ClientCore:
         self._notice_fork()
+        if self._must_start_followers:
+            self._start_followers()
         return self._core
+
+    def _start_followers(self) -> None:
+        with ignoring(RuntimeError):  # Outside the client's event loop, this is left to a later call.
+            for start in () if self.is_finishing else self.followers.copy():
+                start()
+            self._must_start_followers = False
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a client can not be sent to another process: make one there")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import sys
-import warnings
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from weakref import WeakValueDictionary
@@ -40,9 +39,7 @@ class BaseLock(Generic[Held]):
         """The latest result of `acquire` for each lock and caller, from any lock object of the client."""
 
     def __bool__(self) -> bool:
-        advice = "use `with`, acquire(blocking=False) or locked()"
-        warnings.warn(f"a lock object is always true: {advice}", RuntimeWarning, stacklevel=2)
-        return True
+        arguments.no_truth("a lock object", "use `with`, acquire(blocking=False) or locked()")
 
     def __repr__(self) -> str:
         return f"<{self._queue.what} {self._name!r}>"

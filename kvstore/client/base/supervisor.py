@@ -143,7 +143,7 @@ class _Sigterm:
         self.pid = os.getpid()
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        # In a child that a job has forked, there are no workers to stop.
+        # A fork in C leaves this handler in the child, which has no workers to stop.
         stops = self.stops.copy() if self.pid == os.getpid() else ()
         for stop in stops:
             stop.set()
@@ -152,6 +152,35 @@ class _Sigterm:
         elif not stops:
             signal.signal(number, self.previous)
             signal.raise_signal(number)
+
+
+class _Forking(threading.local):
+    """Gives a job's forked child the program's own handler back. A handler in Python cannot run during native
+    code, so the child could not be terminated. The signal is blocked until then, because Python forgets one
+    that arrives during the fork."""
+
+    mask: set[int | signal.Signals] | None = None
+
+    def before(self) -> None:
+        if isinstance(signal.getsignal(signal.SIGTERM), _Sigterm):
+            self.mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+    def in_child(self) -> None:
+        if isinstance(found := signal.getsignal(signal.SIGTERM), _Sigterm):
+            signal.signal(signal.SIGTERM, found.previous)
+        self.unblock()
+
+    def unblock(self) -> None:
+        if self.mask is not None:
+            mask, self.mask = self.mask, None
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+if hasattr(os, "register_at_fork"):  # Windows does not fork
+    _forking = _Forking()
+    os.register_at_fork(
+        before=_forking.before, after_in_parent=_forking.unblock, after_in_child=_forking.in_child
+    )
 
 
 @contextmanager

@@ -70,7 +70,7 @@ def test_a_page_in_msgpack_has_all_fields_without_a_loop_in_python(fields, expec
     monkeypatch.delattr(codec, "item")
     listed = {"key": b"\xff", "revision": 7, "create_revision": 5, "version": 2, "lease": None} | fields
     page = page_in(codec.pack({"items": [listed], "next": "c", "count": 1, "pos": "p"}), codec.MSGPACK)
-    assert page == ([replace(Item(b"\xff", b"", 7, 5, 2), **expected)], "c", "p")
+    assert repr(tuple(page)) == repr(([replace(Item(b"\xff", b"", 7, 5, 2), **expected)], "c", "p"))
 
 
 def test_a_page_that_a_proxy_has_converted_from_json_keeps_its_values() -> None:

@@ -113,7 +113,7 @@ def test_every_operation_gets_its_own_result() -> None:
     )
     put, item, absent, gone, counted, refused = script.result
     assert put == PutResult(3, 1, True)
-    assert item == Item(b"a", b"1", 3, 3, 1, ttl_s=1.5, content_type="application/octet-stream")
+    assert (item, item.ttl_s, item.content_type) == (Item(b"a", b"1", 3, 3, 1), 1.5, None)
     assert absent is None
     assert gone == DeleteResult(1, 4)
     assert counted == IncrResult(1, 5)

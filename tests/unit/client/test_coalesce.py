@@ -7,7 +7,6 @@ import threading
 import time
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -246,7 +245,7 @@ def test_a_read_says_the_same_alone_and_with_others(kind: str, cluster: LiveClus
             client.put("{one}two", "v", **options)  # type: ignore[arg-type]
         alone, shared = alone_and_together(kind, cluster, "get", "{one}two")
         assert (alone.ttl_s is None) == (shared.ttl_s is None) == (not options)
-        assert replace(alone, ttl_s=None) == replace(shared, ttl_s=None)
+        assert (alone, alone.content_type) == (shared, shared.content_type)
 
 
 async def test_cancelled_call_takes_none_with_it(cluster: LiveCluster) -> None:

@@ -2,7 +2,6 @@
 
 # ruff: noqa: F811, PT012 - fixtures; what the end of a block raises is what these are about
 
-import warnings
 from dataclasses import replace
 
 import pytest
@@ -116,25 +115,37 @@ def test_results_are_true_if_something_happened(kv):
     assert kv.incr("zero", 0)
 
 
-def test_what_is_no_answer_warns_in_an_if(kv):
+def test_what_is_no_answer_is_refused_in_an_if(kv):
     with kv.batch() as batch:
         missing = batch.get("a")
-    for question in (missing, kv.scan(), when("a").exists(), op.delete("a")):
-        with pytest.warns(RuntimeWarning, match="always true"):
-            assert question
+    for question in (missing, kv.scan(), kv.lock("a"), when("a").exists(), op.delete("a")):
+        with pytest.raises(TypeError, match="neither true nor false: .* write `is None`"):
+            bool(question)
 
 
-def test_a_result_that_is_compared_with_a_plain_value_warns(kv):
-    count, item = kv.incr("a"), kv.get("a")
-    pairs = [
-        *((count, 1), (item, "1"), (item, b"1"), (Leader(b"ann", 1), "ann")),
-        *((kv.touch("a", None), True), (kv.commit([when("a").exists()]), True), (kv.delete("a"), 1)),
+def test_a_result_is_not_compared_with_text_bytes_or_a_number(kv):
+    with kv.batch() as batch:
+        pending = batch.incr("a")
+    kv.queue("q").put("1")
+    results = [
+        *(kv.put("a", "0"), kv.incr("a"), kv.get("a"), Leader(b"ann", 1), kv.queue("q").peek()),
+        *(kv.touch("a", None), kv.commit([when("a").exists()]), kv.delete("a")),
     ]
-    for result, plain in pairs:
-        with pytest.warns(RuntimeWarning, match="never equals") as caught:
-            assert result != plain
-        assert caught[0].filename == __file__
-    with warnings.catch_warnings(action="error"):
-        for result, _ in pairs:
-            assert result == replace(result) not in (None, Leader(b"bob", 2))
-        assert item in {replace(item)}
+    with kv.queue("q").take() as job, kv.typed(int).live("a", default=1) as live:
+        for result in (*results, pending, *(getattr(each, "target", each) for each in (job, live))):
+            for plain in ("1", b"1", 1, 1.0, True):
+                with pytest.raises(TypeError, match="never equals .*: compare its"):
+                    assert plain != result
+    for result in results:
+        assert result == replace(result) not in (None, Leader(b"bob", 2))
+
+
+@pytest.mark.parametrize("options", [{}, {"ttl": 600, "content_type": "a/b"}])
+def test_items_of_one_write_are_equal_however_they_were_read(kv, options):
+    kv.put("a", "1", **options)
+    with kv.batch() as batch:
+        pending = batch.get("a")
+    items = [kv.get("a"), pending.result(), *kv.scan(), *kv.get_all("a"), kv.get("a", consistency="stale")]
+    items.append(kv.put("a", "1", prev=True).prev)
+    assert (len(set(items)), {each.content_type for each in items}) == (1, {options.get("content_type")})
+    assert kv.get("a") != items[0]

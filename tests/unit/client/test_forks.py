@@ -6,6 +6,7 @@ import pickle
 import threading
 import time
 from collections.abc import Callable, Iterator
+from queue import SimpleQueue
 
 import pytest
 
@@ -177,6 +178,31 @@ def test_a_client_can_not_be_sent_to_another_process(cluster: LiveCluster) -> No
     for client in (Client(*cluster.endpoints), AsyncClient(*cluster.endpoints)):
         with pytest.raises(TypeError, match="make one there"):
             pickle.dumps(client)
+
+
+def test_on_change_runs_in_a_child_from_its_first_call(kv: Client) -> None:
+    changes: SimpleQueue[int] = SimpleQueue()
+    kv.namespace("a/").typed(int).live("k", default=0, on_change=changes.put)
+    kv.typed(int).live("closed", default=0, on_change=changes.put).close()
+
+    def work() -> bool:
+        kv.put("a/k", "1")
+        is_called = changes.get(timeout=60) == 1
+        return is_called and [each.name for each in threading.enumerate()].count("kvstore-following") == 1
+
+    assert in_child(work)
+
+
+async def test_on_change_runs_on_the_event_loop_of_a_child(cluster: LiveCluster) -> None:
+    changes: SimpleQueue[int] = SimpleQueue()
+
+    async def work() -> bool:
+        await kv.put("k", "1")
+        return await asyncio.to_thread(changes.get, timeout=60) == 1
+
+    async with AsyncClient(*cluster.endpoints, timeout=60) as kv:
+        await kv.typed(int).live("k", default=0, on_change=changes.put)
+        assert in_child(lambda: asyncio.run(work()))
 
 
 def test_an_async_client_belongs_to_one_loop(cluster: LiveCluster) -> None:

@@ -91,7 +91,7 @@ SUBJECTS = {
 }
 """Each returns an object, and the function that ends it."""
 
-CLOSED, ENDED, WARNS = Unavailable, RuntimeError, RuntimeWarning
+CLOSED, ENDED, NO_ANSWER = Unavailable, RuntimeError, TypeError
 ROWS = {
     "Client.put": Row(lambda kv: kv.put(NEW, ""), True, True, CLOSED),
     "Client.get": Row(lambda kv: kv.get(NEW), False, False, CLOSED),
@@ -126,11 +126,11 @@ ROWS = {
     "Client.typed": Row(lambda kv: kv.typed(int).get(FULL), True, True, CLOSED),
     "Client.namespace": Row(lambda kv: kv.namespace(NEW).get("a"), False, False, CLOSED),
     "Client.close": Row(lambda kv: kv.close(), False, False, False),
-    "Batch.put": Row(lambda batch: batch.put(NEW, ""), WARNS, WARNS, ENDED),
-    "Batch.get": Row(lambda batch: batch.get(NEW), WARNS, WARNS, ENDED),
-    "Batch.delete": Row(lambda batch: batch.delete(NEW), WARNS, WARNS, ENDED),
-    "Batch.incr": Row(lambda batch: batch.incr(NEW), WARNS, WARNS, ENDED),
-    "Batch.add": Row(lambda batch: batch.add(op.get(NEW)), WARNS, WARNS, ENDED),
+    "Batch.put": Row(lambda batch: batch.put(NEW, ""), NO_ANSWER, NO_ANSWER, ENDED),
+    "Batch.get": Row(lambda batch: batch.get(NEW), NO_ANSWER, NO_ANSWER, ENDED),
+    "Batch.delete": Row(lambda batch: batch.delete(NEW), NO_ANSWER, NO_ANSWER, ENDED),
+    "Batch.incr": Row(lambda batch: batch.incr(NEW), NO_ANSWER, NO_ANSWER, ENDED),
+    "Batch.add": Row(lambda batch: batch.add(op.get(NEW)), NO_ANSWER, NO_ANSWER, ENDED),
     "Transaction.put": Row(lambda t: t.put(NEW, ""), False, False, ENDED),
     "Transaction.delete": Row(lambda t: t.delete(FULL), False, False, ENDED),
     "Transaction.incr": Row(lambda t: t.incr(NEW), False, False, ENDED),

@@ -3,8 +3,10 @@
 # ruff: noqa: F811 - fixtures
 
 import asyncio
+import os
 import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import msgpack
@@ -99,8 +101,10 @@ def test_a_retried_transaction_acknowledges_and_enqueues_once(kv, cluster):
         runs.append(t)
         if len(runs) == 1:
             shop.put("total", "100")
-            with pytest.warns(RuntimeWarning, match="t.enqueue"):
+            with pytest.raises(RuntimeError, match="t.enqueue"):
                 kv.queue("outside").put("")
+            with pytest.raises(RuntimeError, match="t.enqueue"):
+                kv.queue("outside").put_many([""])
 
     with shop.queue("in").take() as job:
         shop.transact(book)
@@ -173,6 +177,27 @@ def test_work_raises_an_error_that_will_not_pass_and_ends_at_close(kv, cluster):
         until(cluster.waiting_takes)
         kv.close()
     assert working.result() is None
+
+
+def test_a_child_that_a_job_forks_has_the_programs_own_handler_of_sigterm(cluster):
+    def state():
+        return signal.getsignal(signal.SIGTERM), signal.pthread_sigmask(signal.SIG_BLOCK, [])
+
+    def fork(job):
+        queue.stop()
+        for is_killed in (False, True):
+            if not (child := os.fork()):
+                os._exit(time.sleep(60) or 2 if is_killed else state() != before)
+            if is_killed:
+                os.kill(child, signal.SIGTERM)
+            ends.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+        ends.append(state()[1])
+
+    before, ends = state(), []
+    with Client(*cluster.endpoints, timeout=60) as kv:
+        (queue := kv.queue("q")).put("1")
+        queue.work(fork, concurrency=1)
+    assert ends == [0, -signal.SIGTERM, before[1]]
 
 
 @pytest.mark.slow
