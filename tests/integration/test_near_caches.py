@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 
 from kvstore.apps import NearCache
-from kvstore.client import Client
-from tests.support.local_cluster import served_cluster
+from kvstore.client import Client, Denied
+from tests.support.local_cluster import kvctl, served_cluster
 from tests.support.processes import until
 
 
@@ -38,3 +41,28 @@ def test_what_is_kept_is_shown_while_its_leader_is_dead_and_changes_come_through
             wait_until_it_shows(b"%d" % number)
             cluster.start(leader)
             cluster.wait_until_served(60)
+
+
+@pytest.mark.slow
+def test_the_grants_of_a_namespace_cover_the_markers_and_a_missing_one_is_named(tmp_path: Path) -> None:
+    with served_cluster(tmp_path, shards=1) as cluster:
+        kvctl(cluster, "role", "set", "shop", "read shop/", "write shop/").check_returncode()
+        token = kvctl(cluster, "user", "add", "ann", "--role", "shop").stdout.strip()
+        kvctl(cluster, "auth", "enable").check_returncode()
+        with Client(*cluster.client.values(), timeout=30, token=token) as kv:
+
+            def refusal(call: Callable[[str], object]) -> str | None:
+                try:
+                    call("shop/role/bob")
+                except Denied as error:
+                    return str(error)
+                return None
+
+            near = NearCache(kv, prefix="shop/role/")
+            for call in (near.delete, lambda key: near.get_or_load(f"{key}{time.time()}", str)):
+                assert "'read _loading/' and 'write _loading/'" in until(partial(refusal, call))
+            for near, key in (
+                (NearCache(kv.namespace("shop/"), prefix="role/"), "role/ann"),
+                (NearCache(kv, prefix="shop/role/", markers="shop/loading/"), "shop/role/ann"),
+            ):
+                assert (near.get_or_load(key, lambda _: "admin"), near.delete(key)) == (b"admin", True)

@@ -6,21 +6,13 @@ import functools
 import inspect
 import threading
 import time
-from collections.abc import Awaitable, Callable, Hashable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable, Iterator
 from datetime import timedelta
-from types import CoroutineType, MethodType
+from types import CoroutineType
 from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack, cast, overload
+from weakref import WeakValueDictionary
 
-from kvstore.apps.caches.functions import (
-    FunctionCall,
-    check_keys,
-    check_options,
-    not_cached,
-    qualified_name,
-    spellings,
-    unwrapped,
-    warn_if_impossible,
-)
+from kvstore.apps.caches.functions import FunctionCall, Keys, check_keys, check_options, keys_to_forget
 from kvstore.apps.caches.loads import ABSENT, Absent, Loads
 from kvstore.errors import InvalidArgument
 from kvstore.rules.caches.entries import Entries
@@ -33,12 +25,6 @@ D = TypeVar("D")
 F = TypeVar("F", bound=Callable[..., Any])
 
 TTL_MS_MAX: Final = 3650 * 86_400_000
-_KEYS: Final = "_kvstore_local_keys"
-"""The name of an attribute that `cached` sets on a function if it was given a `key` or a `name`. The
-attribute maps the id of each cache to the function that builds the cache keys."""
-_CACHED: Final = "_kvstore_cached"
-"""The attribute of a decorated function that holds the callable against which `forget` checks its arguments:
-the `key` function, or else the original function."""
 
 
 class CachedOptions(TypedDict, total=False):
@@ -82,8 +68,8 @@ class Cache(Generic[K, V]):
         self._entries = Entries(capacity, policy, time.monotonic, self._loads.lock)
         self._ttl_s = _seconds(ttl)
         self._weigh = weigh
-        self._decorated: set[str] = set()
-        """The qualified names of the functions that `cached` has decorated without a `key` or a `name`."""
+        self._decorated: WeakValueDictionary[object, Keys] = WeakValueDictionary()
+        """The keys of each function that `cached` has decorated without a `key` or a `name`."""
         if type(self).get is Cache.get:
             # Bind `get` directly to the entries. The extra method call would take a quarter of a hit's time.
             self.get = self._entries.get  # type: ignore[method-assign]
@@ -135,7 +121,8 @@ class Cache(Generic[K, V]):
 
     def get_or_load(self, key: K, load: Callable[[K], V]) -> V:
         """Return the cached value, or else store and return `load(key)`. Concurrent callers for the same key
-        share one load. If it raises, they all get the exception, which is not cached."""
+        share one load. If it raises, they all get the exception, which is not cached. An iterator
+        raises TypeError, because only its first caller could read it."""
         found: V | Absent = self._entries.get(key, ABSENT)
         return self._loads.get(key, functools.partial(_loaded, load)) if found is ABSENT else found
 
@@ -143,7 +130,9 @@ class Cache(Generic[K, V]):
         """Like `get_or_load`, but awaits `load`. If the loading task is cancelled, a waiting task takes
         over."""
         found: V | Absent = self._entries.get(key, ABSENT)
-        return await self._loads.get_async(key, load) if found is ABSENT else found
+        return (
+            await self._loads.get_async(key, functools.partial(_awaited, load)) if found is ABSENT else found
+        )
 
     @overload
     def cached(self, function: F, **options: Unpack[CachedOptions]) -> F: ...
@@ -174,57 +163,36 @@ class Cache(Generic[K, V]):
         check_options(function, key, name)
         calls = cast("Cache[Any, Any]", self)
 
+        owner = name or function
+
         def key_of(args: tuple[Any, ...], keywords: dict[str, Any]) -> Hashable:
-            owner = name or function
-            call = (
-                _call(owner, args, keywords) if key is None else _call(owner, (key(*args, **keywords),), {})
-            )
+            call = owner, args, tuple(sorted(keywords.items())) if keywords else ()
             return call if ttl_s is None else _TimedCall(call, ttl_s)
 
+        keys = Keys(function, key, key_of)
+        bind = keys.bind
         made: Any
         if inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__):
 
             async def made(*args: Any, **keywords: Any) -> Any:
-                return await calls.get_or_await(key_of(args, keywords), lambda _: function(*args, **keywords))
+                call = key_of(*bind(*args, **keywords))
+                return await calls.get_or_await(call, lambda _: function(*args, **keywords))
         else:
 
             def made(*args: Any, **keywords: Any) -> Any:
-                return calls.get_or_load(key_of(args, keywords), lambda _: function(*args, **keywords))
-
-        functools.update_wrapper(made, function)
-        setattr(made, _CACHED, key or function)
-
-        def keys_to_forget(args: tuple[Any, ...], keywords: dict[str, Any]) -> list[Hashable]:
-            call = FunctionCall(function, args, keywords)
-            return [key_of(each.args, each.keywords) for each in ([call] if key else spellings(call))]
+                call = key_of(*bind(*args, **keywords))
+                return calls.get_or_load(call, lambda _: function(*args, **keywords))
 
         if key is None and name is None:
-            self._decorated.add(qualified_name(function))
-        else:
-            setattr(made, _KEYS, getattr(made, _KEYS, {}) | {id(self): keys_to_forget})
-        return made
+            self._decorated[function] = keys
+        return keys.mark(functools.update_wrapper(made, function), id(self))
 
     def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
         """Remove a decorated function's result for these arguments, and return whether it was cached:
-        `users.forget(load_user, "ann")`. Raises TypeError if this cache has not decorated the function."""
-        layers = list(unwrapped(FunctionCall(cached, args, keywords)))
-        for layer in layers:
-            if hasattr(layer.function, _CACHED) and not isinstance(layer.function, MethodType):
-                warn_if_impossible(layer._replace(function=getattr(layer.function, _CACHED)))
-                break
-        for layer in layers:
-            keys_of = getattr(layer.function, _KEYS, {}).get(id(self))
-            # A bound method exposes its function's attributes, but its arguments lack `self`.
-            if keys_of is not None and not isinstance(layer.function, MethodType):
-                return self._delete_all(keys_of(layer.args, layer.keywords))
-        calls = [each for each in layers if qualified_name(each.function) in self._decorated]
-        if not calls:
-            raise not_cached(cached)
-        # A wrapper has the name of the function that it wraps, so any of the layers may be the cached one.
-        return self._delete_all([_call(*each) for call in calls for each in spellings(call)])
-
-    def _delete_all(self, keys: list[Any]) -> bool:
-        return sum(self.delete(cast("K", key)) for key in [*filter(_is_hashable, keys)] or keys) > 0
+        `users.forget(load_user, "ann")`. Raises TypeError if this cache has not decorated the function, or
+        the function does not take the arguments."""
+        keys = keys_to_forget(id(self), FunctionCall(cached, args, keywords), self._decorated.get)
+        return sum(map(self.delete, keys)) > 0
 
     def _forked(self, lock: threading.RLock) -> None:
         """Keep the entries after a fork, unless a thread of the parent was changing them at that moment."""
@@ -261,25 +229,28 @@ class _TimedCall(tuple[Any, ...]):
         return made
 
 
-def _call(function: object, args: tuple[Any, ...], keywords: dict[str, Any]) -> tuple[Any, ...]:
-    return function, args, tuple(sorted(keywords.items()))
-
-
-def _is_hashable(key: Hashable) -> bool:
-    try:
-        hash(key)
-    except TypeError:
-        return False
-    return True
-
-
 def _loaded(load: Callable[[K], V], key: K) -> V:
-    value = load(key)
+    return _reusable(load(key))
+
+
+async def _awaited(load: Callable[[K], Awaitable[V]], key: K) -> V:
+    return _reusable(await load(key))
+
+
+def _reusable(value: V) -> V:
+    """Refuse a loaded value that its first caller would use up."""
     if isinstance(value, CoroutineType):
         value.close()
         raise TypeError(
             "the function returned a coroutine, which cannot be kept: use get_or_await, or decorate the "
             "`async def` itself"
+        )
+    # A mock has the methods of an iterator too, but is not its own.
+    if (isinstance(value, Iterator) and iter(value) is value) or (
+        isinstance(value, AsyncIterator) and aiter(value) is value
+    ):
+        raise TypeError(
+            f"the function returned a {type(value).__name__}, which can be read only once: return a list"
         )
     return value
 

@@ -1,6 +1,6 @@
 """Turns the results of cached functions into bytes, and back.
 
-A value that `json.dumps` accepts is stored as plain JSON, so its tuples come back as lists. Any other value
+A value that JSON gives back unchanged is stored as plain JSON, which is the fastest to read. Any other value
 is stored as the prefix `TYPED` and a JSON document in which each non-scalar is a list `[tag, ...]`. Reading
 it imports no module and calls no `__init__`; structs and pydantic models run their own checks.
 """
@@ -11,6 +11,7 @@ import base64
 import dataclasses
 import json
 import sys
+from collections import Counter, OrderedDict
 from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
@@ -30,6 +31,9 @@ SCRIPT: Final = "__main__"
 SPAWNED_SCRIPT: Final = "__mp_main__"
 """The module of the parent's script in a process that `multiprocessing` has spawned."""
 
+SCALARS: Final = frozenset({str, int, float, bool, type(None)})
+
+_MAPPINGS: Final[dict[str, Any]] = {"dict": dict, "Counter": Counter, "OrderedDict": OrderedDict}
 _COLLECTIONS: Final[dict[str, Any]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
 _FROM_TEXT: Final[dict[str, Callable[[str], Any]]] = {
     "bytes": base64.b64decode,
@@ -59,10 +63,8 @@ class TypedJson:
 
     def dumps(self, value: Any, /) -> bytes:
         try:
-            return json.dumps(value).encode()
-        except TypeError:
-            pass
-        try:
+            if _is_plain(value):
+                return json.dumps(value).encode()
             return TYPED + json.dumps(tagged(value), separators=(",", ":")).encode()
         except TypeError as error:
             raise TypeError(f"{error}: return another type, or give the cache a serializer") from None
@@ -85,6 +87,12 @@ def check_serializer(serializer: Any) -> Serializer:
     return checked
 
 
+def _is_plain(value: Any) -> bool:
+    if type(value) is dict:
+        return all(type(key) is str for key in value) and all(map(_is_plain, value.values()))
+    return all(map(_is_plain, value)) if type(value) is list else type(value) in SCALARS
+
+
 def tagged(value: Any, *, is_key: bool = False) -> Any:
     """Describe a value and its type in terms of JSON. With `is_key`, equal values get the same description.
     Raises TypeError."""
@@ -95,7 +103,7 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
     kind = type(value)
     if isinstance(value, Enum):
         return ["enum", _name_of(kind), *each_of([value.value])]
-    if value is None or isinstance(value, str | int | float):
+    if kind in SCALARS or (isinstance(value, str | int | float) and not getattr(value, "__dict__", None)):
         return value
     if (names := _fields_of_model(kind)) is not None:
         try:
@@ -105,11 +113,14 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
         return ["model", _name_of(kind), names, *each_of([content])]
     if (names := _fields_of(kind)) is not None:
         record = ["record", _name_of(kind), names, *each_of(getattr(value, name) for name in names)]
-        others = {} if is_key else _other_attributes(value, names)
-        return ["attributes", record, tagged(others)] if others else record
-    if isinstance(value, dict):
+        others = _other_attributes(value, names)
+        return ["attributes", record, *each_of([others])] if others else record
+    if kind in _MAPPINGS.values():  # not their subclasses, like a MultiDict, whose items are not all it has
         pairs = [each_of(pair) for pair in value.items()]
-        return ["dict", *(sorted(pairs, key=json.dumps) if is_key else pairs)]
+        return [
+            kind.__name__,
+            *(sorted(pairs, key=json.dumps) if is_key and kind is not OrderedDict else pairs),
+        ]
     if kind in (list, tuple):
         return [kind.__name__, *each_of(value)]
     if kind in (set, frozenset):
@@ -124,10 +135,18 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
     for base in (date, Decimal, UUID):
         if isinstance(value, base):
             return [base.__name__, str(value)]
-    raise TypeError(f"a {kind.__name__} cannot be stored")
+    plain = next(
+        (each.__name__ for each in (dict, *_COLLECTIONS.values(), str) if isinstance(value, each)), None
+    )
+    raise TypeError(f"a {kind.__name__} cannot be stored" + (f", but a plain {plain} can" if plain else ""))
 
 
 def _untagged(described: Any) -> Any:
+    if type(described) is not list:
+        return described
+    if described and described[0] in ("list", "tuple"):  # first, because results have them by the thousand
+        items = [_untagged(each) if type(each) is list else each for each in described[1:]]
+        return items if described[0] == "list" else tuple(items)
     match described:
         case ["enum", name, value]:
             kind = _class_of(name)
@@ -145,8 +164,9 @@ def _untagged(described: Any) -> Any:
             record = _untagged(fields)
             vars(record).update(_untagged(others))
             return record
-        case ["dict", *pairs]:
-            return {_untagged(key): _untagged(value) for key, value in pairs}
+        case [tag, *pairs] if tag in _MAPPINGS:
+            found = {_untagged(key): _untagged(value) for key, value in pairs}
+            return found if tag == "dict" else _MAPPINGS[tag](found)
         case ["datetime" | "time" as tag, text, zone, fold]:
             moment = (time if tag == "time" else datetime).fromisoformat(text)
             return moment.replace(tzinfo=ZoneInfo(zone) if zone else moment.tzinfo, fold=fold)

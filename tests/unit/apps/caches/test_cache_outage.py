@@ -69,7 +69,7 @@ def test_mistakes_are_no_outage(cluster):
         with pytest.raises(NotFound, match="there is no cache"):
             SharedCache(kv, "typo", on_outage="open").cached(len)("ab")
         with pytest.raises(Unavailable, match="the function's own"):
-            pages.cached(fail)()
+            pages.cached(fail, name="fail")()
         with pytest.raises(InvalidArgument, match='on_outage must be "open" or "closed"'):
             SharedCache(kv, "pages", on_outage="local")
     with pytest.raises(Unavailable, match="closed"):
@@ -81,7 +81,7 @@ async def test_the_same_for_asyncio(cluster):
     async with AsyncClient(*cluster.endpoints, timeout=0.02) as kv:
         pages = AsyncSharedCache(kv, "pages", on_outage="open")
 
-        @pages.cached
+        @pages.cached(name="double")
         async def double(number):
             return 2 * number
 

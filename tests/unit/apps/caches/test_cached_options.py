@@ -2,7 +2,7 @@
 
 from dataclasses import make_dataclass
 from datetime import UTC, datetime, timedelta
-from functools import wraps
+from functools import lru_cache, wraps
 
 import msgpack
 import pytest
@@ -39,11 +39,11 @@ def cache(request, kv):
 @pytest.mark.slow
 def test_a_key_chooses_the_arguments_that_count(cache):
     class Shop:
-        @cache.cached(key=lambda self, item, db: item)
+        @cache.cached(key=lambda self, item, db: item, name="price")
         def price(self, item, db):
             return len(db)
 
-        @cache.cached(key=lambda self, item, db: item)
+        @cache.cached(key=lambda self, item, db: item, name="stock")
         def stock(self, item, db):
             return -len(db)
 
@@ -55,7 +55,7 @@ def test_a_key_chooses_the_arguments_that_count(cache):
         cache.forget(Shop.price.__wrapped__, None, "tea", None)
 
 
-def test_forget_warns_once_of_arguments_that_the_function_does_not_take(cache, caplog, request):
+def test_arguments_that_the_function_does_not_take_are_refused(cache):
     def price(item, currency="eur"):
         return 1
 
@@ -63,12 +63,55 @@ def test_forget_warns_once_of_arguments_that_the_function_does_not_take(cache, c
     def of_tea():
         return price("tea")
 
-    price.__qualname__ += request.node.name  # the warning comes once for each name
-    cached, wrapped = cache.cached(price), cache.cached(of_tea)
+    cached, wrapped = cache.cached(price, name="price"), cache.cached(of_tea, name="tea")
     assert [cached("tea"), cache.forget(cached, "tea"), wrapped(), cache.forget(wrapped)] == [1, True] * 2
-    assert "forget" not in caplog.text
-    assert [cache.forget(cached), cache.forget(cached)] == [False, False]
-    assert caplog.text.count("cannot be called that way: missing a required argument: 'item'") == 1
+    with pytest.raises(TypeError, match=r"price\(\) missing 1 required positional argument: 'item'"):
+        cache.forget(cached)
+
+
+def passing(function, *first, **fallbacks):
+    return wraps(function)(lambda *args, **keywords: function(*first, *args, **fallbacks | keywords))
+
+
+def test_a_wrapper_that_adds_arguments_mixes_no_results(cache):
+    def page(db, user, limit=10, offset=0, *, language="en"):
+        return [user, limit, offset, language]
+
+    plain = passing(page, "db", language="de")
+    cached = cache.cached(plain, name="page")
+    for args, keywords in [
+        ((), {}),
+        ((5,), {}),
+        ((5, 10), {}),
+        ((), {"limit": 5}),
+        ((5,), {"language": "en"}),
+    ]:
+        assert cached("ann", *args, **keywords) == plain("ann", *args, **keywords)
+    assert (cached("bob"), cache.forget(cached, "bob")) == (plain("bob"), True)
+
+
+def test_forget_refuses_more_unfilled_defaults_than_it_can_try(cache):
+    def search(a=1, b=1, c=1, d=1, e=1, f=1, g=1, h=1, i=1): ...
+
+    assert not cache.forget(cache.cached(search, name="plain"))
+    with pytest.raises(TypeError, match="give `cached` a key="):
+        cache.forget(cache.cached(passing(search), name="wrapped"))
+
+
+def test_every_kind_of_parameter_counts(cache):
+    def echo(a, /, b=2, *rest, c=3, **more):
+        return [a, b, rest, c, more]
+
+    cached = cache.cached(echo, name="echo")
+    for args, keywords in [
+        ((), {}),
+        ((3,), {}),
+        ((2, 3), {}),
+        ((), {"c": 4}),
+        ((), {"a": 4}),
+        ((), {"d": 4}),
+    ]:
+        assert cached(1, *args, **keywords) == echo(1, *args, **keywords)
 
 
 def test_functions_of_one_name_share_results(cache):
@@ -138,7 +181,7 @@ async def test_the_same_for_asyncio(cluster, kv, replicated):
     async with AsyncClient(*cluster.endpoints) as client:
         pages = AsyncSharedCache(client, "pages", replicated=replicated)
 
-        @pages.cached(key=lambda db: 1, ttl=60)
+        @pages.cached(key=lambda db: 1, ttl=60, name="now")
         async def now(db):
             return datetime.now(UTC)
 
@@ -152,7 +195,7 @@ async def test_the_same_for_asyncio(cluster, kv, replicated):
 @pytest.mark.slow
 @pytest.mark.parametrize("replicated", [False, True])
 def test_a_result_that_is_too_large_is_returned_and_logged_once(kv, caplog, replicated):
-    large = SharedCache(kv, "pages", replicated=replicated).cached(lambda: "x" * 3_000_000)
+    large = SharedCache(kv, "pages", replicated=replicated).cached(lambda: "x" * 3_000_000, name="large")
     assert len(large()) == len(large()) == 3_000_000
     assert caplog.text.count("the cache pages cannot keep a value") == 1
 
@@ -192,10 +235,11 @@ def test_a_clear_empties_a_cache_whose_change_the_node_has_not_seen(cluster, kv,
 def test_forget_finds_a_result_however_the_call_was_written(cache):
     results = iter(range(100))
 
-    def price(item, size=1, *, shop="north"):
+    def price(item, size=1, unit="g", *, shop="north", currency="eur"):
         return next(results)
 
-    for cached in (cache.cached(price), cache.cached(price, name="named")):
+    for number, function in enumerate((price, passing(price), lru_cache(0)(price))):
+        cached = cache.cached(function, name=f"price{number}")
         calls = [
             lambda f=cached: f("tea"),
             lambda f=cached: f(item="tea"),
@@ -221,6 +265,13 @@ def test_a_stop_iteration_of_a_cached_function_reaches_its_caller(cache):
     first = cache.cached(lambda names: next(iter(names)), name="first")
     with pytest.raises(StopIteration):
         first(())
+
+
+@pytest.mark.parametrize("replicated", [False, True])
+def test_a_mutable_default_is_forgotten_whether_or_not_it_was_passed(kv, replicated):
+    results, cache = iter(range(100)), SharedCache(kv, "pages", replicated=replicated)
+    search = cache.cached(lambda tags=[]: next(results), name="search")
+    assert [search(), search([]), cache.forget(search), search(), search([])] == [0, 1, True, 2, 3]
 
 
 class Unhashable:

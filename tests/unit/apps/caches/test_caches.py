@@ -7,6 +7,7 @@ import functools
 import gc
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from unittest.mock import MagicMock
 
 import pytest
 
@@ -310,6 +311,23 @@ def test_forgetting_a_function_that_is_not_cached_is_refused():
     cached = cache.cached(len)
     with pytest.raises(TypeError, match="is not decorated by this cache"):
         cache.forget(lambda text: cached(text), "tea")
+
+
+async def test_an_iterator_is_not_kept_as_a_value():
+    def users():
+        yield "eve"
+
+    async def stream():
+        yield "eve"
+
+    cache = Cache(10)
+    for function in (users, stream, lambda: map(str, [1])):
+        with pytest.raises(TypeError, match="return a list"):
+            cache.cached(function)()
+    with pytest.raises(TypeError, match="return a list"):
+        await cache.get_or_await("k", lambda _: asyncio.sleep(0, users()))
+    assert len(cache) == 0
+    assert cache.get_or_load("k", lambda _: MagicMock()) is cache.get("k")
 
 
 def test_a_coroutine_is_not_kept_as_a_value():

@@ -376,8 +376,9 @@ def test_a_load_stores_whatever_a_put_can():
         assert cache.get(key) == value
 
 
-async def test_with_markers_a_near_caches_load_undoes_no_delete(cluster):
-    options = {"prefix": "role/", "markers": "loading/"}
+@pytest.mark.parametrize(("options", "below"), [({}, "_loading/"), ({"markers": "loading/"}, "loading/")])
+async def test_a_near_caches_load_undoes_no_delete(cluster, options, below):
+    options = {"prefix": "role/"} | options
     with Client(*cluster.endpoints, timeout=60) as one:
         async with AsyncClient(*cluster.endpoints, timeout=60) as other:
             theirs = NearCache(one.namespace("shop/"), **options)
@@ -389,6 +390,9 @@ async def test_with_markers_a_near_caches_load_undoes_no_delete(cluster):
                 (b"shop/role/ann", "guest")
             ]
             assert await mine.delete("role/ann")
+            marker = theirs.get_or_load("role/bob", lambda _: next(one.scan(prefix="shop/")).key)
+            assert marker.startswith(f"shop/{below}".encode())
+            theirs.delete("role/bob")
 
 
 @either_kind

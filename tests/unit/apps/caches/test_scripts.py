@@ -2,6 +2,7 @@
 
 # ruff: noqa: F811 - fixtures
 
+import functools
 import runpy
 import subprocess
 import sys
@@ -13,19 +14,15 @@ from kvstore.client import Client
 from tests.support.either_client import cluster  # noqa: F401
 
 FUNCTION = "def load(number): return [WHAT, {body}]\n"
-CLASS = "class Loader:\n    def __call__(self, number): return [WHAT, {body}]\n"
 FORMS = {
     "function": "@cache.cached\n" + FUNCTION,
-    "lambda": "load = cache.cached(lambda number: [WHAT, {body}])\n",
-    "partial": FUNCTION + "import functools; load = cache.cached(functools.partial(load))\n",
     "behind another module's wrapper": "@cache.cached\n@wrap\n" + FUNCTION,
-    "method": CLASS + "load = cache.cached(Loader().__call__)\n",
-    "object": CLASS + "load = cache.cached(Loader())\n",
+    "method": "class Loader:\n    @staticmethod\n    @cache.cached\n    " + FUNCTION + "load = Loader.load\n",
 }
 
 
 def wrap(function):
-    return lambda number: function(number)
+    return functools.wraps(function)(lambda number: function(number))
 
 
 @pytest.fixture
@@ -53,10 +50,10 @@ def test_only_copies_and_workers_of_one_script_share_results(run, form):
     assert run("d/main.py", source, "worker", "__mp_main__") == "first"
 
 
-@pytest.mark.parametrize("form", ["function", "object"])
-def test_a_script_goes_on_after_its_file_is_replaced(run, form):
+def test_a_script_whose_file_is_replaced_is_known_by_its_code(run):
     replace = "import pathlib; pathlib.Path(__file__).write_text('def f(\\n' * 9)\n"
-    assert run("a/main.py", replace + FORMS[form].format(body=3), "first") == "first"
+    for body, what, expected in [(3, "first", "first"), (3, "copy", "first"), (4, "other", "other")]:
+        assert run("a/main.py", replace + FORMS["function"].format(body=body), what) == expected
 
 
 def test_scripts_share_a_named_function(run):

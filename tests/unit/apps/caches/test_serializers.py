@@ -1,5 +1,6 @@
 import json
 import sys
+from collections import Counter, OrderedDict, defaultdict
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
@@ -11,6 +12,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 import pydantic
 import pytest
+from werkzeug.datastructures import MultiDict
 
 from kvstore.apps.caches import serializers
 from kvstore.apps.caches.functions import key_of
@@ -50,6 +52,10 @@ class Link(pydantic.BaseModel):
         datetime(2025, 10, 26, 2, 30, tzinfo=ZoneInfo("Europe/Berlin"), fold=1),
         [date(2025, 1, 2), time(3, 4), timedelta(-1, 2, 3), Decimal("1.10"), UUID(int=7), b"\xff"],
         {date(2025, 1, 2): {1}, 2: frozenset("a")},
+        {7: 3, None: 0},
+        {"a": (1, [2])},
+        [Point(1, 2), Size.LARGE],
+        [Counter("aab"), OrderedDict(b=1, a=2)],
         Box(Box((Size.LARGE, Point(1, 2), ["date", "x"], None, True, 1.5))),
         Parcel(content=[Link(URL="https://example.com/a", seen={1: date(2025, 1, 2)}), date(2025, 1, 2)]),
     ],
@@ -60,10 +66,10 @@ def test_a_value_comes_back_with_its_types_also_in_another_process(value):
     assert repr(loads(stored)) == repr(value)
 
 
-def test_what_json_can_hold_is_plain_json():
-    value = {"a": (1, "é"), 2: ["date", "2025-01-02"]}
+def test_what_json_gives_back_unchanged_is_plain_json():
+    value = {"a": [1, "é", None, 1.5, True], "2": ["date", "2025-01-02"]}
     assert dumps(value) == json.dumps(value).encode()
-    assert loads(dumps(value)) == {"a": [1, "é"], "2": ["date", "2025-01-02"]}
+    assert loads(dumps(value)) == value
     assert key_of("f", (1, "a"), {"b": None}) == 'f[[1,"a"],{"b":null}]'
 
 
@@ -94,10 +100,29 @@ def test_only_loaded_classes_with_the_same_fields_are_built(described):
     assert "this" not in sys.modules
 
 
-def test_named_tuples_and_text_enums_keep_their_types_only_inside_a_dataclass():
-    value = [Point(1, 2), Size.LARGE]
-    assert repr(loads(dumps(value))) == "[[1, 2], 'large']"
-    assert repr(loads(dumps(Box(value))).content) == repr(value)
+class Tags(list): ...
+
+
+class Text(str):
+    def __init__(self, _):
+        self.language = "de"
+
+
+@pytest.mark.parametrize("value", [MultiDict([("a", 1), ("a", 2)]), defaultdict(list), Tags(), Text("a")])
+def test_a_subclass_that_may_hold_more_than_its_base_is_neither_an_argument_nor_a_result(value):
+    for given in (value, [{"a": value}], Box(value)):
+        with pytest.raises(TypeError, match=f"a {type(value).__name__} cannot be stored, but a plain"):
+            key_of("f", (given,), {})
+        with pytest.raises(TypeError, match=f"a {type(value).__name__} cannot be stored, but a plain"):
+            dumps(given)
+
+
+def test_arguments_that_look_alike_in_json_have_different_keys():
+    size, day = NamedTuple("Size", [("x", int), ("y", int)]), date(2025, 1, 2)
+    arguments = [Point(1, 2), size(1, 2), (1, 2), day, {"\0": ["date", str(day)]}]
+    arguments += [{"a": 1, "b": 2}, OrderedDict(a=1, b=2), OrderedDict(b=2, a=1), Counter(a=1, b=2)]
+    assert len({key_of("f", (each,), {}) for each in arguments}) == len(arguments)
+    assert key_of("f", (Size.LARGE,), {}) == key_of("f", ("large",), {})
 
 
 def test_a_dataclass_keeps_what_post_init_set():
@@ -114,14 +139,19 @@ def test_a_dataclass_keeps_what_post_init_set():
         price.other = other
         with pytest.raises(TypeError, match=message):
             dumps(price)
+        with pytest.raises(TypeError, match=r"cached\(key="):
+            key_of("f", (price,), {})
+    del price.other
     assert key_of("f", (price,), {}) == key_of("f", (Price(Decimal(2)),), {})
+    price.gross = Decimal(5)
+    assert key_of("f", (price,), {}) != key_of("f", (Price(Decimal(2)),), {})
 
 
 def test_the_keys_of_a_dict_in_the_arguments_differ_by_type():
     dicts = [{1: 2}, {"1": 2}, {None: 2}, {"null": 2}, {1: 2, "1": 2}, {date(2025, 1, 2): 2}]
     assert len({key_of("f", (), {"a": [each]}) for each in dicts}) == len(dicts)
     assert key_of("f", ({1: 1, 2: 2},), {}) == key_of("f", ({2: 2, 1: 1},), {})
-    assert key_of("f", ({"b": (1,), "a": Point(1, 2)},), {}) == 'f[[{"a":[1,2],"b":[1]}],{}]'
+    assert key_of("f", ({"b": (1,), "a": [1, 2]},), {}) == 'f[[{"a":[1,2],"b":[1]}],{}]'
 
 
 def test_a_model_that_its_json_does_not_identify_is_neither_an_argument_nor_a_result():

@@ -7,10 +7,6 @@ import functools
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from datetime import date, timedelta
-from decimal import Decimal
-from pathlib import Path
-from uuid import UUID
 
 import pytest
 
@@ -170,12 +166,12 @@ class TestInMemory:
     def test_decorated_functions(self, kv):
         pages, calls = SharedCache(kv, "pages"), []
 
-        @pages.cached
+        @pages.cached(name="load_user")
         def load_user(name, *, tier="free"):
             calls.append(name)
             return {"name": name, "tier": tier, "tags": ("a", "b")}
 
-        expected = {"name": "ann", "tier": "free", "tags": ["a", "b"]}
+        expected = {"name": "ann", "tier": "free", "tags": ("a", "b")}
         assert [load_user("ann"), load_user("ann")] == [expected, expected]
         assert load_user("ann", tier="paid")["tier"] == "paid"
         assert pages.forget(load_user, "ann")
@@ -190,7 +186,7 @@ class TestInMemory:
         async with AsyncClient(*cluster.endpoints) as kv:
             pages, calls = AsyncSharedCache(kv, "pages"), []
 
-            @pages.cached
+            @pages.cached(name="double")
             async def double(number):
                 calls.append(number)
                 return 2 * number
@@ -229,50 +225,49 @@ class Shop:
         return price_at(self.tenant, article)
 
 
-@pytest.mark.slow
+def at(tenant, function):
+    return functools.wraps(function)(lambda article: function(tenant, article))
+
+
 @pytest.mark.parametrize(
     "make",
     [
         closure,
         lambda tenant: lambda article: price_at(tenant, article),
-        lambda tenant: lambda article, tenant=tenant: price_at(tenant, article),
         lambda tenant: functools.partial(price_at, tenant),
-        {"north": lambda article: "tea at north", "south": lambda article: "tea at south"}.get,
+        lambda tenant: functools.update_wrapper(functools.partial(price_at, tenant), price_at),
+        lambda tenant: Shop(tenant).price,
+        lambda tenant: functools.lru_cache(Shop(tenant).price),
+        lambda tenant: at(tenant, price_at),
+        lambda tenant: {"tea": f"tea at {tenant}"}.get,
     ],
 )
-def test_functions_of_one_name_keep_their_own_results_in_all_programs(cluster, make):
-    for tenant in ("north", "south", "north", "south"):
-        with Client(*cluster.endpoints) as kv:
-            assert SharedCache(kv, "shop", replicated=True).cached(make(tenant))("tea") == f"tea at {tenant}"
-    assert len(cluster.requests("PUT")) == 2
+def test_a_function_that_carries_values_needs_a_name(kv, make):
+    shop = SharedCache(kv, "shop", replicated=True)
+    for tenant in ("north", "south"):
+        with pytest.raises(TypeError, match="give it a name"):
+            shop.cached(make(tenant))
+        named = shop.cached(make(tenant), name=tenant)
+        assert (named("tea"), shop.forget(named, "tea")) == (f"tea at {tenant}", True)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    "make", [lambda n: UUID(int=n), Decimal, lambda n: date(2030, 1, n), timedelta, lambda n: Path(f"/{n}")]
+    "source",
+    [
+        "def price(article, shop=Shop(tenant)): ...",
+        "@functools.partial(at, tenant)\ndef price(shop, article): ...",
+    ],
 )
-def test_a_captured_id_date_or_amount_distinguishes_closures_in_all_programs(cluster, make):
-    for tenant in map(make, (1, 2, 1, 2)):
-        with Client(*cluster.endpoints) as kv:
-            assert (
-                SharedCache(kv, "shop", replicated=True).cached(closure(tenant))("tea") == f"tea at {tenant}"
-            )
-    assert len(cluster.requests("PUT")) == 2
+def test_a_second_definition_with_other_values_needs_a_name(kv, source):
+    def defined(source, tenant):
+        exec(source, names := globals() | {"tenant": tenant})
+        return names["price"]
 
-
-@pytest.mark.slow
-@pytest.mark.parametrize("make", [lambda tenant: Shop(tenant).price, lambda tenant: closure([tenant])])
-def test_functions_that_differ_only_in_objects_need_names(kv, make, caplog):
-    shop, north, south = SharedCache(kv, "shop", replicated=True), make("north"), make("south")
-    assert shop.cached(north)("tea") == shop.cached(north)("tea") == north("tea")
-    again = [SharedCache(kv, "shop", replicated=True).cached(south) for _ in range(2)]
-    assert [each("tea") for each in again] == [south("tea")] * 2
-    assert caplog.text.count("runs uncached") == 1
-    assert shop.forget(again[0], "tea"), "it drops the result of the first, which it may have outdated"
-    assert caplog.text.count("cannot be compared with that of another process") == 1
-    named = shop.cached(name="south")(south)
-    assert named("tea") == south("tea")
-    assert shop.forget(named, "tea")
+    SharedCache(kv, "shop", replicated=True).cached(defined(source, "north"))
+    with pytest.raises(TypeError, match="give it a name"):
+        SharedCache(kv, "shop", replicated=True).cached(defined(source, "south"))
+    for _ in range(2):
+        SharedCache(kv, "other", replicated=True).cached(defined("def price(article, size=1): ...", "north"))
 
 
 def test_a_function_at_the_top_of_a_module_has_its_name_as_the_key(kv):
@@ -280,6 +275,9 @@ def test_a_function_at_the_top_of_a_module_has_its_name_as_the_key(kv):
     shop.cached(price_at)("north", "tea")
     assert shop.get(f'{__name__}.price_at[["north","tea"],{{}}]') == b'"tea at north"'
     assert shop.forget(price_at, "north", "tea")
+    for function in (shop.cached(price_at, name="other").__wrapped__, SharedCache(kv, "b").cached(closure)):
+        with pytest.raises(TypeError, match="is not decorated by this cache"):
+            shop.forget(function, "north")
 
 
 def test_a_function_is_forgotten_behind_its_wrappers(kv):
@@ -317,7 +315,7 @@ async def test_a_load_does_not_undo_a_forget_on_asyncio(cluster):
     async with AsyncClient(*cluster.endpoints) as kv:
         pages, prices = AsyncSharedCache(kv, "pages", replicated=True), ["old", "new"]
 
-        @pages.cached
+        @pages.cached(name="price")
         async def price(article):
             found = prices.pop(0)
             if found == "old":
