@@ -4,6 +4,7 @@ libraries' rules. It imports pydantic only for a type of pydantic's."""
 from __future__ import annotations
 
 import dataclasses
+import json
 from codecs import BOM_UTF8
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -111,6 +112,10 @@ class JsonCodec(Generic[T]):
                 "objects in place, give them an `id`, or declare the fields; `put` drops them"
             ) from None
 
+    def canonical(self, value: T) -> Any:
+        """Return what `encode` writes, parsed and with sets sorted. Their order differs between processes."""
+        return _with_sorted_sets(json.loads(self.encode(value, with_private=True)), value)
+
     def unknown_fields(self, stored: bytes, value: T) -> list[str]:
         """The top-level fields of `stored` that `value`, which was decoded from it, has ignored."""
         if not _is_model(self._kind):
@@ -170,6 +175,17 @@ def _node_of(value: Any, text: bytes, shape: Shape) -> Node:
         inner = (None,) * (inner.__struct_config__.tag is not None) + msgspec.structs.astuple(inner)
     known = inner if isinstance(inner, Collection) and len(inner) == len(items) else [None] * len(items)
     return Node(value, kind, text, shape, {}, list(map(_node_of, known, items, map(shape.part, count()))))
+
+
+def _with_sorted_sets(content: Any, value: Any) -> Any:
+    value = value.root if getattr(value, "__pydantic_root_model__", False) else value
+    if isinstance(content, dict):
+        values = _by_json_name(value, list(content))
+        return {name: _with_sorted_sets(each, values.get(name)) for name, each in content.items()}
+    if not (isinstance(content, list) and isinstance(value, Collection) and len(value) == len(content)):
+        return content
+    items = list(map(_with_sorted_sets, content, value))
+    return sorted(items, key=json.dumps) if isinstance(value, set | frozenset) else items
 
 
 def _with_defaults(value: Any, written: dict[str, Node], shape: Shape) -> dict[str, Node] | None:

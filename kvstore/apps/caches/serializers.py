@@ -107,7 +107,7 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
         return value
     if (names := _fields_of_model(kind)) is not None:
         try:
-            content = json.loads(_codec_of(kind).encode(value, with_private=True))
+            content = _codec_of(kind).canonical(value)
         except ValueError as error:
             raise TypeError(str(error)) from None
         return ["model", _name_of(kind), names, *each_of([content])]

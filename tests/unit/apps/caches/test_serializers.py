@@ -170,6 +170,14 @@ def test_a_model_that_its_json_does_not_identify_is_neither_an_argument_nor_a_re
         dumps(Query(where=ByUser(user="ann")))
 
 
+def test_the_order_of_a_set_in_a_model_does_not_count_but_that_of_a_list_does():
+    query = pydantic.create_model("Query", tags=(dict[str, set[int]], ...), order=(list[int], ...))
+    one, other = (query(tags={"a": each}, order=[1, 2]) for each in ([0, 8], [8, 0]))
+    assert one.model_dump_json() != other.model_dump_json()
+    assert key_of("f", (one,), {}) == key_of("f", (other,), {})
+    assert key_of("f", (one,), {}) != key_of("f", (query(tags=one.tags, order=[2, 1]),), {})
+
+
 def test_a_private_attribute_that_would_be_lost_is_refused():
     class Request(pydantic.BaseModel):
         _tenant: str = ""
