@@ -3,6 +3,7 @@
 # ruff: noqa: F811, PT012 - fixtures; what the end of a block raises is what these are about
 
 from dataclasses import replace
+from decimal import Decimal
 
 import pytest
 
@@ -133,7 +134,7 @@ def test_a_result_is_not_compared_with_text_bytes_or_a_number(kv):
     ]
     with kv.queue("q").take() as job, kv.typed(int).live("a", default=1) as live:
         for result in (*results, pending, *(getattr(each, "target", each) for each in (job, live))):
-            for plain in ("1", b"1", 1, 1.0, True):
+            for plain in ("1", b"1", 1, 1.0, True, Decimal(1)):
                 with pytest.raises(TypeError, match="never equals .*: compare its"):
                     assert plain != result
     for result in results:
