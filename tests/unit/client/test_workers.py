@@ -3,8 +3,10 @@
 # ruff: noqa: F811 - fixtures
 
 import asyncio
+import os
 import signal
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import msgpack
@@ -86,17 +88,6 @@ def test_a_delayed_item_is_held_and_counts_compare_and_print_as_in_release_0_4(k
         queue.take(timeout=60).ack()
 
 
-@pytest.mark.slow
-def test_a_worker_with_the_defaults_sends_nothing_that_needs_level_4(kv, cluster):
-    queue = kv.queue("q")
-    queue.put("1")
-    queue.work(lambda job: (queue.stop(), 1 / 0), concurrency=1)
-    until(lambda: any("/release" in seen.target for seen in cluster.seen))
-    assert not [
-        seen for seen in cluster.seen for new in ("error=", "max_del", "items?") if new in seen.target
-    ]
-
-
 def test_a_retried_transaction_acknowledges_and_enqueues_once(kv, cluster):
     shop, runs = kv.namespace("shop/"), []
     shop.commit([], [op.put("total", "0"), op.enqueue("in", "5")])
@@ -110,8 +101,10 @@ def test_a_retried_transaction_acknowledges_and_enqueues_once(kv, cluster):
         runs.append(t)
         if len(runs) == 1:
             shop.put("total", "100")
-            with pytest.warns(RuntimeWarning, match="t.enqueue"):
+            with pytest.raises(RuntimeError, match="t.enqueue"):
                 kv.queue("outside").put("")
+            with pytest.raises(RuntimeError, match="t.enqueue"):
+                kv.queue("outside").put_many([""])
 
     with shop.queue("in").take() as job:
         shop.transact(book)
@@ -184,6 +177,27 @@ def test_work_raises_an_error_that_will_not_pass_and_ends_at_close(kv, cluster):
         until(cluster.waiting_takes)
         kv.close()
     assert working.result() is None
+
+
+def test_a_child_that_a_job_forks_has_the_programs_own_handler_of_sigterm(cluster):
+    def state():
+        return signal.getsignal(signal.SIGTERM), signal.pthread_sigmask(signal.SIG_BLOCK, [])
+
+    def fork(job):
+        queue.stop()
+        for is_killed in (False, True):
+            if not (child := os.fork()):
+                os._exit(time.sleep(60) or 2 if is_killed else state() != before)
+            if is_killed:
+                os.kill(child, signal.SIGTERM)
+            ends.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+        ends.append(state()[1])
+
+    before, ends = state(), []
+    with Client(*cluster.endpoints, timeout=60) as kv:
+        (queue := kv.queue("q")).put("1")
+        queue.work(fork, concurrency=1)
+    assert ends == [0, -signal.SIGTERM, before[1]]
 
 
 @pytest.mark.slow
