@@ -33,7 +33,6 @@ class DocumentCopy(Generic[D]):
         self.unreadable: set[str] = set()
         self.was_read = False
         """Whether a snapshot of all documents has arrived, from the cluster or from the file."""
-        self.has_file = file is not None
         self._stored: Stored = {}
         self._file = None if file is None else DocumentFile(file, prefix)
         if self._file is not None and (stored := self._file.load()) is not None:

@@ -19,10 +19,10 @@ apps.flags.attributes: WARNED_MAX
 apps.caches.local: TTL_MS_MAX
 apps.flags.experiments: WARNED_MAX
 apps.flags.exposures: EXPOSURES_S_MAX
-apps.caches.functions: KEY_CHARS_MAX DEPTH_MAX DEFAULTS_MAX
+apps.caches.functions: KEY_CHARS_MAX
 apps.limits.check_coalescer: TURN_S_MAX WINDOW_MAX WINDOW_MIN
 apps.limits.limiter: HELD_S_MAX
-apps.caches.markers: LEVEL_AGE_S_MAX SHARD_TRANSACTIONS_MIN TRANSACTIONS_MAX
+apps.caches.markers: SHARD_TRANSACTIONS_MIN TRANSACTIONS_MAX
 apps.caches.near: SILENCE_S_MAX
 apps.limits.shared_limits: KINDS_MAX PREFETCH_MIN
 apps.limits.waiting: PAUSE_S_MAX

@@ -411,7 +411,7 @@ GROUPS = {
             "the loaded value is not stored",
         ),
         (
-            "one load of a replicated cache",
+            "one load of a replicated or near cache",
             "apps.caches.markers:LOAD_S_MAX",
             "the loaded value is not stored",
         ),
@@ -874,7 +874,11 @@ GROUPS = {
             "apps.limits.shared_limits:OUTAGE_BYTES_MAX",
             "counters are evicted",
         ),
-        ("closures without a name in one cache", "apps.caches.functions:CLOSURES_MAX", "`TypeError`"),
+        (
+            "defaults that `forget` tries behind a decorator",
+            "apps.caches.functions:DEFAULTS_MAX",
+            "`TypeError`",
+        ),
         ("a file with a program's saved documents", "apps.document_file:BYTES_MAX", "it is not used"),
         (
             "exposures that `exposure_once` remembers",
