@@ -7,9 +7,6 @@ a message or a stored format has no room for a code. Whatever writes such a mess
 import re
 from typing import Final, Literal
 
-OTHERS_TAKE: Final = "other nodes take"
-ADMIN_PORT: Final = "admin port"
-
 # ---- whole values, which serve as their own code -------------------------------------------------
 
 HOLD_RAN_OUT: Final = "the hold ran out: its worker died or lost the network"

@@ -10,8 +10,6 @@ from kvstore.ports import redis
 
 RELEASED = {
     "DISPUTED": "no majority of the replicas agrees",
-    "OTHERS_TAKE": "other nodes take",
-    "ADMIN_PORT": "admin port",
     "HOLD_RAN_OUT": "the hold ran out: its worker died or lost the network",
     "WRONG": "its records are not those of a majority",
     "END_OF_BACKUP": "the end of a backup",

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
-from kvstore import phrases
 from kvstore.base.encoding.api import flag_of, parse_query, problem, split_target
 from kvstore.base.http.messages import JSON, Request, Response
 from kvstore.base.runtime.metrics import CONTENT_TYPE
@@ -37,7 +36,7 @@ class Admin:
     def _answer(self, request: Request) -> Response:
         path, query = split_target(request.target)
         if path not in ("/livez", "/readyz", "/metrics", "/openapi.json"):
-            detail = f"the {phrases.ADMIN_PORT} serves /livez, /readyz, /metrics and /openapi.json"
+            detail = "the admin port serves /livez, /readyz, /metrics and /openapi.json"
             raise NotFound(detail, reason="admin-port")
         if request.method not in ("GET", "HEAD"):
             raise MethodNotAllowed(f"{path} is read-only", allow="GET, HEAD")
