@@ -27,25 +27,25 @@ class Caller:
 
     def read(self, key: bytes) -> None:
         if not self.rights.may_read(key):
-            self.refuse(self, required_grant("read", key, self.rights.reserved))
+            self.refuse(self, required_grant("read", key))
 
     def write(self, key: bytes, *, reads: bool = False) -> None:
         """With `reads`, also require the right to read, because the response reveals the key's old state."""
         if not self.rights.may_write(key):
-            self.refuse(self, required_grant("write", key, self.rights.reserved))
+            self.refuse(self, required_grant("write", key))
         if reads and not self.rights.may_read(key):
-            self.refuse(self, required_grant("read", key, self.rights.reserved))
+            self.refuse(self, required_grant("read", key))
 
     def read_range(self, start: bytes, end: bytes | None) -> tuple[bytes, ...]:
         """Authorize reading a range. Return the reserved prefixes in it that the result must leave out."""
         if not self.rights.may_read_range(start, end):
-            self.refuse(self, _required_for_range("read", start, end, self.rights.reserved))
+            self.refuse(self, _required_for_range("read", start, end))
         return () if self.is_observed else self.rights.hidden(start, end)
 
     def write_range(self, start: bytes, end: bytes | None) -> tuple[bytes, ...]:
         """Authorize writing a range. Return the reserved prefixes in it that must stay untouched."""
         if not self.rights.may_write_range(start, end):
-            self.refuse(self, _required_for_range("write", start, end, self.rights.reserved))
+            self.refuse(self, _required_for_range("write", start, end))
         return () if self.is_observed else self.rights.hidden(start, end)
 
     def lock(self, name: bytes) -> None:
@@ -76,7 +76,7 @@ def joiner_name(node: str) -> str:
     return f"node {node}"
 
 
-def _required_for_range(kind: str, start: bytes, end: bytes | None, reserved: tuple[bytes, ...]) -> str:
+def _required_for_range(kind: str, start: bytes, end: bytes | None) -> str:
     """The narrowest grant that covers the range."""
     if end is None:
         return kind
@@ -84,7 +84,7 @@ def _required_for_range(kind: str, start: bytes, end: bytes | None, reserved: tu
     common = 0
     while common < min(len(start), len(last)) and start[common] == last[common]:
         common += 1
-    return required_grant(kind, start[:common], reserved)
+    return required_grant(kind, start[:common])
 
 
 def _allow(caller: Caller, grant: str) -> None:

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.errors import AccessRefused, InvalidArgument, NotFound, TooLarge
-from kvstore.rules.access.grants import ADMIN, RESERVED_PREFIXES, Rights, parse_grant
+from kvstore.rules.access.grants import ADMIN, Rights, parse_grant
 from kvstore.rules.access.tokens import USER, hash_of, id_of, owner_of
 
 OFF: Final = "off"
@@ -81,8 +81,8 @@ class Directory(msgspec.Struct, frozen=True):
     def holders_of(self, role: str) -> list[str]:
         return sorted(name for name, user in self.users.items() if role in user.roles)
 
-    def rights_of(self, user: str, reserved: tuple[bytes, ...] = RESERVED_PREFIXES) -> Rights:
-        return Rights(map(parse_grant, self.grants_of_user(user)), reserved)
+    def rights_of(self, user: str) -> Rights:
+        return Rights(map(parse_grant, self.grants_of_user(user)))
 
     def grants_of_user(self, user: str) -> list[str]:
         return [text for role in self.user(user).roles for text in self.roles.get(role, ())]

@@ -10,9 +10,9 @@ from __future__ import annotations
 import re
 from typing import Final
 
-from kvstore.reserved import REDIS
+from kvstore.reserved import REDIS, REDIS_KEYS
 
-PREFIXES: Final = tuple(b"%b{db%d}/" % (REDIS, database) for database in range(16))
+PREFIXES: Final = REDIS_KEYS
 
 KEYS: Final = b"k"
 MEMBERS: Final = (b"m", b"s")

@@ -191,4 +191,4 @@ def test_bad_arguments_are_refused_by_name(kv):
     with pytest.raises(InvalidArgument, match="retry_after"):
         kv.queue("q", retry_after="2d")
     with pytest.raises(InvalidArgument, match="/v1/queues"):
-        kv.put("_kvstore/queues/x", "1")
+        kv.put("_kvstore/queues/q/{x}", "1")

@@ -15,8 +15,9 @@ const COMMANDS = new Map([
   ["_caches/", "kvctl cache"],
   ["_locks/", "kvctl lock"],
   ["_elections/", "kvctl elect"],
-  ["_kvstore/queues/", "kvctl queue"],
+  ...["d/{", "h/{", "i/{", "p/", "q/{", "x/{"].map((kind) => [`_kvstore/queues/${kind}`, "kvctl queue"]),
 ]);
 export const commandOf = (key) => [...COMMANDS].find(([prefix]) => key.startsWith(prefix))?.[1];
 /** Whether puts and deletes are refused for this key or prefix, whatever the grants. */
-export const isProtected = (key) => Boolean(commandOf(key)) || /^_(etcd|redis)\//.test(key);
+export const isProtected = (key) =>
+  Boolean(commandOf(key)) || key.startsWith(ETCD) || /^_redis\/\{db(\d|1[0-5])\}\//.test(key);

@@ -26,7 +26,7 @@ def data(tmp_path: Path) -> Path:
     (tmp_path / "aside" / "1-2").mkdir(parents=True)
     with closing(Machine(RocksEngines(OsFiles()).open(str(tmp_path / "aside" / "0-1")))) as tablet:
         tablet.bootstrap(Configuration())
-        puts = [commands.put(key, b"\xff") for key in (b"_redis/0", b"a/1", b"b/1")]
+        puts = [commands.put(key, b"\xff") for key in (b"_redis/{db0}/k", b"a/1", b"b/1")]
         puts.append(commands.put(b"a/2", b"two", ttl_ms=5000))
         tablet.apply([Entry(1, 1, NORMAL, commands.payload(7, [commands.encode(None, puts)]))])
         tablet.flush()()
