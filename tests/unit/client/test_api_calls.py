@@ -42,7 +42,7 @@ def test_a_consistency_that_is_none_is_refused(consistency: str, bound_s: float 
 def test_an_increment_says_by_how_much_and_within_what() -> None:
     call = op.incr("n", -3, min=0).as_call()
     assert call.target == "/v1/kv/n?op=incr"
-    assert json.loads(call.body) == {"by": -3, "min": 0, "max": None}
+    assert json.loads(call.body) == {"by": -3, "min": 0, "max": None, "ttl": None}
     assert call.kind is Kind.WRITE
 
 
@@ -70,7 +70,7 @@ def test_a_page_in_msgpack_has_all_fields_without_a_loop_in_python(fields, expec
     monkeypatch.delattr(codec, "item")
     listed = {"key": b"\xff", "revision": 7, "create_revision": 5, "version": 2, "lease": None} | fields
     page = page_in(codec.pack({"items": [listed], "next": "c", "count": 1, "pos": "p"}), codec.MSGPACK)
-    assert page == ([replace(Item(b"\xff", b"", 7, 5, 2), **expected)], "c", "p")
+    assert repr(tuple(page)) == repr(([replace(Item(b"\xff", b"", 7, 5, 2), **expected)], "c", "p"))
 
 
 def test_a_page_that_a_proxy_has_converted_from_json_keeps_its_values() -> None:
