@@ -394,7 +394,7 @@ def test_scaling_stopping_and_restoring_restart_no_pod() -> None:
     assert before["template"] == after["template"]
 
 
-def started(place: Path, pod: str, volume: str, usage: str = "") -> list[str]:
+def started(place: Path, pod: str, volume: str) -> list[str]:
     """The options that the chart's script gives kvstored. `place` stands for /etc, and holds `data`."""
     for name in ("kvstore", "data"):
         (place / name).mkdir(exist_ok=True)
@@ -405,9 +405,8 @@ def started(place: Path, pod: str, volume: str, usage: str = "") -> list[str]:
     return subprocess.check_output(command, cwd=place, env={"EMPTY_VOLUME": volume}, text=True).split()
 
 
-@pytest.mark.parametrize("usage", ["--settings", ""])
-def test_a_joined_pod_follows_the_values_if_its_image_can(tmp_path: Path, usage: str) -> None:
-    assert ("--settings" in started(tmp_path, "kvstore-1", "join", usage)) == bool(usage)
+def test_a_joined_pod_follows_the_values(tmp_path: Path) -> None:
+    assert "--settings" in started(tmp_path, "kvstore-1", "join")
 
 
 def test_a_new_volume_tries_each_certificate_until_it_has_joined(tmp_path: Path) -> None:

@@ -107,7 +107,6 @@ node.leases.ends: SLICE_MIN GENERATIONS_MAX BACK_OFF_MAX_S
 node.leases.keepalive: ATTACHMENTS_MAX
 node.majority_loss.closed_shards: OPS_MAX NAMED_MAX
 node.meta.access: CALLERS_MAX
-node.meta.upgrade: NAMED_MAX
 node.moves.driver: ADDING_MAX
 node.peers.in_links: SOCKETS_PER_LANE_MAX
 node.peers.lanes: DOUBLINGS_MAX

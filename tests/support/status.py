@@ -9,7 +9,7 @@ from kvstore.service.diagnosis.samples import ClusterSample, NodeScrape
 
 Fields = dict[str, Any]
 
-# These have only fields that release 0.1 sends. Add none: a new field must have a default.
+# These have only the required fields. Add none: a new field must have a default.
 CLUSTER: Fields = {
     "name": "test", "id": "c1", "meta_leader": "n1", "health": "ok", "shards_without_leader": [], "shards": 1,
     "nodes": 2, "nodes_down": [], "replication": 2, "node": "n1",

@@ -56,7 +56,7 @@ def unknown_words(line: str) -> list[str]:
 
 
 def test_every_command_inside_a_sentence_exists() -> None:
-    assert unknown_words("node erase n1") + unknown_words("del --all --prefix a") == ["erase", "--all"]
+    assert unknown_words("node erase n1") + unknown_words("del --some --prefix a") == ["erase", "--some"]
     texts = [page.read_text(encoding="utf-8") for page in PAGES]
     lines = {line for text in texts for line in re.findall(r"`kvctl\s([^`]+)`", text)}
     assert len(lines) > 50

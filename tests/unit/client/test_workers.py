@@ -75,7 +75,7 @@ def test_options_of_retries_are_checked_and_a_delay_never_overflows():
 
 
 @pytest.mark.slow
-def test_a_delayed_item_is_held_and_counts_compare_and_print_as_in_release_0_4(kv):
+def test_a_delayed_item_is_held_and_counts_compare_and_print(kv):
     queue = kv.queue("q")
     queue.put("later", delay="1h")
     kv.commit([], [op.enqueue("q", "later", delay="1h")])

@@ -66,7 +66,7 @@ GREETINGS = Extension(
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> ApiNode:
-    monkeypatch.setitem(reserved.RESERVED, b"_greetings/", reserved.Reservation(GRANT, 1, "/v1/greetings"))
+    monkeypatch.setitem(reserved.RESERVED, b"_greetings/", reserved.Reservation(GRANT, "/v1/greetings"))
     monkeypatch.setattr(registry, "EXTENSIONS", (*registry.EXTENSIONS, GREETINGS))
     node = secured(ann=GRANT, bob="limit")
     assert node.ask_json("PUT", "/v1/greetings/de", "Hallo", **as_user("root")).content == {"text": "Hallo"}
@@ -108,7 +108,7 @@ def test_a_reserved_prefix_brings_the_grant_that_reads_it() -> None:
 
 def test_a_route_name_that_is_taken_stops_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
     clashing = GREETINGS._replace(routes=[routes[0]._replace(name="get")])
-    monkeypatch.setitem(reserved.RESERVED, b"_greetings/", reserved.Reservation(GRANT, 1, "/v1/greetings"))
+    monkeypatch.setitem(reserved.RESERVED, b"_greetings/", reserved.Reservation(GRANT, "/v1/greetings"))
     monkeypatch.setattr(registry, "EXTENSIONS", (clashing,))
     with pytest.raises(AssertionError, match="two routes are called get"):
         ApiNode()

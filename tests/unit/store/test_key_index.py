@@ -122,7 +122,7 @@ def test_redis_keys_are_counted_without_the_overdue_ones(tiny):
     with patch.object(CountRedisKeys, "_page", side_effect=AssertionError):
         assert tablet.machine.query(query) == read
     assert (read.count, read.expiring_count) == (6, 5)
-    assert len(packed_answer(read)) == 4, "earlier releases expect four fields"
+    assert len(packed_answer(read)) == 4, "the previous release expects four fields"
 
 
 def test_a_count_of_redis_keys_is_right_while_they_expire_and_skips_their_deleted_deadlines(tiny):

@@ -159,7 +159,7 @@ def test_a_standby_takes_the_stricter_of_its_own_mode_and_its_sources() -> None:
     assert admin_sets("off") == "off"
 
 
-def test_a_mode_that_release_0_4_has_stored_is_the_standbys_own() -> None:
+def test_a_mode_that_was_stored_without_its_origin_is_the_standbys_own() -> None:
     stored = directory.decode(b'{"mode":"on","mirrored":{"mark":"AA==","users":[],"roles":[],"tokens":[]}}')
     assert stored.following(USERS, b"1").following(USERS, b"2").mode == "on"
 

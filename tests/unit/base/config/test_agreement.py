@@ -14,7 +14,7 @@ def test_hash_is_the_same_whatever_the_order_and_layout_of_the_file() -> None:
 
 
 def test_hash_is_the_one_that_data_directories_store() -> None:
-    """Stored proposals and nodes of the first release have this hash, so a new setting must not change it."""
+    """Stored proposals have this hash, so a new setting must not change it."""
     assert config_hash(parse_config(TEXT)).hex() == "9c1e0db6abc57e12336905ba83c8e818"
 
 

@@ -21,7 +21,7 @@ N1, N2, N3 = (NodeId(f"n{number}") for number in (1, 2, 3))
 
 
 def record(host: str, state: str = "member") -> NodeRecord:
-    return NodeRecord("ab" * 16, f"{host}:7501", f"{host}:7401", host, "", 1.0, "0.2.0", 1, state)
+    return NodeRecord("ab" * 16, f"{host}:7501", f"{host}:7401", host, "", 1.0, "0.9.0", 8, state)
 
 
 def founded() -> ClusterMap:

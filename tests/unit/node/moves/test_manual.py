@@ -14,7 +14,7 @@ DESIRED_NODES = (N2, N1, N3)
 
 
 def record(host: str, state: str = MEMBER, directory: str = "ab") -> NodeRecord:
-    return NodeRecord(directory, "p:1", "c:1", host, "", 1.0, "0.2.0", 1, state)
+    return NodeRecord(directory, "p:1", "c:1", host, "", 1.0, "0.9.0", 8, state)
 
 
 NODES = {N1: record("h1"), N2: record("h2"), N3: record("h3"), N4: record("h4")}

@@ -11,7 +11,7 @@ from tests.support.etcd_calls import EtcdNode
 
 
 def record(etcd, state=MEMBER):
-    return NodeRecord("ab", "h:7501", "h:7401", "h", "", 1.0, "0.3.0", 2, state, etcd=etcd)
+    return NodeRecord("ab", "h:7501", "h:7401", "h", "", 1.0, "0.9.0", 8, state, etcd=etcd)
 
 
 @pytest.mark.parametrize(("tls", "scheme"), [(Tls(), "http"), (Tls(client=object()), "https")])

@@ -138,7 +138,7 @@ def test_both_paths_give_the_same_answers_events_and_state(seed):
         seen, state_hash = history_of(seed)
     assert answers.call_count > 20
     with patch.object(apply, "_apply_guarded", return_value=None):
-        assert history_of(seed) == (seen, state_hash), "replicas of an earlier release would diverge"
+        assert history_of(seed) == (seen, state_hash), "replicas of the previous release would diverge"
         with patch.object(LeanPath, "is_open", False):
             assert history_of(seed)[0] == seen
 

@@ -143,7 +143,7 @@ def test_authentication_is_turned_on_by_a_retry_once_a_founding_node_has_written
     records = node.access._map.nodes
     records["n7"] = NodeRecord("aa", "p", "c", "", "", 1.0, "", 0)
     assert "n7" in node.problem(node.ask_json("PUT", "/v1/auth", {"mode": "on"}), 503, "not-ready")["detail"]
-    records["n7"] = NodeRecord("aa", "p", "c", "", "", 1.0, "0.8.0", 7, guards_peers=guards_peers)
+    records["n7"] = NodeRecord("aa", "p", "c", "", "", 1.0, "0.9.0", 8, guards_peers=guards_peers)
     node.runtime.run(5)
     assert node.access.is_open, "the refused request takes no effect later"
     assert node.ask_json("PUT", "/v1/auth", {"mode": "on"}).status == status
