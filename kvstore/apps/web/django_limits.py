@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import wraps
 from itertools import dropwhile
 from typing import Any, Final, TypeVar, Unpack, cast
 
 from asgiref.sync import iscoroutinefunction, markcoroutinefunction, sync_to_async
+from django.apps import apps
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.http import HttpRequest, HttpResponse
@@ -24,8 +25,10 @@ from kvstore.apps.web.request_limiter import LocalLimit, Options, Origin, Reques
 V = TypeVar("V", bound=Callable[..., Any])
 
 _WAS_ANONYMOUS: Final = "_kvstore_was_anonymous"
-_REST_ADVICE: Final = (
-    "REST framework authenticates later, so put method_decorator(limit_django(...)) on the view's methods"
+_REST_PROBLEM: Final = (
+    "REST framework authenticates inside its views, so users of tokens would pass the policies by user. Put "
+    "method_decorator(limit_django(...)) on the view's methods, or give `user`: a function, or None to count "
+    "no users here"
 )
 
 
@@ -35,6 +38,7 @@ def limit_django(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Option
     The options are those of `RequestLimiter`. Their functions are plain `def`s, and may use the database.
     `user` defaults to the name of the logged-in user, else to the id. `on_refused` returns an
     `HttpResponse`."""
+    needs_users = _needs_djangos_users({"limiter": limiter, **options})
     options.setdefault("user", _logged_in_user)
     limits = RequestLimiter(limiter, is_async=False, **options)
 
@@ -46,14 +50,15 @@ def limit_django(limiter: BlockingLimiter | LocalLimit, **options: Unpack[Option
         return HttpResponse(body, status=verdict.status, headers=headers)
 
     def finish(request: HttpRequest, response: Any, verdict: Verdict) -> Any:
-        if _is_authenticated_late(request, response):
-            limits.warn_if_needed({"user"}, _origin_of(request), _REST_ADVICE)
-        elif hasattr(request, _WAS_ANONYMOUS) and not hasattr(request, "user"):
+        if hasattr(request, _WAS_ANONYMOUS) and not hasattr(request, "user"):
             limits.warn_if_needed({"user"}, _origin_of(request))
         set_fields(response.headers, verdict)
         return response
 
     def decorate(view: V) -> V:
+        if needs_users and hasattr(getattr(view, "cls", None), "authentication_classes"):
+            raise ImproperlyConfigured(f"limit_django around a view of REST framework: {_REST_PROBLEM}")
+
         def limited(request: HttpRequest, *arguments: Any, **named: Any) -> Any:
             verdict = limits.admit(request, _origin_of(request))
             response = view(request, *arguments, **named) if verdict.allowed else refuse(request, verdict)
@@ -93,12 +98,20 @@ class LimitDjango:
         for name, value in options.items():
             is_path = isinstance(value, str) and "." in value and all(map(str.isidentifier, value.split(".")))
             options[name] = import_string(value) if is_path else value
+        if _needs_djangos_users(options) and apps.is_installed("rest_framework"):
+            raise ImproperlyConfigured(f"LimitDjango: {_REST_PROBLEM}")
         self._limited = limit_django(**options)(get_response)
         if iscoroutinefunction(get_response):
             markcoroutinefunction(self)
 
     def __call__(self, request: HttpRequest) -> Any:
         return self._limited(request)
+
+
+def _needs_djangos_users(options: Mapping[str, Any]) -> bool:
+    """Whether policies by user would rely on `request.user`. A limiter of one process counts a request
+    without a user by its address instead."""
+    return isinstance(options["limiter"], BlockingLimiter) and "user" not in options
 
 
 def _is_async(view: Callable[..., Any]) -> bool:
@@ -120,11 +133,3 @@ def _logged_in_user(request: HttpRequest) -> Any:
 def _origin_of(request: HttpRequest) -> Origin:
     endpoint = endpoint_of(request.method, request.path, request.path.removesuffix(request.path_info))
     return Origin(endpoint, request.META.get("REMOTE_ADDR"), request.META.get("HTTP_X_FORWARDED_FOR", ""))
-
-
-def _is_authenticated_late(request: HttpRequest, response: Any) -> bool:
-    """Whether REST framework has authenticated a request that was anonymous when it was checked."""
-    if not (hasattr(request, _WAS_ANONYMOUS) and "auth" in vars(request)):
-        return False
-    inner = (getattr(response, "renderer_context", None) or {}).get("request")
-    return getattr(inner, "successful_authenticator", None) is not None

@@ -100,11 +100,13 @@ from django.conf import settings
 settings.configure(
     ALLOWED_HOSTS=["*"],
     ROOT_URLCONF=__name__,
-    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes"],
+    INSTALLED_APPS=["django.contrib.auth", "django.contrib.contenttypes", "rest_framework"],
 )
 django.setup()
 
+import pytest
 from django.contrib.auth.models import User
+from django.core.exceptions import ImproperlyConfigured
 from django.test import Client as Browser
 from django.urls import path
 from django.utils.decorators import method_decorator
@@ -112,7 +114,7 @@ from rest_framework.authentication import BaseAuthentication
 from rest_framework.decorators import api_view, authentication_classes
 from rest_framework.response import Response
 from rest_framework.views import APIView
-from kvstore.apps import Limiter, limit_django
+from kvstore.apps import LimitDjango, Limiter, limit_django
 from kvstore.client import Client
 
 class Token(BaseAuthentication):
@@ -120,7 +122,8 @@ class Token(BaseAuthentication):
         token = request.GET["token"]
         return User(pk=token) if "/function" in token else User(username=token), None
 
-limited = limit_django(Limiter(Client(*sys.argv[1:])))
+limiter = Limiter(Client(*sys.argv[1:]))
+limited = limit_django(limiter)
 
 class Plain(APIView):
     authentication_classes = [Token]
@@ -137,21 +140,25 @@ class Limited(Plain):
 def function(request):
     return Response("hello")
 
-urlpatterns = [
-    path("method", Limited.as_view()), path("function", function), path("around", limited(Plain.as_view()))
-]
-for target, last in (("/method", 429), ("/function", 429), ("/around", 200)):
-    print(target, file=sys.stderr)
+urlpatterns = [path("method", Limited.as_view()), path("function", function)]
+for target in ("/method", "/function"):
     answers = [Browser().get(target, {"token": target + user}) for user in "aba"]
-    assert [each.status_code for each in answers] == [200, 200, last], target
+    assert [each.status_code for each in answers] == [200, 200, 429], target
+
+with pytest.raises(ImproperlyConfigured, match="method_decorator"):
+    limited(Plain.as_view())
+settings.KVSTORE_LIMITS = {"limiter": limiter}
+with pytest.raises(ImproperlyConfigured, match="method_decorator"):
+    LimitDjango(print)
+for settings.KVSTORE_LIMITS in ({"limiter": limiter, "user": None}, {"limiter": "1/hour"}):
+    LimitDjango(print)
 """
 
 
 @pytest.mark.slow
-def test_rest_frameworks_user_is_counted_by_name_or_id_inside_its_view_and_missed_with_a_warning_outside():
+def test_rest_frameworks_user_is_counted_by_name_or_id_inside_its_view_and_a_limit_outside_is_refused():
     with LiveCluster(1) as cluster:
         cluster.put_policy("api", {"by": "user", "rate": "1/hour"})
         command = [sys.executable, "-c", REST_PROJECT, *cluster.endpoints]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    assert [each.count("method_decorator") for each in done.stderr.split("/around")] == [0, 1]
