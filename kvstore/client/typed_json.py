@@ -9,14 +9,12 @@ from codecs import BOM_UTF8
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from datetime import datetime
-from functools import cached_property, lru_cache
-from itertools import count
+from functools import lru_cache
 from typing import Any, Final, Generic, TypeVar, get_args, get_origin
 
 import msgspec
 
 from kvstore.base.interruptions import raise_if_from_signal
-from kvstore.client.shapes import Shape
 from kvstore.client.unknown_fields import Merge, Node, Read, Unclear, fields_of, items_of
 
 T = TypeVar("T")
@@ -87,14 +85,14 @@ class JsonCodec(Generic[T]):
         if stored == known:
             return self.encode
         with self._keeping_unknown_fields():
-            read = Read(_node_of(old, known, self._shape), stored)
+            read = Read(_node_of(old, known), stored)
         if not any(each.unknown for each in read.walk()):
             return self.encode
 
         def encode(new: T) -> bytes:
             plain = self.encode(new)
             with self._keeping_unknown_fields():
-                merged = Merge(read, _node_of(new, plain, self._shape)).text()
+                merged = Merge(read, _node_of(new, plain)).text()
                 # A validator that renames an unknown field could undo the change.
                 if merged != plain and _difference(new, self.decode(merged), False) is not None:
                     raise Unclear("with them, the new value would be read back changed")
@@ -128,20 +126,6 @@ class JsonCodec(Generic[T]):
         left_out = (*getattr(value, "__struct_encode_fields__", ()), *getattr(value, "__dict__", ()))
         return sorted(given.keys() - written.keys() - set(left_out))
 
-    @cached_property
-    def _shape(self) -> Shape:
-        schema = self._schema()
-        return Shape([schema], schema.get("$defs", {}))
-
-    def _schema(self) -> Any:
-        """Empty if the type has none. Every dict then counts as a TypedDict, which inherits less."""
-        try:
-            if self._adapter is None:
-                return msgspec.json.schema(self._kind, schema_hook=lambda _: {"type": "null"})
-            return _pydantic_schema(self._adapter)
-        except Exception:  # noqa: BLE001 - the type's own hooks may raise anything
-            return {}
-
     def _dump(self, value: T) -> bytes:
         if self._adapter is None:
             return msgspec.json.encode(value)
@@ -159,22 +143,22 @@ def codec_of(kind: Any) -> JsonCodec[Any]:
 _kept_codec: Callable[[Any], JsonCodec[Any]] = lru_cache(_CODECS)(JsonCodec)
 
 
-def _node_of(value: Any, text: bytes, shape: Shape) -> Node:
+def _node_of(value: Any, text: bytes) -> Node:
     """Pair a value and the objects in it with their parts of the JSON `text`."""
     if not text.startswith((b"{", b"[")) or b"{" not in text:
-        return Node(value, None, text, shape, {}, [])
+        return Node(value, None, text, {}, [])
     kind = _unparametrized(type(value)) if _is_model(type(value)) else None
     inner = value.root if getattr(value, "__pydantic_root_model__", False) else value
     if text.startswith(b"{"):
         texts = fields_of(text)
         values = _by_json_name(inner, list(texts))
-        fields = {name: _node_of(values.get(name), texts[name], shape.part(name)) for name in texts}
-        return Node(value, kind, text, shape, fields, [], _with_defaults(inner, fields, shape))
+        fields = {name: _node_of(values.get(name), texts[name]) for name in texts}
+        return Node(value, kind, text, fields, [], _with_defaults(inner, fields))
     items = items_of(text)
     if isinstance(inner, msgspec.Struct):
         inner = (None,) * (inner.__struct_config__.tag is not None) + msgspec.structs.astuple(inner)
     known = inner if isinstance(inner, Collection) and len(inner) == len(items) else [None] * len(items)
-    return Node(value, kind, text, shape, {}, list(map(_node_of, known, items, map(shape.part, count()))))
+    return Node(value, kind, text, {}, list(map(_node_of, known, items)))
 
 
 def _with_sorted_sets(content: Any, value: Any) -> Any:
@@ -188,7 +172,7 @@ def _with_sorted_sets(content: Any, value: Any) -> Any:
     return sorted(items, key=json.dumps) if isinstance(value, set | frozenset) else items
 
 
-def _with_defaults(value: Any, written: dict[str, Node], shape: Shape) -> dict[str, Node] | None:
+def _with_defaults(value: Any, written: dict[str, Node]) -> dict[str, Node] | None:
     """msgspec leaves the defaults of a dataclass that it decodes in the class, and then does not encode them.
     It does encode those of an equal copy."""
     if not dataclasses.is_dataclass(value) or not hasattr(value, "__dict__"):
@@ -197,21 +181,8 @@ def _with_defaults(value: Any, written: dict[str, Node], shape: Shape) -> dict[s
     for name in set(names).difference(written, vars(value)):
         with suppress(AttributeError, TypeError):  # no default, or one like `UNSET` that is never encoded
             default = getattr(value, name)
-            found[name] = _node_of(default, msgspec.json.encode(default), shape.part(name))
+            found[name] = _node_of(default, msgspec.json.encode(default))
     return {name: found[name] for name in names if name in found} if len(found) > len(written) else None
-
-
-def _pydantic_schema(adapter: Any) -> Any:
-    from pydantic.json_schema import GenerateJsonSchema
-
-    class Lenient(GenerateJsonSchema):
-        def emit_warning(self, kind: Any, detail: str) -> None:
-            """The user has not asked for a schema."""
-
-        def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> dict[str, Any]:
-            return {}
-
-    return adapter.json_schema(mode="serialization", schema_generator=Lenient)
 
 
 def _by_json_name(value: Any, names: list[str]) -> dict[str, Any]:

@@ -7,15 +7,13 @@ the rule.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from kvstore.client.shapes import Shape
-
 _IDS: Final = ("id", "_id", "Id", "ID")
-_NO_ID: Final = (None, b"null", b'""')
+_EMPTY: Final = (b"null", b'""', b"[]", b"{}")
 
 Place = tuple[str | int, ...]
 """Where an object is in the enclosing one: the name of a field, and then its index in each array."""
@@ -28,7 +26,6 @@ class Node(NamedTuple):
     kind: type | None
     """The class, if the value is a model."""
     text: bytes
-    shape: Shape
     fields: dict[str, Node]
     items: list[Node]
     """Empty for an array without objects, which can have no unknown fields."""
@@ -40,11 +37,6 @@ class Node(NamedTuple):
         return self.text.startswith(b"{")
 
     @property
-    def is_mapping(self) -> bool:
-        """Whether the value is a `dict[K, V]`, whose keys are data and identify nothing."""
-        return self.shape.is_mapping and isinstance(getattr(self.value, "root", self.value), Mapping)
-
-    @property
     def all_fields(self) -> dict[str, Node]:
         return self.with_defaults or self.fields
 
@@ -53,18 +45,14 @@ class Node(NamedTuple):
         fields = tuple((name, each.content()) for name, each in self.all_fields.items())
         return fields or tuple(map(Node.content, self.items)) or self.text
 
-    def field(self, name: str) -> Hashable:
-        return self.all_fields[name].content() if name in self.all_fields else None
-
     def ids(self) -> dict[str, Hashable]:
-        names = (name for name in _IDS if name in self.all_fields and not self.is_mapping)
-        return {name: found for name in names if (found := self.field(name)) not in _NO_ID}
+        found = {name: self.all_fields[name] for name in _IDS if name in self.all_fields}
+        return {name: each.content() for name, each in found.items() if each.text not in _EMPTY}
 
-    def identity(self) -> Hashable:
-        """None without an id. The default of the class is no id, because every new object has it."""
-        ids = self.ids()
-        is_own = any(self.all_fields[name].text not in self.shape.part(name).defaults for name in ids)
-        return (self.kind, *ids.items()) if is_own else None
+    def scalars(self) -> dict[str, bytes]:
+        """The fields that hold no objects, unless they are empty."""
+        found = {name: each for name, each in self.all_fields.items() if not (each.is_object or each.items)}
+        return {name: each.text for name, each in found.items() if each.text not in _EMPTY}
 
     def objects(self, place: Place = ()) -> Iterator[tuple[Place, Node]]:
         """Yield the objects in the fields and arrays of this node, without those inside them."""
@@ -99,12 +87,15 @@ class Read:
         self.ids, self.unknown = node.ids(), dict[str, bytes]()
         self.parts: dict[Place, Read] = {}
         self._add_parts(node, stored, ())
+        if node.kind is None and not self.unknown:
+            # This may be a `dict[str, Column]`, which is not identified by a column that is called "id".
+            self.ids = {name: found for name, found in self.ids.items() if name in node.scalars()}
 
     def _add_parts(self, node: Node, stored: bytes, place: Place) -> None:
         given: dict[Any, bytes] = {}
         if stored != node.text and node.is_object and stored.startswith(b"{"):
             given = fields_of(stored)
-            if node.is_mapping and len(given) == len(node.fields) and given.keys() != node.fields.keys():
+            if node.kind is None and len(given) == len(node.fields) and given.keys() != node.fields.keys():
                 given = dict(zip(node.fields, given.values(), strict=True))  # decoding has respelled the keys
             self.unknown = {name: text for name, text in given.items() if name not in node.fields}
             self.ids = {name: found for name, found in self.ids.items() if name in given}
@@ -126,7 +117,7 @@ class Read:
 
     def may_become(self, new: Node) -> bool:
         """Whether `new` has this object's class and all the ids that were stored."""
-        return new.kind is self.node.kind and all(new.field(name) == it for name, it in self.ids.items())
+        return new.kind is self.node.kind and self.ids.items() <= new.ids().items()
 
 
 class Merge:
@@ -173,17 +164,17 @@ class Merge:
         old = self._heirs.get(id(new))
         if old is not None:
             before, is_same_owner = old, True
-        elif before is not None and new.is_mapping and is_same_owner:
-            self._pair(new, old := before)
+        elif is_same_owner and before and not before.unknown and before.node.scalars() == new.scalars():
+            self._pair(new, before)  # Only objects inside it differ, as in the copy of a dict.
         else:
             self._strangers.append(new)
-            is_same_owner = is_same_owner and before is not None and _has_same_scalars(before.node, new)
+            is_same_owner = False
         olds, news = before.parts if before else {}, dict(new.objects())
         if not news and not (old and old.unknown):
             return new.text
-        for pair_copies in (self._pair_by_id, self._pair_unchanged)[: 1 + is_same_owner]:
-            if olds and not all(id(each) in self._heirs for each in news.values()):
-                pair_copies(olds, news)
+        self._pair_by_id(olds, news)
+        if is_same_owner and not all(id(each) in self._heirs for each in news.values()):
+            self._pair_unchanged(olds, news)
         texts, with_strangers = [], set()
         for place, each in news.items():
             there = olds.get(place) if isinstance(place[-1], str) else None
@@ -196,36 +187,31 @@ class Merge:
 
     def _pair_by_id(self, olds: dict[Place, Read], news: dict[Place, Node]) -> None:
         """Look in the same field or list first, because two lists may use the same ids."""
-        before = {place: found for place, each in olds.items() if (found := each.node.identity()) is not None}
+        before = {place: (each.node.kind, *each.ids.items()) for place, each in olds.items() if each.ids}
         for scope in (_holder, lambda _: ()):
-            after = {place: each.identity() for place, each in news.items() if id(each) not in self._heirs}
+            after = {at: (it.kind, *it.ids().items()) for at, it in news.items() if id(it) not in self._heirs}
             origins, copies = (_grouped(it, lambda at, found: (scope(at), found)) for it in (before, after))  # noqa: B023
             for mark, places in copies.items():
-                if len(places) == len(origins.get(mark, ())) == 1:
-                    self._pair_if_free(news[places[0]], olds[origins[mark][0]])
+                equals = origins.get(mark, [])
+                if len(places) == len(equals) == 1 and olds[equals[0]] not in self._kept:
+                    self._pair(news[places[0]], olds[equals[0]])
 
     def _pair_unchanged(self, olds: dict[Place, Read], news: dict[Place, Node]) -> None:
         origins = _grouped(olds, lambda place, each: (_holder(place), each.node.kind, each.node.content()))
         copies = _grouped(news, lambda place, each: (_holder(place), each.kind, each.content()))
         for mark, places in copies.items():
             equals = origins.get(mark, [])
-            if len({olds[place].stored for place in equals}) <= 1:
-                places = [place for place in places if id(news[place]) not in self._heirs]
-                equals = [place for place in equals if olds[place] not in self._kept]
-            elif places != equals or any(
-                self._heirs.get(id(news[at]), olds[at]) != olds[at] for at in places
-            ):
-                continue  # They differ only in unknown fields, so only their places tell them apart.
-            for place, origin in zip(places, equals, strict=False):
-                self._pair_if_free(news[place], olds[origin])
-
-    def _pair_if_free(self, new: Node, old: Read) -> None:
-        if old not in self._kept:
-            self._pair(new, old)
+            free_places = [place for place in places if id(news[place]) not in self._heirs]
+            free_equals = [place for place in equals if olds[place] not in self._kept]
+            # If equal objects differ in their unknown fields, only their places tell them apart.
+            are_in_place = (places, free_places) == (equals, free_equals)
+            if are_in_place or len({olds[place].stored for place in equals}) == 1:
+                for place, origin in zip(free_places, free_equals, strict=False):
+                    self._pair(news[place], olds[origin])
 
     def _check(self) -> None:
         """Raise Unclear if a stranger may be an edited copy of an object whose unknown fields are gone."""
-        kinds = {each.kind for each in self._strangers if each.is_object and not each.is_mapping}
+        kinds = {each.kind for each in self._strangers if each.is_object}
         ids = {(each.kind, found) for each in self._strangers for found in each.ids().items()}
         waiting = [(self._old, False)]
         while waiting:
@@ -254,12 +240,6 @@ def _grouped(things: dict[Any, Any], mark: Callable[[Any, Any], Hashable]) -> di
     for key, each in things.items():
         groups.setdefault(mark(key, each), []).append(key)
     return groups
-
-
-def _has_same_scalars(old: Node, new: Node) -> bool:
-    """Whether the two differ only in fields that hold objects."""
-    nested = {place[0] for side in (old, new) for place, _ in side.objects()}
-    return all(old.field(name) == new.field(name) for name in {*old.fields, *new.fields} - nested)
 
 
 def _shown(path: Place) -> str:

@@ -8,6 +8,7 @@ from uuid import UUID
 import msgspec
 import pydantic
 import pytest
+from typing_extensions import TypedDict
 
 from kvstore.client.typed_json import InvalidValue, codec_of
 
@@ -238,7 +239,26 @@ def test_a_new_item_does_not_inherit_by_a_default_id_that_a_copy_shares(first):
     server = make_dataclass("Server", [("id", int, 0), ("host", str, ""), ("port", int, 80)])
     stored = [first | {"host": "a", "since": 1}, {"id": 0, "host": "b", "since": 2}]
     assert outcome(list[server], stored, lambda old: [replace(old[0]), server(host="c")]) == REFUSED
-    assert outcome(list[server], stored[1:], lambda _: [server(host="c")]) == REFUSED
+
+
+def test_a_stored_id_counts_even_if_it_equals_the_default():
+    server = make_dataclass("Server", [("id", int, 0), ("host", str, "")])
+    stored = [{"id": 0, "host": "a", "since": 1}, {"id": 1, "host": "b", "since": 2}]
+    assert outcome(list[server], stored, lambda old: [replace(it, host="c") for it in old], since) == [1, 2]
+
+
+def test_a_key_of_a_dict_that_is_called_id_does_not_identify_the_dict():
+    column = make_dataclass("Column", [("width", int)])
+    stored = {"id": {"width": 1}, "name": {"width": 2, "since": 1}}
+    new = updated(dict[str, column], stored, lambda old: {"id": column(3), "name": replace(old["name"])})
+    assert new == stored | {"id": {"width": 3}}
+
+
+def test_the_copy_of_a_dict_may_leave_out_objects():
+    team = make_dataclass("Team", [("members", dict[str, TypedDict("Member", {"age": int}) | None])])
+    stored = {"members": {"ann": {"age": 1, "since": 1}, "bob": {"age": 2, "since": 2}, "cy": None}}
+    new = updated(team, stored, lambda old: team({"bob": dict(old.members["bob"])}))
+    assert new == {"members": {"bob": stored["members"]["bob"]}}
 
 
 def test_equal_content_counts_for_more_than_an_empty_id():
