@@ -27,7 +27,8 @@ class Item:
     """The seconds until the key expires. Set by gets, also in a batch, and by scans with `with_ttl`; None in
     the results of transactions and in `prev`."""
     content_type: str | None = field(default=None, compare=False)
-    """The media type that was stored with the value. None stands for `application/octet-stream`."""
+    """The media type that was stored with the value. If there is none, a get gives
+    `application/octet-stream`, as HTTP does, and scans, transactions and `prev` give None."""
     staleness_s: float | None = field(default=None, compare=False)
     """For a read with `consistency="stale"`: the maximum age of the value, in seconds."""
 

@@ -153,7 +153,7 @@ class Operation(Generic[T]):
 
     def result(self, fields: dict[str, Any], *, replayed: bool = False) -> Any:
         if not self.is_write:
-            return codec.item(fields, self.key)
+            return codec.item(fields, self.key, content_type=codec.OCTETS)
         if self.name == "incr":
             value = codec.integer(fields, "value")
             return _results().IncrResult(value, codec.integer(fields, "revision"), replayed)

@@ -113,7 +113,8 @@ def test_every_operation_gets_its_own_result() -> None:
     )
     put, item, absent, gone, counted, refused = script.result
     assert put == PutResult(3, 1, True)
-    assert (item, item.ttl_s, item.content_type) == (Item(b"a", b"1", 3, 3, 1), 1.5, None)
+    assert (item, item.ttl_s) == (Item(b"a", b"1", 3, 3, 1), 1.5)
+    assert item.content_type == "application/octet-stream"
     assert absent is None
     assert gone == DeleteResult(1, 4)
     assert counted == IncrResult(1, 5)

@@ -148,5 +148,14 @@ def test_items_of_one_write_are_equal_however_they_were_read(kv, options):
         pending = batch.get("a")
     items = [kv.get("a"), pending.result(), *kv.scan(), *kv.get_all("a"), kv.get("a", consistency="stale")]
     items.append(kv.put("a", "1", prev=True).prev)
-    assert (len(set(items)), {each.content_type for each in items}) == (1, {options.get("content_type")})
+    assert len(set(items)) == 1
     assert kv.get("a") != items[0]
+
+
+@pytest.mark.parametrize("given", [None, "application/octet-stream"])
+def test_a_get_always_has_a_media_type_to_serve_the_value_with(kv, given):
+    """Flask and Django serve a response whose type is None as HTML."""
+    kv.put("upload", "<script>", content_type=given)
+    with kv.batch() as batch:
+        pending = batch.get("upload")
+    assert kv.get("upload").content_type == pending.result().content_type == "application/octet-stream"
