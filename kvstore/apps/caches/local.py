@@ -10,9 +10,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterab
 from datetime import timedelta
 from types import CoroutineType
 from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar, Unpack, cast, overload
-from weakref import WeakValueDictionary
 
-from kvstore.apps.caches.functions import FunctionCall, Keys, check_keys, check_options, keys_to_forget
+from kvstore.apps.caches.functions import (
+    FunctionCall,
+    Keys,
+    check_keys,
+    check_options,
+    keys_to_forget,
+    qualified_name,
+)
 from kvstore.apps.caches.loads import ABSENT, Absent, Loads
 from kvstore.errors import InvalidArgument
 from kvstore.rules.caches.entries import Entries
@@ -68,8 +74,9 @@ class Cache(Generic[K, V]):
         self._entries = Entries(capacity, policy, time.monotonic, self._loads.lock)
         self._ttl_s = _seconds(ttl)
         self._weigh = weigh
-        self._decorated: WeakValueDictionary[object, Keys] = WeakValueDictionary()
-        """The keys of each function that `cached` has decorated without a `key` or a `name`."""
+        self._decorated: set[str] = set()
+        """The qualified names of the functions that `cached` has decorated without a `key` or a `name`. The
+        functions themselves would keep their objects alive."""
         if type(self).get is Cache.get:
             # Bind `get` directly to the entries. The extra method call would take a quarter of a hit's time.
             self.get = self._entries.get  # type: ignore[method-assign]
@@ -163,14 +170,8 @@ class Cache(Generic[K, V]):
         check_options(function, key, name)
         calls = cast("Cache[Any, Any]", self)
 
-        owner = name or function
-
-        def key_of(args: tuple[Any, ...], keywords: dict[str, Any]) -> Hashable:
-            call = owner, args, tuple(sorted(keywords.items())) if keywords else ()
-            return call if ttl_s is None else _TimedCall(call, ttl_s)
-
-        keys = Keys(function, key, key_of)
-        bind = keys.bind
+        keys = Keys(function, key, _key_maker(name or function, ttl_s))
+        bind, key_of = keys.bind, keys.of
         made: Any
         if inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(type(function).__call__):
 
@@ -184,15 +185,19 @@ class Cache(Generic[K, V]):
                 return calls.get_or_load(call, lambda _: function(*args, **keywords))
 
         if key is None and name is None:
-            self._decorated[function] = keys
+            self._decorated.add(qualified_name(function))
         return keys.mark(functools.update_wrapper(made, function), id(self))
 
     def forget(self, cached: Callable[..., Any], *args: Any, **keywords: Any) -> bool:
         """Remove a decorated function's result for these arguments, and return whether it was cached:
         `users.forget(load_user, "ann")`. Raises TypeError if this cache has not decorated the function, or
         the function does not take the arguments."""
-        keys = keys_to_forget(id(self), FunctionCall(cached, args, keywords), self._decorated.get)
+        keys = keys_to_forget(id(self), FunctionCall(cached, args, keywords), self._undecorated)
         return sum(map(self.delete, keys)) > 0
+
+    def _undecorated(self, function: Any) -> Keys | None:
+        is_known = qualified_name(function) in self._decorated
+        return Keys(function, None, _key_maker(function, None)) if is_known else None
 
     def _forked(self, lock: threading.RLock) -> None:
         """Keep the entries after a fork, unless a thread of the parent was changing them at that moment."""
@@ -227,6 +232,14 @@ class _TimedCall(tuple[Any, ...]):
         made = super().__new__(cls, call)
         made.ttl_s = ttl_s
         return made
+
+
+def _key_maker(owner: object, ttl_s: float | None) -> Callable[[tuple[Any, ...], dict[str, Any]], Hashable]:
+    def key_of(args: tuple[Any, ...], keywords: dict[str, Any]) -> Hashable:
+        call = owner, args, tuple(sorted(keywords.items())) if keywords else ()
+        return call if ttl_s is None else _TimedCall(call, ttl_s)
+
+    return key_of
 
 
 def _loaded(load: Callable[[K], V], key: K) -> V:

@@ -115,7 +115,7 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
         record = ["record", _name_of(kind), names, *each_of(getattr(value, name) for name in names)]
         others = _other_attributes(value, names)
         return ["attributes", record, *each_of([others])] if others else record
-    if kind in _MAPPINGS.values():  # not their subclasses, like a MultiDict, whose items are not all it has
+    if kind in _MAPPINGS.values():
         pairs = [each_of(pair) for pair in value.items()]
         return [
             kind.__name__,
@@ -135,10 +135,13 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
     for base in (date, Decimal, UUID):
         if isinstance(value, base):
             return [base.__name__, str(value)]
-    plain = next(
-        (each.__name__ for each in (dict, *_COLLECTIONS.values(), str) if isinstance(value, each)), None
-    )
-    raise TypeError(f"a {kind.__name__} cannot be stored" + (f", but a plain {plain} can" if plain else ""))
+    if not isinstance(value, dict | list):
+        raise TypeError(f"a {kind.__name__} cannot be stored")
+    # A function may read more of an argument than its items. And a MultiDict has more values than items.
+    plain = dict(value.items()) if isinstance(value, dict) else list(value)
+    if is_key or not type(plain).__eq__(plain, value):
+        raise TypeError(f"a {kind.__name__} cannot be stored, but a plain {type(plain).__name__} can")
+    return tagged(plain)
 
 
 def _untagged(described: Any) -> Any:

@@ -1,5 +1,7 @@
 """The options of `cached`, `get_many` and `clear`, in all caches that have them."""
 
+import gc
+import weakref
 from dataclasses import make_dataclass
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache, wraps
@@ -276,3 +278,21 @@ def test_a_mutable_default_is_forgotten_whether_or_not_it_was_passed(kv, replica
 
 class Unhashable:
     __hash__ = None
+
+
+def test_a_cache_keeps_no_object_alive_whose_results_it_has_evicted():
+    cache = Cache(1)
+
+    class Session:
+        def __init__(self):
+            self.user = cache.cached(self.load)
+
+        def load(self, name):
+            return name
+
+    first, second = Session(), Session()
+    assert first.user("ann") == second.user("ann") == "ann"
+    first = weakref.ref(first)
+    gc.collect()
+    assert first() is None
+    assert cache.forget(second.load, "ann")

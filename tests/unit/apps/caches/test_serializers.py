@@ -109,12 +109,22 @@ class Text(str):
 
 
 @pytest.mark.parametrize("value", [MultiDict([("a", 1), ("a", 2)]), defaultdict(list), Tags(), Text("a")])
-def test_a_subclass_that_may_hold_more_than_its_base_is_neither_an_argument_nor_a_result(value):
+def test_a_subclass_that_may_hold_more_than_its_base_is_no_argument(value):
     for given in (value, [{"a": value}], Box(value)):
-        with pytest.raises(TypeError, match=f"a {type(value).__name__} cannot be stored, but a plain"):
+        with pytest.raises(TypeError, match=f"a {type(value).__name__} cannot be stored"):
             key_of("f", (given,), {})
-        with pytest.raises(TypeError, match=f"a {type(value).__name__} cannot be stored, but a plain"):
+
+
+@pytest.mark.parametrize("value", [MultiDict([("a", 1), ("a", 2)]), Text("a")])
+def test_a_subclass_that_holds_more_than_its_base_is_no_result(value):
+    for given in (value, [{"a": value}], Box(value)):
+        with pytest.raises(TypeError, match=f"a {type(value).__name__} cannot be stored"):
             dumps(given)
+
+
+def test_other_subclasses_come_back_as_plain_dicts_and_lists():
+    found = loads(dumps(defaultdict(list, {7: Tags([(1, 2)])})))
+    assert (found, type(found), type(found[7])) == ({7: [(1, 2)]}, dict, list)
 
 
 def test_arguments_that_look_alike_in_json_have_different_keys():
