@@ -759,11 +759,6 @@ GROUPS = {
             "gateway.idempotent_answers:DAY_BYTES_MAX",
             "new keys get 429",
         ),
-        (
-            "gateway.yaml, or a file that it names",
-            "gateway.config.loading:FILE_BYTES_MAX",
-            "the file is invalid",
-        ),
         ("streamed uploads in a backend's queue", "gateway.steps.queue:UPLOADS_MAX", "503 `shed`"),
         ("workers", "gateway.__main__:WORKERS_MAX", "the option is refused"),
         (
@@ -795,7 +790,7 @@ GROUPS = {
         ("a duration in gateway.yaml", "gateway.settings:DURATION_MS_MAX", "the file is invalid"),
     ),
     "kvctl, files and the Python library": (
-        ("a file for kvctl or kvstored", "base.user_files:FILE_BYTES_MAX", "the file is refused"),
+        ("a file for kvctl, kvstored or kvgateway", "base.user_files:FILE_BYTES_MAX", "the file is refused"),
         ("characters of a number in YAML", "base.config.yaml_text:NUMBER_CHARS_MAX", "the file is invalid"),
         ("the nesting of a YAML file", "base.config.yaml_text:DEPTH_MAX", "the file is invalid"),
         ("what its aliases stand for", "base.config.yaml_text:ALIASED_BYTES_MAX", "the file is invalid"),

@@ -38,7 +38,8 @@ _HOST: Final = re.compile(rb"[\w.:%-]+")
 
 
 def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
-    """Find the settings from which no gateway can be built."""
+    """Find the settings that would not work as they are written. Ask only for the first, because the later
+    checks rely on the earlier ones."""
     for name, address in (("listen", parsed.listen), ("admin", parsed.admin)):
         try:
             split_address(address)[0].encode("idna")
@@ -46,6 +47,9 @@ def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
             yield name, f"expected a valid host name, found {address!r}"
         except ValueError as error:
             yield name, str(error)
+    (host, port), (admin_host, admin_port) = split_address(parsed.listen), split_address(parsed.admin)
+    if port == admin_port and (host == admin_host or "0.0.0.0" in (host, admin_host)):
+        yield "admin", f"expected another port than that of listen, found {parsed.admin!r}"
     yield from _wrong_in_store(parsed)
     for number, network in enumerate(parsed.trusted_proxies):
         if _error_of(network_of, network):
@@ -59,8 +63,15 @@ def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
     for where, jwt in parsed.jwt_sections.items():
         if "://" in jwt.keys and _error_of(lambda url: origin_of("{}://{}".format(*urlsplit(url))), jwt.keys):
             yield f"{where}.keys", f"expected a file, or an http(s) URL without a user, found {jwt.keys!r}"
+        if "://" in jwt.keys and not (_is_reachable(jwt.keys) and _is_sendable(jwt.keys)):
+            expected = "expected a URL with a valid host and port, and without blanks"
+            yield f"{where}.keys", f"{expected}, found {jwt.keys!r}"
+        if not jwt.algorithms:
+            yield f"{where}.algorithms", "expected at least one algorithm"
     yield from wrong_for_callers(parsed)
     for name, backend in parsed.backends.items():
+        if not name.isprintable():
+            yield "backends", f"expected names without invisible characters, found {name!r}"
         yield from _wrong_in_backend(f"backends.{name}", backend)
     for number, route in enumerate(parsed.routes):
         where = f"routes[{number}]"
@@ -71,11 +82,15 @@ def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
         if route.idempotency is not None and (parsed.auth_of(route) == "none" or not parsed.store):
             yield f"{where}.idempotency", "expected store, and auth: token or jwt: keys are per caller"
         yield from _wrong_references(where, route.backend, parsed)
+        urls = parsed.backends[route.backend].urls
+        if route.rewrite_cookie_paths and not (route.strip_prefix or any(map(base_path_of, urls))):
+            yield f"{where}.rewrite_cookie_paths", "expected strip_prefix, or a path in the URLs"
         yield from _wrong_auth(f"{where}.auth", parsed.auth_of(route), parsed)
     for path, page in parsed.pages.items():
         yield from _wrong_in_page(f"pages.{path}", path, page, parsed)
     if not parsed.routes and not parsed.pages:
         yield "", "expected routes or pages: there is nothing to serve"
+    yield from ((where, problem) for where, problem, is_missed in _without_effect(parsed) if is_missed)
 
 
 def _wrong_in_store(parsed: Settings) -> Iterator[tuple[str, str]]:
@@ -122,10 +137,21 @@ def _wrong_in_page(where: str, path: str, page: PageSettings, parsed: Settings) 
     if not page.sections:
         yield f"{where}.sections", "expected at least one section"
     yield from _wrong_auth(f"{where}.auth", parsed.auth_of(page), parsed)
+    known = PageParameters(path, page.parameters).names
     for name, section in page.sections.items():
-        if not section.path.startswith("/"):
-            yield f"{where}.sections.{name}.path", f'expected a path like "/top", found {section.path!r}'
+        yield from _wrong_in_section_path(f"{where}.sections.{name}.path", section.path, known)
         yield from _wrong_references(f"{where}.sections.{name}", section.backend, parsed)
+
+
+def _wrong_in_section_path(where: str, path: str, known: frozenset[str]) -> Iterator[tuple[str, str]]:
+    if not path.startswith("/"):
+        yield where, f'expected a path like "/top", found {path!r}'
+    if not _is_sendable(path):
+        yield where, f"expected a path with blanks written as %20, found {path!r}"
+    for word in sorted(set(placeholders_of(path)) - known):
+        yield where, f"{{{word}}} has no value: add {word} to the page's parameters, or write %7B{word}%7D"
+    if found := re.search(r"/:(\w+)", path.partition("?")[0]):
+        yield where, f"a parameter is written {{{found[1]}}}; write %3A for the colon itself"
 
 
 def _error_of(parse: Callable[[Any], object], value: object) -> str | None:
@@ -146,40 +172,6 @@ def _wrong_references(where: str, backend: str, parsed: Settings) -> Iterator[tu
 def _wrong_auth(where: str, auth: Auth, parsed: Settings) -> Iterator[tuple[str, str]]:
     if auth == "jwt" and not parsed.jwt_sections:
         yield where, "expected 'jwt' with its keys in this file, which is missing"
-
-
-def ineffective_settings(parsed: Settings) -> Iterator[tuple[str, str]]:
-    """Find the settings that would not work as they are written. Check `contradictions` first."""
-    yield from ((where, problem) for where, problem, is_missed in _without_effect(parsed) if is_missed)
-    (host, port), (admin_host, admin_port) = split_address(parsed.listen), split_address(parsed.admin)
-    if port == admin_port and (host == admin_host or "0.0.0.0" in (host, admin_host)):
-        yield "admin", f"expected another port than that of listen, found {parsed.admin!r}"
-    for name in parsed.backends:
-        if not name.isprintable():
-            yield "backends", f"expected names without invisible characters, found {name!r}"
-    for number, route in enumerate(parsed.routes):
-        urls = parsed.backends[route.backend].urls
-        if route.rewrite_cookie_paths and not (route.strip_prefix or any(map(base_path_of, urls))):
-            yield f"routes[{number}].rewrite_cookie_paths", "expected strip_prefix, or a path in the URLs"
-    for path, page in parsed.pages.items():
-        known = PageParameters(path, page.parameters).names
-        for name, section in page.sections.items():
-            where = f"pages.{path}.sections.{name}.path"
-            if not _is_sendable(section.path):
-                yield where, f"expected a path with blanks written as %20, found {section.path!r}"
-            for word in sorted(set(placeholders_of(section.path)) - known):
-                yield (
-                    where,
-                    f"{{{word}}} has no value: add {word} to the page's parameters, or write %7B{word}%7D",
-                )
-            if found := re.search(r"/:(\w+)", section.path.partition("?")[0]):
-                yield where, f"a parameter is written {{{found[1]}}}; write %3A for the colon itself"
-    for where, jwt in parsed.jwt_sections.items():
-        if "://" in jwt.keys and not (_is_reachable(jwt.keys) and _is_sendable(jwt.keys)):
-            expected = "expected a URL with a valid host and port, and without blanks"
-            yield f"{where}.keys", f"{expected}, found {jwt.keys!r}"
-        if not jwt.algorithms:
-            yield f"{where}.algorithms", "expected at least one algorithm"
 
 
 def idle_settings(parsed: Settings) -> Iterator[tuple[str, str]]:

@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from kvstore.apps.document_file import DocumentFile
 from kvstore.base.config import ConfigError
@@ -19,6 +19,7 @@ from kvstore.base.tls.certificates import (
 )
 from kvstore.base.tls.client import ClientTls
 from kvstore.base.tls.renewal import ClientFiles
+from kvstore.base.user_files import read_file
 from kvstore.errors import InvalidArgument
 from kvstore.gateway.certificates import StoreFiles
 from kvstore.gateway.config.reading import parse
@@ -26,8 +27,6 @@ from kvstore.gateway.settings import Settings
 from kvstore.reserved import LIMITS
 
 log = logging.getLogger("kvstore.gateway.loading")
-
-FILE_BYTES_MAX: Final = 16 << 20
 
 
 class Source(NamedTuple):
@@ -140,15 +139,11 @@ def _resolved(settings: Settings, path: str) -> str:
 
 def _content(path: str, name: str, where: str) -> bytes:
     try:
-        with open(path, "rb") as file:
-            content = file.read(FILE_BYTES_MAX + 1)
+        return read_file(path)
     except OSError as error:
         raise ConfigError(name, where, f"cannot read {path}: {error.strerror or error}") from None
     except ValueError:
         raise ConfigError(name, where, f"expected the name of a file, found {path!r}") from None
-    if len(content) > FILE_BYTES_MAX:
-        raise ConfigError(name, where, f"expected at most {FILE_BYTES_MAX} bytes in {path}")
-    return content
 
 
 @contextmanager

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from itertools import chain
 from typing import Any, Final
 
 import msgspec
@@ -14,7 +13,7 @@ from kvstore.base.config.blanks import check_blanks
 from kvstore.base.config.errors import ConfigError, printable
 from kvstore.base.config.yaml_scalars import schema_of
 from kvstore.base.config.yaml_text import read_yaml, shown
-from kvstore.gateway.config.checks import contradictions, idle_settings, ineffective_settings
+from kvstore.gateway.config.checks import contradictions, idle_settings
 from kvstore.gateway.config.likely_mistakes import likely_mistakes
 from kvstore.gateway.settings import JwtSettings, Settings
 
@@ -78,7 +77,7 @@ def parse(content: bytes | str | None, file: str, environment: Mapping[str, str]
         passport_keys=passport_keys,
     )
     check_blanks(content or "", file, schema, written, harmless)
-    for path, problem in chain(contradictions(parsed), ineffective_settings(parsed)):
+    for path, problem in contradictions(parsed):
         raise ConfigError(file, path, problem)
     doubts = (*idle_settings(parsed), *likely_mistakes(parsed))
     warnings += [printable(f"{path}: {problem}") for path, problem in doubts]
