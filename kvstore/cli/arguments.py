@@ -80,12 +80,13 @@ def misplaced_command(arguments: Sequence[str], parameters: Sequence[click.Param
     leading = [each for each in parameters if isinstance(each, click.Argument)]
     if not leading or leading.pop().type is not click.UNPROCESSED:
         return None
-    options, count = _by_name(parameters), 0
+    options, count, has_value = _by_name(parameters), 0, False
     words = iter(arguments)
     for word in words:
         if word == "--":
             # It is fine if the next word begins with a dash: such a name or value has to follow "--".
-            if 0 < count < len(leading) and not next(words, "-").startswith("-"):
+            # And --text or --file says that there is a VALUE.
+            if 0 < count < len(leading) and not (has_value or next(words, "-").startswith("-")):
                 return f"{leading[count].human_readable_name} is missing: put it before --, and CMD after it"
             return None
         if not _is_option(word, options):
@@ -94,6 +95,7 @@ def misplaced_command(arguments: Sequence[str], parameters: Sequence[click.Param
             return f"{word.partition('=')[0]} may be an option of kvctl or of CMD: put -- before CMD"
         elif _consumes_next_word(word, options):
             next(words, None)
+        has_value |= word in ("--text", "--file")
     return None
 
 

@@ -26,7 +26,8 @@ _LIKE_A_NUMBER: Final = re.compile(r"[-+]?(0\d++|\.\d++|(\d++\.?\d*+|\.\d++)[eE]
 _TYPED: Final = frozenset({_NUMERAL, *(_TAG + name for name in ("null", "bool", "int", "float"))})
 _TEXT: Final = frozenset(_TAG + name for name in ("str", "timestamp", "binary", "value", "merge"))
 _CONTAINERS: Final = frozenset(_TAG + name for name in ("map", "seq"))
-_CURLY_QUOTES: Final = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
+_CURLY_QUOTES: Final = tuple("\u2018\u201a\u201c\u201d\u201e\u00ab\u00bb")
+"""Without U+2019, which begins some words as their apostrophe."""
 _TOO_DEEP: Final = f"values are nested more than {DEPTH_MAX} levels deep"
 
 

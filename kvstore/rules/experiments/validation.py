@@ -31,7 +31,8 @@ _LIKE_A_DATE: Final = re.compile(
 _ISO_DATE: Final = re.compile(r"((?:19|20)\d\d)-(\d\d)-(\d\d)(?:[T ]\d\d:\d\d.*)?")
 _LIKE_A_VERSION: Final = re.compile(r"\d{4}\.\d+\.\d+")
 _CODE: Final = re.compile(r"0[0-9]+")
-_CURLY_QUOTES: Final = tuple("\u2018\u2019\u201a\u201c\u201d\u201e\u00ab\u00bb")
+_VERSION: Final = re.compile(r"[0-9]+\.[0-9]+.*")
+_CURLY_QUOTES: Final = tuple("\u2018\u201a\u201c\u201d\u201e\u00ab\u00bb")
 _EQUALITIES: Final = ("eq", "ne", "in", "not_in")
 
 
@@ -59,20 +60,25 @@ def likely_mistakes(definition: Definition, at: str = "") -> Iterator[str]:
             )
             yield str(field_error(f"{at}{_place_of(definition, number)}.traffic", problem))
     for variant, users in definition.force:
-        if quoted := _first_in_curly_quotes(users):
-            yield _quotes_warning(f"{at}force.{variant}", quoted)
+        yield from _mistakes_in(users, "in", f"{at}force.{variant}")
     for number, rule in enumerate(definition.rules):
         for attribute, operator, wanted in rule:
             where = f"{at}{_place_of(definition, number)}.{attribute}.{operator}"
-            texts = [each for each in _values_of(wanted) if isinstance(each, str)]
-            if quoted := _first_in_curly_quotes([attribute]) or _first_in_curly_quotes(texts):
-                yield _quotes_warning(where, quoted)
-            elif text := next((each for each in texts if mistake_in(operator, each)), None):
-                yield str(field_error(where, f": {shown(text)} {mistake_in(operator, text)}"))
+            yield from _mistakes_in([attribute, *_values_of(wanted)], operator, where)
+
+
+def _mistakes_in(values: Sequence[Any], operator: str, where: str) -> Iterator[str]:
+    for each in values:
+        if isinstance(each, str) and (mistake := mistake_in(operator, each)):
+            yield str(field_error(where, f": {shown(each)} {mistake}"))
+            return
 
 
 def mistake_in(operator: str, text: str) -> str | None:
-    """Describe the mistake if a text in a condition looks like a misspelt date or number."""
+    """Describe the mistake if a text in a condition looks like a misspelt date or number, or a word
+    processor has changed its quotes."""
+    if text.startswith(_CURLY_QUOTES):
+        return "has curly quotes, which are part of the text: write straight quotes, or none"
     if operator not in (*_EQUALITIES, *ORDERS):
         return None
     if _is_impossible_date(text):
@@ -86,22 +92,6 @@ def mistake_in(operator: str, text: str) -> str | None:
 
 def _values_of(wanted: Any) -> list[Any]:
     return wanted if isinstance(wanted, list) else [wanted]
-
-
-def _first_in_curly_quotes(texts: Sequence[str]) -> str | None:
-    """The quotes may close in a later item, because YAML splits a list at a comma inside them."""
-    opened = None
-    for number, text in enumerate(texts):
-        if len(text) > 1 and text.startswith(_CURLY_QUOTES):
-            opened = number
-        if opened is not None and text.endswith((*_CURLY_QUOTES, '"', "'")):
-            return ", ".join(texts[opened : number + 1])
-    return None
-
-
-def _quotes_warning(where: str, quoted: str) -> str:
-    problem = f": the curly quotes of {shown(quoted)} are part of the text"
-    return str(field_error(where, f"{problem}: write straight quotes, or none"))
 
 
 def _is_impossible_date(text: str) -> bool:
@@ -184,11 +174,11 @@ def _check_slips(rule: Rule, at: str) -> None:
         where, values = f"{at}.{attribute}.{operator}", _values_of(wanted)
         if wanted == "" and operator in (*AFFIXES, "contains"):
             raise field_error(where, " is empty, so every text would meet it: give it a value, or remove it")
-        # YAML reads 1.2.3 as text and 1.5 as a number, though a list that has both means versions.
-        texts = [each for each in values if isinstance(each, str)]
-        kinds = (int, float) if any(map(_CODE.fullmatch, texts)) else (float,)
-        if texts and (numbers := [each for each in values if type(each) in kinds]):
-            raise field_error(where, f": {shown(numbers[0])} is a number among texts: put it in quotes")
+        # YAML reads 1.5 as a number, though it is a version beside 1.2.3. So is 10115 a code beside "01067".
+        for kind, sibling in ((int, _CODE), (float, _VERSION)):
+            numbers = [each for each in values if type(each) is kind]
+            if numbers and any(isinstance(each, str) and sibling.fullmatch(each) for each in values):
+                raise field_error(where, f": {shown(numbers[0])} is a number among texts: put it in quotes")
 
 
 def _check_user(operator: str, wanted: Any, at: str) -> None:

@@ -62,6 +62,12 @@ def test_what_would_do_something_else_than_it_seems_to_is_refused(run: Run, type
     assert (refused.exit_code, problem in refused.stderr) == (2, True)
 
 
+def test_the_value_of_elect_may_follow_the_dashes_if_an_option_says_what_it_is(run: Run) -> None:
+    assert (
+        run("elect", "boss", "--text", "--", "@ann", "sh", "-c", 'test "$KVCTL_VALUE" = @ann').exit_code == 0
+    )
+
+
 @pytest.mark.parametrize(
     "typed",
     few(

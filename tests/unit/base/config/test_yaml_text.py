@@ -115,3 +115,7 @@ def test_what_has_no_end_or_no_meaning_is_refused_with_its_line(text, message):
     with pytest.raises(ConfigError) as caught:
         read_yaml(text, "f")
     assert message in str(caught.value)
+
+
+def test_a_word_may_begin_with_an_apostrophe():
+    assert read_yaml("city: \u2019s-Gravenhage", "f") == {"city": "\u2019s-Gravenhage"}

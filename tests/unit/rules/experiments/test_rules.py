@@ -93,5 +93,5 @@ def test_curly_quotes_around_a_forced_user_or_an_attribute_are_a_likely_mistake(
         "target": {"\u201cplan\u201d": {"eq": "pro"}},
     }
     forced, attribute = likely_mistakes(parse_definition(given))
-    assert "force.on: the curly quotes of '\u201cann\u201d'" in forced
-    assert "the curly quotes of '\u201cplan\u201d'" in attribute
+    assert "force.on: '\u201cann\u201d' has curly quotes" in forced
+    assert "'\u201cplan\u201d' has curly quotes" in attribute

@@ -66,6 +66,13 @@ def test_a_slip_is_refused_in_a_file_but_not_in_an_import(conditions, message):
         validate_definition(definition, is_by_hand=True)
 
 
+@pytest.mark.parametrize("wanted", [["none", 0.5], ["all", 7]])
+def test_a_list_may_have_words_and_numbers(wanted):
+    definition = checked(target={"x": {"in": wanted}})
+    validate_definition(definition, is_by_hand=True)
+    assert [Experiment("e", definition).assign("ann", {"x": each}).reason for each in wanted] == ["split"] * 2
+
+
 def test_a_number_names_the_user_with_its_digits():
     experiment = Experiment("e", checked(target={"user": {"not_in": [101, "bob"]}}))
     assert [experiment.assign(user, {}).reason for user in ("101", "102")] == ["target", "split"]
