@@ -55,11 +55,11 @@ class Name:
     def is_pending(self) -> bool:
         return not self._ended.is_set()
 
-    def join_or_begin(self) -> bool:
-        """Make sure that a look-up runs. Returns whether it was running already."""
+    def join_or_begin(self) -> None:
+        """Make sure that a look-up runs."""
         is_stuck = not self.addresses and self._loop.time() > self.began_s + STUCK_S
         if self.is_pending and not (is_stuck and self._running_count == 1):
-            return True
+            return
         self._running_count += 1
         self._ended.clear()
         self.began_s = self._loop.time()
@@ -67,7 +67,6 @@ class Name:
             threading.Thread(target=self._run, name="kvstore-names", daemon=True).start()
         except RuntimeError:
             self._end(OSError(errno.ENOMEM, "No thread can be started to look up the name"))
-        return False
 
     async def wait(self, until_s: float) -> None:
         """Wait until the look-up has ended, or until the loop's time `until_s`. If there are no addresses to

@@ -346,7 +346,7 @@ class Settings(SettingsGroup, frozen=True):
     passport_keys: str = ""
     """Set only by an environment variable, to keep these secrets out of the file."""
     unused: tuple[str, ...] = ()
-    """Warnings about ambiguous YAML values, misspelt environment variables and other likely mistakes."""
+    """Warnings about misspelt environment variables and other likely mistakes."""
 
     @property
     def store_endpoints(self) -> list[str]:

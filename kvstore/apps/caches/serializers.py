@@ -139,7 +139,7 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
         raise TypeError(f"a {kind.__name__} cannot be stored")
     # A function may read more of an argument than its items. And a MultiDict has more values than items.
     plain = dict(value.items()) if isinstance(value, dict) else list(value)
-    if is_key or not type(plain).__eq__(plain, value):
+    if is_key or plain != value:
         raise TypeError(f"a {kind.__name__} cannot be stored, but a plain {type(plain).__name__} can")
     return tagged(plain)
 
@@ -147,9 +147,8 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
 def _untagged(described: Any) -> Any:
     if type(described) is not list:
         return described
-    if described and described[0] in ("list", "tuple"):  # first, because results have them by the thousand
-        items = [_untagged(each) if type(each) is list else each for each in described[1:]]
-        return items if described[0] == "list" else tuple(items)
+    if collect := _COLLECTIONS.get(described[0]):  # first, because results have them by the thousand
+        return collect([_untagged(each) if type(each) is list else each for each in described[1:]])
     match described:
         case ["enum", name, value]:
             kind = _class_of(name)
@@ -175,11 +174,7 @@ def _untagged(described: Any) -> Any:
             return moment.replace(tzinfo=ZoneInfo(zone) if zone else moment.tzinfo, fold=fold)
         case ["timedelta", *parts]:
             return timedelta(*parts)
-        case [tag, *values] if tag in _COLLECTIONS:
-            return _COLLECTIONS[tag](map(_untagged, values))
-        case [tag, *values]:
-            return _FROM_TEXT[tag](*values)
-    return described
+    return _FROM_TEXT[described[0]](*described[1:])
 
 
 def _fields_of(kind: type) -> list[str] | None:

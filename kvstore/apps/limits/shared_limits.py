@@ -346,7 +346,7 @@ class SharedLimits:
         """Convert the cluster's response to a verdict."""
         for held in kind.prefetches:
             held.is_served = True
-        verdicts = tuple(self._policy_verdicts(kind, cost, answer))
+        verdicts = tuple(self._policy_verdicts(cost, answer))
         is_allowed = bool(answer["allowed"])
         verdict = Verdict(
             is_allowed,
@@ -374,9 +374,7 @@ class SharedLimits:
             held.is_served = False
         return self.decide_in_outage(kind, cost, error)
 
-    def _policy_verdicts(
-        self, kind: RequestKind, cost: int, answer: Mapping[str, Any]
-    ) -> list[PolicyVerdict]:
+    def _policy_verdicts(self, cost: int, answer: Mapping[str, Any]) -> list[PolicyVerdict]:
         found = []
         for each in answer.get("limits", ()):
             name, rate, remaining = each["policy"], each["limit"], each["remaining"]

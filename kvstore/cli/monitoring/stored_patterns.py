@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 from kvstore.errors import InvalidArgument, KvError
@@ -17,7 +17,7 @@ from kvstore.rules.patterns import Pattern
 from kvstore.service.diagnosis.checks import OK, WARNING, Finding
 
 if TYPE_CHECKING:
-    from kvstore.client import Client
+    from kvstore.client import Client, Item
 
 CHECK: Final = "patterns"
 NAMED_MAX: Final = 20
@@ -27,19 +27,16 @@ def check(client: Client) -> Finding:
     """Reports the stored patterns that can match no path."""
     problems: dict[str, str] = {}
     """Maps each problem to its remedy."""
-
-    def read(kind: str, prefix: str, parse: _Parse) -> list[tuple[str, Pattern]]:
+    unmatchable: list[tuple[str, Pattern]] = []
+    for kind, prefix, find in (("policies", LIMITS.decode(), _in_policy), ("tokens", TOKENS, _in_token)):
         try:
-            return list(_stored(client, prefix, parse))
+            for item in client.scan(prefix=prefix):
+                # An invalid document is not in force, so its patterns do not matter.
+                with suppress(InvalidArgument, ValueError, RecursionError):
+                    unmatchable += find(item)
         except KvError as error:
             found = f"{kind} cannot be read ({error.code})"
             problems[found] = "run doctor again when all shards answer, as a user who may read them"
-            return []
-
-    policies, tokens = read("policies", LIMITS.decode(), _of_policy), read("tokens", TOKENS, _of_token)
-    unmatchable = [each for each in policies if each[1].problem] + [
-        each for each in tokens if why_unmatchable(each[1])
-    ]
     if unmatchable:
         step = "fix them: `kvctl limit apply` and `kvctl gateway token import` explain the errors"
         problems[f"cannot match: {_named(unmatchable)}"] = step
@@ -49,26 +46,16 @@ def check(client: Client) -> Finding:
     return Finding(CHECK, OK, "all policy and token patterns can match")
 
 
-_Parse = Callable[[str, bytes], tuple[str, tuple[str, ...]]]
-"""Takes a document's name and content, and returns a label for messages and the document's patterns."""
+def _in_policy(item: Item) -> list[tuple[str, Pattern]]:
+    name = check_name(item.key.removeprefix(LIMITS).decode(errors="replace"))
+    patterns = map(Pattern, parse_policy(json.loads(item.value)).endpoints)
+    return [(f"policy {name}", each) for each in patterns if each.problem]
 
 
-def _stored(client: Client, prefix: str, parse: _Parse) -> Iterator[tuple[str, Pattern]]:
-    for item in client.scan(prefix=prefix):
-        try:
-            owner, texts = parse(item.key.decode(errors="replace").removeprefix(prefix), item.value)
-        except (InvalidArgument, ValueError, RecursionError):
-            continue  # an invalid document is not in force, so its patterns do not matter
-        yield from ((owner, Pattern(each)) for each in texts)
-
-
-def _of_policy(name: str, value: bytes) -> tuple[str, tuple[str, ...]]:
-    return f"policy {check_name(name)}", parse_policy(json.loads(value)).endpoints
-
-
-def _of_token(_name: str, value: bytes) -> tuple[str, tuple[str, ...]]:
-    record = read_token(value).record
-    return f"token {record.id}", record.allowed_routes
+def _in_token(item: Item) -> list[tuple[str, Pattern]]:
+    record = read_token(item.value).record
+    patterns = map(Pattern, record.allowed_routes)
+    return [(f"token {record.id}", each) for each in patterns if why_unmatchable(each)]
 
 
 def _named(patterns: list[tuple[str, Pattern]]) -> str:
