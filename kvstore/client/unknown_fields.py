@@ -211,7 +211,7 @@ class Merge:
 
     def _check(self) -> None:
         """Raise Unclear if a stranger may be an edited copy of an object whose unknown fields are gone."""
-        kinds = {each.kind for each in self._strangers if each.is_object}
+        kinds = {kind for each in self._strangers for kind in _kinds_of(each)}
         ids = {(each.kind, found) for each in self._strangers for found in each.ids().items()}
         waiting = [(self._old, False)]
         while waiting:
@@ -219,7 +219,7 @@ class Merge:
             is_id_gone = bool(old.ids) and not any((old.node.kind, each) in ids for each in old.ids.items())
             is_removed = old not in self._kept and (is_removed or is_id_gone)
             waiting += ((each, is_removed) for each in old.parts.values())
-            if is_removed or old in self._kept or not (old in self._replaced or old.node.kind in kinds):
+            if is_removed or old in self._kept or not (old in self._replaced or _kinds_of(old.node) & kinds):
                 continue
             # A struct may leave its defaults out, but it does have these fields.
             if names := old.unknown.keys() - set(getattr(old.node.value, "__struct_encode_fields__", ())):
@@ -227,6 +227,11 @@ class Merge:
                     f"the object at `{_shown(old.path)}` has {sorted(names)!r:.200}, and a new object may or "
                     "may not be its copy"
                 )
+
+
+def _kinds_of(node: Node) -> set[object]:
+    """What a copy would have in common with an object: its class, or for a dict one of its keys."""
+    return set(node.fields) if node.kind is None else {node.kind}
 
 
 def _holder(place: Place) -> Place:

@@ -254,6 +254,16 @@ def test_a_key_of_a_dict_that_is_called_id_does_not_identify_the_dict():
     assert new == stored | {"id": {"width": 3}}
 
 
+def test_a_new_dict_is_no_copy_of_a_removed_one_with_other_keys():
+    class Row(TypedDict):
+        age: int
+
+    team = make_dataclass("Team", [("labels", dict[str, str]), ("now", list[Row]), ("past", list[Row])])
+    stored = {"labels": {"a": "1"}, "now": [{"age": 1, "since": 1}], "past": []}
+    assert updated(team, stored, lambda _: team({"a": "2"}, [], []))["now"] == []
+    assert outcome(team, stored, lambda _: team({"a": "2"}, [], [{"age": 2}])) == REFUSED
+
+
 def test_the_copy_of_a_dict_may_leave_out_objects():
     team = make_dataclass("Team", [("members", dict[str, TypedDict("Member", {"age": int}) | None])])
     stored = {"members": {"ann": {"age": 1, "since": 1}, "bob": {"age": 2, "since": 2}, "cy": None}}
