@@ -115,7 +115,7 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
         record = ["record", _name_of(kind), names, *each_of(getattr(value, name) for name in names)]
         others = _other_attributes(value, names)
         return ["attributes", record, *each_of([others])] if others else record
-    if kind in _MAPPINGS.values():  # not their subclasses, like a MultiDict, whose items are not all it has
+    if kind in _MAPPINGS.values():
         pairs = [each_of(pair) for pair in value.items()]
         return [
             kind.__name__,
@@ -135,18 +135,20 @@ def tagged(value: Any, *, is_key: bool = False) -> Any:
     for base in (date, Decimal, UUID):
         if isinstance(value, base):
             return [base.__name__, str(value)]
-    plain = next(
-        (each.__name__ for each in (dict, *_COLLECTIONS.values(), str) if isinstance(value, each)), None
-    )
-    raise TypeError(f"a {kind.__name__} cannot be stored" + (f", but a plain {plain} can" if plain else ""))
+    if not isinstance(value, dict | list):
+        raise TypeError(f"a {kind.__name__} cannot be stored")
+    # A function may read more of an argument than its items. And a MultiDict has more values than items.
+    plain = dict(value.items()) if isinstance(value, dict) else list(value)
+    if is_key or plain != value:
+        raise TypeError(f"a {kind.__name__} cannot be stored, but a plain {type(plain).__name__} can")
+    return tagged(plain)
 
 
 def _untagged(described: Any) -> Any:
     if type(described) is not list:
         return described
-    if described and described[0] in ("list", "tuple"):  # first, because results have them by the thousand
-        items = [_untagged(each) if type(each) is list else each for each in described[1:]]
-        return items if described[0] == "list" else tuple(items)
+    if collect := _COLLECTIONS.get(described[0]):  # first, because results have them by the thousand
+        return collect([_untagged(each) if type(each) is list else each for each in described[1:]])
     match described:
         case ["enum", name, value]:
             kind = _class_of(name)
@@ -172,11 +174,7 @@ def _untagged(described: Any) -> Any:
             return moment.replace(tzinfo=ZoneInfo(zone) if zone else moment.tzinfo, fold=fold)
         case ["timedelta", *parts]:
             return timedelta(*parts)
-        case [tag, *values] if tag in _COLLECTIONS:
-            return _COLLECTIONS[tag](map(_untagged, values))
-        case [tag, *values]:
-            return _FROM_TEXT[tag](*values)
-    return described
+    return _FROM_TEXT[described[0]](*described[1:])
 
 
 def _fields_of(kind: type) -> list[str] | None:
