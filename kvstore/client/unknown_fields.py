@@ -127,6 +127,8 @@ class Merge:
         self._old, self._new = old, new
         self._heirs: dict[int, Read] = {}
         """For the `id()` of each new node that continues an old object: that object."""
+        self._renamed: set[int] = set()
+        """The `id()` of each new node that was read with another id. It is no copy of another object."""
         self._kept: set[Read] = set()
         self._replaced: set[Read] = set()
         """The objects in a field or list that now has a stranger."""
@@ -153,8 +155,11 @@ class Merge:
 
     def _find_same_objects(self, new: Node, by_address: dict[Hashable, list[Read]]) -> None:
         """Pair the Python objects that were read, wherever they are now."""
-        if len(found := by_address.get(id(new.value), [])) == 1 and found[0].may_become(new):
-            self._pair(new, found[0])
+        if len(found := by_address.get(id(new.value), [])) == 1:
+            if found[0].may_become(new):
+                self._pair(new, found[0])
+            else:
+                self._renamed.add(id(new))
         for _, each in new.objects():
             self._find_same_objects(each, by_address)
 
@@ -172,9 +177,10 @@ class Merge:
         olds, news = before.parts if before else {}, dict(new.objects())
         if not news and not (old and old.unknown):
             return new.text
-        self._pair_by_id(olds, news)
-        if is_same_owner and not all(id(each) in self._heirs for each in news.values()):
-            self._pair_unchanged(olds, news)
+        copies = {place: each for place, each in news.items() if id(each) not in self._renamed}
+        self._pair_by_id(olds, copies)
+        if is_same_owner and not all(id(each) in self._heirs for each in copies.values()):
+            self._pair_unchanged(olds, copies)
         texts, with_strangers = [], set()
         for place, each in news.items():
             there = olds.get(place) if isinstance(place[-1], str) else None

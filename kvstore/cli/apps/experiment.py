@@ -86,7 +86,7 @@ _EXPERIMENTS = Documents(
     _schema,
     ("variants",),
     _check_new,
-    ("force", "variants.*.value.**"),
+    ("force",),
     _kept_off,
 )
 _EXPERIMENTS.add_commands(

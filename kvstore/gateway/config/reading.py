@@ -33,7 +33,6 @@ MAY_BE_EMPTY: Final = (
     "passport",
     *("backends.*.health", "backends.*.tls", "backends.*.tls.certificate", "backends.*.tls.key"),
     *("routes.idempotency", "routes.request_headers", "routes.response_headers"),
-    "pages.*.sections.*.fallback.**",
 )
 """The settings that may be left blank. A blank setting takes its default, so do not add a setting whose
 default admits more callers than an explicit value would."""

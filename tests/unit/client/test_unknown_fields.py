@@ -37,6 +37,17 @@ def outcome(kind, stored, change, summary=lambda new: new):
         return REFUSED
 
 
+@pytest.mark.parametrize("make", MAKERS.values(), ids=MAKERS)
+@pytest.mark.parametrize("names", [("cy", "ann"), ("cy", "cy")])
+def test_an_object_that_takes_the_id_of_another_does_not_get_its_fields(make, names):
+    def swap_ids(items):
+        items[0].id, items[1].id = items[1].id, items[0].id
+        return items
+
+    stored = [each | {"name": name} for each, name in zip(STORED, names, strict=True)]
+    assert outcome(list[make("Member", id=int, name=str)], stored, swap_ids) == REFUSED
+
+
 def since(items):
     return [each.get("since") for each in items]
 

@@ -146,10 +146,8 @@ def test_an_apply_that_ends_halfway_says_what_it_has_written(run: Run) -> None:
     few_rows(
         [
             ("ne", "ON", "is ambiguous"),
-            ("ge", "1,200", "is not compared as a number"),
             ("eq", "9.90", "is ambiguous"),
             ("ne", "31/01/2027", "is not compared as a date"),
-            ("lt", "2027-31-01", "is a date that does not exist"),
             ("ne", "\u201cde\u201d", "begins with a curly quote"),
         ],
         2,
@@ -164,6 +162,23 @@ def test_a_doubtful_value_is_applied_only_in_quotes(
     assert f"e.target.total.{operator}: line 6, column 8: '{text}' {problem}" in refused.stderr
     assert run("experiment", "apply", "-", stdin=f"{start}'{text}'".encode()).exit_code == 0
     assert cluster.ask("GET", "/v1/experiments/e")["target"] == {"total": {operator: text}}
+
+
+@pytest.mark.parametrize("quote", ["", "'"])
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [("1,200", "as a number"), ("31/01/2027", "as a date"), ("2027-31-01", "does not exist")],
+)
+def test_a_misspelt_bound_is_refused_also_in_quotes(run: Run, cluster: LiveCluster, text, problem, quote):
+    file = f"e:\n enabled: true\n target:\n  total:\n   lt: {quote}{text}{quote}"
+    refused = run("experiment", "apply", "-", stdin=file.encode())
+    assert (refused.exit_code, cluster.keys, problem in refused.stderr) == (2, {}, True)
+
+
+def test_a_value_that_a_comment_has_swallowed_is_refused(run: Run) -> None:
+    file = "e:\n variants:\n  a:\n   weight: 1\n   value: "
+    assert "has no value" in run("experiment", "apply", "-", stdin=f"{file}#0a0".encode()).stderr
+    assert run("experiment", "apply", "-", stdin=f"{file}null".encode()).exit_code == 0
 
 
 @pytest.mark.slow
