@@ -64,7 +64,11 @@ class TestFile:
     def _is_for_all(self, statement: ast.stmt) -> bool:
         is_autouse = isinstance(statement, ast.FunctionDef) and "autouse=True" in self.text_of(statement)
         registers = isinstance(statement, ast.Import) and statement.names[0].name.startswith("kvstore.")
-        return is_autouse or registers or _defined_by(statement) <= {"pytestmark", "annotations"}
+        # The fixtures of this module need each other.
+        has_fixtures = getattr(statement, "module", "") == "tests.support.either_client"
+        return (
+            is_autouse or registers or has_fixtures or _defined_by(statement) <= {"pytestmark", "annotations"}
+        )
 
 
 def select(root: Path, today: Path) -> list[str]:
