@@ -210,6 +210,17 @@ def test_version_and_health():
     assert ask(node, "/health?serializable=true", method="GET").content == {"health": "true"}
 
 
+@pytest.mark.parametrize("path", ["cluster/member/list", "auth/status", "maintenance/status"])
+def test_before_the_founding_calls_get_a_status_that_clients_retry(path):
+    node = EtcdNode()
+    node.view.cluster_id = lambda: b""
+    refused = ask(node, f"/v3/{path}", {})
+    assert (refused.content.get("code"), node.router.calls) == (14, [])
+    assert "waits for the other founders" in refused.content["message"]
+    del node.view.cluster_id
+    assert "header" in ask(node, f"/v3/{path}", {}).content
+
+
 def test_a_token_needs_no_scheme():
     node = EtcdNode()
     add_user(node, "root", "admin")
