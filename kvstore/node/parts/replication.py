@@ -70,7 +70,9 @@ class Replication:
         )
         self.routes = ShardRoutes(router, resources.cluster_map)
         self.sealed_count = SealedCount(host, router)
-        self.shard_facts: ShardFacts = ShardFacts(host, router)
+        self.shard_facts: ShardFacts = ShardFacts(
+            host, router, lambda: resources.directory.identity.is_member
+        )
 
         self.full_nodes = FullNodes(host, router)
         self.transfers = Transfers(host, router, self.full_nodes)

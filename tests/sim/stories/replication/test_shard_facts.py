@@ -39,6 +39,22 @@ def test_a_removed_user_is_gone_within_a_second_although_the_old_leader_hangs():
     script.run_until(lambda: "ann" not in access.directory.users, 1.0, "the access ends")
 
 
+def test_the_first_election_is_no_outage_for_a_node_without_a_replica():
+    script = Script(nodes=4)
+    *early, last = script.cluster.config.node_ids()
+    for name in early:
+        script.cluster.start(name)
+    script.run(20.0)
+    script.cluster.start(last)
+    outages = set()
+    for _ in range(500):
+        script.run(0.01)
+        for each in script.cluster.processes.values():
+            if each.node.is_ready and SHARD not in each.node.host.replicas:
+                outages.add(each.etcd.service.backend.outage_of(SHARD))
+    assert outages == {""}
+
+
 def test_etcd_is_healthy_through_an_election_but_not_without_a_majority():
     script, leader, second, third, outsider = with_outsider()
 
