@@ -19,7 +19,7 @@
     │   ├── Locked              409 locked
     │   ├── NotANumber          409 not-a-number
     │   ├── OutOfRange          409 out-of-range
-    │   ├── NotUpgradable       409 not-upgradable        names the outdated or unreachable nodes, or keys
+    │   ├── NotUpgradable       409 not-upgradable        names the outdated or unreachable nodes
     │   ├── NodeRefused         409 node-refused          a node cannot be added or removed
     │   ├── AccessRefused       409 access-refused        this change to users or roles is not allowed
     │   ├── ReadOnly            409 read-only             a standby, or closed by a switchover

@@ -17,7 +17,10 @@ const NEARLY = 0.9;
 export function activity(page) {
   const content = h("div.stack");
   poll(page, EVERY_MS, async (signal) => {
-    const [found, stored] = await Promise.all([get("v1/activity", {}, signal), !isLimited() && readQuotas(signal)]);
+    const [found, stored] = await Promise.all([
+      get("v1/activity", {}, signal),
+      !isLimited() && get("v1/quotas", {}, signal),
+    ]);
     const missing = `Not included, because they did not answer: ${found.missing.join(", ")}.`;
     patch(
       content,
@@ -29,16 +32,6 @@ export function activity(page) {
     );
   });
   return [heading("Activity"), content];
-}
-
-/** Returns null during an upgrade, while the node or the feature level has no quotas. */
-async function readQuotas(signal) {
-  try {
-    return await get("v1/quotas", {}, signal);
-  } catch (error) {
-    if ([404, 501].includes(error.status)) return null;
-    throw error;
-  }
 }
 
 /** Links to the key of a hot key or slow request, in its key space. */

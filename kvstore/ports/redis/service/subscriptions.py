@@ -217,8 +217,7 @@ class Subscriptions:
         return len(self._subscribers[kind].get(name, ()))
 
     async def receivers(self, channels: Iterable[bytes]) -> dict[bytes, int]:
-        """Returns the number of matching subscriptions on this node for each channel that has any. That is
-        PUBLISH's reply until all nodes are upgraded to count subscribers across the cluster."""
+        """Returns the number of matching subscriptions on this node for each channel that has any."""
         slices, counts, seen = Slices(self._backend.turns), {}, set()
         for channel in channels:
             await slices.pause()
