@@ -11,7 +11,7 @@ Safety does not depend on these answers. A raised node has no link to a member t
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 
 from msgspec.structs import replace
@@ -39,20 +39,34 @@ def describe(identity: DirectoryIdentity, path: str) -> str:
     return (
         f"data directory {path} is at feature level {identity.level}, and must be raised to {levels.OLDEST}, "
         "which cannot be undone. Stop all nodes and start them with this release; or, to avoid the outage, "
-        "run release 0.9 on all nodes and `kvctl cluster upgrade` first"
+        "go back, bring all nodes to release 0.9, and run its `kvctl cluster upgrade` first"
     )
 
 
-def obstacles(me: NodeId, answers: Mapping[NodeId, Hello | str], *, needs_majority: bool) -> list[str]:
+def obstacles(
+    me: NodeId, revision: int, answers: Mapping[NodeId, Hello | str], *, needs_majority: bool
+) -> list[str]:
     """Why the directory must not be raised yet. `answers` has the Hello of every other member, or the reason
-    why it gave none. The nodes of one machine count once, because they are upgraded together."""
-    hellos = {node: each for node, each in sorted(answers.items()) if isinstance(each, Hello)}
-    if older := [node for node, hello in hellos.items() if runs_below_oldest(hello)]:
-        return [f"{node} still runs release {hellos[node].release or '0.1.0'}" for node in older]
-    machines = {machine_of(node) for node in (me, *answers)}
+    why it gave none. `revision` is that of this node's cluster map.
+
+    A node may have missed changes of the members. So only those with the newest map count the majority, and
+    the others follow a raised node. The nodes of one machine count once: they are upgraded together."""
     # A node that has lost its directory has no cluster id, and cannot help the cluster to serve.
-    upgraded = {machine_of(me), *(machine_of(node) for node, hello in hellos.items() if hello.cluster_id)}
-    if not needs_majority or len(upgraded) >= majority(len(machines)):
+    hellos = {
+        node: each for node, each in sorted(answers.items()) if isinstance(each, Hello) and each.cluster_id
+    }
+    if older := [node for node, hello in hellos.items() if runs_below_oldest(hello)]:
+        return [
+            *(f"{node} still runs release {hellos[node].release or '0.1.0'}" for node in older),
+            "upgrade all nodes, or go back with this one while an older node still runs",
+        ]
+    if not needs_majority or any(hello.level >= levels.OLDEST for hello in hellos.values()):
+        return []
+    if newer := [node for node, hello in hellos.items() if hello.member_at > revision]:
+        return [f"{node} has a newer list of members, and goes first: see its log" for node in newer]
+    machines = {machine_of(node) for node in (me, *answers)}
+    upgraded = {machine_of(node) for node in (me, *hellos)}
+    if len(upgraded) >= majority(len(machines)):
         return []
     return [
         *(
@@ -81,16 +95,21 @@ class WaitingHandshake(Handshake):
     any release, but answers only others that wait, so that no running node takes it for a working peer."""
 
     level: int = 0
+    callers: dict[NodeId, str] = field(default_factory=dict)
+    """The peer address of each member that has dialled us. Our map may not know it."""
 
     def hello(self, lane: Lane) -> Hello:
         return replace(super().hello(lane), level=self.level)
 
     def refusal_of_caller(self, theirs: Hello) -> str | None:
+        refusal = super().refusal_of_caller(theirs)
+        if refusal is None and theirs.cluster_id:
+            self.callers[theirs.node] = theirs.address.peer
         if theirs.level < levels.OLDEST < theirs.supported:
-            return super().refusal_of_caller(theirs)
+            return refusal
         return (
             f"node {self.node} runs release {self.features.release}, and waits to raise its data directory "
-            f"from feature level {self.level} to {levels.OLDEST}: see its log"
+            f"from feature level {self.level} to {levels.OLDEST}"
         )
 
     def problem_with_release(self, theirs: Hello) -> str | None:

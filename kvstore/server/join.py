@@ -18,6 +18,7 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from kvstore import levels
 from kvstore.base.config import Config, ConfigError, NodeConfig, parse_config, split_address
 from kvstore.base.config.settings import PeerTlsFiles, Tls, TlsFiles
 from kvstore.base.config.writing import by_path
@@ -208,10 +209,16 @@ def _enter(
 ) -> None:
     # Use only routes that every user may call (/v1/info, /v1/routes): a join token permits no other reads.
     cluster_info, reached_from = _wait_for(contact, "GET", "/v1/info")
+    routes, _ = _wait_for(contact, "GET", "/v1/routes")
+    if routes.get("feature_level", 0) < levels.OLDEST:
+        raise Fatal(
+            f"the cluster is below feature level {levels.OLDEST}, so this release cannot join it. Upgrade "
+            "the cluster first, or join with the release that it runs"
+        )
     if reached_from in LOOPBACK:
         # The member that we are asking runs on this machine. Other nodes cannot reach us at a loopback
         # address, so advertise the same host as that member does.
-        reached_from = _host_of(cluster_info["node"], _wait_for(contact, "GET", "/v1/routes")[0])
+        reached_from = _host_of(cluster_info["node"], routes)
     directory = DataDirectory.open(files, data, cluster_info["cluster"], me, config_file=str(contact))
     try:
         found = {

@@ -92,6 +92,7 @@ class Waiting:
             cluster_id=identity.cluster_id,
             level=identity.level,
         )
+        self._callers = handshake.callers
         self._links = PeerLinks(
             handshake,
             lambda node, lane, frame: None,
@@ -107,12 +108,14 @@ class Waiting:
         stopping = asyncio.Event()
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, stopping.set)
-        others = [node for node in self._map.running() if node != self._me]
         needs_majority, reported = not self._config.raises_without_majority, ""
         async with self._listening():
             while True:
+                others = sorted({*self._map.running(), *self._callers} - {self._me})
                 answers = dict(zip(others, await asyncio.gather(*map(self._ask, others)), strict=True))
-                reasons = "; ".join(migration.obstacles(self._me, answers, needs_majority=needs_majority))
+                reasons = "; ".join(
+                    migration.obstacles(self._me, self._map.revision, answers, needs_majority=needs_majority)
+                )
                 if stopping.is_set() or not reasons:
                     break
                 if reasons != reported:
@@ -124,10 +127,11 @@ class Waiting:
 
     async def _ask(self, node: NodeId) -> Hello | str:
         """Try each address that is known for the node, in case it has moved."""
-        rows = [self._addresses.get(node), self._map.nodes[node]]
+        rows = [self._addresses.get(node), self._map.nodes.get(node)]
         rows_in_file = [each for each in self._config.nodes if each.id == node]
+        known = [each.peer for each in (*rows, *rows_in_file) if each]
         problems = []
-        for address in dict.fromkeys(each.peer for each in (*rows, *rows_in_file) if each and each.peer):
+        for address in dict.fromkeys(filter(None, (self._callers.get(node), *known))):
             if isinstance(answer := await self._links.ask_for_hello(node, address), Hello):
                 return answer
             problems.append(answer)

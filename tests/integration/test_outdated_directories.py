@@ -96,6 +96,21 @@ async def test_a_majority_waits_while_a_member_runs_an_older_release(cluster, su
 
 
 @pytest.mark.slow
+async def test_a_node_follows_a_raised_member_that_has_joined_in_its_absence(cluster):
+    joined = Node("n4", cluster="target")
+    joined.handshake.cluster_id = identity_of(cluster, "n1").cluster_id
+    await joined.listen()
+    joined.addresses.announce("n4", f"127.0.0.1:{joined.port}", "127.0.0.1:1")
+    cluster.start("n1")
+    await asyncio.to_thread(until, lambda: "2 of 3 machines must run this release" in cluster.log("n1"))
+
+    async with joined.links.dialling():
+        await joined.links.ask_for_hello("n1", cluster.peer["n1"])
+    await asyncio.to_thread(until, lambda: "is raised to feature level" in cluster.log("n1"))
+    await joined.links.close()
+
+
+@pytest.mark.slow
 def test_the_survivor_of_a_lost_majority_is_raised_on_the_operators_word(cluster):
     command = cluster.command
     cluster.command = lambda name: [*command(name), "--raise-without-majority"]
