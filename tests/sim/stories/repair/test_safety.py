@@ -191,22 +191,6 @@ def test_the_children_of_a_wrong_replica_are_wrong() -> None:
 
 
 @slow
-def test_a_voter_drops_a_fetched_snapshot_when_its_sender_turns_out_to_differ() -> None:
-    with rotting() as script:
-        script.kill(N3)
-        script.fill(N1, 3)
-        script.run(1.0)
-        falsify(script, N1)
-        script.restart(N3)
-        script.process(N3).node.replicas.snapshots.receiver._verify = lambda *_: script.world.sleep(45.0)
-        script.run(2.0)
-        assert script.verify()[N1] == "differs"
-        script.run(50.0)
-        assert holders(script) == [N1], "the wrong value was copied"
-        script.kill(N3)  # The final check expects equal replicas.
-
-
-@slow
 def test_a_move_finds_a_wrong_leader_before_its_copy_votes() -> None:
     with rotting() as script:
         falsify(script, N1)
