@@ -161,7 +161,7 @@ def test_the_copy_of_a_stream_has_consumer_groups_of_its_own(both):
     both("xdel", "a", 7)
     both("copy", "a", "b")
     both("xack", "a", "kept", *range(100))
-    both("xgroup", "create", "b", "destroyed", 290)
+    both("xgroup", "create", "b", "destroyed", 290, "entriesread", 290)
     for key in "ab":
         both("xreadgroup", "group", "kept", "bob", "count", 9, "streams", key, ">")
         both("xreadgroup", "group", "kept", "ann", "streams", key, 0)

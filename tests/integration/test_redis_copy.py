@@ -117,6 +117,7 @@ def content(ask, name):
     facts = pairs(ask("XINFO", "STREAM", name))
     found = [facts[each] for each in (b"last-generated-id", b"entries-added", b"max-deleted-entry-id")]
     for group in map(pairs, ask("XINFO", "GROUPS", name)):
+        del group[b"lag"]  # Redis only estimates it. It follows from the entries and the last delivered id.
         consumers = [each[:4] for each in ask("XINFO", "CONSUMERS", name, group[b"name"])]
         pending = ask("XPENDING", name, group[b"name"], "-", "+", 10_000)
         found += group, consumers, [(id_, owner, idle // 600_000, n) for id_, owner, idle, n in pending]

@@ -27,7 +27,8 @@ def _idle_min(draw):
 
 
 def _rounded(reply):
-    """Rounds times, and leaves out what describes Redis' radix tree."""
+    """Rounds times, and leaves out what describes Redis' radix tree. It also leaves out a group's lag, which
+    Redis only estimates: `tests/unit/ports/redis/engine/test_consumer_groups.py` checks the exact one."""
     kind, items = reply
     if kind == "-":
         # A handler does not see how its subcommand was spelled.
@@ -39,6 +40,8 @@ def _rounded(reply):
     for at in range(1, len(items)):
         if items[at - 1][1] in (b"idle", *_RADIX_FIELDS) and items[at][0] == ":":
             rounded[at] = round(int(items[at][1]) / _STEP_MS)
+        elif items[at - 1][1] == b"lag":
+            rounded[at] = None
     return kind, rounded
 
 
@@ -123,7 +126,7 @@ def xpending(draw, name):
     return [*_group(draw), *idle, *bounds, draw.integer(-1, 9), *consumer]
 
 
-@generates("xinfo|groups", weight=2)
+@generates("xinfo|groups", weight=2, normal=_rounded)
 def groups(draw, name):
     return [draw.key("stream")]
 

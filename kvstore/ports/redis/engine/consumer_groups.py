@@ -243,12 +243,9 @@ class Group(_Part[_GroupRecord]):
             count = stream.added_up_to(ids[-1])
         self.last_id, self.record.read_count = ids[-1], count and min(count, INTEGER_MAX)
 
-    def lag(self) -> int | None:
-        """Returns how many entries were added after the last delivered one, or None if that is unknown."""
-        stream, count = self.stream, self.record.read_count
-        if not stream.added_count or count is None or self.last_id <= stream.last_gap():
-            count = stream.added_up_to(self.last_id)
-        return None if count is None else stream.added_count - count
+    def lag(self) -> int:
+        """Returns how many of the stream's entries follow the last delivered one."""
+        return self.stream.size - self.stream.count_below(self.last_id + 1)
 
     def names(self) -> _Names:
         return _Names(self.database, self.id + b"C")

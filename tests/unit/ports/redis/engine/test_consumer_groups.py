@@ -246,3 +246,20 @@ def test_a_copy_reads_only_what_the_stream_still_has(monkeypatch):
     queue("del t")
     list(sweep(queue.records))
     assert set(queue.records.rows) == {layout.LAST_ID}
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_the_lag_is_the_number_of_entries_that_the_group_has_yet_to_get(seed):
+    queue, rng, added = Queue(5), random.Random(seed), 5
+    for _ in range(150):
+        some = rng.randint(max(1, added - 12), added)
+        adds = [f"xadd s maxlen {rng.randint(3, 30)} {added + 1} f v"] * 5
+        removals = f"xdel s {some}", f"xtrim s minid {some}"
+        moves = f"xgroup setid s g {some}", f"xgroup setid s g {some} entriesread 1"
+        command = rng.choice([*adds, *removals, *moves, "xreadgroup group g a count 3 streams s >"])
+        added += command in adds
+        queue(command)
+        group = fields(queue("xinfo groups s")[0])
+        assert group[b"lag"] == len(queue(f"xrange s ({group[b'last-delivered-id'].decode()} +")), command
+    queue.read("a")
+    assert fields(queue("xinfo groups s")[0])[b"lag"] == 0
