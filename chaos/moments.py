@@ -15,6 +15,7 @@ while the transfers go on, with the mirror dead or alive, and must pass the same
 
 import json
 import random
+import signal
 import subprocess
 import sys
 import threading
@@ -175,7 +176,12 @@ class Standby(ChangeReader):
         if self.rng.random() < 0.5:
             self.kill()
         command = kvctl_command(self._standby, "cluster", "promote")
-        done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=WAIT_S)
+        # A promotion is refused while changes arrive, so a mirror that still runs is frozen meanwhile.
+        with ExitStack() as frozen:
+            if self._process is not None:
+                self._process.send_signal(signal.SIGSTOP)
+                frozen.callback(self._process.send_signal, signal.SIGCONT)
+            done = subprocess.run(command, cwd=PROJECT, capture_output=True, text=True, timeout=WAIT_S)
         if done.returncode:
             raise TargetError(f"the promotion failed: {done.stderr}")
         if self._process is not None and (code := self._process.wait(WAIT_S)) != 7:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -86,7 +87,14 @@ def test_a_mirror_resumes_copies_again_when_told_to_and_ends_at_the_promotion(tm
             catch_up("second")
             catch_up("third")
             fence = kv.fetch("POST", "/v1/locks/job", {"ttl": "60s"})["fence"]
+            refused = kvctl(standby, "cluster", "promote")
+            assert refused.returncode == 7, refused.stderr
+            assert all(way in refused.stderr for way in ("kvctl cluster switchover", "stop it"))
+            with pytest.raises(ReadOnly):
+                copy.put("first", "")
+            running.send_signal(signal.SIGSTOP)
             promoted = kvctl(standby, "cluster", "promote", "-o", "json")
+            running.send_signal(signal.SIGCONT)
             assert json.loads(promoted.stdout)["promoted"], promoted.stderr
             assert "has been promoted" in refusal(running)
         assert balance(copy, ACCOUNTS) == ACCOUNTS * OPENING

@@ -10,9 +10,9 @@ from typing import Any
 import click
 
 from kvstore.backup import switchover
-from kvstore.cli import output
+from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command
-from kvstore.cli.failures import of_error
+from kvstore.cli.failures import Failure, of_error
 from kvstore.cli.global_settings import Settings
 from kvstore.client.transport import codec
 from kvstore.client.transport.plan import ApiCall, Kind
@@ -20,19 +20,22 @@ from kvstore.errors import OutcomeUnknown, ReadTimeout, Unavailable
 
 STEP_S = 30.0
 NEXT_CUT_S = 2.5
-"""How long to wait for a newer cut. If one comes, the source still runs, and the command warns."""
-OLD_CUT_S = 30.0
+"""How long to wait for a newer cut. If none comes, the mirror counts as stopped."""
+SECOND_CUT_S = 10.0
+"""How long to wait for another one. The first may have been under way when the source was lost."""
 
 
 @click.command(cls=Command)
 def promote(settings: Settings) -> None:
     """Make a standby writable at its last whole cut, which is the newest consistent state that it has of the
     source. It never gets the source's later writes, and no mirror can write to it again. This cannot be
-    undone. The source is not stopped, so keep clients away from the source. While the source runs, use
-    `kvctl cluster switchover`.
+    undone. The source is not stopped, so keep clients away from the source.
 
-    If the command is interrupted, repeat it. The exit code is 7 if the cluster is not a standby, or has no
-    whole cut.
+    The command refuses while the source's changes still arrive. Then use `kvctl cluster switchover`, or stop
+    the source and the mirror first.
+
+    If the command is interrupted, repeat it. The exit code is 7 if changes still arrive, or if the cluster is
+    not a standby or has no whole cut.
 
     \b
     Examples:
@@ -46,9 +49,11 @@ def promote(settings: Settings) -> None:
 
         try:
             if _gets_cuts(ask):
-                output.warn(
-                    "cuts still arrive, so the source runs, and this cluster will lack its next writes. Keep "
-                    "clients away from it. For a planned switch, use `kvctl cluster switchover`"
+                raise Failure(
+                    "the source's changes still arrive, so both sites would take writes; nothing was changed",
+                    exit_codes.CHECK_FAILED,
+                    "to switch without a loss, run `kvctl cluster switchover` at the source. To give the "
+                    "source up, stop it and the mirror, and repeat this. To rehearse, stop only the mirror",
                 )
             found = switchover.promote(ask)
         except (OutcomeUnknown, ReadTimeout, Unavailable) as error:
@@ -63,17 +68,22 @@ def promote(settings: Settings) -> None:
 
 
 def _gets_cuts(ask: switchover.Site) -> bool:
-    """Whether a mirror still feeds the standby. To find out, this waits a moment for the standby to get a
-    newer state of the source (a *cut*), unless its last cut is already old."""
-    first = ask("GET", "/v1/info", None).get("standby", {})
-    if first.get("lag_s") is None or first["lag_s"] > OLD_CUT_S:
+    """Whether a mirror still feeds the standby with newer states of the source (*cuts*). The age of the last
+    cut does not tell, because a mirror may be far behind, and clocks may differ."""
+
+    def cut_ms() -> int:
+        return ask("GET", "/v1/info", None).get("standby", {}).get("cut_ms") or 0
+
+    if not (last_ms := cut_ms()):
         return False
-    until = time.monotonic() + NEXT_CUT_S
-    while time.monotonic() < until:
-        time.sleep(switchover.LOOK_S)
-        if (ask("GET", "/v1/info", None).get("standby", {}).get("cut_ms") or 0) > first["cut_ms"]:
-            return True
-    return False
+    for wait_s in (NEXT_CUT_S, SECOND_CUT_S):
+        until = time.monotonic() + wait_s
+        while (newest_ms := cut_ms()) <= last_ms:
+            if time.monotonic() >= until:
+                return False
+            time.sleep(switchover.LOOK_S)
+        last_ms = newest_ms
+    return True
 
 
 def moment(time_ms: int) -> str:
