@@ -44,9 +44,11 @@ _decode = msgspec.msgpack.Decoder(Row).decode
 
 
 @contextmanager
-def opened(directory: Path, time_ms: int | None, report: OnEvent, prefix: bytes = b"") -> Iterator[Moment]:
+def opened(
+    directory: Path, time_ms: int | None, report: OnEvent, prefixes: tuple[bytes, ...] = (b"",)
+) -> Iterator[Moment]:
     """Opens the archive at its last cut (consistent state) at or before `time_ms`, or at its newest cut if
-    that is None. Only the keys below `prefix` are included. When the block begins, all files that the cut
+    that is None. Only the keys below `prefixes` are included. When the block begins, all files that the cut
     needs have been read and found intact. Raises BackupError."""
     suspects = frozenset[Path]()
     told = set[str]()
@@ -58,7 +60,7 @@ def opened(directory: Path, time_ms: int | None, report: OnEvent, prefix: bytes 
         told.update(catalog.problems)
         found, until_ms = _choose(catalog, time_ms, report)
         with holds.held(found.full.path), scratch.database(SCHEMA) as tables:
-            moment = Moment(tables, found, catalog.manifests[found.full], prefix)
+            moment = Moment(tables, found, catalog.manifests[found.full], prefixes)
             try:
                 moment.replay(until_ms)
             except (Corrupt, Unsupported) as error:
@@ -109,11 +111,13 @@ class Moment:
     cut: Cut
     manifest: Manifest
 
-    def __init__(self, tables: Connection, found: Restorable, base: Manifest, prefix: bytes) -> None:
+    def __init__(
+        self, tables: Connection, found: Restorable, base: Manifest, prefixes: tuple[bytes, ...]
+    ) -> None:
         self._tables = tables
         self._found = found
         self._base = base
-        self._prefix = prefix
+        self._prefixes = prefixes
         self._records: list[Row] = []
         self.reading = frozenset({found.full.path})
         """The paths that `replay` is reading. If it fails, the damage is in one of them."""
@@ -182,7 +186,7 @@ class Moment:
         run = self._tables.executemany
         match item:
             case Keys(rows=rows):
-                wanted = (row for row in starmap(KeyRow, rows) if row.key.startswith(self._prefix))
+                wanted = (row for row in starmap(KeyRow, rows) if row.key.startswith(self._prefixes))
                 changed = ((row.key, None if row.value is None else _encode(row.packed())) for row in wanted)
                 run("REPLACE INTO changed VALUES (?, ?)", changed)
             case Leases():
@@ -213,7 +217,7 @@ class Moment:
     def _unchanged(self) -> Iterator[list[Row]]:
         def is_wanted(key: bytes) -> bool:
             changed = "SELECT 1 FROM changed WHERE key = ?"
-            return key.startswith(self._prefix) and self._tables.execute(changed, (key,)).fetchone() is None
+            return key.startswith(self._prefixes) and self._tables.execute(changed, (key,)).fetchone() is None
 
         for part in self._base.shards:
             for rows in self._base_rows(part):

@@ -55,7 +55,7 @@ def _needs_comparison(catalog: Catalog, old: Restorable, new: Restorable) -> boo
 def _digest(catalog: Catalog, found: Restorable) -> int:
     """Hashes the keys and values at the file's first cut, regardless of their order."""
     with scratch.database(replay.SCHEMA) as tables:
-        moment = replay.Moment(tables, found, catalog.manifests[found.full], b"")
+        moment = replay.Moment(tables, found, catalog.manifests[found.full], (b"",))
         moment.replay(found.span.first_ms)
         rows = (row for rows in moment.rows_of(moment.manifest.shards[0], no_progress) for row in rows)
         return sum(int.from_bytes(sha256(msgspec.msgpack.encode(row[:2])).digest(), "big") for row in rows)

@@ -27,7 +27,8 @@ from kvstore.backup.undo.redis_keys import RedisKeys
 from kvstore.backup.undo.space import Saved, Space, Write
 from kvstore.client.blocking.client import Client
 from kvstore.core.backup.undo import CHANGES_MAX, TTL_MS_MAX
-from kvstore.reserved import ETCD_KEYS
+from kvstore.reserved import ETCD_KEYS, is_queue_key, queue_tag
+from kvstore.store.queues.layout import SUMMARIES, Summary, decoded, name_in
 from kvstore.store.redis.space import prefix_of
 
 _SCHEMA: Final = """
@@ -68,6 +69,12 @@ class Choices(NamedTuple):
         if self.database is not None:
             return prefix_of(self.database)
         return ETCD_KEYS + self.prefix if self.is_etcd else self.prefix
+
+    @property
+    def queue_prefixes(self) -> tuple[bytes, ...]:
+        """The prefix of the summaries of the queues whose names begin with `prefix`. Only the HTTP API has
+        queues."""
+        return (SUMMARIES + queue_tag(self.prefix)[1:-1],) if self.space == "http" else ()
 
 
 @contextmanager
@@ -123,6 +130,8 @@ class Reverter:
         self.outliving = Tally()
         """The live keys that stay as they are, because their version in the backup has expired or lost its
         lease."""
+        self.queues: dict[bytes, int] = {}
+        """The number of items that each queue below the prefix has in the backup. No queue is restored."""
         self._space: Space
         if choices.database is not None:
             self._space = RedisKeys(client, choices.prefix, timeout_s, choices.database, tables)
@@ -157,18 +166,24 @@ class Reverter:
             yield _Live(key, digest, revision, None if ttl_s is None else _now_s() + ttl_s)
 
     def _saved_in(self, source: Source, moment_s: float) -> Iterator[Saved]:
-        manifest, prefix = source.manifest, self._choices.stored_prefix
+        manifest, prefix, queues = source.manifest, self._choices.stored_prefix, self._choices.queue_prefixes
         for part in (manifest.leases, manifest.records):
             for _ in source.rows_of(part, no_progress):
                 pass
         for shard in manifest.shards:
             for rows in source.rows_of(shard, no_progress):
                 for key, value, content_type, lease, due_ms, *_ in rows:
+                    if key.startswith(queues) and is_queue_key(key):
+                        self._note_queue(key, value)
                     if not key.startswith(prefix):
                         continue
                     deadline_s = None if due_ms is None else moment_s + (due_ms - shard.clock_ms) / 1000
                     yield Saved(key, value, content_type, lease and lease.decode(), deadline_s)
         source.finish()
+
+    def _note_queue(self, key: bytes, value: bytes) -> None:
+        if (summary := decoded(value, Summary)) is not None and summary.has_items:
+            self.queues[name_in(key)] = summary.fresh_count + summary.hold_count + summary.dead_count
 
     def _kind_of(self, then: Saved | None, now: _Live | None) -> str:
         if then is None:

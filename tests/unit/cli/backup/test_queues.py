@@ -76,7 +76,7 @@ def test_a_moment_of_an_archive_has_all_holds_by_one_clock():
     assert {shard_of(key) for key in keys} == {0, 1}
     rows = [[key, b'["",1,0,%d]' % (clocks[shard_of(key)] + 500), None, None, None] for key in keys]
     with scratch.database(replay.SCHEMA) as tables:
-        moment = replay.Moment(tables, Mock(), Mock(shards=[]), b"")
+        moment = replay.Moment(tables, Mock(), Mock(shards=[]), (b"",))
         moment.cut = Cut(
             0, 0, Position("c", tuple(ShardPosition(shard, 1, clocks[shard]) for shard in (0, 1)))
         )

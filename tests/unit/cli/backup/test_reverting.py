@@ -202,3 +202,24 @@ def test_deadlines_go_by_the_clusters_clock(run, kv, tmp_path, monkeypatch, crea
     days = restorer_days
     assert counts(revert(run, str(tmp_path), "--yes")) == {"created": 1}
     assert round(kv.get("u/timed").ttl_s / 3600) == 1
+
+
+@pytest.mark.parametrize("has_key", [True, False])
+def test_the_queues_below_the_prefix_are_named_and_the_restore_is_no_success(run, kv, tmp_path, has_key):
+    tenant = kv.namespace("t/{a}/")
+    if has_key:
+        tenant.put("plan", "pro")
+    tenant.queue("exports").put_many(list("abc"))
+    kv.queue("t/other").put("d")
+    kv.put("u/key", "")
+    run("backup", "create", str(tmp_path))
+    tenant.delete_range("")
+    tenant.queue("exports").delete()
+    named = "the queue t/{a}/exports had 3 item(s) then, and is not restored"
+    assert named in revert(run, str(tmp_path), prefix="t/{a}/").stderr
+    done = revert(run, str(tmp_path), "--yes", prefix="t/{a}/")
+    assert (done.exit_code, counts(done)["queues_not_restored"]) == (7, ["t/{a}/exports"])
+    assert named in done.stderr
+    assert "Done:" not in done.stderr
+    assert (tenant.get("plan") is not None) == has_key
+    assert revert(run, str(tmp_path), "--yes").exit_code == 0
