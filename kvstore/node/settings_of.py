@@ -37,6 +37,7 @@ def wal_settings(config: Config) -> WalSettings:
     return WalSettings(
         segment_bytes=storage.wal_segment_bytes,
         reserve_bytes=storage.reserve_bytes,
+        start_free_bytes=max(2 * storage.free_bytes_min, storage.reserve_bytes),
         loaded_bytes_max=storage.wal_segment_bytes // 2,
     )
 

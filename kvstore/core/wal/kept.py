@@ -39,6 +39,8 @@ class KeptSegments:
         self._directory = directory
         self.segments: dict[int, KeptSegment] = {}
         """By number, oldest first."""
+        self.unreadable: set[int] = set()
+        """The segments whose files have failed a read, and must not be reused for new records."""
         self.byte_count = 0
 
     def path(self, number: int, extension: str = "log") -> str:
@@ -80,6 +82,7 @@ class KeptSegments:
     def give_up(self, number: int) -> None:
         """Forget a segment. The caller must dispose of its file."""
         self.byte_count -= self.segments.pop(number).capacity
+        self.unreadable.discard(number)
         with suppress(FileNotFoundError):
             self._files.remove(self.path(number, "index"))
 

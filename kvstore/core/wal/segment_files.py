@@ -30,6 +30,8 @@ class WalSettings(msgspec.Struct, frozen=True):
     segment_bytes: int = 64 << 20
     reserve_bytes: int = 8 << 20
     """Space reserved so that recovery and reclaiming can write on a full disk."""
+    start_free_bytes: int = 0
+    """With less free disk space, a start deletes kept segments before it writes anything."""
     loaded_bytes_max: int = 32 << 20
     """About this many bytes of committed entries are loaded at a start. Older ones stay on disk."""
     zero_ahead_bytes: int = 1 << 20

@@ -12,7 +12,7 @@ segment's space cannot be reserved (pitfall 13).
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from errno import EIO, ENOENT
+from errno import EAGAIN, EINTR, EIO, EMFILE, ENFILE, ENOMEM
 from itertools import takewhile
 from typing import Final
 
@@ -33,11 +33,13 @@ from kvstore.core.wal.replay import Recovered
 from kvstore.core.wal.segment import HEADER_BYTES, Segment
 from kvstore.core.wal.segment_files import SegmentFiles, WalSettings
 from kvstore.errors import WalPoisoned
-from kvstore.files import Files
+from kvstore.files import REMEDIES, Files
 from kvstore.types import LogIndex
 
 PIECES_MAX: Final = 64
 """The most pieces of one replica that a `read` returns."""
+_SHORTAGES: Final = (EAGAIN, EINTR, EMFILE, ENFILE, ENOMEM)
+"""The errors that say nothing about a file, and pass without an operator."""
 
 
 class Wal:
@@ -98,6 +100,7 @@ class Wal:
         segments = SegmentFiles(files, directory, settings, identity)
         wal = cls(files, segments, kept, settings, index, tail)
         with wal._poisoned_by_failure():
+            wal._make_room(directory)
             wal._take_over(tail, numbers, recovered.oldest_segment)
             kept.remove_debris()
             segments.fill_reserve()
@@ -184,7 +187,7 @@ class Wal:
         """Read the earliest block in which one of these ranges (first, last) of committed entries begins.
         Return a result for the replicas that were served, which is at least one.
 
-        Raises: OSError, other than for a bad or missing file."""
+        Raises: OSError, if a later call may succeed."""
         places = {key: self._locate(key, *indexes) for key, indexes in wanted.items()}
         if dropped := [key for key, pieces in places.items() if not pieces]:
             return {
@@ -216,12 +219,21 @@ class Wal:
             except FileNotFoundError:
                 found, byte_count = read_block(self._files, self._kept.path(number), wanted)
         except OSError as error:
-            if error.errno not in (EIO, ENOENT):
+            if not self._is_lost(number, error):
                 raise
+            if number in self._kept.segments:
+                self._kept.unreadable.add(number)
             damage = f"segment {number}: {error.strerror}"
             return {key: Found((), LogIndex(pieces[-1].last), damage) for key, pieces in wanted.items()}
         self.bytes_read += byte_count
         return {key: _joined(results) for key, results in found.items()}
+
+    def _is_lost(self, number: int, error: OSError) -> bool:
+        """Whether to give up the entries that a read has failed to get. Those of a kept segment cost only a
+        snapshot. Others may cost a replica, so they wait for whatever an operator can remedy."""
+        if error.errno in _SHORTAGES:
+            return False
+        return number in self._kept.segments or error.errno == EIO or error.errno not in REMEDIES
 
     def drop_spare(self) -> None:
         """Free the space that is kept for the next segment. Raises: WalPoisoned."""
@@ -279,10 +291,21 @@ class Wal:
             number = next(unused, min(segments) if self._kept.byte_count > bytes_max else None)
             if number is None:
                 return
-            self._index.forget(number)
-            with self._poisoned_by_failure(), suppress(FileNotFoundError):
-                self._kept.give_up(number)
+            self._drop_kept(number, may_reuse=number not in self._kept.unreadable)
+
+    def _make_room(self, directory: str) -> None:
+        """Delete the oldest kept segments until the disk has the room that a start may need."""
+        while self._kept.segments and self._files.free_bytes(directory) < self._settings.start_free_bytes:
+            self._drop_kept(min(self._kept.segments), may_reuse=False)
+
+    def _drop_kept(self, number: int, *, may_reuse: bool) -> None:
+        self._index.forget(number)
+        with self._poisoned_by_failure(), suppress(FileNotFoundError):
+            self._kept.give_up(number)
+            if may_reuse:
                 self._segments.recycle(number, self._kept.path(number))
+            else:
+                self._files.remove(self._kept.path(number))
 
     def _knows_any(self, last_indexes: Mapping[Key, LogIndex]) -> bool:
         replicas = self._index.replicas

@@ -8,6 +8,7 @@ from unittest.mock import patch
 from kvstore.core.raft import Core
 from kvstore.core.raft.evicted import Evicted
 from kvstore.core.raft.loads import Loads
+from kvstore.core.wal import Wal
 from kvstore.core.wal.kept import KeptSegments
 from kvstore.node.disk import log_reader
 from kvstore.node.disk.log_needs import Needs
@@ -99,4 +100,26 @@ def shards_read_alone() -> Iterator[None]:
 @planted(18, "an installed checkpoint is kept", aim=AWAY, sign="keeps a checkpoint")
 def installed_checkpoint_stays() -> Iterator[None]:
     with patch.object(SnapshotHost, "sweep", lambda host: None):
+        yield
+
+
+@planted(
+    13,
+    "a start on a full disk keeps the kept log",
+    shown_by=STAGED + "test_a_start_on_a_disk_with_no_byte_left_deletes_the_kept_log",
+    sign="has no room",
+)
+def start_makes_no_room() -> Iterator[None]:
+    with patch.object(Wal, "_make_room", lambda wal, directory: None):
+        yield
+
+
+@planted(
+    0,
+    "a kept file that cannot be read is tried for ever",
+    shown_by=STAGED + "test_kept_files_that_cannot_be_read_cost_only_a_snapshot",
+    sign="catches up",
+)
+def unreadable_file_is_awaited() -> Iterator[None]:
+    with patch.object(Wal, "_is_lost", lambda wal, number, error: False):
         yield

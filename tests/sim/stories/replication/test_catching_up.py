@@ -1,5 +1,6 @@
 """A member that was away gets the log that it has missed, from the disks of the others."""
 
+import errno
 import json
 import logging
 
@@ -236,6 +237,39 @@ def test_damage_in_the_kept_log_costs_only_a_snapshot(restarts, caplog):
         assert catch_up(script) == 1
     assert script.damaged() == {}
     assert "members that lack them will get a snapshot" in caplog.text
+
+
+@pytest.mark.slow
+def test_kept_files_that_cannot_be_read_cost_only_a_snapshot():
+    script = with_absent_n3()
+    for name in (N1, N2):
+        files = script.cluster.machines[name].files
+
+        def refuse_kept(path, opening=files.open):
+            if "/kept-" in path:
+                raise OSError(errno.EUCLEAN, "Structure needs cleaning")
+            return opening(path)
+
+        files.open = refuse_kept
+    script.restart(N3)
+    assert catch_up(script) == 1
+    assert script.damaged() == {}
+
+
+@pytest.mark.slow
+def test_a_start_on_a_disk_with_no_byte_left_deletes_the_kept_log():
+    script = with_absent_n3()
+    script.kill(N1)
+    files = script.cluster.machines[N1].files
+    files.capacity_bytes = 1 << 30
+    files.capacity_bytes -= files.free_bytes("/data")
+    script.restart(N1)
+    assert files.free_bytes("/data") >= SEGMENT, "the start has no room"
+    files.capacity_bytes = None
+    script.run(4.0)
+    script.lead(N1)
+    script.restart(N3)
+    assert catch_up(script) == 1
 
 
 @pytest.mark.slow

@@ -1,6 +1,8 @@
 """Old entries are read back from the segments, also from kept ones, after a start, and beside damage."""
 
 import contextlib
+import errno
+import os
 from random import Random
 
 import pytest
@@ -243,3 +245,51 @@ def test_a_crash_while_segments_are_kept_and_dropped_leaves_a_sound_log(steps):
         assert log.has_all_from(found.evicted[0].first if found.evicted else found.first, each)
     log.release(kept_from=25)
     assert log.names("kept-") == []
+
+
+def with_kept_segments():
+    log = Log()
+    log.fill(60)
+    log.release()
+    log.fill(1)
+    return log
+
+
+@pytest.mark.parametrize("code", [errno.EIO, errno.EUCLEAN, errno.EBADMSG, errno.EACCES, errno.ESTALE])
+def test_an_unreadable_kept_segment_is_given_up_and_its_file_is_not_reused(code):
+    log = with_kept_segments()
+    log.wal.drop_spare()
+    log.files.refuse("kept-", code)
+    lost = log.wal.read({ONE: (1, 60)})[ONE]
+    assert (lost.entries, bool(lost.damage)) == ((), True)
+    log.files.admit()
+    kept_bytes, byte_count = log.wal.kept_bytes, log.wal.byte_count
+    log.release(kept_bytes_max=kept_bytes - 1)
+    assert byte_count - log.wal.byte_count == kept_bytes - log.wal.kept_bytes > 0, "it is the spare"
+
+
+@pytest.mark.parametrize(("name", "first", "code"), [("kept-", 1, errno.EMFILE), ("wal-", 61, errno.EACCES)])
+def test_a_shortage_loses_no_entries_and_an_obstacle_none_of_a_live_segment(name, first, code):
+    log = with_kept_segments()
+    log.files.refuse(name, code)
+    with pytest.raises(OSError, match=os.strerror(code)):
+        log.read(first)
+    log.files.admit()
+    assert log.has_all_from(1)
+
+
+def test_a_live_segment_that_the_file_system_calls_damaged_is_lost():
+    log = with_kept_segments()
+    log.files.refuse("wal-", errno.EUCLEAN)
+    assert log.wal.read({ONE: (61, 61)})[ONE].lost_through == 61
+
+
+def test_a_start_on_a_full_disk_deletes_only_as_many_kept_segments_as_it_must():
+    log = with_kept_segments()
+    log.settings = replace(SMALL, start_free_bytes=2 * SMALL.segment_bytes)
+    kept_bytes, log.files.capacity_bytes = log.wal.kept_bytes, PLENTY
+    log.files.capacity_bytes -= log.files.free_bytes("/wal")
+    assert not log.restart().damage
+    assert log.files.free_bytes("/wal") >= 2 * SMALL.segment_bytes
+    assert log.wal.kept_bytes == kept_bytes - 2 * SMALL.segment_bytes
+    assert log.has_all_from(log.wal.first_stored(ONE))
