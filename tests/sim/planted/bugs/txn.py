@@ -221,3 +221,14 @@ def recovery_drops_at_once() -> Iterator[None]:
 def nobody_recovers() -> Iterator[None]:
     with patch.object(recovery.TxnResolver, "_look_at", lambda self, replica, now: None):
         yield
+
+
+@planted(
+    32,
+    "a coordinator takes a prepare that was turned away unread for proof that the request is new",
+    shown_by=TRANSACTIONS + "test_pitfall_32_a_retry_behind_waiting_writes_gets_its_first_answer",
+    sign="lacks its first answer",
+)
+def unread_prepare_rules_out_earlier() -> Iterator[None]:
+    with patch.object(ShardReply, "rules_out_earlier", True):
+        yield

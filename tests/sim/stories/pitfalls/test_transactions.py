@@ -157,14 +157,18 @@ def test_prepares_that_were_lost_until_it_was_too_late_are_tried_again_if_a_shar
 def test_pitfall_32_a_coordinator_that_gets_no_vote_does_not_report_a_failure() -> None:
     bank = Bank()
     script = bank.script
-    script.network.sift = lambda source, target, message: (
-        None if target == N3 and isinstance(message, peer.ForwardReply) else message
-    )
-    answer = bank.transfer(N3, KV_Timeout="3s", **_identity(1))
-    script.run_until(lambda: answer.is_done, 4.0, "the coordinator answers")
-    script.mend()
-    assert bank.balances() == [OPENING - 1, OPENING + 1, OPENING], "recovery commits"
-    assert answer.status == 504, "a committed transfer is reported as not applied"
+
+    def lose_answers(_source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
+        return None if target == N3 and isinstance(message, peer.ForwardReply) else message
+
+    # Only the transfer without an identity shows a wrong verdict: the other also awaits a shard's lookup.
+    for count, identity in enumerate(({}, _identity(1)), 1):
+        script.network.sift = lose_answers
+        answer = bank.transfer(N3, KV_Timeout="3s", **identity)
+        script.run_until(lambda answer=answer: answer.is_done, 4.0, "the coordinator answers")  # type: ignore[misc]
+        script.mend()
+        assert answer.status == 504, "a committed transfer is reported as not applied"
+        assert bank.balances() == [OPENING - count, OPENING + count, OPENING], "recovery commits"
     bank.settle()
 
 
@@ -543,4 +547,30 @@ def test_reads_of_other_keys_and_of_the_past_never_wait() -> None:
     assert script.ask(N1, "GET", "/v1/kv?prefix=other-", b"", quick).status == 200
     assert script.ask(N1, "GET", "/v1/kv?prefix=account-", b"", quick).status == 409
     script.network.sift = None
+    bank.settle()
+
+
+# --- 32: the retry of a committed transaction meets writes that wait for its keys
+
+
+def test_pitfall_32_a_retry_behind_waiting_writes_gets_its_first_answer() -> None:
+    bank = Bank()
+    script, (first, second, third) = bank.script, bank.accounts
+    requests = {1: [incr(first, -1), incr(second, 1)], 2: [incr(first, 0)]}
+    answers = {number: bank.ask(N1, ops, **_identity(number)) for number, ops in requests.items()}
+    script.network.sift = lambda _source, target, message: (
+        None if target == N3 and _ops_in(message) else message
+    )
+    bank.send(N1, [incr(each, 0) for each in (first, second, third)], KV_Timeout="8s")
+    bank.wait_until_held(0, 1)
+    waiting = [
+        script.send(N1, "PUT", f"/v1/kv/{each}", b"0", {"KV-Timeout": "8s"}) for each in (first, second)
+    ]
+    script.run(0.1)
+    for number, ops in requests.items():
+        again = bank.ask(N1, ops, KV_Timeout="500ms", **_identity(number))
+        assert (again.status, again.body) == (200, answers[number].body), "the retry lacks its first answer"
+    assert bank.ask(N1, requests[1], KV_Timeout="500ms", **_identity(3)).status == 409
+    assert not any(each.is_done for each in waiting)
+    script.network.sift = lambda _source, _target, message: message
     bank.settle()

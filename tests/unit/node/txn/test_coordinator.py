@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -256,3 +257,33 @@ class TestIdentified:
 
         desk.shards.script = script
         assert isinstance(desk.run(X, Y, who=self.WHO).error, OutcomeUnknown)
+
+
+def turning_away(lookup: Callable[[ShardId], Any]) -> Callable[[ShardId, list[Any]], Any]:
+    """Other writes wait for the keys in every shard, so only a prepare without keys is applied."""
+
+    def script(shard: ShardId, op: list[Any]) -> Any:
+        if op[0] != PREPARE:
+            return None
+        return TxnConflict("others wait") if op[5] else lookup(shard)
+
+    return script
+
+
+def test_a_retry_that_is_turned_away_everywhere_looks_its_result_up(desk: Desk) -> None:
+    desk.shards.script = turning_away(lambda shard: [OK, EARLIER, results_of(shard)])
+    done = desk.run(X, Y, who=TestIdentified.WHO).result()
+    assert (done.replayed, done.revisions) == (True, {X: 100, Y: 103})
+
+
+def test_a_new_request_that_is_turned_away_is_looked_up_once_in_one_shard_and_conflicts(desk: Desk) -> None:
+    desk.shards.script = turning_away(lambda shard: None)
+    assert isinstance(desk.run(X, Y, who=TestIdentified.WHO).error, TxnConflict)
+    assert [shard for shard, op in desk.shards.ops(PREPARE) if not op[5]] == [X]
+    assert [(shard, op[2]) for shard, op in desk.shards.ops(DECIDE)] == [(X, False)]
+
+
+@pytest.mark.parametrize("answer", [[REFUSED], [OK, IN_PROGRESS]])
+def test_no_conflict_is_reported_until_a_shard_has_ruled_out_an_earlier_try(desk: Desk, answer: Any) -> None:
+    desk.shards.script = turning_away(lambda shard: answer)
+    assert isinstance(desk.run(X, Y, who=TestIdentified.WHO).error, OutcomeUnknown)
