@@ -17,6 +17,7 @@ from kvstore.node.disk.overdue import Overdue
 from kvstore.node.meta import balancer
 from kvstore.node.replication.disk_guard import DiskGuard
 from kvstore.node.replication.routing.router import Router
+from kvstore.ports.redis.service.execution import celery
 from kvstore.service.backup.full import Backups
 from kvstore.store.kv import compaction
 from tests.sim.planted.plant import planted
@@ -176,4 +177,29 @@ def stream_keeps_deleted_puts() -> Iterator[None]:
 )
 def reclaim_ignores_change_readers() -> Iterator[None]:
     with patch.object(ChangeReaders, "behind", lambda *_: []):
+        yield
+
+
+CELERY = "tests/sim/stories/repair/test_paced_deletes.py::test_celery_"
+
+
+@planted(
+    13,
+    "a full disk refuses Celery's record of a popped job",
+    shown_by=CELERY + "records_a_job_that_it_popped_before_the_disk_filled_and_the_leader_changed",
+    sign="job is lost",
+)
+def celery_record_is_refused() -> Iterator[None]:
+    with patch.object(celery, "records_job", lambda command: False):
+        yield
+
+
+@planted(
+    13,
+    "a full disk hands out Celery's jobs without room for their records",
+    shown_by=CELERY + "gets_no_job_once_the_margin_is_used_up_but_records_the_one_that_it_has",
+    sign="without room",
+)
+def celery_pop_is_free() -> Iterator[None]:
+    with patch.object(celery, "pops_job", lambda command, reply: False):
         yield

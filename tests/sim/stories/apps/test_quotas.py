@@ -120,6 +120,8 @@ def test_moves_work_in_a_full_redis_database_but_cannot_grow_it_without_bound() 
     for move in (*moves, multi("RPOPLPUSH jobs e"), f"RENAME a {'a' * full}"):
         assert not script.say(N2, move).startswith(b"-"), move
     assert script.say(N2, multi("RPOPLPUSH jobs f", "SET new v")).startswith(b"-OOM")
+    celery_record = multi("ZADD index 1 t", 'HSET held t [{"delivery_tag":"t"}]')
+    assert script.say(N2, celery_record).startswith(b"*2")
     with patch.object(ledger, "MOVE_SLACK", Use(3000, 100)):
         replies = [script.say(N2, f"RPOPLPUSH jobs {number:0500}") for number in range(8)]
     assert (replies[0], replies[-1][:31]) == (b"$1\r\nj\r\n", b"-OOM quota q allows 1000 bytes:")

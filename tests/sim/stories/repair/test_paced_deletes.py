@@ -10,6 +10,7 @@ from kvstore.errors import DiskFull
 from kvstore.node.replication import disk_guard
 from kvstore.ports.redis.engine.commands import keys as redis_keys
 from kvstore.ports.redis.service import sweeps
+from kvstore.ports.redis.service.wire import Multi
 from kvstore.store.stream import rows
 from kvstore.types import NodeId
 from tests.sim.clients.stream_clients import ChangeReader, full_backup
@@ -239,4 +240,52 @@ def test_endless_moves_leave_room_for_deletes() -> None:
         script.run(0.05)
     assert (replies[0], set(replies[-50:])) == (b"$190", {b"-OOM"})
     assert script.say(N1, f"DEL {count}") == b":1\r\n"
+    assert not has_run_out(script.cluster)
+
+
+def celery_job(number: int) -> str:
+    return f'{{"body":"{"v" * 1900}","properties":{{"delivery_tag":"t{number}"}}}}'
+
+
+def celery_record(number: int) -> Multi:
+    return multi(f"ZADD index 1 t{number}", f"HSET held t{number} [{celery_job(number)}]")
+
+
+def test_celery_records_a_job_that_it_popped_before_the_disk_filled_and_the_leader_changed() -> None:
+    script = SmallDisks()
+    script.lead(N1)
+    script.say(N2, f"LPUSH jobs {celery_job(0)}")
+    assert b"t0" in script.say(N2, "BRPOP jobs 1")
+    script.lead(N3)
+    script.leave_free(FREE_BYTES_MIN - 1)
+    for other in (f"LPUSH jobs {celery_job(1)}", multi("ZADD index 1 t1", "HSET held t1 other")):
+        assert script.say(N2, other).startswith(b"-OOM")
+    assert script.say(N2, celery_record(0)) == b"*2\r\n:1\r\n:1\r\n", "the popped job is lost"
+
+
+def test_celery_gets_no_job_once_the_margin_is_used_up_but_records_the_one_that_it_has() -> None:
+    script = SmallDisks(nodes=1)
+    script.say(N1, f"LPUSH jobs {celery_job(0)} {celery_job(1)}")
+    script.say(N1, "LPUSH other a b")
+    script.leave_free(FREE_BYTES_MIN - 1)
+    assert b"t0" in script.say(N1, "BRPOP jobs 1")
+    with patch.object(disk_guard.DiskGuard, "admits_move", return_value=False):
+        assert script.say(N1, "BRPOP jobs 1").startswith(b"-OOM"), "a job is handed out without room"
+        assert script.say(N1, celery_record(0)).startswith(b"*2")
+        assert script.replies(script.begin(N1, "LLEN jobs", "RPOP other")) == [b":1\r\n", b"$1\r\na\r\n"]
+
+
+@pytest.mark.slow
+def test_celery_loses_no_job_of_a_backlog_that_outlasts_the_margin() -> None:
+    script, count = SmallDisks(nodes=1), 400
+    for number in range(count):
+        script.say(N1, f"LPUSH jobs {celery_job(number)}")
+    script.leave_free(FREE_BYTES_MIN // 2)
+    taken = 0
+    while (popped := script.say(N1, "BRPOP jobs 1")).startswith(b"*2"):
+        assert script.say(N1, celery_record(taken)).startswith(b"*2"), "the popped job is lost"
+        taken += 1
+        script.run(0.05)
+    assert (popped[:4], taken > 0) == (b"-OOM", True)
+    assert script.say(N1, "LLEN jobs") == b":%d\r\n" % (count - taken)
     assert not has_run_out(script.cluster)
