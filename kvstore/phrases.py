@@ -15,6 +15,8 @@ WRONG: Final = "its records are not those of a majority"
 """The damage of a replica that a majority contradicts: in replies, in the file `scrubs` and in the log."""
 DISPUTED: Final = "no majority of the replicas agrees"
 """The verdict on each replica of a dispute."""
+CONTRADICTED: Final = "shard {}: a snapshot has replaced differing values"
+"""In a node's trouble `state_hash`, while it keeps the replaced tablet aside."""
 END_OF_BACKUP: Final = "the end of a backup"
 """What the seal of a pinned shard waits for, in the balancer's status report."""
 

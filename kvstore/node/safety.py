@@ -21,11 +21,12 @@ from typing import Final, Literal
 
 import msgspec
 
+from kvstore.core.placement import ShardMap
 from kvstore.core.raft.quorum import majority
 from kvstore.core.wire.peer import LedShard, StatusReply
 from kvstore.core.wire.scrub_messages import ScrubReply
-from kvstore.phrases import DISPUTED, WRONG
-from kvstore.types import LogIndex, NodeId, ReplicaId, node_of, shard_name
+from kvstore.phrases import CONTRADICTED, DISPUTED, WRONG
+from kvstore.types import META_SHARD, LogIndex, NodeId, ReplicaId, ShardId, node_of, shard_name
 
 LAG_ENTRIES_MAX: Final = 256
 """A voter that is more than this many entries behind its leader does not count as up to date."""
@@ -256,6 +257,23 @@ def verdicts(
         )
 
     return {each: verdict(node_of(each), reply) for each, reply in replies.items()}
+
+
+def with_contradictions(
+    found: Verdicts, shard: ShardId, shard_map: ShardMap, statuses: Statuses
+) -> list[VerifiedReplica]:
+    """The verdicts for an operator. The voters' agreement proves nothing while a node keeps a tablet of the
+    shard, or of an ancestor, that a snapshot has contradicted (`snapshots/contradictions.py`)."""
+    rows = {each.node: each for each in found.values()}
+    lineage: ShardId | None = shard
+    while lineage is not None:
+        words = CONTRADICTED.format(shard_name(lineage))
+        for node, status in sorted(statuses.items()):
+            row = rows.get(node, VerifiedReplica(node, "intact"))
+            if row.state == "intact" and words in dict(status.troubles).get("state_hash", ""):
+                rows[node] = VerifiedReplica(node, "differs", row.index, words)
+        lineage = None if lineage == META_SHARD else shard_map.parent_of(lineage)
+    return [*rows.values()]
 
 
 def spares(disputed: Mapping[ReplicaId, ScrubReply]) -> list[ReplicaId]:

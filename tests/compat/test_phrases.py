@@ -12,6 +12,7 @@ RELEASED = {
     "DISPUTED": "no majority of the replicas agrees",
     "HOLD_RAN_OUT": "the hold ran out: its worker died or lost the network",
     "WRONG": "its records are not those of a majority",
+    "CONTRADICTED": "shard {}: a snapshot has replaced differing values",
     "END_OF_BACKUP": "the end of a backup",
     "TABLET_GONE": "tablet {} is gone",
     "TABLET_TOO_OLD": "tablet is at {}, below the snapshot at {} it came from",

@@ -128,6 +128,7 @@ base.runtime.batching: WRITES_MIN
 node.scrub.exchange: LOADED_BYTES_MAX RUNNING_MAX WAITING_MAX
 node.scrub.reading: REST_S_MAX
 node.settings_of: LINK_CHECK_MS_MIN
+node.snapshots.contradictions: NAMED_MAX
 node.snapshots.sender: WAITING_MAX
 node.snapshots.transfer: REST_S_MAX CALLS_PER_S_MIN
 node.splits.copy: UNFLUSHED_RECORDS_MAX

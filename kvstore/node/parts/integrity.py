@@ -29,6 +29,7 @@ class Integrity:
     ) -> None:
         host, status, storage = replication.host, replication.status, resources.config.storage
         self._state_hashes = replication.state_hashes
+        self._contradictions = replicas.contradictions
         self.scrubber = Scrubber(
             host,
             resources.tablets,
@@ -63,7 +64,12 @@ class Integrity:
         self.repair.sweep()
 
     def checks(self) -> Iterator[Check]:
-        differences = filter(None, (*self.scrubber.differences(), self._state_hashes.findings()))
+        found = (
+            *self._contradictions.describe(),
+            *self.scrubber.differences(),
+            self._state_hashes.findings(),
+        )
+        differences = filter(None, found)
         yield warning("state_hash", "; ".join(differences), *self.scrubber.difference_codes())
         if damage := self.repair.describe():
             yield warning("damaged_tablets", damage)

@@ -27,6 +27,7 @@ from kvstore.node.repair.quarantine import Quarantine
 from kvstore.node.repair.writing import TabletWriter
 from kvstore.node.replication.replica import Replica
 from kvstore.node.settings_of import store_limits
+from kvstore.node.snapshots.contradictions import Contradictions
 from kvstore.node.snapshots.disputes import DisputedSnapshots
 from kvstore.node.snapshots.host import SnapshotHost
 from kvstore.node.splits.children import ChildCreator
@@ -90,6 +91,7 @@ class Replicas:
         )
         self.readiness = ReplicaReadiness(config, replication, self.opening)
         disputes = DisputedSnapshots(host, self.aside, hooks.is_spare, hooks.join_dispute)
+        self.contradictions = Contradictions(runtime, files, tablets, self.aside)
         self.snapshots = SnapshotHost(
             host,
             tablets,
@@ -98,6 +100,7 @@ class Replicas:
             self._machine,
             hooks.on_suspect,
             disputes,
+            self.contradictions,
             lambda: resources.wal.kept_bytes,
         )
         self.hosting = hosting = Hosting(

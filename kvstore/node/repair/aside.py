@@ -44,14 +44,14 @@ class Aside:
         self._tablets = tablets
         self._writer = writer
         self._path = join(data, ASIDE)
-        self._names = self._list()
+        self.names = self._list()
         self._is_following = False
 
     def start(self) -> None:
         self._follow()
 
     def describe(self) -> str:
-        names = self._names
+        names = self.names
         return f"{len(names)} in {self._path}: {', '.join(names)}" if names else ""
 
     def put(self, replica: Replica, then: Callable[[str], None], name: str = "") -> None:
@@ -148,7 +148,7 @@ class Aside:
         def done(names: list[str] | None, error: BaseException | None) -> None:
             if names is not None:
                 log.warning("shard=%d its replica here is put aside in %s", key[0], self._path)
-                self._names = names
+                self.names = names
                 self._follow()
             then(error_text(error))
 
@@ -162,10 +162,10 @@ class Aside:
 
     def _follow(self) -> None:
         def listed(names: list[str] | None, _error: BaseException | None) -> None:
-            self._names, self._is_following = names or [], False
+            self.names, self._is_following = names or [], False
             self._follow()
 
-        if self._names and not self._is_following:
+        if self.names and not self._is_following:
             self._is_following = True
             self._runtime.call_later(
                 LIST_S, lambda: self._runtime.in_thread(self._list, listed, thread="store")

@@ -134,7 +134,7 @@ class SnapshotReceiver:
     `on_failed(shard, reason, lacks_room)` reports an abandoned fetch, whose directory is removed. The leader
     repeats its offer, which starts a new fetch. A fetch also ends once `is_needed(shard, meta)` is false.
 
-    `verify(directory, is_wanted)` raises Fatal or DiskFull unless it could read everything.
+    `verify(shard, directory, is_wanted)` raises Fatal, DiskFull or Unavailable if the copy must not be used.
     `on_damaged(shard, node)` reports that a node's snapshot has a wrong checksum. A manifest is ignored,
     and so requested again, unless `accepts(manifest)`. The space of `kept_log_bytes()` counts as free,
     because the log gives it up while the disk fills."""
@@ -150,7 +150,7 @@ class SnapshotReceiver:
         throttle: Throttle | None = None,
         is_needed: Callable[[ShardId, SnapshotMeta], bool] = lambda shard, meta: True,
         *,
-        verify: Callable[[str, Callable[[], bool]], Awaitable[object]],
+        verify: Callable[[ShardId, str, Callable[[], bool]], Awaitable[object]],
         on_damaged: Callable[[ShardId, NodeId], None],
         accepts: Callable[[SnapshotManifest], bool] = lambda manifest: True,
         kept_log_bytes: Callable[[], int] = int,
@@ -397,10 +397,10 @@ class SnapshotReceiver:
 
     async def _verify_and_finish(self, fetch: Fetch) -> None:
         try:
-            await self._verify(fetch.directory, lambda: not fetch.is_over)
+            await self._verify(fetch.shard, fetch.directory, lambda: not fetch.is_over)
         except (Unavailable, DiskFull, Fatal) as error:
             if not fetch.is_over:
-                self._fail(fetch, f"the copy from node {fetch.source} cannot be read: {error}")
+                self._fail(fetch, f"the copy from node {fetch.source} cannot be used: {error}")
                 if is_damage(error) or isinstance(error, IncompleteCopy):
                     self._report_damage(fetch.shard, fetch.source)
         if not fetch.is_over:

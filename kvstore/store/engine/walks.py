@@ -25,13 +25,13 @@ EXTRA_DIGITS: Final = 64
 the last key that was read, plus this many bytes."""
 
 
-def pages(engine: Engine) -> Iterator[list[Pair]]:
-    """Yields all records in order, in pages of bounded work. A page is empty if the scan met only deleted
-    records. The engine must not change meanwhile.
+def pages(engine: Engine, start: bytes = b"", end: bytes = END) -> Iterator[list[Pair]]:
+    """Yields a range's records in order, in pages of bounded work. A page is empty if the scan met only
+    deleted records. The engine must not change meanwhile.
 
     A scan goes on after a full page. A new one would read a block of every level, and a block can hold
     a value of many MiB."""
-    start, ends, width = b"", [END], EXTRA_DIGITS
+    ends, width = [end], EXTRA_DIGITS
     is_paused = False
     while ends:
         page: list[Pair] = []

@@ -12,6 +12,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.scrub import consistency_checks, scheduler
 from kvstore.node.scrub.consistency_checks import ConsistencyChecks
 from kvstore.node.scrub.findings import Findings
+from kvstore.node.snapshots import contradictions
 from kvstore.node.snapshots import host as snapshots
 from kvstore.store.kv import large_values
 from kvstore.store.machine import Machine
@@ -189,4 +190,15 @@ def snapshots_end_a_dispute() -> Iterator[None]:
 )
 def both_sides_of_a_dispute_answer() -> Iterator[None]:
     with patch.object(Replica, "leaves_reads_to_leader", False):
+        yield
+
+
+@_shown(
+    "a snapshot is not compared with the tablet that it replaces",
+    "snapshots_that_replace_all_right_values_are_noticed_until_the_old_tablets_are_dropped",
+    "goes unnoticed",
+    "witnesses",
+)
+def replaced_tablet_is_not_read() -> Iterator[None]:
+    with patch.object(contradictions, "_heads", lambda engine: iter(())):
         yield

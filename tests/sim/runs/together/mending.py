@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvstore.node.features import SUPPORTED
 from kvstore.node.replication.replica import Replica
+from kvstore.node.snapshots.contradictions import SUFFIX
 from kvstore.types import ShardId, node_of
 from tests.sim.runs.cluster_changes import debris
 from tests.sim.runs.together.harm import COLD, TAKEN_AWAY
@@ -43,6 +44,16 @@ class Mending(Advice):
             sleep(2.0)
         for each in self._unmended():
             self.harm.fail(f"long after the healing, {each}")
+        self._drop_contradicted()
+
+    def _drop_contradicted(self) -> None:
+        """`cluster verify` fails until the operator has dropped the tablets that snapshots contradicted."""
+        for name, machine in sorted(self.cluster.machines.items()):
+            copies = machine.files.list("/data/aside") if machine.files.exists("/data/aside") else []
+            for each in (each for each in copies if each.endswith(SUFFIX)):
+                self.world.note(f"the operator drops {each} at {name}")
+                self.cluster.count("a snapshot contradicts a tablet")
+                machine.files.remove_tree(f"/data/aside/{each}")
 
     def _trust(self) -> None:
         """Decides for a right voter. If none can be compared, its value would have to be imported again."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from unittest.mock import AsyncMock, patch
 
 import msgspec
@@ -12,6 +13,7 @@ from kvstore.errors import Unavailable
 from kvstore.node.repair.writing import TabletWriter
 from kvstore.node.scrub.scheduler import ComparisonScheduler
 from kvstore.node.scrub.scrubber import Scrubber
+from kvstore.store.format import records
 from kvstore.types import META_SHARD, NodeId, node_of
 from tests.sim.stages.rotting import Rotting
 from tests.sim.stages.script import N1, N2, N3
@@ -171,7 +173,9 @@ def test_copies_of_copies_do_not_confirm_each_other() -> None:
         story.lead(N3)
         story.copy_to(N4)
         story.kill(N2, N5)
-    assert story.verify()[N4] == "intact"
+    story.verify()
+    assert not story.replica(N4).is_disputed
+    assert story.process(N4).node.integrity.scrubber.findings.is_unconfirmed(story.replica(N4))
     story.restart(N2, N5)
     story.run(3.0)
     story.assert_dispute()
@@ -385,3 +389,73 @@ def test_the_operator_decides_the_dispute_of_a_sealed_parent(is_child_first: boo
     assert story.marks() == [RIGHT] * 3
     assert [story.trouble(node, "state_hash") for node in ALL] == [""] * 3
     assert story.ask(N1, "POST", "/v1/shards/0/verify", b'{"trust":"n2"}').status == 404
+
+
+# ---- a snapshot against the tablet that it replaces
+
+
+def with_wrong_leader() -> Story:
+    story = Story()
+    story.flush()  # A killed node's tablet has only what was flushed.
+    story.falsify(N1)
+    return story
+
+
+def with_only_copies_of_n1(story: Story) -> None:
+    with without_confirmations():
+        story.copy_to(N2)
+        story.copy_to(N3)
+    story.run(6.0)
+
+
+def test_snapshots_that_replace_all_right_values_are_noticed_until_the_old_tablets_are_dropped() -> None:
+    story = with_wrong_leader()
+    with_only_copies_of_n1(story)
+    assert story.marks() == [WRONG] * 3
+    assert story.verify() == {N1: "intact", N2: "differs", N3: "differs"}, "the wrong value goes unnoticed"
+    story.cut_power(*ALL)
+    story.start()
+    story.run(2.0)
+    assert story.verify()[N2] == "differs"
+    assert "has-replaced-values" in doctor.findings(doctor.sample(story.cluster, N1))["state hashes"].next
+    for node in (N2, N3):
+        [name] = story.aside(node)
+        machine = story.cluster.machines[node]
+        with closing(story.process(node).node.resources.engines.open_read_only(f"/data/aside/{name}")) as old:
+            assert RIGHT in old.get(b"hcold")
+        machine.files.remove_tree(f"/data/aside/{name}")
+    story.run(6.0)
+    assert {*story.verify().values()} == {"intact"}
+
+
+@slow
+@pytest.mark.parametrize("is_wrong", [False, True])
+def test_large_values_are_compared_and_later_writes_contradict_nothing(is_wrong: bool) -> None:
+    story = Story()
+    for key in ("a-gone", "changed", "large", "z-gone"):
+        story.put(N1, key, "v" * 5000)
+    story.run(1.0)
+    story.flush()
+    story.kill(N3)
+    story.put(N1, "changed", "w" * 5000)
+    for key in ("a-gone", "z-gone"):
+        story.ask(N1, "DELETE", f"/v1/kv/{key}")
+    if is_wrong:
+        engine = story.replica(N1).machine.engine
+        engine.write({records.reference_of(engine.get(b"hlarge")).place: b"v" * 4999 + b"?"})
+    with without_confirmations():
+        story.copy_to(N3)
+    assert bool(story.aside(N3)) == is_wrong
+
+
+@slow
+def test_a_contradicted_tablet_that_cannot_be_put_aside_stays() -> None:
+    story = with_wrong_leader()
+    story.cluster.machines[N3].files.refuse("/aside")
+    with without_confirmations():
+        story.leave_behind(N3)
+        story.run(10.0)
+        assert (story.installed(N3), mark_of(story.replica(N3), "cold")) == (0, RIGHT)
+        story.cluster.machines[N3].files.admit()
+        story.run_until(lambda: story.installed(N3), 30.0, "the snapshot")
+    assert story.aside(N3)

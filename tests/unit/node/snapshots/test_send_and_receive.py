@@ -104,7 +104,7 @@ class Transfer:
             on_complete=lambda *arguments: self.completed.append(arguments),
             on_failed=lambda shard, reason, lacks_room: self.failed.append(reason),
             throttle=self.throttle.get(FOLLOWER),
-            verify=lambda directory, is_wanted: gather([]),
+            verify=lambda shard, directory, is_wanted: gather([]),
             on_damaged=lambda shard, node: None,
         )
         self.wire.nodes[FOLLOWER] = self._to_receiver
