@@ -105,7 +105,7 @@ class NoHarm:
 
     @property
     def may_lose_value(self) -> bool:
-        return self._has_spread_at_old_level or (self.has_spread and not self.is_defended)
+        return self.has_spread and not self.is_defended
 
     def fail(self, what: str) -> None:
         if (text := f"harm: {what}") not in self._failures:
