@@ -169,6 +169,7 @@ def test_backups_and_mirrors_work_if_one_side_is_not_upgraded(
         with Client(source.cluster.client["n1"], token=token, timeout=60) as kv:
             kv.delete("deleted")
         source.cluster.wait_until(lambda: standby.get("deleted").status == 404, 120, "no cut is applied")
+        mirror.kill()
         standby.kvctl("cluster", "promote")
         contents.check(standby, notes | {"is_standby": True}, is_copy=True)
 
