@@ -13,6 +13,7 @@ from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
 from kvstore.rules.access.grants import PLAIN, SCOPED, Grant, Rights
 from kvstore.rules.documents import refuse
+from kvstore.service import guard
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context
 from kvstore.service.documents.kind import DocumentKind
@@ -67,6 +68,8 @@ GREETINGS = Extension(
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> ApiNode:
     monkeypatch.setitem(reserved.RESERVED, b"_greetings/", reserved.Reservation(GRANT, "/v1/greetings"))
+    # This list too is derived from `RESERVED` at import.
+    monkeypatch.setattr(guard, "PROTECTED", (*reserved.PROTECTED, b"_greetings/"))
     monkeypatch.setattr(registry, "EXTENSIONS", (*registry.EXTENSIONS, GREETINGS))
     node = secured(ann=GRANT, bob="limit")
     assert node.ask_json("PUT", "/v1/greetings/de", "Hallo", **as_user("root")).content == {"text": "Hallo"}
