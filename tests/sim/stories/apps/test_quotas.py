@@ -87,10 +87,12 @@ def test_the_retry_of_a_committed_transaction_gets_its_result_from_a_full_quota(
     keys = [script.cluster.key_in(shard, "app/") for shard in (0, 1)]
     request = ("POST", "/v1/txn", {"then": [_put(key) for key in keys]})
     assert _ask(script, *request, **{"Idempotency-Key": "t"})[0] == 200
-    script.ask(N1, "DELETE", f"/v1/kv/{keys[0]}")
-    script.fill(N1, 1, "app/other")
-    status = _ask(script, *request, **{"Idempotency-Key": "t"})[0]
-    assert status == 200, f"the retry got {status}"
+    # The retry would exceed the quota in one shard, and then in both.
+    for number, key in enumerate(keys):
+        script.ask(N1, "DELETE", f"/v1/kv/{key}")
+        script.fill(N1, 1, f"app/other{number}")
+        status = _ask(script, *request, **{"Idempotency-Key": "t"})[0]
+        assert status == 200, f"the retry got {status}"
 
 
 @pytest.mark.slow
