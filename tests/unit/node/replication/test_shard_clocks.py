@@ -8,7 +8,7 @@ from kvstore.core.raft.messages import VoteReply
 from kvstore.core.wal import ClockRecord
 from kvstore.core.wire.peer import NodeHeartbeat, RaftMessages
 from kvstore.node.replication.replica_clock import FOLLOWED_PACE
-from kvstore.node.replication.shard_clocks import HEARD_FOR_S, LOG_EVERY_S, SEND_ALL_EVERY
+from kvstore.node.replication.shard_clocks import HEARD_FOR_S, LOG_EVERY_S, SEND_ALL_EVERY, SERVED
 from kvstore.store import commands
 from kvstore.types import ShardId, Term
 from tests.support.host_group import N1, N2, N3, SHARD, HostedNode, HostGroup
@@ -151,7 +151,7 @@ def test_one_record_for_all_clocks_with_deadlines_is_logged_by_every_node() -> N
     for node in group.nodes.values():
         records = _logged(node)
         assert 2 <= len(records) <= 3
-        assert [shard for shard, _ in records[-1].clocks] == [0, 2]
+        assert [shard for shard, _ in records[-1].clocks] == [0, 2, SERVED, SERVED + 2]
         assert 0 <= _clock(group[N1], 2) - records[-1].clocks[1][1] <= 1000 * LOG_EVERY_S + 50
 
 
