@@ -40,8 +40,10 @@ def _rounded(reply):
     for at in range(1, len(items)):
         if items[at - 1][1] in (b"idle", *_RADIX_FIELDS) and items[at][0] == ":":
             rounded[at] = round(int(items[at][1]) / _STEP_MS)
-        elif items[at - 1][1] == b"lag":
-            rounded[at] = None
+    if ("$", b"lag") in rounded:
+        # The name goes too, because a Lua table drops it where Redis' lag is null.
+        at = rounded.index(("$", b"lag"))
+        del rounded[at : at + 2]
     return kind, rounded
 
 
