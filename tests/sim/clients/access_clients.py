@@ -1,4 +1,8 @@
-"""Clients that create users, use each new token at once at any node, and turn authentication on and off."""
+"""Clients that create users, use each new token at once at any node, and turn authentication on and off.
+
+Each user is removed again. The meta shard keeps every version of the users' record whole, so with ever
+more users it would grow faster than the slowest drawn snapshot travels, and no replica could catch up.
+"""
 
 from __future__ import annotations
 
@@ -40,7 +44,7 @@ class AccessClient(Caller):
 
         def made(outcome: Outcome, response: Response | None) -> None:
             if response is None or response.status != 200:
-                self.finished()
+                remove()
                 return
             Attempt(self, Ask("GET", "/v1/info", bearer(token)), used).send()
 
@@ -48,7 +52,10 @@ class AccessClient(Caller):
             if response is not None and response.status != 200:
                 self.wrong.append(f"access: the new token of {name} is answered {response.status}")
             self.cluster.states["new token used"] += response is not None
-            self.finished()
+            remove()
+
+        def remove() -> None:
+            Attempt(self, Ask("DELETE", f"/v1/users/{name}", {}), lambda *_: self.finished()).send()
 
         self._send("PUT", f"/v1/users/{name}", {"roles": [], "tokens": hashes(token)}, made)
 
