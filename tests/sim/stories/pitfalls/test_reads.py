@@ -217,13 +217,14 @@ def test_pitfall_06_a_late_answer_to_a_round_gives_no_new_lease() -> None:
     script.send(N1, "PUT", "/v1/kv/b", b"1")
     script.send(N1, "GET", "/v1/kv/a")
     script.run(0.15)
-    assert held
+    answers = list(held)  # Later, n2 may send the messages of a new leader.
+    assert answers
     script.process(N1).runtime.paused_until = script.world.now + 5.0
     script.cut(N1, N2, N3)
     script.run_until(lambda: bool(_leaders(script)), 4.5, "another leader")
     _write_at(script, _leaders(script)[0])
     script.world.run_until(script.process(N1).runtime.paused_until)
-    for message in held:
+    for message in answers:
         script.network.inject(N2, N1, message)
     script.run(0.01)
     assert script.replica(N1).led_term is not None, "n1 does not know yet"
