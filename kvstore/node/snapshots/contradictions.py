@@ -2,7 +2,8 @@
 
 A tablet that a snapshot replaces may be the last one to contradict the sender. It is at an earlier log index,
 so no comparison of replicas covers it. But one version of a key has one value, at any index. If the two
-tablets disagree on such a value, bad hardware has changed one of them, and nothing here tells which. So the
+tablets disagree on such a value, bad hardware has changed one of them, and nothing here tells which. And a
+snapshot that has fewer keys than it has counted has lost some, which the tablet may still have. So the
 old tablet is put aside, and the shard counts as differing until an operator drops that copy. The snapshot is
 installed all the same, because the shard may need this voter for its majority.
 """
@@ -13,6 +14,7 @@ import logging
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from functools import partial
+from itertools import chain
 from typing import Final
 
 import msgspec
@@ -37,6 +39,7 @@ SUFFIX: Final = "-differs"
 """Ends the name of the copy that is put aside. That copy is the only record of the finding."""
 NAMED_MAX: Final = 20
 """The search ends at this many differing keys, which the log names."""
+UNNAMED: Final = b"(a lost key that was written again, or is newer than the tablet)"
 
 
 class Contradictions:
@@ -88,26 +91,53 @@ class Contradictions:
 def _compare(tablets: Tablets, old_path: str, new_path: str, differing: list[bytes]) -> reading.Reading:
     """Walks the keys of both tablets side by side, and adds those that disagree to `differing`."""
     with closing(tablets.open_read_only(old_path)) as old, closing(tablets.open_read_only(new_path)) as new:
-        new_heads, key, head = _heads(new), b"", b""
-        for pair in _heads(old):
-            if pair is None:
+        # A loss that both tablets share has been reported before.
+        lost_count, missing = _key_count(new) - _key_count(old), list[bytes]()
+        for both in _side_by_side(old, new):
+            if both is None:
                 yield None
                 continue
-            while key < pair[0]:
-                if (following := next(new_heads, (walks.END, b""))) is None:
-                    yield None
-                else:
-                    key, head = following
-            if key != pair[0] or head[1 : records.HEAD_BYTES] != pair[1][1 : records.HEAD_BYTES]:
+            key, was, head = both
+            lost_count += bool(was) - bool(head)
+            if not head and len(missing) < NAMED_MAX:
+                missing.append(key)
+            if not (was and head) or head[1 : records.HEAD_BYTES] != was[1 : records.HEAD_BYTES]:
                 continue
-            is_large = (head[0] | pair[1][0]) & records.HAS_REFERENCE
-            if (is_large or head != pair[1]) and _value_of(pair[1], old) != _value_of(head, new):
-                differing.append(key.removeprefix(keys.HEAD))
+            is_large = (head[0] | was[0]) & records.HAS_REFERENCE
+            if (is_large or head != was) and _value_of(was, old) != _value_of(head, new):
+                differing.append(key)
                 if len(differing) == NAMED_MAX:
                     break
             if is_large:
                 yield None
+        if lost_count > 0 and not differing:
+            differing += missing or [UNNAMED]
     yield b""
+
+
+def _side_by_side(old: Engine, new: Engine) -> Iterator[tuple[bytes, bytes, bytes] | None]:
+    """Yields each key with its record in either tablet, which is empty if the key is absent there. Yields
+    None at the end of each step."""
+    new_heads, key, head = _heads(new), b"", b""
+    for pair in chain(_heads(old), [(walks.END, b"")]):
+        if pair is None:
+            yield None
+            continue
+        while key < pair[0]:
+            if head:
+                yield key.removeprefix(keys.HEAD), b"", head
+            while (following := next(new_heads, (walks.END, b""))) is None:
+                yield None
+            key, head = following
+        if pair[1]:
+            yield pair[0].removeprefix(keys.HEAD), pair[1], head if key == pair[0] else b""
+        if key == pair[0]:
+            head = b""
+
+
+def _key_count(engine: Engine) -> int:
+    record = engine.get(keys.META)
+    return 0 if record is None else records.Meta.unpack(record).key_count
 
 
 def _heads(engine: Engine) -> Iterator[walks.Pair | None]:

@@ -449,6 +449,30 @@ def test_large_values_are_compared_and_later_writes_contradict_nothing(is_wrong:
 
 
 @slow
+@pytest.mark.parametrize("lost", ["a", "m", "z"])
+@pytest.mark.parametrize("is_written_again", [False, True])
+def test_a_snapshot_that_has_lost_a_key_is_noticed(lost: str, is_written_again: bool) -> None:
+    story = Story()
+    for key in ("a", "deleted", "m", "z"):
+        story.put(N1, key, "v")
+    story.run(1.0)
+    story.flush()
+    story.kill(N2, N3)
+    machine = story.replica(N1).machine
+    machine.engine.write({b"h" + lost.encode(): None})
+    machine.clear_head_cache()
+    story.restart(N2)
+    story.run_until(story.cluster.has_all_leaders, 10.0, "a leader")
+    story.lead(N1)
+    story.ask(N1, "DELETE", "/v1/kv/deleted")
+    for key in ("b", "zz", *[lost] * is_written_again):
+        story.put(N1, key, "new")
+    with without_confirmations():
+        story.copy_to(N3)
+    assert story.aside(N3)
+
+
+@slow
 def test_a_contradicted_tablet_that_cannot_be_put_aside_stays() -> None:
     story = with_wrong_leader()
     story.cluster.machines[N3].files.refuse("/aside")
