@@ -18,6 +18,7 @@ from chaos.faults.members import Resize
 from chaos.faults.nemesis import Nemesis
 from chaos.faults.network import NETWORK_NEMESES
 from chaos.faults.processes import NEMESES
+from chaos.faults.rollback import OldDisk
 from chaos.faults.rot import SETTINGS as ROT_SETTINGS
 from chaos.faults.rot import FlipBits, WrongValue
 from chaos.faults.zones import KillZone
@@ -40,7 +41,7 @@ _NOT_WITH_GROW = (Resize.kind, Split.kind, Power.kind, FullDisk.kind, ClockJump.
 """These change the same numbers, or prepare only the nodes that exist at the start."""
 _NOT_WITH_CORES = (*_BY_STRACE, Clock.kind, Grow.kind)
 """These take a machine for one process, or for one node."""
-_OF_FILES = {FlipBits.kind: FlipBits, WrongValue.kind: WrongValue, Away.kind: Away}
+_OF_FILES = {FlipBits.kind: FlipBits, WrongValue.kind: WrongValue, Away.kind: Away, OldDisk.kind: OldDisk}
 _OF_LOCAL_NODES: dict[str, Callable[[LocalCluster, random.Random], Nemesis]] = {
     Resize.kind: Resize,
     Grow.kind: Grow,

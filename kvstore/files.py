@@ -12,7 +12,7 @@ import errno
 import os
 import shutil
 import sys
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final, NoReturn, Protocol
 
@@ -24,6 +24,7 @@ TEMPORARY = ".tmp"
 FOUND_BY_FSCK: Final = "lost+found"
 """The directory that fsck keeps at the root of a file system. It is not part of a node's data."""
 
+_FS_IOC_GETVERSION: Final = 0x80087601
 _OWNER: Final = "give it to the user that runs the node (chown -R)"
 _HOLDER: Final = "stop the process that holds it"
 REMEDIES: Final = {
@@ -110,6 +111,10 @@ class Files(Protocol):
     def exists(self, path: str) -> bool: ...
 
     def byte_count(self, path: str) -> int: ...
+
+    def place(self, path: str) -> str:
+        """Text that is the same for as long as the file or directory exists, and differs for a copy of it."""
+        ...
 
     def mkdirs(self, path: str) -> None:
         """Create the directory and its parents durably, unless they exist."""
@@ -272,6 +277,17 @@ class OsFiles:
 
     def byte_count(self, path: str) -> int:
         return os.stat(path).st_size
+
+    def place(self, path: str) -> str:
+        """The inode's number and, since numbers are reused, its generation if the file system has one. Times
+        would not do: Kubernetes changes the owner of all files at each start."""
+        descriptor, generation = os.open(path, os.O_RDONLY), b""
+        try:
+            with suppress(OSError):
+                generation = fcntl.ioctl(descriptor, _FS_IOC_GETVERSION, bytes(8))
+            return f"{os.fstat(descriptor).st_ino}/{generation.hex()}"
+        finally:
+            os.close(descriptor)
 
     def mkdirs(self, path: str) -> None:
         missing: list[str] = []

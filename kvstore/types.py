@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import NewType, cast
+from typing import NamedTuple, NewType, cast
 
 NodeId = NewType("NodeId", str)
 ShardId = NewType("ShardId", int)
@@ -24,6 +24,13 @@ ClockMs = NewType("ClockMs", int)
 
 META_SHARD = ShardId(0xFFFF)
 """The shard that stores the cluster's own state. Data shards are 0 .. shards-1."""
+
+
+class Mark(NamedTuple):
+    """How far a node's data directory has come (`node/rollback/marks.py`)."""
+
+    lineage: int
+    number: int
 
 
 def replica_id(node: NodeId, incarnation: Incarnation) -> ReplicaId:

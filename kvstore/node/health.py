@@ -24,8 +24,10 @@ DETAIL_CHARS_MAX = 500
 PUT_ASIDE = "put_aside"
 """The name of the warning that replicas have been set aside for the operator to inspect. The cluster
 does not count as degraded because of it."""
+VOUCHED = "vouched"
+"""The name of the check that fails while a started node waits for a peer (`rollback/rejoining.py`)."""
 _ORDER: Final = (
-    *("member", "leaders_known", "caught_up", "restored"),
+    *("member", VOUCHED, "leaders_known", "caught_up", "restored"),
     *("no_quarantine", "state_hash", "damaged_tablets", "no_room", "voters_kept", "disk_space", "log_disk"),
     *("transactions", "placement", "certificates", "strangers", PUT_ASIDE, "cores", "links"),
 )

@@ -75,6 +75,7 @@ def flaws(voter: ReplicaId, led: LedShard, statuses: Statuses, goal: int | None 
     troubles = dict(status.troubles)
     # The trouble `caught_up` may be about any of the node's shards, so it counts only for an exact goal.
     is_catching_up = goal is not None and "caught_up" in troubles
+    is_waiting = "vouched" in troubles
     is_fetching = any(fetch.shard == shard for fetch in status.fetches)
     goal = max(1, led.applied - LAG_ENTRIES_MAX) if goal is None else goal
     found = {
@@ -83,7 +84,7 @@ def flaws(voter: ReplicaId, led: LedShard, statuses: Statuses, goal: int | None 
         Flaw.WRONG: shard in status.wrong_tablets,
         Flaw.DAMAGED: shard in status.damaged_tablets,
         Flaw.UNLINKED: voter != led.leader and node not in statuses[node_of(led.leader)].reached,
-        Flaw.BEHIND: dict(led.matches).get(voter, -1) < goal or is_catching_up or is_fetching,
+        Flaw.BEHIND: dict(led.matches).get(voter, -1) < goal or is_catching_up or is_fetching or is_waiting,
         Flaw.FULL: "disk_space" in troubles,
         Flaw.DISPUTED: shard in status.disputed_tablets,
     }

@@ -40,6 +40,7 @@ from kvstore.core.wire.cache_messages import (
     CacheRequest,
 )
 from kvstore.core.wire.link_messages import LaneProbe, LaneReport, Relayed
+from kvstore.core.wire.rollback_messages import LogEnd, LogEndsReply, LogEndsRequest, Marks
 from kvstore.core.wire.scrub_messages import ScrubReply, ScrubRequest, TabletNotice
 from kvstore.core.wire.snapshot_messages import (
     SnapshotChunk,
@@ -51,7 +52,7 @@ from kvstore.core.wire.snapshot_messages import (
     SnapshotManifestRequest,
 )
 from kvstore.node.boot.identity import DirectoryIdentity
-from kvstore.types import Incarnation, LogIndex, NodeId, ReplicaId, ShardId, Term
+from kvstore.types import Incarnation, LogIndex, Mark, NodeId, ReplicaId, ShardId, Term
 
 A, B = ReplicaId("n1/1"), ReplicaId("n2/3")
 N1, N2 = NodeId("n1"), NodeId("n2")
@@ -166,6 +167,9 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.PublishedReply(7, ((0, 1200, 900), (15, 0, 3))),
     peer.ShardReports((peer.ShardReport(SHARD, TERM, True, (N1,), 3, False, "paris", 1_800_000, "lyon"),)),
     peer.LastServed(SHARD, 1_800_000),
+    Marks(Mark(9, 300), Mark(0, 7)),
+    LogEndsRequest(7, Mark(9, 300)),
+    LogEndsReply(7, Mark(0, 7), (LogEnd(SHARD, A, B, TERM, TERM, INDEX, Configuration((A, B))),), (N1,)),
     peer.MetricsRequest(7),
     peer.MetricsReply(7, b'kv_keys{node="n1+2"} 1.0\n'),
 ]

@@ -15,6 +15,7 @@ from kvstore.core.wal import (
     ClockRecord,
     Entries,
     HardStateRecord,
+    MarksRecord,
     Quarantined,
     Record,
     ShardCreated,
@@ -29,7 +30,7 @@ from kvstore.core.wal.index import Piece
 from kvstore.core.wal.kept import KeptSegments
 from kvstore.core.wal.record import Inventory, InventoryLine, Relocated, decode, encode
 from kvstore.core.wal.segment import Header, encode_header, parse_header
-from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
+from kvstore.types import Incarnation, LogIndex, Mark, NodeId, ReplicaId, ShardId, Term
 from tests.support.sim_files import SimFiles
 
 GOLDEN = Path(__file__).with_name("wal_bytes.txt")
@@ -54,6 +55,7 @@ RECORDS: list[Record] = [
     Quarantined(SHARD, INCARNATION, "rot at 512"),
     Relocated(SHARD, INCARNATION, 77, ENTRIES),
     ClockRecord(((ShardId(0), 5), (ShardId(0xFFFF), 1 << 40))),
+    MarksRecord(Mark(9, 300), "12/0a", {NodeId("n2"): Mark(0, 7)}, (NodeId("n3"),)),
     Inventory(4, True, (InventoryLine(SHARD, INCARNATION, 9, LogIndex(300), LogIndex(302), False),)),
 ]
 HEADER = Header(12, 0x0123456789ABCDEF, 4567, 64 << 20, b"cluster-id", True)

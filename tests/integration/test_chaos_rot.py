@@ -12,7 +12,7 @@ from chaos.targets.local import PROJECT
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(900)]
 
 
-@pytest.mark.parametrize("nemeses", ["flip-bits,resize,split", "wrong-value", "away,kill-leader"])
+@pytest.mark.parametrize("nemeses", ["flip-bits,resize,split", "wrong-value", "away,kill-leader", "old-disk"])
 def test_the_cluster_returns_to_three_intact_copies(tmp_path: Path, nemeses: str) -> None:
     command = [sys.executable, "-m", "chaos", "run", "--nemesis", nemeses, "--shards", "2"]
     command += ["--think", "150", "--minutes", "2", "--directory", str(tmp_path)]

@@ -1,9 +1,11 @@
-"""Real processes that run as the same node: which of them stays refused."""
+"""Real processes that run as the same node: which of them stays refused. And the word of an operator."""
 
+import json
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -92,6 +94,48 @@ def test_a_paused_original_whose_place_was_taken_exits_without_a_mark(tmp_path: 
         assert end_of(cluster) == 1
         assert "Keep the process that the cluster has accepted" in cluster.log("n3").splitlines()[-1]
         assert (marks(cluster), marks(copy)) == ([], [])
+
+
+def vouch(directory: Path) -> list[str]:
+    command = [sys.executable, "-m", "kvstore.cli", "node", "vouch", str(directory), "--yes", "-o", "json"]
+    return [row["state"] for row in json.loads(subprocess.check_output(command))["nodes"]]
+
+
+@pytest.mark.parametrize("cores", [None, 2])
+def test_a_moved_directory_waits_for_a_dead_peer_until_the_operator_vouches(tmp_path: Path, cores) -> None:
+    with cloned(tmp_path, cores, nodes=()) as (cluster, _):
+        assert set(vouch(cluster.data["n3"])) == {"did not wait"}
+        cluster.kill("n1")
+        cluster.kill("n3")
+        shutil.copytree(cluster.data["n3"], tmp_path / "moved")
+        cluster.wipe("n3")
+        (tmp_path / "moved").rename(cluster.data["n3"])
+        cluster.start("n3")
+
+        def waits() -> bool:
+            with suppress(OSError):
+                troubles = cluster.get("n2", "/v1/cluster")["troubles"]
+                return any(each["detail"].startswith("waits for n1") for each in troubles)
+            return False
+
+        until(waits, LIMIT_S)
+        assert "votes" in vouch(cluster.data["n3"])
+        cluster.wait_until_served()
+        assert not list(cluster.data["n3"].rglob("vouched"))
+
+
+def test_a_refused_copy_takes_over_once_the_operator_has_vouched_for_it(tmp_path: Path) -> None:
+    with cloned(tmp_path) as (cluster, copy):
+        copy.start("n3")
+        assert end_of(copy) == 1
+        cluster.kill("n3")
+        cluster.wipe("n3")
+        copy.data["n3"].rename(cluster.data["n3"])
+        assert vouch(cluster.data["n3"]) == ["votes at its next start"]
+        cluster.start("n3")
+        until(lambda: not (cluster.data["n3"] / "vouched").exists(), LIMIT_S)
+        cluster.wait_until_served()
+        assert cluster.is_running("n3")
 
 
 def test_a_process_with_an_empty_directory_leaves_no_mark(tmp_path: Path) -> None:

@@ -26,6 +26,7 @@ from tests.sim.runs.cluster_changes import splits_shards
 from tests.sim.runs.copies.scenario import Copies
 from tests.sim.runs.from_one_node import FromOneNode
 from tests.sim.runs.holders.scenario import Holders
+from tests.sim.runs.rollback import Rollback
 from tests.sim.runs.scenario import FAULT_PHASE_S, Outcome, Scenario
 from tests.sim.runs.sick import Sick
 from tests.sim.runs.through_etcd import ThroughEtcd
@@ -43,6 +44,7 @@ KINDS: dict[str, type[Scenario]] = {
     "copies": Copies,
     "sick": Sick,
     "away": Away,
+    "rollback": Rollback,
     "holders": Holders,
     "together": Together,
 }
@@ -76,6 +78,7 @@ def main() -> int:
     kinds.add_argument("--copies", action="store_true", help="backups and standbys, see copies/scenario.py")
     kinds.add_argument("--sick", action="store_true", help="one lasting fault, see sick.py")
     kinds.add_argument("--away", action="store_true", help="a member catches up, see away.py")
+    kinds.add_argument("--rollback", action="store_true", help="older copies of disks, see rollback.py")
     kinds.add_argument("--holders", action="store_true", help="leases and locks, see holders/scenario.py")
     kinds.add_argument("--together", action="store_true", help="everything at once, see together/scenario.py")
     parser.add_argument("--fault", choices=FAULTS, help="with --sick: this fault in every seed")
@@ -87,8 +90,8 @@ def main() -> int:
         help="take only what processor others leave, as beside a chaos run",
     )
     options = parser.parse_args()
-    if (options.bad_day or options.cores or options.together) and options.rocksdb:
-        parser.error("--bad-day, --cores and --together damage simulated disks, so they cannot use --rocksdb")
+    if (options.bad_day or options.cores or options.rollback or options.together) and options.rocksdb:
+        parser.error("this scenario damages simulated disks, so it cannot use --rocksdb")
     chosen = [name for name in KINDS if getattr(options, name.replace("-", "_"))]
     kind = KINDS[chosen[0]] if chosen else Scenario
     flags = " --rocksdb" * options.rocksdb + "".join(f" --{name}" for name in chosen)

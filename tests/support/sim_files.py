@@ -90,6 +90,8 @@ class _Directory:
     """A directory's entries as the process sees them and as they are on disk, and the unsynced changes."""
 
     def __init__(self) -> None:
+        self.generation = 0
+        """Differs in a copy that consists of new files."""
         self.names: dict[str, _Inode] = {}
         self.durable: dict[str, _Inode] = {}
         self.unsynced: list[list[tuple[str, _Inode | None]]] = []
@@ -256,6 +258,7 @@ class SimFiles:
 
         for path, directory in self._directories.items():
             made = other._directories[path] = _Directory()
+            made.generation = directory.generation
             made.names = {name: twin(inode) for name, inode in directory.names.items()}
             made.durable = {name: twin(inode) for name, inode in directory.durable.items()}
             made.unsynced = [
@@ -352,6 +355,9 @@ class SimFiles:
 
     def byte_count(self, path: str) -> int:
         return len(self._inode(path).content)
+
+    def place(self, path: str) -> str:
+        return f"{path}/{self._directories[path].generation}"
 
     def mkdirs(self, path: str) -> None:
         while path not in self._directories:

@@ -12,6 +12,7 @@ from kvstore.base.encoding.cluster_status import NodeRow, decode_status, single_
 from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.can_stop import can_stop
 from kvstore.cli.cluster.responses import as_object, cores_up, rows_of
+from kvstore.cli.cluster.vouch import vouch
 from kvstore.cli.cluster.zones_first import new_risks, show_plan
 from kvstore.cli.command import LazyGroup
 from kvstore.cli.failures import Failure
@@ -38,6 +39,7 @@ def node() -> None:
 
 
 node.add_command(can_stop)
+node.add_command(vouch)
 
 
 @node.command("ls", short_help="List the nodes.")

@@ -63,6 +63,8 @@ def recover(settings: Settings, dead: tuple[str, ...], avoids_wrong: bool, is_su
             _step(driver, "take", dead=nodes, avoid_wrong=avoids_wrong)
             torn = rows_of(_step(driver, "settle"), "torn", PATH)
             _step(driver, "open")
+        elif is_sure and nodes and not gone:
+            _step(driver, "take", dead=nodes, avoid_wrong=avoids_wrong)  # Survivors may wait for the dead.
     if not is_table:
         settings.show({**plan, "torn": torn})
     elif torn:

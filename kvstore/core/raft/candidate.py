@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 def may_campaign(core: Core) -> bool:
-    if core.is_leader or core.is_fresh or not core.is_voter:
+    if core.is_leader or core.is_fresh or not core.is_voter or core.is_waiting or core.is_below_floor:
         return False
     if core.applied_index < core.log.base_index:
         return False  # a snapshot is being installed, and its configuration is not in effect yet
@@ -159,7 +159,8 @@ def on_vote_request(core: Core, message: VoteRequest) -> None:
 
 
 def _is_log_up_to_date(core: Core, message: VoteRequest) -> bool:
-    return core.log.is_up_to_date(message.last_index, message.last_term)
+    reaches_floor = (message.last_term, message.last_index) >= core.floor
+    return reaches_floor and core.log.is_up_to_date(message.last_index, message.last_term)
 
 
 def _answer(core: Core, message: VoteRequest, *, is_granted: bool) -> None:

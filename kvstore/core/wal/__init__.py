@@ -39,6 +39,7 @@ from kvstore.core.wal.record import (
     Entries,
     HardStateRecord,
     Key,
+    MarksRecord,
     Quarantined,
     Record,
     ShardCreated,

@@ -14,6 +14,7 @@ from kvstore.core.wal.record import (
     Entries,
     HardStateRecord,
     Inventory,
+    MarksRecord,
     Quarantined,
     Record,
     Relocated,
@@ -123,6 +124,8 @@ def _facts(record: Record, index: int) -> dict[str, Any]:
             return {"reason": reason}
         case ClockRecord(clocks):
             return {"clocks": len(clocks)}
+        case MarksRecord(own):
+            return {"mark": own.number}
         case Inventory(oldest_segment, _, replicas):
             return {"oldest_segment": oldest_segment, "replicas": len(replicas)}
         case _:

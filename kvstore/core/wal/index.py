@@ -29,6 +29,8 @@ from kvstore.core.wal.record import (
     Inventory,
     InventoryLine,
     Key,
+    MarksRecord,
+    NodeRecord,
     Quarantined,
     Record,
     Relocated,
@@ -213,6 +215,7 @@ class Index:
     def __init__(self) -> None:
         self.replicas: dict[Key, ReplicaIndex] = {}
         self.clocks: dict[ShardId, int] = {}
+        self.marks: MarksRecord | None = None
         self.has_lost_track = False
 
     def replica(self, key: Key) -> ReplicaIndex:
@@ -225,6 +228,8 @@ class Index:
         if isinstance(record, ClockRecord):
             for shard, clock in record.clocks:
                 self.clocks[shard] = max(clock, self.clocks.get(shard, 0))
+        elif isinstance(record, MarksRecord):
+            self.marks = record
         elif not isinstance(record, Inventory):
             replica = self.replica((record.shard, record.incarnation))
             replica.number = number
@@ -270,7 +275,7 @@ class Index:
         staged: dict[Key, tuple[int, int]] = {}
         numbers: list[int] = []
         for record in records:
-            if isinstance(record, (ClockRecord, Inventory)):
+            if isinstance(record, NodeRecord):
                 numbers.append(0)
                 continue
             key = (record.shard, record.incarnation)

@@ -51,10 +51,10 @@ def is_worth_copying(index: Index, segment: int, capacity: int, uncounted: Colle
 
 
 def lasting_records(index: Index, segment: int) -> list[Record]:
-    """Return the records other than entries that must outlive this segment: all shard clocks, and each
-    replica's newest `Lasting` records (such as its hard state) that are in the segment. Also drops a
+    """Return the records other than entries that must outlive this segment: all shard clocks, the marks,
+    and each replica's newest `Lasting` records (such as its hard state) that are in the segment. Also drops a
     destroyed replica from the index if a newer replica of its shard already proves the destruction."""
-    records: list[Record] = []
+    records: list[Record] = [] if index.marks is None else [index.marks]
     if index.clocks:
         records.append(ClockRecord(tuple(sorted(index.clocks.items()))))
     for key, replica in list(index.replicas.items()):

@@ -3,7 +3,7 @@
 A replica is identified by its shard and its *incarnation*, which numbers the shard's successive replicas. Its
 *tablet* is its database. A batch's *sequence* is its serial number in the log.
 
-A record belongs to one replica, except for `ClockRecord` and `Inventory`, which belong to the node. Its
+A record belongs to one replica, except for the `NodeRecord`s, which belong to the node. Its
 fixed-width row in the batch's table has type, replica, number, term, index and the payload's length and
 checksum; the payload is msgpack. `number` counts the records ever written for the replica, so a gap shows
 that a damaged part of the log held records of this replica. The format is in
@@ -17,7 +17,7 @@ import msgspec
 
 from kvstore.core.raft.messages import Configuration, Entry, SnapshotMeta
 from kvstore.errors import Corrupt
-from kvstore.types import Incarnation, LogIndex, ReplicaId, ShardId, Term
+from kvstore.types import Incarnation, LogIndex, Mark, NodeId, ReplicaId, ShardId, Term
 
 ENTRIES: Final = 1
 HARD_STATE: Final = 2
@@ -29,6 +29,7 @@ QUARANTINED: Final = 7
 RELOCATED: Final = 8
 CLOCK: Final = 9
 INVENTORY: Final = 10
+MARKS: Final = 11
 
 KIND_NAMES: Final = {
     ENTRIES: "entries",
@@ -41,6 +42,7 @@ KIND_NAMES: Final = {
     RELOCATED: "relocated",
     CLOCK: "clock",
     INVENTORY: "inventory",
+    MARKS: "marks",
 }
 
 ROW = struct.Struct("<B3xIIIQQQI")
@@ -130,6 +132,16 @@ class ClockRecord(msgspec.Struct, frozen=True):
     clocks: tuple[tuple[ShardId, int], ...]
 
 
+class MarksRecord(msgspec.Struct, frozen=True, array_like=True):
+    """What shows whether a data directory is an older copy (`node/rollback/marks.py`). The newest counts."""
+
+    own: Mark
+    place: str
+    """`Files.place` of the log, or "" if no peer may vouch for the directory."""
+    heard: dict[NodeId, Mark]
+    gone: tuple[NodeId, ...]
+
+
 class InventoryLine(msgspec.Struct, frozen=True, array_like=True):
     shard: ShardId
     incarnation: Incarnation
@@ -161,7 +173,8 @@ ReplicaRecord = (
     | Quarantined
     | Relocated
 )
-Record = ReplicaRecord | ClockRecord | Inventory
+NodeRecord = ClockRecord | MarksRecord | Inventory
+Record = ReplicaRecord | NodeRecord
 
 Coded = tuple[int, int, int, int, int, bytes]
 """kind, shard, incarnation, term, index, payload."""
@@ -174,6 +187,7 @@ _decode_created = msgspec.msgpack.Decoder(tuple[str, Configuration]).decode
 _decode_reason = msgspec.msgpack.Decoder(str).decode
 _decode_relocated = msgspec.msgpack.Decoder(tuple[int, tuple[Entry, ...]]).decode
 _decode_clocks = msgspec.msgpack.Decoder(tuple[tuple[ShardId, int], ...]).decode
+_decode_marks = msgspec.msgpack.Decoder(MarksRecord).decode
 _decode_inventory = msgspec.msgpack.Decoder(Inventory).decode
 
 
@@ -200,6 +214,8 @@ def encode(record: Record) -> Coded:
             return RELOCATED, shard, incarnation, first.term, first.index, _encode((origin, entries))
         case ClockRecord(clocks):
             return CLOCK, 0, 0, 0, 0, _encode(clocks)
+        case MarksRecord():
+            return MARKS, 0, 0, 0, 0, _encode(record)
         case Inventory():
             return INVENTORY, 0, 0, 0, 0, _encode(record)
 
@@ -235,6 +251,8 @@ def decode(
                 return ClockRecord(_decode_clocks(payload))
             case 10:
                 return _decode_inventory(payload)
+            case 11:
+                return _decode_marks(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise Corrupt(f"record of type {KIND_NAMES[kind]} makes no sense: {error}") from error
     raise Corrupt(f"record of unknown type {kind}: was it written by a newer version?")

@@ -22,6 +22,7 @@ from kvstore.core.wal.record import (
     ENTRIES,
     INVENTORY,
     KIND_NAMES,
+    MARKS,
     RELOCATED,
     ClockRecord,
     Entries,
@@ -29,6 +30,7 @@ from kvstore.core.wal.record import (
     Inventory,
     InventoryLine,
     Key,
+    MarksRecord,
     Quarantined,
     Relocated,
     ReplicaRecord,
@@ -84,6 +86,8 @@ class Recovered:
     has_just_lost_track: bool = False
     """Whether this replay has found new damage that may have erased whole replicas from the log. Damage is
     new if the log has not been opened for writing since it happened."""
+    marks: MarksRecord | None = None
+    """None if there is no such record, or if damage may have erased a newer one."""
 
 
 @dataclass(slots=True)
@@ -284,6 +288,7 @@ class Replay:
         self.damage.append(what)
         self._is_first_batch = False
         self._may_miss_replicas = True
+        self.index.marks = None
         for key, replica in self.index.replicas.items():
             if not replica.is_destroyed:
                 self._replayed[key].suspicion = what
@@ -308,7 +313,7 @@ class Replay:
             record = record_of(row, payload)
             if isinstance(record, Inventory):
                 self._compare(record)
-            elif isinstance(record, ClockRecord):
+            elif isinstance(record, ClockRecord | MarksRecord):
                 self.index.note(record, 0, 0, place)
             else:
                 self._apply(record, row, place)
@@ -345,7 +350,8 @@ class Replay:
             where = f"segment {place.segment} at {place.offset}"
             if kind == INVENTORY and self._is_first_batch:
                 self.damaged(f"{where}: the first inventory is damaged")
-            elif kind in (INVENTORY, CLOCK):
+            elif kind in (INVENTORY, CLOCK, MARKS):
+                self.index.marks = None if kind == MARKS else self.index.marks
                 self.damage.append(f"{where}: {KIND_NAMES[kind]} record is damaged, no replica is")
             else:
                 self.damage.append(what := _damaged_record(row, place))
@@ -453,6 +459,7 @@ class Replay:
             is_new=False,
             oldest_segment=self._oldest_segment,
             has_just_lost_track=self._may_miss_replicas,
+            marks=self.index.marks,
         )
 
     def _finish(self, key: Key, replica: ReplicaIndex) -> RecoveredReplica:

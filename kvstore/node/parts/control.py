@@ -81,7 +81,15 @@ class Control:
             replicas.child_creator.lacks_child,
             lambda: disk.maintenance.free_bytes,
         )
-        self.recovery = Recovery(cluster_map, host, router, records, copies, lambda: replicas.opening.done_at)
+        self.recovery = Recovery(
+            cluster_map,
+            host,
+            router,
+            records,
+            copies,
+            lambda: replicas.opening.done_at,
+            replicas.rejoining.await_none_of,
+        )
 
     def start(self, level: int) -> None:
         """Call this once the node hosts its replicas, with the feature level that it has saved."""

@@ -9,6 +9,7 @@ import msgspec
 
 from kvstore.core.wal import Recovered
 from kvstore.core.wire.boot_messages import ShardPlan
+from kvstore.files import join
 from kvstore.node.disk.tablets import is_of_meta_shard
 from kvstore.node.features import SERVED_KEY
 from kvstore.node.health import PUT_ASIDE, Check, warning
@@ -26,6 +27,8 @@ from kvstore.node.repair.doubts import DoubtsFile
 from kvstore.node.repair.quarantine import Quarantine
 from kvstore.node.repair.writing import TabletWriter
 from kvstore.node.replication.replica import Replica
+from kvstore.node.rollback.marks import Marks
+from kvstore.node.rollback.rejoining import Rejoining
 from kvstore.node.settings_of import store_limits
 from kvstore.node.snapshots.contradictions import Contradictions
 from kvstore.node.snapshots.disputes import DisputedSnapshots
@@ -64,6 +67,7 @@ class Replicas:
         host, router, shard_map = replication.host, replication.router, replication.router.shard_map
         self._resources = resources
         self._host = host
+        self._hooks = hooks
         self._sealed_count = replication.sealed_count
         self.overflows = Overflows(runtime.now)
 
@@ -75,6 +79,8 @@ class Replicas:
         self.aside = Aside(runtime, files, data, tablets, self.writer)
 
         # Opening, filling and destroying.
+        marks = Marks(host, recovered, files.place(join(data, "wal")), replication.heartbeats.silence_s)
+        self.rejoining = Rejoining(host, cluster_map, marks, files, data)
         self.opening = Opening(
             host,
             router,
@@ -86,7 +92,7 @@ class Replicas:
             replication.sealed_count,
             self._machine,
             resources.process.observe,
-            hooks.on_open,
+            self._on_open,
             self._on_seal,
         )
         self.readiness = ReplicaReadiness(config, replication, self.opening)
@@ -154,6 +160,7 @@ class Replicas:
         self.splits.close()
 
     def checks(self) -> Iterator[Check]:
+        yield from self.rejoining.checks()
         yield from self.readiness.checks()
         # Only a warning, because requests for these shards go to other replicas.
         damage = (f"shard {shard}: {why}" for shard, why in self._host.damaged.items())
@@ -173,6 +180,10 @@ class Replicas:
             has_served=lambda: SERVED_KEY in self._resources.cluster_map.milestones,
             on_overflow=self.overflows.note,
         )
+
+    def _on_open(self, replica: Replica, is_copy: bool) -> None:
+        self.rejoining.adopt(replica)
+        self._hooks.on_open(replica, is_copy)
 
     def _on_seal(self, shard: ShardId) -> None:
         self._sealed_count.on_seal(shard)

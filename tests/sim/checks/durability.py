@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from kvstore.core.raft.messages import AppendReply, Message, Ready, VoteReply, VoteRequest
 from kvstore.core.wal import Record
 from kvstore.node.replication.replica import Replica
-from kvstore.types import LogIndex, ReplicaId, ShardId, Term
+from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, machine_of, node_of
 
 if TYPE_CHECKING:
     from tests.sim.world.cluster import Process
@@ -57,6 +57,12 @@ class Durability:
         host._post_raft = posted  # type: ignore[method-assign]
         host._records = recorded  # type: ignore[method-assign]
         process.before_add.append(self._check)
+
+    def excuse(self, machine: NodeId) -> None:
+        """The machine's disk was set back, so its replicas have forgotten."""
+        for known in (self._votes, self._ends, self._acknowledged):
+            for key in [key for key in known if machine_of(node_of(key[1])) == machine]:
+                del known[key]
 
     def _note(self, replica: Replica, message: Message) -> None:
         key = (replica.shard, replica.me)

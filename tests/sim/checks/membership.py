@@ -41,6 +41,10 @@ class Membership:
         """The nodes that have had a replica of a shard, also a quarantined one."""
         self._ended: set[tuple[ShardId, ReplicaId]] = set()
 
+    def excuse(self, machine: NodeId) -> None:
+        """The machine's disk was set back, so the replicas that it had destroyed may return."""
+        self._ended = {key for key in self._ended if machine_of(node_of(key[1])) != machine}
+
     def look(self, process: Process, replica: Replica) -> None:
         """Check the configuration of a replica. Raises InvariantViolated."""
         machine, core = replica.machine, replica.core

@@ -3,6 +3,7 @@
     python -m tests.sim --cores --seeds 1-20
 
 The last machine also loses the directories of cores, and if it is the fourth, it is drained, removed or lost.
+In a third of the seeds, whole machines are set back to older disks instead (`faults/rollbacks.py`).
 The verdict is that of any other seed (`scenario.py`), and every machine must end with a node on each core.
 
 The nodes of a machine share a disk (`world/shared_disk.py`), and `world/supervisor.py` replaces the
@@ -23,6 +24,7 @@ from kvstore.types import NodeId, machine_of
 from tests.sim.checks.at_rest import unrest
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.crowd import Stage, gather
+from tests.sim.faults.rollbacks import Rollbacks
 from tests.sim.runs.cluster_changes import ClusterChanges
 from tests.sim.runs.growth import quick
 from tests.sim.runs.scenario import CHANGES_S, Scenario
@@ -57,6 +59,8 @@ class WithCores(Scenario):
             self._last.count = self.rng.randint(1, 3)
         self._orders: list[tuple[str, str]] = []
         """The operator's requests, of which the first is repeated until it is accepted."""
+        self._rollbacks = Rollbacks(self, self._cut_power)
+        self._rolls_back = self.aim.faults == FAULTS and Random(f"{seed}/rolls back").random() < 1 / 3
 
     def _make_cluster(self) -> SimCluster:
         count = self.aim.nodes or self.rng.choice((1, 3, 3, 4, 4))
@@ -72,7 +76,14 @@ class WithCores(Scenario):
 
     def _start(self, name: NodeId) -> None:
         # Not at once, because the caller may be iterating over the nodes, which a supervisor changes.
-        self.world.after(0.0, self._machines[machine_of(name)].start)
+        self.world.after(0.0, self._start_machine, machine_of(name))
+
+    def _start_machine(self, name: NodeId) -> None:
+        if name not in self._rollbacks.held:
+            self._machines[name].start()
+
+    def _cut_power(self, name: NodeId) -> None:
+        self._machines[name].files.crash(self.rng)
 
     def _on_exit(self, process: Process, error: BaseException) -> None:
         if isinstance(error, Removed):
@@ -87,6 +98,11 @@ class WithCores(Scenario):
     # ---- changes ---------------------------------------------------------------------------------
 
     def _run_with_faults(self) -> None:
+        if self._rolls_back:
+            self._rollbacks.begin()
+            super()._run_with_faults()
+            self._rollbacks.finish()
+            return
         self._change()
         self._send_orders()
         if len(self._machines) > 3:

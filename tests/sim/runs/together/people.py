@@ -16,6 +16,7 @@ from tests.sim.clients.redis_clients import RegisterClient
 from tests.sim.clients.stale_clients import StaleClient
 from tests.sim.runs.together.part import Part
 from tests.sim.runs.together.work import verify
+from tests.sim.world.disk_images import Image
 
 
 class Clients(Part):
@@ -57,7 +58,8 @@ class Queues(Clients):
 
 
 class Stop(Part):
-    """Stops any node that `can-stop` allows, also while another is stopped."""
+    """Stops any node that `can-stop` allows, also while another is stopped. Half of them start again from
+    a copy of their files, for which no peer vouches."""
 
     begins = (0.1, 0.25, 0.4)
     _stopped_count = 0
@@ -81,6 +83,8 @@ class Stop(Part):
         self.site.goes_on(self.rng.choice((0.5, 5.0, 8.0)))
         self.site.wait_for(lambda: not self.harm.failing)
         self._stopped_count -= 1
+        if self.rng.random() < 0.5:
+            Image(self.cluster, name).put_back(as_new_files=True)
         self.cluster.start(name)
 
     def is_active(self) -> bool:

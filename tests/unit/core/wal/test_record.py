@@ -13,6 +13,7 @@ from kvstore.core.wal.record import (
     HardStateRecord,
     Inventory,
     InventoryLine,
+    MarksRecord,
     Quarantined,
     Record,
     Relocated,
@@ -24,7 +25,7 @@ from kvstore.core.wal.record import (
     encode,
 )
 from kvstore.errors import Corrupt
-from kvstore.types import ReplicaId
+from kvstore.types import Mark, ReplicaId
 
 U32 = st.integers(0, 2**32 - 1)
 U64 = st.integers(0, 2**64 - 1)
@@ -35,6 +36,7 @@ ENTRIES = st.lists(
     st.builds(Entry, U64, U64, st.integers(0, 2), st.binary(max_size=50)), min_size=1, max_size=4
 )
 ENTRY_TUPLES = ENTRIES.map(tuple)
+MARKS = st.builds(Mark, U64, U64)
 RECORDS = st.one_of(
     st.builds(Entries, U32, U32, ENTRY_TUPLES),
     st.builds(HardStateRecord, U32, U32, U64, st.none() | TEXT.map(ReplicaId), U64),
@@ -45,6 +47,7 @@ RECORDS = st.one_of(
     st.builds(Quarantined, U32, U32, TEXT),
     st.builds(Relocated, U32, U32, U64, ENTRY_TUPLES),
     st.builds(ClockRecord, st.lists(st.tuples(U32, U64), max_size=3).map(tuple)),
+    st.builds(MarksRecord, MARKS, TEXT, st.dictionaries(TEXT, MARKS, max_size=3), REPLICAS),
     st.builds(
         Inventory,
         U64,
@@ -63,8 +66,8 @@ def test_record_decodes_to_what_was_encoded(record: Record) -> None:
 
 
 def test_every_record_type_has_a_code_of_its_own_and_a_name() -> None:
-    assert sorted(KIND_NAMES) == list(range(1, 11))
-    assert len(set(KIND_NAMES.values())) == 10
+    assert sorted(KIND_NAMES) == list(range(1, 12))
+    assert len(set(KIND_NAMES.values())) == 11
 
 
 def test_record_of_an_unknown_type_is_refused_and_names_the_release_that_may_have_written_it() -> None:

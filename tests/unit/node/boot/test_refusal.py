@@ -26,9 +26,7 @@ def test_the_mark_outlasts_a_power_cut_until_it_is_deleted(seed: int) -> None:
     files = used_disk()
     assert "/data/refused keeps" in refusal.remember(files, "/data")
     files.crash(Random(seed))
-    with pytest.raises(
-        DirectoryRefused, match=r"or replace the node.*only if the other process never served"
-    ):
+    with pytest.raises(DirectoryRefused, match=r"or replace the node.*kvctl node vouch /data --yes"):
         refusal.check(files, "/data", N1)
     files.remove("/data/refused")
     refusal.check(files, "/data", N1)

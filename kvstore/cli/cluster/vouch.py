@@ -1,0 +1,92 @@
+"""`kvctl node vouch`: the operator's word that a data directory may take part in Raft as it is."""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+import click
+
+from kvstore.cli.command import Command
+from kvstore.cli.failures import Failure
+from kvstore.cli.global_settings import Settings
+from kvstore.errors import Fatal
+from kvstore.files import Locked, OsFiles, explained, join
+
+ANSWER_S: Final = 5.0
+"""A running node that waits takes the operator's word within this time."""
+POLL_S: Final = 0.1
+
+
+@click.command(cls=Command, short_help="Let a node vote that waits, or was refused as a copy.")
+@click.argument("directory", metavar="DIR", type=click.Path(exists=True, file_okay=False))
+@click.option("--yes", "is_sure", is_flag=True, help="Vouch; without it, only show for which nodes.")
+def vouch(settings: Settings, directory: str, is_sure: bool) -> None:
+    """Vouch for the data directory DIR, so that its node votes although its peers cannot tell whether it is
+    an older copy, or know that it is one. If it is, acknowledged writes can be lost: starting the node that
+    it waits for, or replacing it, is safer.
+
+    Run this on the node's machine. The node may be running or stopped, and no other node is contacted or
+    removed. The word counts once, and for all cores of the machine.
+
+    \b
+    Examples:
+      kvctl node vouch /var/lib/kvstore/n3
+      kvctl node vouch /var/lib/kvstore/n3 --yes
+    """
+    files = OsFiles()
+    try:
+        nodes = _nodes_in(files, directory)
+        states = _vouch(files, list(nodes)) if is_sure else dict.fromkeys(nodes, "unchanged")
+    except OSError as error:
+        raise Failure(explained(error)) from error
+    except Fatal as error:
+        raise Failure(str(error)) from error
+    rows = [{"node": node, "directory": path, "state": states[path]} for path, node in nodes.items()]
+    settings.show_rows("nodes", rows, ("node", "directory", "state"))
+    if not is_sure:
+        settings.hint("nothing is changed yet: add --yes")
+
+
+def _nodes_in(files: OsFiles, directory: str) -> dict[str, str]:
+    """The data directories of the machine's nodes, each with its node's id."""
+    from kvstore.node.boot.identity import FILE, decode_identity, refuse_removed
+    from kvstore.node.cores.directories import directory_of, extra_cores
+
+    if not files.exists(join(directory, FILE)):
+        raise Failure(f"{directory} is not a node's data directory: it has no file {FILE!r}")
+    paths = [directory_of(directory, core) for core in (1, *extra_cores(files, directory))]
+    found = {path: join(path, FILE) for path in paths if files.exists(join(path, FILE))}
+    identities = {path: decode_identity(files.read(file), file) for path, file in found.items()}
+    refuse_removed(identities[directory], directory)
+    return {path: identity.node for path, identity in identities.items() if identity.is_member}
+
+
+def _vouch(files: OsFiles, paths: list[str]) -> dict[str, str]:
+    """Returns the state of each directory. A running node that does not wait must not keep the word, or it
+    would count for a later start."""
+    from kvstore.node.rollback import vouched
+
+    for path in paths:
+        vouched.give(files, path)
+    running, until = [path for path in paths if _is_running(files, path)], time.monotonic() + ANSWER_S
+    while any(vouched.is_given(files, path) for path in running) and time.monotonic() < until:
+        time.sleep(POLL_S)
+    states = dict.fromkeys(paths, "votes at its next start") | dict.fromkeys(running, "votes")
+    for path in running:
+        if vouched.is_given(files, path):
+            vouched.take_back(files, path)
+            states[path] = "did not wait"
+    return states
+
+
+def _is_running(files: OsFiles, path: str) -> bool:
+    from kvstore.node.boot.identity import LOCK
+
+    if not files.exists(join(path, LOCK)):
+        return False
+    try:
+        files.lock(join(path, LOCK)).release()
+    except Locked:
+        return True
+    return False

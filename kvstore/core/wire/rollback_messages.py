@@ -1,0 +1,44 @@
+"""The messages by which nodes find out whether a data directory is an older copy (`node/rollback/`)."""
+
+import msgspec
+
+from kvstore.core.raft.messages import Configuration
+from kvstore.core.wire.link_messages import Name
+from kvstore.types import LogIndex, Mark, ReplicaId, ShardId, Term
+
+
+class Marks(msgspec.Struct, frozen=True, array_like=True, tag=180):
+    """Sent on each new link, and whenever the sender's mark has risen."""
+
+    mine: Mark | None
+    """None until the mark has risen in this process. Otherwise a peer could vouch for a waiting node by
+    that node's own word."""
+    yours: Mark
+
+
+class LogEndsRequest(msgspec.Struct, frozen=True, array_like=True, tag=181):
+    id: int
+    """The same in all requests of one process. Only an answer from after its start counts."""
+    mark: Mark
+
+
+class LogEnd(msgspec.Struct, frozen=True, array_like=True):
+    """The state of one of the sender's voters."""
+
+    shard: ShardId
+    replica: ReplicaId
+    yours: ReplicaId
+    """The member of this voter's configuration that is on the asking node."""
+    term: Term
+    last_term: Term
+    last_index: LogIndex
+    leads: Configuration | None
+    """The voter's configuration, if it is the leader."""
+
+
+class LogEndsReply(msgspec.Struct, frozen=True, array_like=True, tag=182):
+    id: int
+    yours: Mark
+    ends: tuple[LogEnd, ...]
+    gone: tuple[Name, ...]
+    """The nodes that need not be awaited: removed ones, dead ones and older copies."""

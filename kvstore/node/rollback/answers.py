@@ -1,0 +1,81 @@
+"""What the peers have told a started node about their logs, and what follows for each of its replicas.
+
+The node may have forgotten an entry that it had acknowledged. If that entry counts as committed, another
+voter has it too. So a replica that has heard the other voters is safe if it adopts their term, and votes for
+no log that ends before theirs: its *floor*.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from msgspec.structs import replace
+
+from kvstore.core.raft import Core
+from kvstore.core.raft.quorum import has_quorum
+from kvstore.core.wire.rollback_messages import LogEnd
+from kvstore.types import LogIndex, NodeId, ShardId, Term, node_of
+
+Floor = tuple[Term, LogIndex]
+NO_FLOOR: Floor = (Term(0), LogIndex(0))
+
+
+class Answers:
+    def __init__(self) -> None:
+        self._ends: dict[NodeId, dict[ShardId, LogEnd]] = {}
+        self._holders: dict[ShardId, set[NodeId]] = {}
+        """For each shard, the nodes that have named it in some answer."""
+
+    def add(self, node: NodeId, ends: Iterable[LogEnd]) -> None:
+        """Replace the node's answer. Each answer since the start covers all that was forgotten, so the
+        earliest end is kept. A later one would keep a busy shard's floor out of reach."""
+        before = self._ends.get(node, {})
+        self._ends[node] = {end.shard: _earliest(end, before.get(end.shard, end)) for end in ends}
+        for shard in self._ends[node]:
+            self._holders.setdefault(shard, set()).add(node)
+
+    def drop(self, node: NodeId) -> None:
+        self._ends.pop(node, None)
+
+    def awaited(self, shard: ShardId, core: Core) -> set[NodeId]:
+        """The nodes that must still answer before the replica may take part, unless somebody vouches."""
+        if self._has_serving_majority(shard, core):
+            return set()
+        voters = (*core.configuration.voters, *core.configuration.outgoing)
+        return set(map(node_of, voters)) - {node_of(core.me)} - self._ends.keys()
+
+    def _has_serving_majority(self, shard: ShardId, core: Core) -> bool:
+        """Whether a leader and a majority of its voters have answered, and none knows of a later term. Such a
+        leader has every committed entry, and is the only one that can still count a forgotten reply."""
+        ends, term = self._ends_for(shard, core).values(), self.term(shard, core)
+        voters = [end.replica for end in ends]
+        return any(end.leads and end.term == term and has_quorum(end.leads, voters) for end in ends)
+
+    def term(self, shard: ShardId, core: Core) -> Term:
+        return max((end.term for end in self._ends_for(shard, core).values()), default=Term(0))
+
+    def floors(self, shard: ShardId, core: Core) -> dict[NodeId, Floor]:
+        """Where the log of each other voter ends."""
+        return {node: _end_of(end) for node, end in self._ends_for(shard, core).items()}
+
+    def _ends_for(self, shard: ShardId, core: Core) -> dict[NodeId, LogEnd]:
+        """Leaves out the voters that do not know this replica, such as those from before a recovery."""
+        ends = {node: self._ends.get(node, {}).get(shard) for node in self._holders.get(shard, ())}
+        return {node: end for node, end in ends.items() if end is not None and end.yours == core.me}
+
+
+def floor_of(floors: dict[NodeId, Floor], vouchers: Collection[NodeId]) -> Floor:
+    """The highest of `floors`. With `vouchers`, the lowest of theirs: each of them would have sufficed."""
+    if vouchers:
+        return min(floors.get(node, NO_FLOOR) for node in vouchers)
+    return max(floors.values(), default=NO_FLOOR)
+
+
+def _end_of(end: LogEnd) -> Floor:
+    return end.last_term, end.last_index
+
+
+def _earliest(new: LogEnd, old: LogEnd) -> LogEnd:
+    if (old.replica, old.yours) != (new.replica, new.yours) or _end_of(new) <= _end_of(old):
+        return new
+    return replace(new, last_term=old.last_term, last_index=old.last_index)

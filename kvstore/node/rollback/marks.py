@@ -1,0 +1,134 @@
+"""This node's *mark*, and the marks that it has heard of its peers.
+
+A mark is a number that rises while its node takes part in Raft. It is in the node's log before any peer hears
+it. So what a peer remembers says something about the directory with which a node has started:
+
+| the peer's number is | the directory |
+|---|---|
+| higher | is an older copy |
+| at most `SLACK` lower | reaches as far as that peer saw the node run: the peer vouches for it |
+| still lower | went on without that peer, for a time that the peer cannot know |
+
+Only marks of one *lineage* are compared. A node begins a new lineage if damage has erased its mark, or if an
+operator vouches for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+from typing import Final
+
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wal import MarksRecord, Recovered
+from kvstore.core.wire import rollback_messages as messages
+from kvstore.node.replication.host import Host
+from kvstore.types import Mark, NodeId, machine_of
+
+PERIOD_S: Final = 0.5
+"""A mark rises at most once in this time, and the peers' marks are logged as often."""
+SLACK: Final = 4
+"""Nodes that fail within so many periods of each other vouch for each other."""
+TORN: Final = 1
+"""A mark may be so much too low without a rollback: bit rot in the log's last batch passes for a torn
+write."""
+FIRST: Final = Mark(0, 0)
+
+
+def is_older(mark: Mark, heard: Mark) -> bool:
+    """Whether a directory with `mark` is an older copy of one from which a peer has heard `heard`."""
+    return mark.lineage == heard.lineage and mark.number + TORN < heard.number
+
+
+class Marks:
+    """`place` is `Files.place` of the log. `silence_s` is the time since a peer's last heartbeat."""
+
+    def __init__(
+        self, host: Host, recovered: Recovered, place: str, silence_s: Callable[[NodeId], float]
+    ) -> None:
+        self._host = host
+        self._place = place
+        self._silence_s = silence_s
+        self._logged = recovered.marks or MarksRecord(FIRST, place, {}, ())
+        self.own = self._logged.own
+        self._at_start = self.own if self._logged.place == place else None
+        """None if no peer can vouch: the files are new ones, or the last process had not caught up."""
+        if recovered.marks is None and (recovered.damage or recovered.has_lost_track):
+            self.begin_lineage()
+        self._heard = dict(self._logged.heard)
+        self.gone = set(self._logged.gone)
+        """The peers that are older copies, or were named dead, and have not taken part since."""
+        self._has_risen = False
+        self._is_logging = False
+        self._company: set[NodeId] = set()
+        self._progress = 0
+        self._rises_owed = 0
+
+    def begin_lineage(self) -> None:
+        self.own, self._at_start = Mark(self._host.runtime.rng.getrandbits(62) + 1, 0), None
+
+    @property
+    def is_logged(self) -> bool:
+        return self._logged.own == self.own
+
+    def of(self, node: NodeId) -> Mark:
+        return self._heard.get(node, FIRST)
+
+    def vouches(self, node: NodeId, heard: Mark) -> bool:
+        """Whether a peer that remembers `heard` saw the end of this directory's last process. The other nodes
+        of this machine do not count, because they share its disk."""
+        start = self._at_start
+        if start is None or start.lineage != heard.lineage or machine_of(node) == machine_of(self._host.me):
+            return False
+        return 0 <= start.number - heard.number <= SLACK
+
+    def hear(self, node: NodeId, mark: Mark) -> None:
+        """Note the mark of a peer that takes part in Raft."""
+        heard = self.of(node)
+        if not is_older(mark, heard):
+            self._heard[node] = max(mark, heard) if mark.lineage == heard.lineage else mark
+            self.gone.discard(node)
+
+    def tell(self, node: NodeId) -> None:
+        mine = self._logged.own if self._has_risen else None
+        self._host.post(node, Lane.CONTROL, messages.Marks(mine, self.of(node)))
+
+    def advance(self, *, takes_part: bool, is_proven: bool) -> None:
+        """Call this every `PERIOD_S`. `is_proven` says that the directory is known to be no older copy, or
+        has caught up with all that it may have forgotten."""
+        if self._is_logging:
+            return
+        rises = takes_part and self._is_rise_due()
+        own = self.own._replace(number=self.own.number + rises)
+        place = self._place if is_proven else "" if takes_part else self._logged.place
+        record = MarksRecord(own, place, dict(sorted(self._heard.items())), tuple(sorted(self.gone)))
+        if record != self._logged:
+            self._is_logging = True
+            self._host.persist([record], then=lambda: self._on_logged(record, rises))
+
+    def _is_rise_due(self) -> bool:
+        """The mark rises with the replicas' logs. After a peer has come or gone it rises beyond the slack
+        even while they are idle, so that an absent peer cannot vouch for a later copy. A node that is alone
+        acknowledges nothing, and keeps the mark that its last peer has heard."""
+        company, progress = self._other_machines_heard(), self._progress_of_logs()
+        if company != self._company:
+            self._company, self._rises_owed = set(company), SLACK + 1
+        if not company or not (self._rises_owed or progress != self._progress):
+            return False
+        self._rises_owed, self._progress = max(0, self._rises_owed - 1), progress
+        return True
+
+    def _other_machines_heard(self) -> Collection[NodeId]:
+        host = self._host
+        linked = filter(host.transport.is_connected, host.peers)
+        others = (node for node in linked if machine_of(node) != machine_of(host.me))
+        return {node for node in others if self._silence_s(node) < host.settings.lapse_s}
+
+    def _progress_of_logs(self) -> int:
+        return sum(each.core.term + each.core.last_index for each in self._host.replicas.values())
+
+    def _on_logged(self, record: MarksRecord, has_risen: bool) -> None:
+        self._logged, self._is_logging = record, False
+        if has_risen and record.own.lineage == self.own.lineage:
+            self.own, self._has_risen = record.own, True
+            for node in self._host.peers:
+                self.tell(node)

@@ -1,0 +1,249 @@
+"""Lets the replicas of a started node take part in Raft again, once that is safe even for an older copy.
+
+After a start each replica *waits*: it ignores Raft's messages, and does not campaign. The node asks its peers
+where their logs end, and which mark they remember of it. The wait ends when
+
+- a peer or the operator vouches for the directory (`marks.py`, `vouched.py`), or
+- enough of the shard's other voters have answered (`answers.py`).
+
+If a peer proves the directory to be an older copy, the node stops, and the directory is refused from then on.
+"""
+
+from __future__ import annotations
+
+import logging
+import shlex
+from collections.abc import Collection, Iterator
+from typing import Final
+
+from kvstore import levels
+from kvstore.base.runtime.promises import warn_on_error
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.wire import rollback_messages as messages
+from kvstore.errors import Fatal
+from kvstore.files import Files
+from kvstore.node.boot import refusal
+from kvstore.node.health import VOUCHED, Check
+from kvstore.node.meta.cluster_map import ClusterMap
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.node.rollback import vouched
+from kvstore.node.rollback.answers import Answers, floor_of
+from kvstore.node.rollback.marks import PERIOD_S, Marks, is_older
+from kvstore.types import Mark, NodeId, node_of
+
+log = logging.getLogger(__name__)
+
+ASK_S: Final = 0.1
+"""How often a node with a waiting replica repeats its question."""
+PATIENCE_S: Final = 3.0
+"""For so long after a peer has vouched, all answers count for the floors, so that the best log wins the
+election. Then only that peer's answer does, because the voter with the best log may have died meanwhile."""
+
+_warn_if_kept = warn_on_error(log, f"the file {vouched.FILE} could not be removed")
+
+
+class OlderCopy(Fatal):
+    """A peer has heard more from this node than its data directory holds."""
+
+
+class Rejoining:
+    def __init__(self, host: Host, cluster_map: ClusterMap, marks: Marks, files: Files, data: str) -> None:
+        self._host = host
+        self._map = cluster_map
+        self._marks = marks
+        self._files = files
+        self._data = data
+        self._id = host.runtime.rng.getrandbits(48)
+        self._answers = Answers()
+        self._vouchers: set[NodeId] = set()
+        """The peers that vouch for the directory. This node's own id stands for the operator."""
+        self._patient_until = 0.0
+        self._gone: dict[NodeId, Collection[NodeId]] = {}
+        """What each peer has last said in `LogEndsReply.gone`."""
+        self._is_started = False
+        self._is_settled = False
+        """Each replica takes part and has reached its floor, or did so once."""
+        self._takes_part = False
+        self._is_older = False
+        self._is_word_pending = False
+        """The operator has vouched, and the new lineage is not in the log yet."""
+        host.register(
+            {
+                messages.Marks: self._on_marks,
+                messages.LogEndsRequest: self._on_request,
+                messages.LogEndsReply: self._on_reply,
+            }
+        )
+
+    def start(self) -> None:
+        """Call this in the event in which the replicas are opened, once the saved feature level is known."""
+        self._is_started = True
+        self._is_settled = self._takes_part = not self._host.features.has(levels.MARKS)
+        for replica in self._host.replicas.values():
+            replica.core.is_waiting = not self._is_settled
+        self._hear_operator()
+        self._ask()
+        self._advance()
+
+    def adopt(self, replica: Replica) -> None:
+        """Call this with each replica that is hosted. A forgotten split creates the same children again."""
+        if self._is_started and (not self._is_settled or self._answers.floors(replica.shard, replica.core)):
+            replica.core.is_waiting = True
+            self._review(replica)
+
+    def greet(self, node: NodeId) -> None:
+        if self._is_started and self._host.features.has(levels.MARKS):
+            self._marks.tell(node)
+
+    def await_none_of(self, dead: Collection[NodeId]) -> None:
+        """The operator says that these nodes are lost for good. Waiting peers learn it from our answers."""
+        self._marks.gone.update(dead)
+
+    def checks(self) -> Iterator[Check]:
+        if awaited := sorted(
+            {node for each in self._host.replicas.values() for node in self._blockers(each)}
+        ):
+            names = ", ".join(awaited)
+            yield Check(
+                VOUCHED,
+                False,
+                f"waits for {names}, because its data directory may be an older copy. Start {names}. If that "
+                f"is impossible, run on its machine: kvctl node vouch {shlex.quote(self._data)} --yes",
+            )
+
+    def _blockers(self, replica: Replica) -> Collection[NodeId]:
+        """The nodes for whose answer the replica waits, or for whose log it keeps its vote."""
+        core = replica.core
+        if core.is_waiting:
+            return self._awaited(replica)
+        if core.leader is not None or not core.is_below_floor:
+            return ()
+        floors = self._answers.floors(replica.shard, core)
+        holders = [node for node, floor in floors.items() if floor >= core.floor]
+        return () if any(map(self._host.transport.is_connected, holders)) else holders
+
+    # ---- asking ----------------------------------------------------------------------------------
+
+    def _ask(self) -> None:
+        """The questions go on after a peer has vouched: one with a longer log may connect later."""
+        host = self._host
+        if host.is_stopped:
+            return
+        cores = [each.core for each in host.replicas.values()]
+        is_urgent = any(core.is_waiting for core in cores) or host.runtime.now() < self._patient_until
+        if is_urgent or not self._is_settled or any(core.is_below_floor for core in cores):
+            self._hear_operator()
+            self._review_all()
+            for node in host.peers if host.features.has(levels.MARKS) else ():
+                host.post(node, Lane.CONTROL, messages.LogEndsRequest(self._id, self._marks.own))
+        host.runtime.call_later(ASK_S if is_urgent else PERIOD_S, self._ask)
+
+    def _on_request(self, node: NodeId, request: messages.LogEndsRequest) -> None:
+        if not (self._is_started and self._host.features.has(levels.MARKS)):
+            return
+        heard = self._marks.of(node)
+        if is_older(request.mark, heard) and node not in self._marks.gone:
+            log.error("node %s has started with an older copy of its data directory", node)
+            self._marks.gone.add(node)
+        ends = tuple(end for each in self._host.replicas.values() for end in _ends_for(node, each))
+        reply = messages.LogEndsReply(request.id, heard, ends, tuple(sorted(self._known_gone())))
+        self._host.post(node, Lane.CONTROL, reply)
+
+    def _on_reply(self, node: NodeId, reply: messages.LogEndsReply) -> None:
+        if reply.id != self._id:
+            return
+        if is_older(self._marks.own, reply.yours):
+            self._stop(node, reply.yours)
+            return
+        if self._marks.vouches(node, reply.yours):
+            self._add_voucher(node)
+        self._answers.add(node, reply.ends)
+        self._gone[node] = reply.gone
+        self._review_all()
+
+    def _on_marks(self, node: NodeId, marks: messages.Marks) -> None:
+        if marks.mine is not None:
+            self._marks.hear(node, marks.mine)
+        if self._is_started and is_older(self._marks.own, marks.yours):
+            # A process that was frozen while its copy served must stop before it reads on. A waiting node
+            # stops at the peer's answer, because only its question tells the peer not to await it.
+            self._is_older = True
+            if self._takes_part:
+                self._stop(node, marks.yours)
+
+    def _stop(self, node: NodeId, heard: Mark) -> None:
+        found = (
+            f"data directory {self._data} is an older copy: it has mark {self._marks.own.number}, and {node} "
+            f"has heard {heard.number}. Start the newest copy, or replace the node"
+        )
+        self._host.fail(OlderCopy(f"{found}. {refusal.remember(self._files, self._data)}"))
+
+    # ---- deciding --------------------------------------------------------------------------------
+
+    def _review_all(self) -> None:
+        for node in self._all_gone():
+            self._answers.drop(node)
+        for replica in self._host.replicas.values():
+            self._review(replica)
+        cores = [each.core for each in self._host.replicas.values()]
+        self._takes_part |= not self._is_older and not (cores and all(core.is_waiting for core in cores))
+        self._is_settled |= not any(core.is_waiting or core.is_below_floor for core in cores)
+
+    def _review(self, replica: Replica) -> None:
+        shard, core = replica.shard, replica.core
+        is_patient = self._host.runtime.now() < self._patient_until
+        core.floor = floor_of(self._answers.floors(shard, core), () if is_patient else self._vouchers)
+        is_safe = self._is_settled or self._vouchers or not self._awaited(replica)
+        if core.is_waiting and is_safe and not self._is_older:
+            self._host.mark_dirty(replica)
+            core.end_wait(self._answers.term(shard, core))
+
+    def _awaited(self, replica: Replica) -> set[NodeId]:
+        return self._answers.awaited(replica.shard, replica.core) - self._all_gone()
+
+    def _known_gone(self) -> set[NodeId]:
+        return self._marks.gone.union(filter(self._map.has_removed, self._map.nodes))
+
+    def _all_gone(self) -> set[NodeId]:
+        return self._known_gone().union(*self._gone.values())
+
+    def _add_voucher(self, node: NodeId) -> None:
+        if not self._vouchers:
+            self._patient_until = self._host.runtime.now() + PATIENCE_S
+        self._vouchers.add(node)
+
+    def _hear_operator(self) -> None:
+        if self._host.me in self._vouchers or not vouched.is_given(self._files, self._data):
+            return
+        log.warning("an operator has vouched for data directory %s", self._data)
+        self._marks.begin_lineage()
+        self._add_voucher(self._host.me)
+        self._is_older, self._is_word_pending = False, True
+
+    # ---- the mark --------------------------------------------------------------------------------
+
+    def _advance(self) -> None:
+        if self._host.is_stopped:
+            return
+        self._host.runtime.call_later(PERIOD_S, self._advance)
+        has_marks = self._host.features.has(levels.MARKS)
+        if has_marks:
+            is_proven = self._is_settled or bool(self._vouchers)
+            self._marks.advance(takes_part=self._takes_part, is_proven=is_proven)
+        if self._is_word_pending and (self._marks.is_logged or not has_marks):
+            self._is_word_pending = False
+            files, data = self._files, self._data
+            self._host.runtime.in_thread(
+                lambda: vouched.take_back(files, data), _warn_if_kept, thread="files"
+            )
+
+
+def _ends_for(node: NodeId, replica: Replica) -> Iterator[messages.LogEnd]:
+    core = replica.core
+    leads = core.configuration if core.is_leader else None
+    for member in core.configuration.members():
+        if core.is_voter and node_of(member) == node:
+            yield messages.LogEnd(
+                replica.shard, core.me, member, core.term, core.log.last_term, core.last_index, leads
+            )

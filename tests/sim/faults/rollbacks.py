@@ -1,0 +1,175 @@
+"""Sets one machine at a time back to an older copy of its disk, where that is most likely to lose a write.
+
+A minority of the machines is away while the victim acknowledges writes with the rest. Then those lose power,
+and the victim's copy starts together with the minority. The rest returns later, or first only for a moment.
+
+The copy is either old and put back in place, so that only the peers' marks show it. Or it is so young that
+no mark shows it, and consists of new files. The history that no node can recognise, an image in place from
+the time at which a peer failed, is left out (decision 20 in docs/decisions).
+
+If the copy stops, an operator brings the newest disk back, or vouches for the copy in a healthy cluster.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from random import Random
+from typing import TYPE_CHECKING
+
+from kvstore.node.rollback import vouched
+from kvstore.node.rollback.rejoining import PATIENCE_S
+from kvstore.types import NodeId, machine_of
+from tests.sim.world.disk_images import Image, is_refused, nodes_of
+
+if TYPE_CHECKING:
+    from tests.sim.runs.scenario import Scenario
+
+Steps = Iterator[float]
+"""Yields the time to wait before each further step."""
+LOOK_S = 0.05
+AGE_S = 4.0
+"""After so long in a healthy cluster, every peer has logged a mark that shows an image to be old."""
+END_S = 90.0
+
+
+class Rollbacks:
+    """`stop` ends all processes of a machine by a power cut. The scenario must start none that is `held`."""
+
+    def __init__(self, scenario: Scenario, stop: Callable[[NodeId], None]) -> None:
+        self._scenario, self._stop = scenario, stop
+        self._cluster, self._world, self._faults = scenario.cluster, scenario.world, scenario.faults
+        self._rng = Random(f"{scenario.seed}/rollbacks")
+        self.held: set[NodeId] = set()
+        self.is_busy = False
+        """Whether a disk is set back, or about to be. No other disk may lose data meanwhile."""
+        self._weights = self._faults.weights
+
+    def begin(self) -> None:
+        self._weights = self._faults.weights
+        self._step(self._run(self._world.now + self._scenario.fault_s))
+
+    def finish(self) -> None:
+        if not self._world.run_while(lambda: self.is_busy, END_S, LOOK_S):
+            self._scenario.failures.append("the cluster does not get over a rollback")
+
+    def _step(self, steps: Steps) -> None:
+        if (wait_s := next(steps, None)) is not None:
+            self._world.after(wait_s, self._step, steps)
+
+    def _run(self, until: float) -> Steps:
+        while True:
+            yield self._rng.uniform(0.5, 4.0)
+            if self._world.now > until or len(self._machines()) < 3:
+                return
+            self.is_busy = True
+            yield from self._calm()
+            yield from self._roll_back()
+            self._faults.weights = self._weights
+            self.is_busy = False
+
+    def _roll_back(self) -> Steps:
+        rng, cluster = self._rng, self._cluster
+        victim, *others = rng.sample(self._machines(), len(self._machines()))
+        away, rest = others[: len(others) // 2], others[len(others) // 2 :]
+        is_young = rng.random() < 0.6
+        if is_young:
+            self._take_down(away)
+            yield from self._until(cluster.has_all_leaders, rng.choice((0.0, 4.0, 4.0)))
+            image = Image(cluster, victim)
+        else:
+            lives, image = self._lives(), Image(cluster, victim)
+            yield AGE_S
+            is_young = lives != self._lives() or not self._is_healthy()
+            self._take_down(away)
+        self._cluster.hurry(0.3)
+        yield rng.uniform(0.2, 0.9) if is_young else rng.uniform(0.5, 3.0)
+        if victim not in cluster.machines:
+            self._bring_up(away)
+            return
+        self._take_down([victim, *rest])
+        newest = Image(cluster, victim)
+        self._put_back(victim, image, as_new_files=is_young)
+        self._bring_up([victim, *away])
+        if rng.random() < 0.5:
+            self._bring_up(rest)
+            yield rng.uniform(0.3, 0.9)
+            self._take_down(rest)
+        yield rng.uniform(2.0, 4.0)
+        self._bring_up(rest)
+        yield 1.0
+        yield from self._mend(victim, newest)
+
+    def _mend(self, victim: NodeId, newest: Image) -> Steps:
+        cluster = self._cluster
+        while refused := [node for node in nodes_of(cluster, victim) if is_refused(cluster, node)]:
+            if self._rng.random() < 0.5 and self._others_serve(victim):
+                self._note("older copy vouched for", victim)
+                for machine in map(cluster.machines.__getitem__, refused):
+                    machine.files.heal()
+                    machine.files.on_step = machine.files.capacity_bytes = None
+                    vouched.give(machine.files, machine.data)
+                yield 1.0 + PATIENCE_S
+            elif self._rng.random() < 0.3:
+                self._take_down([victim])
+                self._put_back(victim, newest, as_new_files=True)
+                self._bring_up([victim])
+            yield 1.0
+        yield from self._calm()
+
+    def _put_back(self, victim: NodeId, image: Image, *, as_new_files: bool) -> None:
+        self._note("disk copied back" if as_new_files else "disk rolled back", victim)
+        image.put_back(as_new_files=as_new_files)
+        if self._scenario.durability is not None and self._scenario.invariants is not None:
+            self._scenario.invariants.membership.excuse(victim)
+            self._scenario.durability.excuse(victim)
+
+    def _calm(self) -> Steps:
+        """End the other faults, and wait until all is well. Transfers and moves go on."""
+        kept = {kind: weight for kind, weight in self._weights.items() if kind in ("transfer", "move")}
+        self._faults.weights = kept or {"transfer": 1}
+        self._faults._calm()
+        while not self._is_healthy():
+            for process in self._cluster.processes.values():
+                for shard in process.node.host.damaged:
+                    self._faults._ask_rebuild(shard, process.name)
+            yield 0.5
+
+    def _is_healthy(self) -> bool:
+        cluster = self._cluster
+        nodes = [process.node for process in cluster.processes.values()]
+        return (
+            cluster.processes.keys() == cluster.machines.keys()
+            and all(node.health.is_ready_itself() and not node.host.damaged for node in nodes)
+            and not any(each.core.is_below_floor for node in nodes for each in node.host.replicas.values())
+            and cluster.has_all_leaders()
+        )
+
+    def _others_serve(self, victim: NodeId) -> bool:
+        cluster = self._cluster
+        down = {machine_of(node) for node in cluster.machines.keys() - cluster.processes.keys()}
+        return down <= {victim} and cluster.has_all_leaders()
+
+    def _until(self, is_done: Callable[[], bool], limit_s: float) -> Steps:
+        until = self._world.now + limit_s
+        while not is_done() and self._world.now < until:
+            yield LOOK_S
+
+    def _take_down(self, machines: list[NodeId]) -> None:
+        self.held.update(machines)
+        for machine in machines:
+            self._stop(machine)
+
+    def _bring_up(self, machines: list[NodeId]) -> None:
+        self.held.difference_update(machines)
+        for machine in machines:
+            self._faults.start(machine)
+
+    def _machines(self) -> list[NodeId]:
+        return sorted({*map(machine_of, self._cluster.machines)})
+
+    def _lives(self) -> dict[NodeId, int]:
+        return {name: machine.lives for name, machine in self._cluster.machines.items()}
+
+    def _note(self, what: str, victim: NodeId) -> None:
+        self._faults.count(what)
+        self._world.note(f"{what}: {victim}")

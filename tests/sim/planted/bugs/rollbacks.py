@@ -1,0 +1,82 @@
+"""Bugs in keeping older copies of a disk out of Raft."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from unittest.mock import patch
+
+from kvstore.core.raft import Core
+from kvstore.node.rollback import answers, marks, rejoining
+from kvstore.node.rollback.answers import Answers
+from kvstore.node.rollback.marks import Marks
+from tests.sim.planted.plant import planted
+from tests.sim.runs.aim import Aim
+
+STORIES = "tests/sim/stories/repair/test_older_copies.py::"
+ROLLBACKS = Aim("rollback", faults=(), clients=("registers",), nodes=3)
+
+
+@planted(0, "a started node awaits no voter", aim=ROLLBACKS)
+def started_node_awaits_nobody() -> Iterator[None]:
+    with patch.object(Answers, "awaited", lambda *_: set()):
+        yield
+
+
+@planted(0, "a peer vouches for new files", aim=ROLLBACKS)
+def new_files_are_vouched_for() -> Iterator[None]:
+    init = Marks.__init__
+
+    def in_the_old_place(self, host, recovered, place, silence_s):
+        init(self, host, recovered, "anywhere", silence_s)
+
+    with patch.object(Marks, "__init__", in_the_old_place):
+        yield
+
+
+@planted(0, "marks never rise", aim=ROLLBACKS)
+def marks_never_rise() -> Iterator[None]:
+    with patch.object(Marks, "_is_rise_due", lambda self: False):
+        yield
+
+
+@planted(
+    0,
+    "a replica has no floor",
+    shown_by=STORIES + "test_a_copy_votes_for_no_log_that_ends_before_one_that_it_was_told_of",
+    sign="voted below its floor",
+)
+def replica_has_no_floor() -> Iterator[None]:
+    with patch.object(rejoining, "floor_of", lambda *_: answers.NO_FLOOR):
+        yield
+
+
+@planted(
+    0,
+    "a started replica may vote in the term that it adopts",
+    shown_by=STORIES + "test_a_copy_gives_no_second_vote_in_a_term",
+    sign="voted twice",
+)
+def forgotten_vote_is_given_again() -> Iterator[None]:
+    def with_a_free_vote(self, term):
+        self.is_waiting = False
+        self.become_follower(max(term, self.term), None)
+
+    with patch.object(Core, "end_wait", with_a_free_vote):
+        yield
+
+
+@planted(
+    0,
+    "a peer vouches however long ago it has heard the node",
+    shown_by=STORIES + "test_a_peer_that_left_an_idle_cluster_does_not_vouch_for_a_later_image",
+    sign="older copy has voted",
+)
+def absent_peer_vouches() -> Iterator[None]:
+    vouches = Marks.vouches
+
+    def without_a_bound(self, node, heard):
+        with patch.object(marks, "SLACK", 1 << 30):
+            return vouches(self, node, heard)
+
+    with patch.object(Marks, "vouches", without_a_bound):
+        yield

@@ -1,0 +1,318 @@
+"""An older copy of a data directory does not vote, and nodes that have merely crashed serve again."""
+
+import pytest
+
+from kvstore import levels
+from kvstore.core.raft.messages import VoteRequest
+from kvstore.core.wire import peer
+from kvstore.node.boot.identity import DirectoryRefused
+from kvstore.node.rollback import vouched
+from kvstore.node.rollback.rejoining import OlderCopy
+from kvstore.types import NodeId, ReplicaId, Term
+from tests.sim.stages.script import N1, N2, N3, SHARD, Script
+from tests.sim.world.cluster import DATA
+from tests.sim.world.disk_images import Image
+
+N4, N5 = NodeId("n4"), NodeId("n5")
+ELECTION_S = 3.0
+"""A start, the wait after it, and an election."""
+
+
+def serving(**how):
+    script = Script(**how)
+    script.start()
+    script.lead(N1)
+    live_on(script)
+    return script
+
+
+def live_on(script, via=N1):
+    for _ in range(8):
+        assert script.put(via, "k", "old").status in (200, 201)
+        script.run(0.5)
+
+
+def waits(script, name):
+    checks = script.process(name).node.health.readiness()
+    return next((each.detail for each in checks if each.name == "vouched" and not each.is_ok), "")
+
+
+def answer(script, name):
+    """The value, or None without an answer."""
+    response = script.get(name, "k")
+    return response.body.decode() if response.status == 200 else None
+
+
+def vouch(script, name):
+    vouched.give(script.cluster.machines[name].files, DATA)
+
+
+@pytest.mark.parametrize(
+    ("long_dead", "killed", "returning"),
+    [
+        ("", "n1 n2 n3", "n1 n2 n3"),
+        ("", "n1 n2 n3", "n2 n3"),
+        ("n3", "n2", "n2"),
+        ("n3", "n1 n2", "n1 n2"),
+        ("n2", "n1", "n2"),
+    ],
+)
+def test_a_majority_that_has_only_crashed_serves_again_as_soon_as_ever(long_dead, killed, returning):
+    script = serving()
+    script.cut_power(*long_dead.split())
+    live_on(script)
+    script.cut_power(*killed.split())
+    script.run(5.0)
+    script.restart(*returning.split())
+    script.run_until(script.cluster.has_all_leaders, ELECTION_S, "a leader")
+    assert answer(script, NodeId(returning.split()[0])) == "old"
+
+
+def n3_went_on_without_n2():
+    script = serving()
+    script.kill(N2)
+    live_on(script)
+    script.cut_power(N1, N3)
+    script.restart(N2, N3)
+    script.run(10.0)
+    return script
+
+
+def test_a_node_whose_end_no_running_peer_saw_waits_and_says_for_whom():
+    script = n3_went_on_without_n2()
+    assert not script.leader()
+    assert waits(script, N3).startswith("waits for n1, ")
+    assert waits(script, N3).endswith("kvctl node vouch /data --yes")
+    assert not waits(script, N2)
+    script.start(N1)
+    assert (answer(script, N3), waits(script, N3)) == ("old", "")
+
+
+def test_restarts_do_not_make_a_peer_vouch_by_the_waiting_nodes_own_word():
+    script = n3_went_on_without_n2()
+    script.kill(N3)
+    script.restart(N3)
+    script.run(10.0)
+    assert waits(script, N3)
+
+
+def test_the_operators_word_ends_the_wait_once_and_the_awaited_node_may_return():
+    script = n3_went_on_without_n2()
+    vouch(script, N3)
+    script.run_until(script.cluster.has_all_leaders, ELECTION_S, "a leader")
+    live_on(script, N3)
+    assert not vouched.is_given(script.cluster.machines[N3].files, DATA)
+    script.start(N1)
+    assert (answer(script, N1), script.exits) == ("old", [])
+    script.check()
+
+
+def test_a_recovery_ends_the_wait_for_the_dead():
+    script = n3_went_on_without_n2()
+    body = b'{"step":"take","dead":["n1"],"revision":1048576}'
+    assert script.ask(N2, "POST", "/v1/cluster/recover", body).status == 200
+    script.run_until(script.cluster.has_all_leaders, ELECTION_S, "a leader")
+    assert answer(script, N3) == "old"
+
+
+def rolled_back_after_a_write_that_n2_lacks():
+    script = serving()
+    image = Image(script.cluster, N3)
+    live_on(script)
+    script.kill(N2)
+    live_on(script)
+    assert script.put(N1, "k", "new").status == 200
+    script.cut_power(N1, N3)
+    image.put_back()
+    script.restart(N2, N3)
+    script.run(10.0)
+    return script
+
+
+def test_a_disk_that_is_rolled_back_in_place_stops_and_stays_refused():
+    script = rolled_back_after_a_write_that_n2_lacks()
+    assert answer(script, N2) is None, "the older copy has voted"
+    assert [(name, type(error)) for name, error in script.exits] == [(N3, OlderCopy)]
+    assert isinstance(script.try_to_start(N3), DirectoryRefused)
+
+
+def test_nobody_awaits_an_older_copy_even_after_the_restart_of_the_peer_that_found_it():
+    script = rolled_back_after_a_write_that_n2_lacks()
+    script.cut_power(N2)
+    script.start(N1, N2)
+    assert answer(script, N2) == "new"
+
+
+def test_an_older_copy_for_which_the_operator_vouches_offline_catches_up():
+    script = rolled_back_after_a_write_that_n2_lacks()
+    script.start(N1)
+    vouch(script, N3)
+    script.restart(N3)
+    script.run(5.0)
+    assert (script.value(N3, "k", "stale"), len(script.exits)) == ("new", 1)
+
+
+def copied_back_just_after_a_write_that_n2_lacks():
+    """No mark shows it, and n2 saw the end of the copy's last process."""
+    script = serving()
+    script.kill(N2)
+    image = Image(script.cluster, N3)
+    assert script.put(N1, "k", "new").status == 200
+    script.cut_power(N1, N3)
+    image.put_back(as_new_files=True)
+    script.restart(N2, N3)
+    return script
+
+
+def test_no_peer_vouches_for_new_files():
+    script = copied_back_just_after_a_write_that_n2_lacks()
+    assert answer(script, N2) is None, "the copy has voted"
+    script.start(N1)
+    assert (answer(script, N2), script.exits) == ("new", [])
+
+
+def test_a_copy_votes_for_no_log_that_ends_before_one_that_it_was_told_of():
+    script = copied_back_just_after_a_write_that_n2_lacks()
+    script.restart(N1)
+    script.run(0.5)
+    script.kill(N1)
+    assert answer(script, N2) is None, "the copy has voted below its floor"
+    assert waits(script, N3).startswith("waits for n1, ")
+    script.kill(N3)
+    script.restart(N3)
+    assert answer(script, N2) is None, "a restart has made the copy forget its floor"
+    script.start(N1)
+    assert answer(script, N2) == "new"
+
+
+def test_a_node_that_has_only_crashed_does_not_wait_for_a_longer_log_that_has_died_since():
+    script = serving()
+    script.part(N1)
+    script.send(N1, "PUT", "/v1/kv/k", b"never committed")
+    script.run(0.1)
+    script.cut_power(N1, N2, N3)
+    script.mend()
+    script.restart(N1, N2, N3)
+    script.run(0.5)
+    assert script.replica(N2).core.is_below_floor
+    script.kill(N1)
+    script.run_until(script.cluster.has_all_leaders, 2 * ELECTION_S, "a leader")
+
+
+def test_a_copy_gives_no_second_vote_in_a_term():
+    script = serving()
+    image = Image(script.cluster, N3)
+    script.lead(N2)
+    script.kill(N3)
+    image.put_back(as_new_files=True)
+    script.sift(lambda source, target, message: isinstance(message, VoteRequest) or target != N3)
+    script.restart(N3)
+    script.run(1.2)
+    won, voter = script.replica(N2).core, script.replica(N3).core
+    rival = ReplicaId(script.replica(N1).me)
+    request = VoteRequest(
+        source=rival,
+        target=voter.me,
+        term=Term(won.term),
+        last_index=won.last_index,
+        last_term=won.log.last_term,
+        is_pre_vote=False,
+        is_transfer=True,
+        clock_ms=0,
+        commit=0,
+        commit_term=Term(0),
+    )
+    script.network.inject(N1, N3, peer.RaftMessages(SHARD, (request,)))
+    script.run(0.1)
+    assert (voter.term, script.exits) == (won.term, [])
+    assert voter.vote != rival, "it has voted twice in a term"
+
+
+def test_a_waiting_replica_confirms_no_read_of_a_deposed_leader():
+    script = serving()
+    image = Image(script.cluster, N3)
+    script.process(N1).runtime.paused_until = script.world.now + 30.0
+    script.part(N1)
+    script.run_until(lambda: script.leader() != N1, 5.0, "another leader")
+    assert script.put(N2, "k", "new").status == 200
+    script.kill(N2, N3)
+    image.put_back(as_new_files=True)
+    script.mend()
+    script.restart(N3)
+    script.replica(N1).core.elapsed = 0
+    script.process(N1).runtime.wake()
+    assert answer(script, N1) is None, "a deposed leader has served a read"
+
+
+@pytest.mark.parametrize(("nodes", "down"), [(1, ()), (3, ()), (5, (N5,))])
+def test_a_directory_moves_to_a_new_disk_alone_or_beside_a_serving_majority(nodes, down):
+    script = serving(nodes=nodes, replication=nodes)
+    script.kill(*down)
+    live_on(script)
+    script.kill(N1)
+    Image(script.cluster, N1).put_back(as_new_files=True)
+    script.restart(N1)
+    script.run(ELECTION_S + 1.0)
+    assert not waits(script, N1)
+    script.lead(N1)
+
+
+def test_the_nodes_of_a_whole_cluster_move_to_new_disks():
+    script = serving()
+    script.kill(N1, N2, N3)
+    for name in (N1, N2, N3):
+        Image(script.cluster, name).put_back(as_new_files=True)
+    script.start()
+    assert answer(script, N1) == "old"
+
+
+def test_an_idle_cluster_logs_no_marks():
+    script = serving()
+    script.run(10.0)
+    before = [script.process(name).node.wal.sync_count for name in (N1, N2, N3)]
+    script.run(30.0)
+    assert [script.process(name).node.wal.sync_count for name in (N1, N2, N3)] == before
+
+
+def test_a_peer_that_left_an_idle_cluster_does_not_vouch_for_a_later_image():
+    script = serving()
+    script.run(10.0)
+    script.kill(N2)
+    script.run(10.0)
+    image = Image(script.cluster, N3)
+    assert script.put(N1, "k", "new").status == 200
+    script.cut_power(N1, N3)
+    image.put_back()
+    script.restart(N2, N3)
+    assert answer(script, N2) is None, "the older copy has voted"
+
+
+def test_an_image_from_before_the_level_was_raised_is_an_older_copy():
+    script = serving(level=levels.OLDEST)
+    image = Image(script.cluster, N3)
+    for name, machine in script.cluster.machines.items():
+        machine.supported = levels.MARKS
+        script.kill(name)
+        script.start(name)
+    script.run(2.0)
+    assert script.ask(N1, "POST", "/v1/cluster/upgrade").status == 200
+    live_on(script)
+    script.kill(N3)
+    image.put_back()
+    script.restart(N3)
+    script.run(1.0)
+    assert [(name, type(error)) for name, error in script.exits] == [(N3, OlderCopy)]
+
+
+def test_a_node_whose_newest_mark_has_rotted_is_no_older_copy():
+    script = serving()
+    script.kill(N3)
+    files = script.cluster.machines[N3].files
+    place = files.place(f"{DATA}/wal").encode()
+    for path, content in files.contents().items():
+        found = [at for at in range(len(content)) if "wal-" in path and content.startswith(place, at)]
+        for offset in found[2:]:
+            files.flip(path, offset)
+    script.restart(N3)
+    live_on(script)
+    assert (script.exits, waits(script, N3)) == ([], "")
