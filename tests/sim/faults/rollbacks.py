@@ -7,7 +7,8 @@ The copy is either old and put back in place, so that only the peers' marks show
 no mark shows it, and consists of new files. The history that no node can recognise, an image in place from
 the time at which a peer failed, is left out (decision 20 in docs/decisions).
 
-If the copy stops, an operator brings the newest disk back, or vouches for the copy in a healthy cluster.
+If the copy stops, an operator brings the newest disk back, or vouches for the copy in a healthy cluster. The
+operator also has the replicas rebuilt that the copy lacks.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from kvstore.node.rollback import vouched
 from kvstore.node.rollback.rejoining import PATIENCE_S
-from kvstore.types import NodeId, machine_of
+from kvstore.types import NodeId, ShardId, machine_of, node_of
 from tests.sim.world.disk_images import Image, is_refused, nodes_of
 
 if TYPE_CHECKING:
@@ -77,9 +78,9 @@ class Rollbacks:
             yield from self._until(cluster.has_all_leaders, rng.choice((0.0, 4.0, 4.0)))
             image = Image(cluster, victim)
         else:
-            lives, image = self._lives(), Image(cluster, victim)
-            yield AGE_S
-            is_young = lives != self._lives() or not self._is_healthy()
+            image = Image(cluster, victim)
+            yield from self._until(self._is_disturbed, AGE_S)
+            is_young = self._is_disturbed()
             self._take_down(away)
         self._cluster.hurry(0.3)
         yield rng.uniform(0.2, 0.9) if is_young else rng.uniform(0.5, 3.0)
@@ -128,11 +129,38 @@ class Rollbacks:
         kept = {kind: weight for kind, weight in self._weights.items() if kind in ("transfer", "move")}
         self._faults.weights = kept or {"transfer": 1}
         self._faults._calm()
-        while not self._is_healthy():
+        lacking = set()
+        while not self._is_healthy() or self._lacking():
             for process in self._cluster.processes.values():
                 for shard in process.node.host.damaged:
                     self._faults._ask_rebuild(shard, process.name)
-            yield 0.5
+            for shard, node in sorted(lacking & (lacking := self._lacking())):
+                self._faults._ask_rebuild(shard, node)
+            yield 1.0
+
+    def _lacking(self) -> set[tuple[ShardId, NodeId]]:
+        """The voters that their nodes do not have. An older copy may have forgotten their creation."""
+        processes = self._cluster.processes
+        leaders = (each for process in processes.values() for each in process.replicas() if each.led_term)
+        voters = {
+            (each.shard, node_of(voter)) for each in leaders for voter in each.core.configuration.voters
+        }
+        living = {(shard, node) for shard, node in voters if shard in self._cluster.shard_map.shards}
+        return {
+            (at, node)
+            for at, node in living
+            if node in processes and at not in processes[node].node.host.replicas
+        }
+
+    def _is_disturbed(self) -> bool:
+        """Whether some node may not hear another, or not log what it hears."""
+        cluster, now = self._cluster, self._world.now
+        return (
+            cluster.processes.keys() != cluster.machines.keys()
+            or bool(cluster.network.cut or cluster.network.delays)
+            or any(each.runtime.paused_until > now for each in cluster.processes.values())
+            or any(each.disk.hung_until > now for each in cluster.machines.values())
+        )
 
     def _is_healthy(self) -> bool:
         cluster = self._cluster
@@ -166,9 +194,6 @@ class Rollbacks:
 
     def _machines(self) -> list[NodeId]:
         return sorted({*map(machine_of, self._cluster.machines)})
-
-    def _lives(self) -> dict[NodeId, int]:
-        return {name: machine.lives for name, machine in self._cluster.machines.items()}
 
     def _note(self, what: str, victim: NodeId) -> None:
         self._faults.count(what)

@@ -8,6 +8,7 @@ Shards have three or five replicas, and some move or split meanwhile. The verdic
 
 from __future__ import annotations
 
+from random import Random
 from typing import Any
 
 from kvstore.node.features import SUPPORTED
@@ -15,6 +16,7 @@ from kvstore.types import NodeId
 from tests.sim.clients.caller import Caller
 from tests.sim.clients.crowd import Stage, gather
 from tests.sim.faults.rollbacks import Rollbacks
+from tests.sim.runs.cluster_changes import ClusterChanges
 from tests.sim.runs.scenario import Scenario
 from tests.sim.world.shape import Shape
 
@@ -42,6 +44,10 @@ class Rollback(Scenario):
 
     def _make_clients(self, stage: Stage) -> list[Caller]:
         return gather(stage, CLIENTS if self.aim.clients is None else self.aim.clients)
+
+    def _make_changes(self, rng: Random) -> ClusterChanges:
+        """Only splits, because a shard with one replica loses what its disk forgets."""
+        return ClusterChanges(self.faults, rng, {"shards": [2 * self.cluster.shard_map.count]})
 
     def _start(self, name: NodeId) -> None:
         if name not in self._rollbacks.held:
