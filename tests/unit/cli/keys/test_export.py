@@ -65,7 +65,7 @@ def test_the_holder_of_a_lock_is_not_exported(run: Run, cluster: LiveCluster) ->
     assert [each["key"] for each in exported(run)] == ["_limits/x"]
 
 
-def test_an_export_goes_on_where_history_was_compacted(run: Run, cluster: LiveCluster) -> None:
+def test_an_export_that_outlasts_the_history_fails(run: Run, cluster: LiveCluster) -> None:
     cluster.fill({b"k%04d" % number: b"1" for number in range(1200)} | {b"l": b"behind the prefix"})
 
     def compact(seen: Seen) -> None:
@@ -77,9 +77,9 @@ def test_an_export_goes_on_where_history_was_compacted(run: Run, cluster: LiveCl
 
     cluster.before = compact
     done = run("export", "k")
-    assert done.exit_code == 0
-    assert [json.loads(line)["key"] for line in done.stdout.splitlines()] == [f"k{n:04}" for n in range(1200)]
-    assert "a later time" in done.stderr
+    assert done.exit_code == 1
+    assert "the export is incomplete" in done.stderr
+    assert "kvctl backup create" in done.stderr
 
 
 def test_bad_lines_are_named_and_the_others_stored(run: Run, cluster: LiveCluster) -> None:
