@@ -1,8 +1,8 @@
 """A replica's latest commits of transactions across shards, and its latest changes of leases.
 
-The change stream needs both, and the change log has neither. The journal is only in memory, and starts empty
-when the replica is opened. It tells a reader if it does not reach back far enough; the reader then takes a
-new cut, or lists all leases.
+Scans need the commits, the change stream needs both, and the change log has neither. The journal is only in
+memory, and starts empty when the replica is opened. It tells a reader if it does not reach back far enough;
+the reader then takes a new cut, or lists all leases.
 """
 
 from __future__ import annotations
@@ -21,16 +21,27 @@ LEASES_MAX: Final = 2048
 """The journal keeps this many changes of leases, enough to cover the time between two cuts."""
 
 
+class Place(NamedTuple):
+    """A point in a shard's history, the same on all replicas. The log index orders the votes and the commits
+    that wrote nothing here, which share a revision."""
+
+    revision: int
+    entry_index: int
+
+
+START: Final = Place(0, 0)
+
+
 class Voted(NamedTuple):
     txid: bytes
-    revision: int
+    place: Place
 
 
 class Applied(NamedTuple):
     txid: bytes
-    before: int
-    after: int
-    """The shard's revision before and after the commit. They are equal if it wrote nothing here."""
+    place: Place
+    has_written: bool
+    changes_queue: bool
 
 
 class Aborted(NamedTuple):
@@ -49,18 +60,22 @@ Event = Voted | Applied | Aborted | LeaseChanged
 
 class Commit(NamedTuple):
     txid: bytes
-    voted: int
-    """The shard's revision when it voted for the transaction, or 0 if it voted before the journal began."""
-    before: int
-    after: int
+    voted: Place
+    """`START` if the shard voted before the journal began."""
+    committed: Place | None
+    """The place just after the commit. None while the transaction is prepared."""
+    has_written: bool
+    """Whether the commit has made its revision."""
+    changes_queue: bool = False
+    """Such a commit also changes keys that it has not locked: the bookkeeping of its queues."""
 
 
 class Journal:
     def __init__(self, meta: Meta) -> None:
-        self._votes: dict[bytes, int] = {}
-        """The revision at the vote of each transaction that is still prepared."""
-        self._commits: deque[Commit] = deque()
-        self._commits_after = meta.revision
+        self._votes: dict[bytes, Place] = {}
+        """The vote of each transaction that is still prepared."""
+        self._commits: deque[tuple[Place, Commit]] = deque()
+        self._commits_after = Place(meta.revision, meta.applied)
         self._leases: deque[LeaseChanged] = deque()
         self._leases_after = meta.applied
 
@@ -68,24 +83,34 @@ class Journal:
         """Call when the entries that made these events have taken effect."""
         for event in events:
             if isinstance(event, Voted):
-                self._votes[event.txid] = event.revision
+                self._votes[event.txid] = event.place
             elif isinstance(event, Applied):
-                self._commits.append(Commit(event.txid, self._votes.pop(event.txid, 0), *event[1:]))
+                commit = Commit(event.txid, self._votes.pop(event.txid, START), *event[1:])
+                self._commits.append((event.place, commit))
             elif isinstance(event, Aborted):
                 self._votes.pop(event.txid, None)
             else:
                 self._leases.append(event)
         while len(self._commits) > COMMITS_MAX:
-            self._commits_after = self._commits.popleft().after
+            self._commits_after, _ = self._commits.popleft()
         while len(self._leases) > LEASES_MAX:
             self._leases_after = self._leases.popleft().entry_index
 
-    def commits_after(self, revision: int) -> list[Commit] | None:
-        """Returns the commits that left the shard at a revision above `revision`, newest first. Returns None
-        if the journal does not reach back that far."""
-        if revision < self._commits_after:
+    @property
+    def last_commit(self) -> Place:
+        """A place after which no transaction across shards has committed here."""
+        return self._commits[-1][0] if self._commits else self._commits_after
+
+    def commits_after(self, place: Place) -> list[Commit] | None:
+        """Returns the commits after `place`, newest first. Returns None if the journal does not reach back
+        that far."""
+        if place < self._commits_after:
             return None
-        return list(takewhile(lambda commit: commit.after > revision, reversed(self._commits)))
+        return [commit for _, commit in takewhile(lambda each: each[0] > place, reversed(self._commits))]
+
+    def prepared(self) -> list[Commit]:
+        """The undecided transactions, except those that the shard voted for before the journal began."""
+        return [Commit(txid, voted, None, False) for txid, voted in self._votes.items()]
 
     @property
     def leases_changed_at(self) -> int:

@@ -213,8 +213,8 @@ def ls(
     is_count: bool,
     consistency: str,
 ) -> None:
-    """List the keys that begin with PREFIX (all by default), in byte order. Each shard is read at a single
-    revision, but different shards may be read at different times.
+    """List the keys that begin with PREFIX (all by default), in byte order. Unless it is stale, the list
+    shows one state, with each transaction wholly or not at all.
 
     \b
     Output: table shortens values; json and jsonl have them in full, with ttl_ms; raw prints only the keys.

@@ -157,7 +157,7 @@ class BaseClient(Generic[Scan, Watch, Lock]):
         max_staleness: Duration | None = None,
         timeout: Duration | None = None,
     ) -> Scan:
-        """Return an iterator of items in key order, read from one snapshot per shard.
+        """Return an iterator of items in key order, read from one state that splits no transaction.
 
         Args:
             prefix: only keys that begin with this prefix. Alternatively, `start` <= key < `end`.

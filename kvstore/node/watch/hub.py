@@ -22,7 +22,7 @@ from kvstore.node.watch.holders import Holders
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.lineage import inherit
 from kvstore.node.watch.outlets import Outlets
-from kvstore.node.watch.positions import At, behind
+from kvstore.node.watch.positions import Ahead, At, behind
 from kvstore.node.watch.source import ChangeSource
 from kvstore.node.watch.tail import Tail
 from kvstore.node.watch.watcher import Listener, Subscription, Watcher
@@ -103,13 +103,14 @@ class Watches:
         stream: Stream,
         hidden: tuple[bytes, ...] = (),
         caller: str = "",
+        ahead: Mapping[ShardId, Ahead] | None = None,
     ) -> Watcher:
         """Open a watch. `starts` has the start position in each of `interest.shards`, by the router's
-        present map. `newest` has a revision that each of these shards has reached. Keys under `hidden` are
-        left out."""
+        present map. `newest` has a revision that each of these shards has reached. Keys under `hidden` and
+        the revisions `ahead` are left out."""
         shard_map = self._router.shard_map
         watcher = Watcher(self, interest.regrouped(shard_map), encoding, stream, shard_map)
-        watcher.hidden = hidden
+        watcher.hidden, watcher.ahead = hidden, dict(ahead or {})
         self.watchers[watcher] = None
         self.holders.add(watcher, caller)
         # Use the bucket that is served last, so the first progress notice is due after a full period.
@@ -218,6 +219,7 @@ class Watches:
         for shard in filter(shard_map.is_sealed, before):
             before[shard].close()
         watcher.interest = watcher.interest.regrouped(shard_map)
+        watcher.ahead = inherit(watcher.ahead, shard_map, watcher.interest.shards(shard_map))
         for shard, old in inherit(before, shard_map, watcher.interest.shards(shard_map)).items():
             if shard in before:
                 watcher.subscriptions[shard] = old
@@ -303,7 +305,7 @@ class Watches:
 
     def _progress_line(self, watcher: Watcher, lines: dict[Any, bytes]) -> bytes:
         encoding = watcher.encoding
-        if watcher.not_live_count:
+        if watcher.not_live_count or watcher.ahead:
             return encoding.notice("progress", watcher.position())
         name = (encoding, tuple(watcher.subscriptions) if watcher.is_narrow else watcher.shard_map)
         line = lines.get(name)

@@ -4,6 +4,9 @@ Within a shard, an `At` identifies the next change: its revision and its ordinal
 one sortable integer. It is encoded as `r`, the last revision received completely, or as `[r, n]` if n changes
 of the next revision were received too. So a resume within a revision repeats and loses nothing.
 
+A scan may show a few revisions *ahead* of its own (`node/txn/cuts.py`), which a watch from its position must
+skip. Until the watch has passed them, they follow as `[r, n, offset from r, ...]`.
+
 Clients get positions as opaque strings. A position is either a list that covers all hash tokens
 (`lineage.py`), or it is *narrow* and names some shards by their ids. The children of a split shard keep its
 revisions and ordinals, so an `At` of the parent is valid in both.
@@ -11,20 +14,30 @@ revisions and ordinals, so an `At` of the parent is valid in both.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import pairwise, repeat
+from typing import Any, Final, NamedTuple
 
 from kvstore.base.encoding import api
 from kvstore.core.placement import ShardMap
 from kvstore.errors import InvalidArgument
 from kvstore.node.watch.lineage import UnknownShards, collapse, inherit
+from kvstore.store.journal import COMMITS_MAX
 from kvstore.types import ShardId
 
 At = int
-Position = list[At] | dict[ShardId, At]
+Ahead = tuple[int, ...]
 ORDINAL_BITS: Final = 24
 """Bits for the ordinal of a change within its revision. No op can make that many changes."""
 _ORDINAL_MAX: Final = (1 << ORDINAL_BITS) - 1
+
+
+class Start(NamedTuple):
+    at: At
+    ahead: Ahead = ()
+
+
+Position = list[Start] | dict[ShardId, Start]
 
 
 class OtherShard(InvalidArgument):
@@ -57,14 +70,15 @@ def revision_of(at: At) -> int:
     return at >> ORDINAL_BITS
 
 
-def seal_all(ats: Sequence[At]) -> str:
-    """Encode a position for all shards. `ats` is a list as `spread` returns it."""
-    return api.seal("pos", [_packed(at) for at in ats])
+def seal_all(ats: Sequence[At], ahead: Iterable[Ahead] = ()) -> str:
+    """Encode a position for all shards. Both arguments are lists as `spread` returns them."""
+    return api.seal("pos", list(map(_packed, ats, ahead or repeat(()))))
 
 
-def seal_some(ats: Mapping[ShardId, At]) -> str:
+def seal_some(ats: Mapping[ShardId, At], ahead: Mapping[ShardId, Ahead] | None = None) -> str:
     """Encode a narrow position."""
-    return api.seal("pos", [{shard: _packed(at) for shard, at in ats.items()}])
+    ahead = ahead or {}
+    return api.seal("pos", [{shard: _packed(at, ahead.get(shard, ())) for shard, at in ats.items()}])
 
 
 def unseal(text: str) -> Position:
@@ -76,7 +90,7 @@ def unseal(text: str) -> Position:
             return [_unpacked(packed) for packed in entries]
 
 
-def locate(position: Position, shard_map: ShardMap, wanted: Sequence[ShardId]) -> dict[ShardId, At]:
+def locate(position: Position, shard_map: ShardMap, wanted: Sequence[ShardId]) -> dict[ShardId, Start]:
     """Return the point at which to resume in each of the `wanted` shards.
 
     Raises: UnknownShards; InvalidArgument, if the position does not cover all wanted shards."""
@@ -88,22 +102,38 @@ def locate(position: Position, shard_map: ShardMap, wanted: Sequence[ShardId]) -
     if any(shard not in range(shard_map.sealed + shard_map.count) for shard in position):
         raise UnknownShards("the position predates a restore: its shard does not exist")
     if len(position) > 1 or len(position) == len(wanted):
-        raise OtherShard(max(position.values()))
+        raise OtherShard(max(position.values()).at)
     raise InvalidArgument(
         "the position is that of a narrower watch: it does not say where to go on in all shards",
         parameter="from",
     )
 
 
-def _packed(at: At) -> int | list[int]:
-    revision, ordinal = at >> ORDINAL_BITS, at & _ORDINAL_MAX
-    return [revision - 1, ordinal] if ordinal else revision - 1
+def offsets(revision: int, ahead: Ahead) -> list[int]:
+    """Encode those revisions of `ahead` that are above `revision` as small numbers."""
+    return [each - revision for each in ahead if each > revision]
 
 
-def _unpacked(packed: Any) -> At:
+def revisions_at(revision: int, found: Sequence[Any]) -> Ahead | None:
+    """Decode the result of `offsets`. Returns None for anything else."""
+    if len(found) > COMMITS_MAX or any(type(each) is not int for each in found):
+        return None
+    ahead = tuple(revision + each for each in found)
+    return ahead if all(low < high <= api.INT64_MAX for low, high in pairwise((revision, *ahead))) else None
+
+
+def _packed(at: At, ahead: Ahead) -> int | list[int]:
+    revision, ordinal = (at >> ORDINAL_BITS) - 1, at & _ORDINAL_MAX
+    if ahead and ahead[-1] > revision:
+        return [revision, ordinal, *offsets(revision, ahead)]
+    return [revision, ordinal] if ordinal else revision
+
+
+def _unpacked(packed: Any) -> Start:
     match packed:
         case int(revision) if 0 <= revision <= api.INT64_MAX:
-            return behind(revision)
-        case [int(revision), int(ordinal)] if 0 <= revision <= api.INT64_MAX and 0 < ordinal <= _ORDINAL_MAX:
-            return before(revision + 1, ordinal)
+            return Start(behind(revision))
+        case [int(revision), int(ordinal), *rest] if 0 <= revision <= api.INT64_MAX and (ordinal or rest):
+            if 0 <= ordinal <= _ORDINAL_MAX and (ahead := revisions_at(revision, rest)) is not None:
+                return Start(before(revision + 1, ordinal), ahead)
     raise InvalidArgument("the position is not one this service gave out", parameter="from")

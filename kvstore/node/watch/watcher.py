@@ -16,7 +16,8 @@ from kvstore.errors import KvError
 from kvstore.node.watch.events import Encoding, Event, Events, Stream
 from kvstore.node.watch.interests import Interest
 from kvstore.node.watch.lineage import spread
-from kvstore.node.watch.positions import At, before, seal_all, seal_some
+from kvstore.node.watch.positions import Ahead, At, before, revision_of, seal_all, seal_some
+from kvstore.reserved import is_queue_bookkeeping
 from kvstore.types import ShardId
 
 if TYPE_CHECKING:
@@ -114,6 +115,8 @@ class Watcher:
     """The client's credentials, kept to authorize the watch again when users or roles change."""
     hidden: tuple[bytes, ...] = ()
     """The prefixes of keys whose changes are not sent to the client."""
+    ahead: dict[ShardId, Ahead] = field(default_factory=dict)
+    """The revisions that the client's scan has shown already, in the shards that have not passed them."""
     bucket: int = 0
     is_paused: bool = False
     is_closed: bool = False
@@ -145,9 +148,13 @@ class Watcher:
             if each.cursor is not None and each in each.cursor.due:
                 events = each.feed.take(each)
                 # Each line has the position in all shards, so only watches at the same positions share it.
-                name = self.encoding, self.hidden, self.shard_map, *ats, *ats.values()
+                name = self.encoding, self.hidden, self.shard_map, *ats, *ats.values(), *self.ahead.items()
                 pieces.append(events.shared(name, self._lines, events, ats, each.cursor.lines[name]))
                 ats[shard] = each.position
+        if self.ahead:
+            self.ahead = {
+                shard: own for shard, own in self.ahead.items() if own[-1] >= revision_of(ats[shard])
+            }
         if lines := b"".join(pieces):
             self._write(lines)
 
@@ -155,8 +162,12 @@ class Watcher:
         """`known` has the lines that watches of other keys have encoded, and gets the new ones."""
         for each in filterfalse(known.__contains__, events):
             position = self._sealed(ats | {each.shard: each.after})
-            known[each] = b"" if each.key.startswith(self.hidden) else self.encoding.change(each, position)
+            is_left_out = each.key.startswith(self.hidden) or (self.ahead and self._was_scanned(each))
+            known[each] = b"" if is_left_out else self.encoding.change(each, position)
         return b"".join(map(known.__getitem__, events))
+
+    def _was_scanned(self, event: Event) -> bool:
+        return event.revision in self.ahead.get(event.shard, ()) and not is_queue_bookkeeping(event.key)
 
     def position(self) -> str:
         return self._sealed(self._ats())
@@ -165,7 +176,12 @@ class Watcher:
         return {shard: each.position for shard, each in self.subscriptions.items()}
 
     def _sealed(self, ats: dict[ShardId, At]) -> str:
-        return seal_some(ats) if self.is_narrow else seal_all(spread(list(ats.values()), self.shard_map, ats))
+        if self.is_narrow:
+            return seal_some(ats, self.ahead)
+        ahead = (
+            spread([self.ahead.get(shard, ()) for shard in ats], self.shard_map, ats) if self.ahead else ()
+        )
+        return seal_all(spread(list(ats.values()), self.shard_map, ats), ahead)
 
     def send_progress(self, line: bytes) -> None:
         if not (self.is_paused or self.is_closed):

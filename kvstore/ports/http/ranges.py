@@ -25,6 +25,7 @@ _RANGE: Final = (
     Parameter("start", "bytes", "First key."),
     Parameter("end", "bytes", "First key that is not included."),
 )
+_OF_RANGES: Final = ("prefix", "start", "end", "order")
 
 _encode_line = msgspec.json.Encoder().encode
 
@@ -67,6 +68,12 @@ class RangeDeleted(TypedDict):
     grant="read",
     parameters=(
         *_RANGE,
+        Parameter(
+            "key",
+            "bytes",
+            "List this key, instead of a range. Repeat it for up to 1,000 keys.",
+            is_repeatable=True,
+        ),
         Parameter("limit", "integer", "Maximum number of items in this answer."),
         Parameter("cursor", "string", "Continue at the `next` of an earlier answer."),
         Parameter("keys_only", "boolean", "Leave out the values."),
@@ -78,13 +85,15 @@ class RangeDeleted(TypedDict):
         *FRESHNESS,
     ),
     answers={200: ("A page.", Page)},
-    errors=(410, 503, 504),
+    errors=(410, 413, 503, 504),
 )
 async def scan(exchange: Exchange) -> None:
-    """List keys in order over all shards, from one snapshot per shard. `Accept: application/x-ndjson` streams
-    them."""
+    """List keys in order over all shards, from one state that splits no transaction. `Accept:
+    application/x-ndjson` streams them."""
     query, ranges = exchange.query, exchange.service.ranges
     freshness, is_count = Freshness(*consistency_of(query)), api.flag_of(query, "count_only")
+    if "key" in query and (is_count or any(name in query for name in _OF_RANGES)):
+        raise InvalidArgument("key does not go with prefix, start, end, order or count_only", parameter="key")
     start = _start_of(exchange, is_count)
     limit = api.integer_of(query, "limit", 1, api.INT64_MAX)
     if is_count:
@@ -92,8 +101,15 @@ async def scan(exchange: Exchange) -> None:
         page = Page(items=[], next=_sealed(counted.cursor), count=counted.total, pos=counted.position)
         exchange.reply(page, head=age_head(counted.staleness_s))
         return
-    with_ttl = api.flag_of(query, "with_ttl")
-    reader = ranges.scan(exchange, start, freshness, api.flag_of(query, "keys_only"))
+    with_ttl, keys_only = api.flag_of(query, "with_ttl"), api.flag_of(query, "keys_only")
+    if "key" in query:
+        keys, cursor = (
+            api.values_of(exchange.request.target, "key"),
+            start if isinstance(start, Cursor) else None,
+        )
+        reader = ranges.scan_keys(exchange, keys, cursor, freshness, keys_only)
+    else:
+        reader = ranges.scan(exchange, start, freshness, keys_only)
     if api.wants(exchange.request.headers, "application/x-ndjson", "application/json"):
         await _stream(exchange, reader, limit, with_ttl)
         return
@@ -139,7 +155,7 @@ def _start_of(exchange: Exchange, is_count: bool) -> KeyRange | Cursor:
     if text is None or (is_count and not text):
         return keys
     cursor = Cursor.unsealed(text)
-    if cursor.keys != keys and any(name in query for name in ("prefix", "start", "end", "order")):
+    if cursor.keys != keys and any(name in query for name in _OF_RANGES):
         raise InvalidArgument("the cursor belongs to a scan of another range", parameter="cursor")
     if is_count and cursor.keys.is_descending:
         raise InvalidArgument("count_only takes the cursor of a count", parameter="cursor")

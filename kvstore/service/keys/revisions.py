@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from typing import TypeVar
 
 from kvstore.base.runtime.promises import gather, spawn
 from kvstore.core.placement import ShardMap
@@ -13,6 +14,7 @@ from kvstore.node.watch.lineage import UnknownShards, inherit
 from kvstore.store.kv.queries import Revision, Revisions
 from kvstore.types import ShardId
 
+T = TypeVar("T")
 Choose = Callable[[ShardMap], Sequence[ShardId]]
 """Returns the living shards of a map that a request needs."""
 
@@ -37,9 +39,9 @@ async def read_revisions(router: Router, choose: Choose, deadline: float) -> dic
 async def locate_in_shards(
     router: Router,
     choose: Choose,
-    locate: Callable[[ShardMap, Sequence[ShardId]], dict[ShardId, int]],
+    locate: Callable[[ShardMap, Sequence[ShardId]], dict[ShardId, T]],
     deadline: float,
-) -> dict[ShardId, int]:
+) -> dict[ShardId, T]:
     """Call `locate`, which reads a position or a cursor, for the chosen shards. If it raises UnknownShards,
     another node may know of more splits, so ask the shards and call it once more. Raises: KvError."""
     with suppress(UnknownShards):

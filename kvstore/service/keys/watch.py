@@ -11,12 +11,13 @@ from kvstore.errors import Compacted, InvalidArgument, KvError, RevisionInFuture
 from kvstore.node.watch import Interest, positions
 from kvstore.node.watch.events import Encoding, Stream
 from kvstore.node.watch.lineage import inherit
-from kvstore.node.watch.positions import At, Position
+from kvstore.node.watch.positions import Position, Start
 from kvstore.node.watch.watcher import Watcher
 from kvstore.reserved import prefix_end
 from kvstore.rules.access.caller import Caller
 from kvstore.service.backend import Backend
 from kvstore.service.context import Context, holder_of
+from kvstore.service.guard import Guard
 from kvstore.service.keys.revisions import locate_in_shards, read_revisions
 from kvstore.types import ShardId
 
@@ -25,9 +26,22 @@ KEYS_MAX: Final = 1000
 
 class WatchPlan(NamedTuple):
     interest: Interest
-    starts: dict[ShardId, At] | None
+    starts: dict[ShardId, Start] | None
     """The position at which to resume in each shard. None starts the watch after each shard's newest
     revision."""
+
+
+def checked_keys(guard: Guard, keys: Sequence[bytes]) -> list[bytes]:
+    """Return the keys of a watch, or of its snapshot, without repeats. Raises: InvalidArgument, TooLarge."""
+    keys = list(dict.fromkeys(keys))
+    if len(keys) > KEYS_MAX:
+        detail = f"the request has {len(keys)} keys, and at most {KEYS_MAX} are allowed"
+        raise TooLarge(detail, limit="watch_keys_max", max=KEYS_MAX, size=len(keys))
+    for key in keys:
+        if not key:
+            raise InvalidArgument("the key is empty", parameter="key")
+        guard.check_key(key)
+    return keys
 
 
 class Watching:
@@ -62,11 +76,13 @@ class Watching:
         found = await read_revisions(self._router, plan.interest.shards, context.deadline)
         newest = {shard: revisions.newest for shard, revisions in found.items()}
         if plan.starts is None:
-            starts = {shard: positions.behind(revision) for shard, revision in newest.items()}
+            starts = {shard: Start(positions.behind(revision)) for shard, revision in newest.items()}
         else:
             starts = inherit(plan.starts, self._router.shard_map, newest)
-        for shard, at in starts.items():
-            if at > positions.behind(newest[shard]):
+        ats = {shard: start.at for shard, start in starts.items()}
+        ahead = {shard: start.ahead for shard, start in starts.items() if start.ahead}
+        for shard, at in ats.items():
+            if at > positions.behind(newest[shard]) or max(ahead.get(shard, [0])) > newest[shard]:
                 detail = f"the position is ahead of shard {shard}, which is at revision {newest[shard]}"
                 raise RevisionInFuture(detail, shard=shard, revision=newest[shard])
         self._backend.guard.authenticate_again(context)
@@ -74,24 +90,20 @@ class Watching:
         self._watches.check_room(holder := holder_of(context))
         if self._backend.old_site.successor:
             raise self._backend.old_site.refusal()
-        watcher = self._watches.open(plan.interest, encoding, starts, newest, open_stream(), hidden, holder)
+        watcher = self._watches.open(
+            plan.interest, encoding, ats, newest, open_stream(), hidden, holder, ahead
+        )
         watcher.credentials = context.credentials
         return watcher
 
     def _interest_in(self, keys: Sequence[bytes]) -> Interest:
-        keys = list(dict.fromkeys(keys))
-        if len(keys) > KEYS_MAX:
-            detail = f"the watch has {len(keys)} keys, and at most {KEYS_MAX} are allowed"
-            raise TooLarge(detail, limit="watch_keys_max", max=KEYS_MAX, size=len(keys))
+        keys = checked_keys(self._backend.guard, keys)
         by_shard: dict[ShardId, list[bytes]] = {}
         for key in keys:
-            if not key:
-                raise InvalidArgument("the key is empty", parameter="key")
-            self._backend.guard.check_key(key)
             by_shard.setdefault(self._router.shard_of(key), []).append(key)
         return Interest(keys[0]) if len(keys) == 1 else Interest(None, keys=by_shard)
 
-    async def _locate(self, context: Context, interest: Interest, position: Position) -> dict[ShardId, At]:
+    async def _locate(self, context: Context, interest: Interest, position: Position) -> dict[ShardId, Start]:
         router, deadline = self._router, context.deadline
         try:
             return await locate_in_shards(

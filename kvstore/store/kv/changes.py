@@ -11,7 +11,7 @@ They are never returned, but they count among the changes of their revision.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import groupby
 from typing import Any, Final, TypedDict
 
@@ -97,6 +97,19 @@ def records_from(
     records of a later revision."""
     for key, record in engine.scan(record_key_of(engine, revision, ordinal), keys.change(last + 1)):
         yield *keys.change_place(key), record
+
+
+def made_by(engine: Engine, revisions: Iterable[int]) -> Iterator[Change]:
+    """Yields the changes of these revisions in order, without blanks. None may be above the tablet's."""
+    wanted, read_through = frozenset(revisions), 0
+    for revision in sorted(wanted):
+        if revision <= read_through:  # One record may hold many revisions.
+            continue
+        for first_revision, _, record in records_from(engine, revision, 0, revision):
+            for change in records.unpack_changes(first_revision, record):
+                read_through = change.revision
+                if change.revision in wanted and change.key:
+                    yield change
 
 
 def record_key_of(engine: Engine, revision: int, ordinal: int) -> bytes:

@@ -21,7 +21,7 @@ import msgspec
 
 from kvstore.store import deadlines
 from kvstore.store.format import records
-from kvstore.store.journal import Aborted, Applied, Voted
+from kvstore.store.journal import Aborted, Applied, Place, Voted
 from kvstore.store.kv import attachments, mvcc
 from kvstore.store.kv.ops import PUT, Incr, Item, Put
 from kvstore.store.ops import Packed, applies, apply_op
@@ -242,7 +242,7 @@ def _apply_prepare(batch: WriteBatch, op: Prepare) -> Steps[TxnStatus | Refusal]
         not_after_ms, batch.clock_ms, op.participants, then, otherwise, vote, shared, exclusive, identity
     )
     intents.hold(batch, txid, record)
-    batch.events.append(Voted(txid, batch.revision))
+    batch.events.append(Voted(txid, Place(batch.revision, batch.index)))
     return TxnStatus(OK, YES, vote)
 
 
@@ -307,11 +307,11 @@ def _apply_decide(batch: WriteBatch, op: Decide) -> Steps[TxnStatus]:
         _refuse(batch, txid, record.not_after_ms)
         batch.events.append(Aborted(txid))
         return TxnStatus(OK, NO)
-    before = batch.revision
-    result = packed_result(
-        (yield from _run_branch(batch, record.then if branch else record.otherwise, branch))
-    )
-    batch.events.append(Applied(txid, before, batch.revision))
+    before, ops = batch.revision, record.then if branch else record.otherwise
+    result = packed_result((yield from _run_branch(batch, ops, branch)))
+    has_written = batch.revision > before
+    changes_queue = has_written and any(each[0] in QUEUE_OPS for each in ops)
+    batch.events.append(Applied(txid, Place(batch.revision, batch.index), has_written, changes_queue))
     if record.identity is not None:
         batch.sessions.keep_decided(batch, record.identity, result)
     kept = Committed(record.not_after_ms, batch.clock_ms, record.participants, _bounded(result))

@@ -7,6 +7,10 @@ from typing import Any
 import msgspec
 
 from kvstore.base.http.messages import Response
+from kvstore.core.wire import peer
+from kvstore.node.features import SUPPORTED
+from kvstore.store import commands
+from kvstore.store.txn.ops import DECIDE
 from kvstore.types import NodeId, ShardId
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
 
@@ -30,8 +34,8 @@ def put(key: str, value: str) -> dict[str, Any]:
 class Bank:
     """Three nodes, each of which leads a shard with an account in it."""
 
-    def __init__(self, seed: int = 2) -> None:
-        script = self.script = Script(seed=seed, shards=4)
+    def __init__(self, seed: int = 2, level: int = SUPPORTED) -> None:
+        script = self.script = Script(seed=seed, shards=4, level=level)
         script.start()
         for shard, name in enumerate((N1, N2, N3)):
             script.lead(name, shard)
@@ -64,6 +68,25 @@ class Bank:
     def transfer(self, at: NodeId, source: int = 0, target: int = 1, **headers: str) -> Pending:
         """Start a transfer of 1 from one account to another."""
         return self.send(at, [incr(self.accounts[source], -1), incr(self.accounts[target], 1)], **headers)
+
+    def lose_decisions(self, at: NodeId) -> None:
+        """No decision that another node sends reaches the shards that `at` leads."""
+
+        def sift(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
+            is_write = isinstance(message, peer.ForwardWrite) and target == at
+            return None if is_write and commands.decode(message.command)[1][0][0] == DECIDE else message
+
+        self.script.network.sift = sift
+
+    def transfer_around(self, op: dict[str, Any], *more: dict[str, Any]) -> None:
+        """Commit `op` between the vote and the commit of a transfer in shard 1. `more` joins the transfer."""
+        script, sift = self.script, self.script.network.sift
+        self.lose_decisions(N2)
+        pending = self.send(N3, [incr(self.accounts[0], -1), incr(self.accounts[1], 1), *more])
+        self.wait_until_held(1)
+        assert self.ask(N2, [op]).status == 200
+        script.network.sift = sift
+        script.run_until(lambda: pending.is_done and not self.is_held(1), 3.0, "the transfer is done")
 
     def balances(self, at: NodeId = N1) -> list[int]:
         """Read all accounts in one transaction."""

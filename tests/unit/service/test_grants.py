@@ -170,6 +170,9 @@ CASES: dict[str, Case] = {
     "batches.turn": Case(ANY_USER, wait_for_turn),
     "batches.acknowledge": Case(ANY_USER, acknowledge),
     "ranges.scan": Case("read app/", lambda s, c: s.ranges.scan(c, APP, Freshness(), False).page()),
+    "ranges.scan_keys": Case(
+        "read app/", lambda s, c: s.ranges.scan_keys(c, [KEY], None, Freshness(), False).page()
+    ),
     "ranges.count": Case("read app/", lambda s, c: s.ranges.count(c, APP, Freshness())),
     "ranges.delete": Case("write app/", lambda s, c: s.ranges.delete(c, APP, "*")),
     "txns.fill": Case("cache c", lambda s, c: s.txns.fill(c, Put(b"_cached/c/k", b"v"), b"_cached/~c/k", 0)),

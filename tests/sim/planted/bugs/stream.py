@@ -10,10 +10,11 @@ from msgspec.structs import replace
 
 from kvstore.core.backup import reader
 from kvstore.node.backup import running_cut
+from kvstore.node.txn import cuts
 from kvstore.store.engine.change_index import ChangeIndex
 from kvstore.store.engine.gaps import Gaps
 from kvstore.store.format import keys
-from kvstore.store.journal import Journal
+from kvstore.store.journal import START, Journal
 from kvstore.store.kv import history
 from kvstore.store.machine import Machine
 from kvstore.store.splits import halves
@@ -26,7 +27,9 @@ OVERLAPPING = TESTS + "test_cuts_between_overlapping_transfers_are_whole_and_rep
 
 @planted(0, "a cut is the revisions that the shards happen to have", shown_by=OVERLAPPING, sign="torn")
 def cut_takes_no_transaction() -> Iterator[None]:
-    with patch.object(running_cut, "closure", lambda least, *_: (dict(least), set())):
+    with patch.object(
+        cuts, "closure", lambda least, *_: ({at: cuts.Part(each) for at, each in least.items()}, set())
+    ):
         yield
 
 
@@ -37,13 +40,13 @@ def cut_takes_no_transaction() -> Iterator[None]:
     sign="torn",
 )
 def cut_ignores_votes() -> Iterator[None]:
-    closure = running_cut.closure
+    closure = cuts.closure
 
     def without_votes(least: Any, committed: Any, commits: Any) -> Any:
-        blind = {shard: [each._replace(voted=0) for each in own] for shard, own in commits.items()}
+        blind = {shard: [each._replace(voted=START) for each in own] for shard, own in commits.items()}
         return closure(least, committed, blind)
 
-    with patch.object(running_cut, "closure", without_votes):
+    with patch.object(cuts, "closure", without_votes):
         yield
 
 
@@ -54,8 +57,31 @@ def cut_ignores_votes() -> Iterator[None]:
     sign="torn",
 )
 def cut_forgets_unfinished_commits() -> Iterator[None]:
-    closure = running_cut.closure
-    with patch.object(running_cut, "closure", lambda least, _, commits: closure(least, (), commits)):
+    closure = cuts.closure
+    with patch.object(cuts, "closure", lambda least, _, commits: closure(least, (), commits)):
+        yield
+
+
+@planted(
+    0,
+    "a cut lists and orders commits by their revisions alone",
+    shown_by=TESTS + "test_a_cut_has_the_reader_of_what_it_shows_overwritten",
+    sign="not serializable",
+)
+def cut_overlooks_commits_that_only_read() -> Iterator[None]:
+    attempt = running_cut._attempt
+    with patch.object(running_cut, "_attempt", lambda *given: attempt(*given[:-1], False)):
+        yield
+
+
+@planted(
+    0,
+    "a cut has the summary of a queue ahead of the queue's other changes",
+    shown_by=TESTS + "test_a_cut_has_the_items_that_the_summary_of_a_queue_counts",
+    sign="not serializable",
+)
+def cut_has_a_queue_ahead() -> Iterator[None]:
+    with patch.object(running_cut, "_never_ahead", lambda commit: commit):
         yield
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import ExitStack
 from random import Random
 from typing import Any
 from unittest.mock import patch
@@ -9,20 +10,20 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
+from kvstore import levels
 from kvstore.base.config.settings import History
 from kvstore.base.runtime.promises import Promise
 from kvstore.core.backup import reader as reading
 from kvstore.core.backup.changes import Keys, Leases, StreamLost
-from kvstore.core.wire import peer
-from kvstore.store import commands, journal
+from kvstore.store import journal
 from kvstore.store.format import keys
+from kvstore.store.queues.layout import SUMMARIES, Layout, Summary, decoded, name_in
 from kvstore.store.stream import queries, rows
-from kvstore.store.stream.queries import HistoryWritten
-from kvstore.store.txn.ops import DECIDE
 from kvstore.types import NodeId
-from tests.sim.clients.stream_clients import PACKED, ChangeReader, full_backup
-from tests.sim.stages.bank import JSON, OPENING, Bank, incr, put
+from tests.sim.clients.stream_clients import PACKED, ChangeReader, Copy, full_backup
+from tests.sim.stages.bank import JSON, OPENING, Bank, get, incr, put
 from tests.sim.stages.change_stream import assert_like_a_backup, followed, grant, started
+from tests.sim.stages.held_reads import held_reads
 from tests.sim.stages.recovering import lose, recover
 from tests.sim.stages.script import N1, N2, N3, Script
 from tests.sim.stages.standby import Standby
@@ -96,7 +97,7 @@ def delay_reads(script: Script, rng: Random) -> None:
             continue
 
         def late(shard: Any, query: Any, *rest: Any, read: Any = router.read, at: Any = process) -> Any:
-            if query.NAME not in ("commits", "history_written"):
+            if query.NAME not in ("commits", "commits_after", "history_written"):
                 return read(shard, query, *rest)
             promise: Any = Promise()
             at.node.runtime.call_later(
@@ -188,12 +189,7 @@ def cut_overlapping_transfers(seed: int) -> None:
 def test_a_cut_waits_for_the_rest_of_a_transaction_and_holds_up_no_other() -> None:
     bank = Bank()
     script, (position, copy) = bank.script, full_backup(bank.script)
-
-    def lose_a_decision(source: NodeId, target: NodeId, message: peer.PeerMessage) -> peer.PeerMessage | None:
-        is_write = isinstance(message, peer.ForwardWrite) and target == N2
-        return None if is_write and commands.decode(message.command)[1][0][0] == DECIDE else message
-
-    script.network.sift = lose_a_decision
+    bank.lose_decisions(N2)
     bank.transfer(N3)
     bank.wait_until_held(0, 1)
     script.run_until(lambda: not bank.is_held(0), 1.0, "the first shard has committed")
@@ -211,28 +207,92 @@ def test_a_cut_waits_for_the_rest_of_a_transaction_and_holds_up_no_other() -> No
 def test_a_cut_has_what_a_transaction_has_read() -> None:
     """Two transfers follow each other while the second round has read only some shards."""
     bank = Bank()
-    script, router, held = bank.script, bank.script.process(N1).node.router, []
-    read = router.read
+    transfers = [[incr(bank.accounts[each], 1) for each in pair] for pair in ((1, 2), (0, 1))]
+    found = cut_around(bank, transfers, late_shard=0)
+    assert found == [(2, []), (2, [3]), (1, [2])], "a cut is torn"
 
-    def hold_shard_0(shard: Any, query: Any, *rest: Any) -> Any:
-        if (shard, query.NAME) != (0, "history_written"):
-            return read(shard, query, *rest)
-        held.append(Promise[Any]())
-        return held[0]
 
-    with patch.object(router, "read", hold_shard_0):
+@pytest.mark.slow
+def test_a_cut_has_the_reader_of_what_it_shows_overwritten() -> None:
+    """The reader writes nothing in shard 0, so it has no revision there."""
+    bank = Bank()
+    read, written, late = bank.accounts
+    reader = [get(read), incr(written, 1)]
+    found = cut_around(bank, [reader, [incr(read, 1)]], late_shard=0)
+    assert found == [(2, []), (1, [2]), (1, [])], "a cut is not serializable"
+    found = cut_around(bank, [reader, [incr(read, 1), incr(late, 1)]], late_shard=2)
+    assert found == [(2, [3]), (2, [3]), (2, [])], "a cut is not serializable"
+
+
+@pytest.mark.slow
+def test_a_cut_has_the_items_that_the_summary_of_a_queue_counts() -> None:
+    """Two puts into one queue do not wait for each other, and both rewrite its summary."""
+    bank = Bank()
+    script, (position, copy) = bank.script, full_backup(bank.script)
+    jobs = [{"op": "enqueue", "queue": bank.key_in(1, "queue-"), "value": value} for value in "ab"]
+    with ExitStack() as holds:
+        for name in NODES:
+            holds.enter_context(held_reads(script, name, 0, "history_written"))
+        reader = ChangeReader(script, position, copy).restart()
+        script.run(0.2)
+        bank.transfer_around(*jobs)
+    script.run_until(lambda: bool(reader.cuts), 5.0, "a cut")
+    assert item_counts(reader.cuts[0][1]) == [(2, 2)], "a cut is not serializable"
+
+
+@pytest.mark.slow
+def test_cuts_go_on_beside_a_crowd_of_transactions_that_change_two_queues() -> None:
+    bank = Bank()
+    script, rng = bank.script, Random(1)
+    jobs = [{"op": "enqueue", "queue": bank.key_in(shard, "queue-"), "value": ""} for shard in (0, 1)]
+
+    def send(_response: Any = None) -> None:
+        request = rng.choice(NODES), "POST", "/v1/txn", JSON, msgspec.json.encode({"then": jobs}), send
+        script.world.after(rng.uniform(0, 0.002), script.cluster.request, *request)
+
+    with patch.object(reading, "CUT_S", 0.0):
+        reader = followed(script)
+        for _ in range(24):
+            send()
+        script.run(0.05)
+        first = len(reader.cuts)
+        script.run_until(lambda: len(reader.cuts) >= first + 8, 1.0, "the change reader takes cuts")
+    for _, copy in reader.cuts[first:]:
+        assert len({count for both in item_counts(copy) for count in both}) <= 1, "a cut is not serializable"
+    assert item_counts(reader.cuts[-1][1])[0][0] > 100
+
+
+def item_counts(copy: Copy) -> list[tuple[int, int]]:
+    """For each queue, the items that its summary counts and those that are there."""
+    summaries = {
+        Layout(name_in(key)).items: row[1] for key, row in copy.rows.items() if key.startswith(SUMMARIES)
+    }
+    return [
+        (decoded(summary, Summary).fresh_count, sum(key.startswith(items) for key in copy.rows))
+        for items, summary in summaries.items()
+    ]
+
+
+@pytest.mark.slow
+def test_at_the_previous_level_a_cut_is_whole() -> None:
+    bank = Bank(level=levels.OLDEST)
+    transfers = [[incr(bank.accounts[each], 1) for each in pair] for pair in ((1, 2), (0, 1))]
+    assert cut_around(bank, transfers, late_shard=0) == [(2, []), (2, [3]), (1, [2])]
+
+
+def cut_around(bank: Bank, transactions: list[list[Any]], late_shard: int) -> list[tuple[int, list[int]]]:
+    """Takes a cut whose second round reads `late_shard` after the transactions, and the others before."""
+    script = bank.script
+    with held_reads(script, N1, late_shard, "history_written"):
         body = msgspec.json.encode({"cluster_id": script.process(N1).node.boot.identity.cluster_id.hex()})
         cut = script.send(N1, "POST", "/v1/changes", body, JSON)
         script.run(0.1)
-        for pair in ((1, 2), (0, 1)):
-            assert bank.ask(N2, [incr(bank.accounts[each], 1) for each in pair]).status == 200
-    read(0, HistoryWritten(), "linearizable", script.process(N1).node.runtime.now() + 1).on_done(
-        lambda done: held[0].resolve(done.result())
-    )
+        for ops in transactions:
+            assert bank.ask(N2, ops).status == 200
     script.run_until(lambda: cut.is_done, 1.0, "a cut")
-    shards = msgspec.json.decode(cut.response.body)["shards"]
-    found = [(each["revision"], each["ahead"]) for each in shards[:3]]
-    assert found == [(2, []), (2, [3]), (1, [2])], "a cut is torn"
+    return [
+        (each["revision"], each["ahead"]) for each in msgspec.json.decode(cut.response.body)["shards"][:3]
+    ]
 
 
 @pytest.mark.slow

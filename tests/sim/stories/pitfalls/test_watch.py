@@ -203,7 +203,7 @@ def _position_after_the_revision(patch: pytest.MonkeyPatch) -> None:
 
 def _position_before_the_revision(patch: pytest.MonkeyPatch) -> None:
     """Encode only revisions in positions, so that a partly delivered revision counts as unseen."""
-    patch.setattr(positions, "_packed", lambda at: positions.revision_of(at) - 1)
+    patch.setattr(positions, "_packed", lambda at, ahead: positions.revision_of(at) - 1)
 
 
 # --- 24: a slow reader
@@ -292,7 +292,11 @@ def _begin_now(patch: pytest.MonkeyPatch) -> None:
 def _begin_a_little_earlier(patch: pytest.MonkeyPatch) -> None:
     """Begin a watch one revision early, so that the list's last revision is delivered again."""
     unpacked = positions._unpacked
-    patch.setattr(positions, "_unpacked", lambda packed: max(0, unpacked(packed) - positions.before(1)))
+    patch.setattr(
+        positions,
+        "_unpacked",
+        lambda packed: positions.Start(max(0, unpacked(packed).at - positions.before(1))),
+    )
 
 
 SCHEDULES: dict[str, tuple[int, Callable[[], None], tuple[Remove, ...]]] = {

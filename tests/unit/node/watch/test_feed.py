@@ -8,7 +8,7 @@ import pytest
 
 from kvstore.core.wire import peer
 from kvstore.node.watch import Interest
-from kvstore.node.watch.positions import behind, unseal
+from kvstore.node.watch.positions import Start, behind, unseal
 from kvstore.node.watch.watcher import Watcher
 from kvstore.ports.http.watch_lines import STYLES
 from kvstore.store import StoreLimits, commands
@@ -185,10 +185,10 @@ def test_a_position_is_never_behind_what_was_delivered(group: HostGroup) -> None
     group.write(N1, commands.delete_range(b"", None)).wait()
     group.run(0.1)
     for line in reader.lines[1:3]:
-        assert unseal(line["pos"]) == [behind(line["revision"])]
+        assert unseal(line["pos"]) == [Start(behind(line["revision"]))]
     first, last = reader.lines[3:]
-    assert unseal(last["pos"]) == [behind(3)]
-    assert behind(2) < unseal(first["pos"])[0] < behind(3)
+    assert unseal(last["pos"]) == [Start(behind(3))]
+    assert behind(2) < unseal(first["pos"])[0].at < behind(3)
 
 
 def test_watches_that_close_leave_no_feed(group: HostGroup) -> None:
@@ -332,4 +332,4 @@ def test_every_reader_sees_the_history_of_what_it_watches(seed: int) -> None:
         ]
         assert reader.events == wanted
         assert watcher.not_live_count == 0
-        assert unseal(watcher.position()) == [behind(machine.revision)]
+        assert unseal(watcher.position()) == [Start(behind(machine.revision))]

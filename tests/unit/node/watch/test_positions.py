@@ -24,7 +24,7 @@ ats = st.one_of(
 
 
 def read(text, shard_map, wanted):
-    return locate(unseal(text), shard_map, wanted)
+    return {shard: start.at for shard, start in locate(unseal(text), shard_map, wanted).items()}
 
 
 @pytest.mark.slow
@@ -39,6 +39,18 @@ def test_a_position_over_all_shards_is_read_as_it_was_written(stands: list[int])
 @given(ats)
 def test_a_position_in_one_shard_is_read_as_it_was_written(at: int) -> None:
     assert read(seal_some({SHARDS[3]: at}), MAP, [SHARDS[3]]) == {SHARDS[3]: at}
+
+
+def test_a_position_has_the_revisions_ahead_until_it_has_passed_them() -> None:
+    for at, left in ((behind(4), (6, 9)), (before(6, 1), (6, 9)), (behind(6), (9,)), (behind(9), ())):
+        assert unseal(seal_all([at, behind(1)], [(6, 9), ()])) == [(at, left), (behind(1), ())]
+        assert unseal(seal_some({SHARDS[3]: at}, {SHARDS[3]: (6, 9)})) == {SHARDS[3]: (at, left)}
+
+
+@pytest.mark.parametrize("offsets", [[0], [-1], [2, 2], [2, 1], [None], [True], [1 << 63], [*range(1, 2000)]])
+def test_malformed_revisions_ahead_are_refused(offsets: list[Any]) -> None:
+    with pytest.raises(InvalidArgument):
+        unseal(api.seal("pos", [[4, 0, *offsets]]))
 
 
 def test_positions_sort_as_changes_do() -> None:

@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from kvstore.base.config import Limits
 from kvstore.base.encoding import api
 from kvstore.errors import NoLeader, OutcomeUnknown
+from kvstore.node.txn.cuts import Part
 from kvstore.ports.http.items import item_fields
 from kvstore.reserved import prefix_end
 from kvstore.service.keys import ranges, scans
@@ -488,8 +489,38 @@ def test_cursor_survives_its_journey(
 ) -> None:
     if end is not None and end <= start:
         end = None
-    cursor = Cursor(KeyRange(start, end, descending), after, tuple(revisions))
+    cursor = Cursor(KeyRange(start, end, descending), after, tuple(map(Part, revisions)))
     assert Cursor.unsealed(cursor.sealed()) == cursor
+
+
+def test_a_cursor_keeps_its_form_unless_it_has_revisions_ahead() -> None:
+    for part, entry in ((Part(7), 7), (Part(7, (9, 12)), [7, 2, 5])):
+        cursor = Cursor(KeyRange(b"a", None), b"b", (Part(3), part))
+        sealed = api.seal("cursor", [b"a", None, False, b"b", [3, entry]])
+        assert (cursor.sealed(), Cursor.unsealed(sealed)) == (sealed, cursor)
+
+
+@pytest.mark.parametrize(
+    ("entry", "code"),
+    [
+        ([0], "invalid-argument"),
+        ([0, 0], "invalid-argument"),
+        ([0, "1"], "invalid-argument"),
+        ([0, 99], "revision-in-future"),
+    ],
+)
+def test_a_cursor_with_impossible_revisions_ahead_is_refused(entry: list[Any], code: str) -> None:
+    cursor = api.seal("cursor", [b"", None, False, b"k", [0, 0, 0, entry]])
+    assert filled(8).ask("GET", f"/v1/kv?cursor={cursor}").content["code"] == code
+
+
+@pytest.mark.parametrize(
+    "query", ["key=", "key=a&prefix=a", "key=a&order=desc", "key=a&count_only=1", "key=a&cursor={}"]
+)
+def test_a_scan_of_single_keys_takes_no_range(query: str) -> None:
+    node = filled(8)
+    cursor = node.ask("GET", "/v1/kv?limit=1").content["next"]
+    assert node.ask("GET", f"/v1/kv?{query.format(cursor)}").status == 400
 
 
 @pytest.mark.slow

@@ -117,3 +117,18 @@ def test_a_client_finds_the_revision_of_each_key_in_a_scans_position():
     for key in map(str.encode, KEYS):
         machine = node.router.machines[node.router.shard_of(key)]
         assert revisions[ShardMap(len(revisions)).shard_of(key)] == machine.revision
+
+
+def test_a_scan_takes_a_cut_if_it_finds_the_only_shard_split() -> None:
+    node = ApiNode(1)
+    node.router.split(2, is_known=False)
+    node.router.held = []
+    reply = node.ask("GET", "/v1/kv")
+    node.router.held.pop()()
+    first, second = node.router.held
+    node.router.held = None
+    first()
+    ops = [{"op": "put", "key": f"k{number}", "value": ""} for number in range(8)]
+    assert node.ask_json("POST", "/v1/txn", {"then": ops}).status == 200
+    second()
+    assert reply.content["count"] == 8

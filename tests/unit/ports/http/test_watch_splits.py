@@ -119,7 +119,7 @@ def test_a_watch_of_one_key_follows_one_child(founding):
     shard = node.router.shard_of(b"a")
     assert list(node.watches.feeds) == [shard]
     assert reply.lines[-1]["shard"] == shard
-    assert positions.unseal(last_position(reply)) == {shard: positions.behind(1)}
+    assert positions.unseal(last_position(reply)) == {shard: (positions.behind(1), ())}
 
 
 def test_keys_that_a_split_separates_keep_a_narrow_position():
@@ -132,7 +132,7 @@ def test_keys_that_a_split_separates_keep_a_narrow_position():
     pass_time(node, PROGRESS_S)
     assert reply.lines[-1]["type"] == "progress"
     position = closed(node, reply)
-    assert positions.unseal(position) == {2: positions.behind(1), 3: positions.behind(0)}
+    assert positions.unseal(position) == {2: (positions.behind(1), ()), 3: (positions.behind(0), ())}
     node.put(high, "2")
     node.router.fail[1] = NoLeader("this shard is not needed")
     assert events_of(watch(node, f"{query}from={position}")) == [("put", high, "2")]
