@@ -9,6 +9,7 @@ from kvstore.store.counters.queries import Counters
 from kvstore.store.engine.memory import MemoryEngines
 from kvstore.store.etcd import tree
 from kvstore.store.etcd.queries import EtcdGrowth, EtcdPage, EtcdRead, EtcdState, State
+from kvstore.store.journal import Place
 from kvstore.store.kv.queries import (
     ChangePage,
     Changes,
@@ -18,6 +19,7 @@ from kvstore.store.kv.queries import (
     GetNewest,
     Gets,
     Info,
+    RangeCommits,
     Revision,
     Scan,
     ScanPage,
@@ -56,7 +58,7 @@ from kvstore.store.redis.queries import AnswerPiece, CountRedisKeys, KeyPage
 from kvstore.store.request_identity import RequestIdentity
 from kvstore.store.restore.queries import FindRestore, HasVisibleKeys
 from kvstore.store.standby.queries import FindStandby, UsedLeases
-from kvstore.store.stream.queries import ChangedLeases, Commits, HistoryWritten, LeasesAt
+from kvstore.store.stream.queries import ChangedLeases, Commits, CommitsAfter, HistoryWritten, LeasesAt
 from kvstore.store.stream.rows import ChangedRows, VersionedRows
 from kvstore.store.stream.timelines import FindTimeline
 from kvstore.store.switchover.ops import FindSwitchover
@@ -66,6 +68,7 @@ from tests.support.tablets import Tablet
 
 IDENTITY = RequestIdentity(b"session", 7)
 RANGE = tree.packed(tree.Range(b"a", b"z"))
+CUT = {"ahead": [1], "keys": [b"k"], "marks": True, "waits_until": None}
 SENT = [
     (Get(b"k"), ("get", b"k", None)),
     (Get(b"k", 1), ("get", b"k", 1)),
@@ -111,6 +114,9 @@ SENT = [
     (Txns(b"", 5), ("txns", b"", 5)),
     (Written(1), ("written", 1)),
     (Commits(None), ("commits", None)),
+    (CommitsAfter(Place(1, 2)), ("commits_after", (1, 2))),
+    (RangeCommits(b"a", None, {}, Place(1, 2)), ("range_commits", b"a", None, {}, (1, 2))),
+    (CountKeys(b"a", b"b", CUT), ("count", b"a", b"b", CUT)),
     (HistoryWritten(), ("history_written",)),
     (FindTimeline(7), ("timeline", 7)),
     (CountExtended(b"q", 5), ("queue_extended", b"q", 5)),
