@@ -153,6 +153,8 @@ STATES = (
     "cache missed",
     "cache fill outdated",
     "change watched",
+    "scan of the bank",
+    "scan with revisions ahead",
     "watch told of compaction",
     "leader changed under a snapshot",
     "transaction over shards",

@@ -25,6 +25,7 @@ from tests.sim.clients.lock_clients import LockClient
 from tests.sim.clients.payment_clients import PaymentClient
 from tests.sim.clients.probers import Prober
 from tests.sim.clients.queue_clients import QueueClient
+from tests.sim.clients.scan_clients import bank_clients
 from tests.sim.clients.stale_clients import StaleClient
 from tests.sim.clients.tally_clients import TallyClient
 from tests.sim.clients.txn_clients import Accounts, TxnClient
@@ -241,6 +242,12 @@ def transactions(stage: Stage) -> Sequence[Caller]:
     return [*clients, backups]
 
 
+def scans(stage: Stage) -> Sequence[Caller]:
+    """A client that scans a bank, and the clients that change it meanwhile."""
+    rng = stage.rng_of("scans")
+    return () if stage.omits(rng, 0.5) else bank_clients(stage.cluster, 140, rng)
+
+
 def probers(stage: Stage) -> Sequence[Caller]:
     """A reader and a writer for each node, active only around faults (`probers.py`)."""
     cluster = stage.cluster
@@ -265,6 +272,7 @@ KINDS: tuple[Callable[[Stage], Sequence[Caller]], ...] = (
     tallies,
     queues,
     stale_readers,
+    scans,
 )
 
 

@@ -13,6 +13,7 @@ from tests.sim.clients.key_clients import Client
 from tests.sim.clients.payment_clients import PaymentClient
 from tests.sim.clients.queue_clients import QueueClient
 from tests.sim.clients.redis_clients import RegisterClient
+from tests.sim.clients.scan_clients import bank_clients
 from tests.sim.clients.stale_clients import StaleClient
 from tests.sim.runs.together.part import Part
 from tests.sim.runs.together.work import verify
@@ -55,6 +56,11 @@ class Queues(Clients):
         workers = [QueueClient(self.cluster, each, self.rng, ["jobs"]) for each in (130, 131)]
         workers[0].crowd = workers
         return [*workers, PaymentClient(self.cluster, 134, self.rng)]
+
+
+class Scans(Clients):
+    def gather(self, history: History) -> list[Caller]:
+        return bank_clients(self.cluster, 140, self.rng)
 
 
 class Stop(Part):

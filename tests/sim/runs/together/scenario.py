@@ -82,6 +82,7 @@ PARTS: dict[str, type[Part]] = {
     "etcd": people.Etcd,
     "redis": people.Redis,
     "queues": people.Queues,
+    "scans": people.Scans,
     "holding": Holding,
     "greed": Greed,
     "tunnel": Tunnel,
