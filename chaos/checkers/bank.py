@@ -5,18 +5,21 @@
 | open | `{"accounts": {key: balance}}` |
 | transfer | `{"deltas": {key: by}, "receipt": key, "leaders": [node, ...]}` |
 | snapshot | `{"accounts": [key, ...]}` |
+| page | `{"number": of the page in its scan of all accounts}` |
 | receipt | |
 | rest | |
 
-The result is `{"items": {key: [balance or count, revision]}}`. For `rest` it is `{"intents": count}`: the
+The result is `{"items": {key: [balance or count, revision]}}`. A `page` also has `next`, its cursor.
+For `rest` it is `{"intents": count}`: the
 number of transactions that a node still held prepared at the end of the run.
 
 A search over all orders is infeasible, because every snapshot joins all accounts into one object. It is also
 unnecessary, because the revisions in the answers give each account's order. The checks are:
 
-- the balances of every snapshot add up to the opening sum;
+- the balances of every snapshot and every scan add up to the opening sum;
 - all answers agree on an account's balance at a revision, and no two transfers share a revision;
 - snapshots are totally ordered, and each transfer is entirely before or after each snapshot;
+- a scan shows each transfer entirely or not at all;
 - an answer is at least as new as all answers that arrived before its request was sent;
 - a client's receipt counts its transfers: none is lost or applied twice;
 - no transaction is left prepared.
@@ -42,14 +45,48 @@ def check_bank(history: Iterable[Operation]) -> list[str]:
     history = list(history)
     operations = [operation for operation in history if operation.kind in KINDS]
     done = [each for each in operations if each.outcome == "ok" and each.result is not None]
+    done += _scans(history)
     return [
         *_sums(operations, done),
         *_balances(done),
         *_real_time(done),
         *_line(done),
+        *_split_transfers(done),
         *_receipts(operations),
         *_left_prepared(history),
     ]
+
+
+def _scans(history: Sequence[Operation]) -> list[Operation]:
+    """Join the pages of each complete scan into one operation, which has the times of the first page."""
+    scans, begun = [], dict[int, Operation]()
+    for page in history:
+        if page.kind != "page" or page.outcome != "ok":
+            continue
+        if page.argument["number"] == 0:
+            times = page.invoked, page.returned
+            begun[page.process] = Operation(page.process, "scan", "", None, *times, "ok", {"items": {}})
+        _items(begun[page.process]).update(_items(page))
+        if page.result["next"] is None:
+            scans.append(begun.pop(page.process))
+    return scans
+
+
+def _split_transfers(done: Sequence[Operation]) -> list[str]:
+    """Check the transfer that made each revision that a scan shows: the scan has its other account too."""
+    transfers = {
+        (key, _items(each)[key][1]): each for each in done if each.kind == "transfer" for key in _items(each)
+    }
+    faults = []
+    for scan in (each for each in done if each.kind == "scan"):
+        shown = {key: revision for key, (_, revision) in _items(scan).items()}
+        for transfer in filter(None, map(transfers.get, shown.items())):
+            if any(shown.get(key, 0) < _items(transfer)[key][1] for key in transfer.argument["deltas"]):
+                faults.append(
+                    f"the scan of client {scan.process} at {scan.invoked:.3f} shows a part of what client "
+                    f"{transfer.process} moved at {transfer.invoked:.3f}"
+                )
+    return faults[:5]
 
 
 def _left_prepared(history: Sequence[Operation]) -> list[str]:
@@ -66,13 +103,16 @@ def _items(operation: Operation) -> Items:
 
 
 def _sums(operations: Sequence[Operation], done: Sequence[Operation]) -> list[str]:
-    total = sum(sum(each.argument["accounts"].values()) for each in operations if each.kind == "open")
+    opened = [each.argument["accounts"] for each in operations if each.kind == "open"]
+    total, count = sum(sum(each.values()) for each in opened), sum(map(len, opened))
     faults = []
     for snapshot in done:
-        if snapshot.kind == "snapshot":
+        if snapshot.kind in ("snapshot", "scan"):
             found = sum(balance for balance, _ in _items(snapshot).values())
-            if found != total or len(_items(snapshot)) != len(snapshot.argument["accounts"]):
-                faults.append(f"snapshot of client {snapshot.process} at {snapshot.invoked:.3f}: {found}")
+            if found != total or len(_items(snapshot)) != count:
+                faults.append(
+                    f"{snapshot.kind} of client {snapshot.process} at {snapshot.invoked:.3f}: {found}"
+                )
     return [f"sums differ from {total}: {'; '.join(faults[:5])} ({len(faults)} in all)"] if faults else []
 
 

@@ -1,4 +1,4 @@
-"""A bank: transfers between accounts on shards with different leaders, and snapshots of all accounts."""
+"""A bank: transfers between accounts on shards with different leaders, and snapshots and scans of them."""
 
 import asyncio
 import json
@@ -23,10 +23,11 @@ REST_S = 10.0
 ROUTES_S = 0.5
 """Maximum age of the cached shard leaders."""
 JSON = {"Content-Type": "application/json"}
+COMPACTED = frozenset({"compacted"})
 
 
 class Bank(Workload):
-    """Transfers over shards. The sum is the same in every snapshot, which spans all shards."""
+    """Transfers over shards. The sum is the same in every snapshot and every scan."""
 
     name = "bank"
 
@@ -62,13 +63,16 @@ class Bank(Workload):
             await self._learn_leaders(caller)
 
     async def step(self, caller: Caller) -> None:
-        if caller.rng.random() < 0.15:
+        draw = caller.rng.random()
+        if draw < 0.15:
             await self._snapshot(caller)
+        elif draw < 0.3:
+            await self._scan(caller)
         else:
             await self._transfer(caller)
 
     async def read(self, caller: Caller) -> None:
-        await self._snapshot(caller)
+        await caller.rng.choice((self._snapshot, self._scan))(caller)
         await asyncio.sleep(caller.rng.uniform(0, 0.2))
 
     def final_reads(self) -> list[FinalRead]:
@@ -109,6 +113,18 @@ class Bank(Workload):
         accounts = list(self._shards)
         ops = [{"op": "get", "key": key} for key in accounts]
         return await self._txn(caller, "snapshot", {"accounts": accounts}, ops, is_write=False)
+
+    async def _scan(self, caller: Caller) -> None:
+        """List the accounts, in one page or in several. Each page is an operation."""
+        first = f"/v1/kv?prefix=account-&limit={caller.rng.choice((3, 1000))}"
+        target, number = first, 0
+        while True:
+            page = await caller.call(
+                "page", "", {"number": number}, "GET", target, _page, is_write=False, conflicts=COMPACTED
+            )
+            if page.outcome != "ok" or page.result["next"] is None:
+                return
+            target, number = f"{first}&cursor={page.result['next']}", number + 1
 
     async def _rest(self, caller: Caller) -> Operation:
         """Poll a node until it holds no prepared transaction, for at most `REST_S`."""
@@ -190,6 +206,12 @@ class Bank(Workload):
             connection.close()
         content: dict[str, Any] = json.loads(reply.body)
         return content
+
+
+def _page(reply: Reply) -> dict[str, Any]:
+    page = json.loads(reply.body)
+    items = {item["key"]: [int(item["value"]), item["revision"]] for item in page.get("items", ())}
+    return {"items": items, "next": page.get("next")}
 
 
 def _intents(reply: Reply) -> dict[str, int]:

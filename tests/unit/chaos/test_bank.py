@@ -46,6 +46,21 @@ GOOD = [
 ]
 
 
+def scan(at: float, a: list[int], b: list[int]) -> list[Operation]:
+    return [
+        Operation(3, "page", "", {"number": 0}, at, at + 0.1, "ok", {"items": {A: a}, "next": "cursor"}),
+        Operation(3, "page", "", {"number": 1}, at + 5, at + 5.1, "ok", {"items": {B: b}, "next": None}),
+    ]
+
+
+def test_the_pages_of_a_scan_show_the_state_of_its_beginning() -> None:
+    assert check_bank([*GOOD, *scan(0.3, [10, 1], [10, 1])[:1], *scan(0.5, [10, 1], [10, 1])]) == []
+    [stale, _] = check_bank([*GOOD, *scan(1.5, [10, 1], [10, 1])])
+    assert "had been answered before it was asked for" in stale
+    [wrong_sum, split] = check_bank([*GOOD, *scan(0.95, [9, 2], [10, 1])])
+    assert ("sums differ" in wrong_sum, "shows a part" in split) == (True, True)
+
+
 def test_history_that_can_be_explained_passes() -> None:
     assert check_bank(GOOD) == []
     assert check_bank([]) == []
