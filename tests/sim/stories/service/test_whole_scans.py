@@ -98,6 +98,13 @@ class Watch:
 # ---- one state -------------------------------------------------------------------------------------
 
 
+def test_a_scan_does_not_trust_places_from_a_history_that_is_gone() -> None:
+    bank = Bank()
+    places = bank.script.process(N1).api.service.ranges._places
+    places.answered = dict.fromkeys(bank.script.cluster.shard_map.shards, journal.Place(1 << 40, 1 << 40))
+    assert sum(balances(bank, scan_around(bank, ACCOUNTS, transfer(bank))["items"])) == 0
+
+
 @pytest.mark.parametrize("options", ["", "&order=desc", "&consistency=lease"])
 def test_all_pages_show_a_transfer_that_came_between_the_first_reads(options: str) -> None:
     bank, query = Bank(), f"{ACCOUNTS}&limit=1{options}"
