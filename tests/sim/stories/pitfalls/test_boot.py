@@ -12,12 +12,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from kvstore import levels
 from kvstore.core.wal import RecoveredReplica
 from kvstore.core.wire.boot_messages import MEMBER, BootState
 from kvstore.node.boot.agreement import Boot, NodeIdTaken
 from kvstore.node.boot.first_start import StartupState
 from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.disk.tablets import Tablets
+from kvstore.node.features import SUPPORTED
 from kvstore.node.parts.member import Member
 from kvstore.node.peers.handshake import Addresses
 from kvstore.types import NodeId
@@ -37,9 +39,9 @@ def _assert_kept(script: Script, at: NodeId, written: dict[str, str]) -> None:
         assert script.value(at, key) == value, f"{key} was acknowledged and is gone"
 
 
-def _written_by_n2_and_n3() -> tuple[Script, dict[str, str]]:
-    """n1 lacks what the other two have acknowledged."""
-    script = Script()
+def _written_by_n2_and_n3(level: int = SUPPORTED) -> tuple[Script, dict[str, str]]:
+    """n1 lacks what the other two have acknowledged. From level 9 on, the marks are a second guard."""
+    script = Script(level=level)
     script.start()
     script.lead(N2)
     script.part(N1)
@@ -51,8 +53,8 @@ def _written_by_n2_and_n3() -> tuple[Script, dict[str, str]]:
 # --- 20: an emptied node votes again
 
 
-def emptied_node_meets_one_that_lags() -> None:
-    script, written = _written_by_n2_and_n3()
+def emptied_node_meets_one_that_lags(level: int = SUPPORTED) -> None:
+    script, written = _written_by_n2_and_n3(level)
     script.kill(N2, N3)
     _empty(script, N3)
     script.mend()
@@ -68,8 +70,8 @@ def emptied_node_meets_one_that_lags() -> None:
     script.check()
 
 
-def node_that_lost_its_log_meets_one_that_lags() -> None:
-    script, written = _written_by_n2_and_n3()
+def node_that_lost_its_log_meets_one_that_lags(level: int = SUPPORTED) -> None:
+    script, written = _written_by_n2_and_n3(level)
     script.kill(N2, N3)
     files = script.cluster.machines[N3].files
     files.remove_tree("/data/wal")
@@ -117,7 +119,7 @@ def test_pitfall_20_an_emptied_node_neither_votes_nor_serves_and_says_what_to_ru
 def test_pitfall_20_an_emptied_node_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     _take_the_word_of_any_member(monkeypatch)
     with pytest.raises(AssertionError, match="was acknowledged and is gone"):
-        emptied_node_meets_one_that_lags()
+        emptied_node_meets_one_that_lags(levels.OLDEST)
 
 
 @pytest.mark.slow
@@ -129,7 +131,7 @@ def test_pitfall_20_a_node_that_lost_its_log_does_not_vote_as_if_it_were_new() -
 def test_pitfall_20_a_lost_log_is_caught_without_its_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     _make_what_is_missing(monkeypatch)
     with pytest.raises(AssertionError, match="was acknowledged and is gone"):
-        node_that_lost_its_log_meets_one_that_lags()
+        node_that_lost_its_log_meets_one_that_lags(levels.OLDEST)
 
 
 # --- 26: two emptied nodes begin a second history beside the existing one

@@ -254,7 +254,8 @@ def test_a_restarted_follower_is_not_released_from_a_promise_that_it_forgot() ->
     script.cluster.reset_links(N1, N2, 10.0)
     script.kill(N2)
     script.restart(N2)
-    script.run_until(lambda: SHARD in script.process(N2).node.host.replicas, 0.1, "n2 has its replica")
+    replicas = script.process(N2).node.host.replicas
+    script.run_until(lambda: SHARD in replicas and not replicas[SHARD].core.is_waiting, 0.2, "n2 takes part")
     core = script.replica(N1).core
     old = Heartbeat(core.me, script.replica(N2).me, core.term, core.commit, 1)
     script.network.inject(N1, N2, peer.RaftMessages(SHARD, (old,), promise_ms=0))
