@@ -12,6 +12,8 @@ import pytest
 
 from kvstore.core.raft.messages import Configuration, Entry, SnapshotMeta
 from kvstore.core.wal import (
+    ClockPair,
+    ClockPairs,
     ClockRecord,
     Entries,
     HardStateRecord,
@@ -57,6 +59,7 @@ RECORDS: list[Record] = [
     ClockRecord(((ShardId(0), 5), (ShardId(0xFFFF), 1 << 40))),
     MarksRecord(Mark(9, 300), "12/0a", {NodeId("n2"): Mark(0, 7)}, (NodeId("n3"),)),
     Inventory(4, True, (InventoryLine(SHARD, INCARNATION, 9, LogIndex(300), LogIndex(302), False),)),
+    ClockPairs((ClockPair(SHARD, 5, 1_800_000_000_000), ClockPair(ShardId(0xFFFF), 1 << 40, 7))),
 ]
 HEADER = Header(12, 0x0123456789ABCDEF, 4567, 64 << 20, b"cluster-id", True)
 

@@ -8,6 +8,7 @@ from random import Random
 
 from kvstore.core.raft.messages import Configuration, Entry, HardState, SnapshotMeta
 from kvstore.core.wal import (
+    ClockPairs,
     ClockRecord,
     Entries,
     HardStateRecord,
@@ -73,6 +74,7 @@ class Model:
     def __init__(self) -> None:
         self.replicas: dict[Key, ModelReplica] = {}
         self.clocks: dict[int, int] = {}
+        self.clock_pairs: dict[int, tuple[int, int, int]] = {}
 
     def copy(self) -> Model:
         return copy.deepcopy(self)
@@ -83,6 +85,8 @@ class Model:
                 case ClockRecord(clocks):
                     for shard, clock in clocks:
                         self.clocks[shard] = max(clock, self.clocks.get(shard, 0))
+                case ClockPairs(pairs):
+                    self.clock_pairs |= {pair.shard: pair for pair in pairs}
                 case ShardCreated(shard, incarnation):
                     self.replicas[shard, incarnation] = ModelReplica(record)
                 case Entries() | Truncate() | SnapshotInstalled() | HardStateRecord():
@@ -143,6 +147,8 @@ class Model:
                 return f"{each} was never created"
         if recovered.clocks != self.clocks and not (except_quarantined and recovered.damage):
             return f"clocks are {recovered.clocks}, should be {self.clocks}"
+        if recovered.clock_pairs != self.clock_pairs and not (except_quarantined and recovered.damage):
+            return f"clock pairs are {recovered.clock_pairs}, should be {self.clock_pairs}"
         return None
 
 

@@ -35,6 +35,8 @@ that acknowledges a sync and then drops the data.
 
 from kvstore.core.wal.reading import Found
 from kvstore.core.wal.record import (
+    ClockPair,
+    ClockPairs,
     ClockRecord,
     Entries,
     HardStateRecord,

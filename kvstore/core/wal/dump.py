@@ -10,6 +10,7 @@ from typing import Any
 from kvstore.core.wal.batch import Batch, Row, find, parse, payloads, record_of
 from kvstore.core.wal.record import (
     KIND_NAMES,
+    ClockPairs,
     ClockRecord,
     Entries,
     HardStateRecord,
@@ -126,6 +127,8 @@ def _facts(record: Record, index: int) -> dict[str, Any]:
             return {"clocks": len(clocks)}
         case MarksRecord(own):
             return {"mark": own.number}
+        case ClockPairs(pairs):
+            return {"pairs": [list(pair) for pair in pairs]}
         case Inventory(oldest_segment, _, replicas):
             return {"oldest_segment": oldest_segment, "replicas": len(replicas)}
         case _:

@@ -23,6 +23,8 @@ from msgspec.structs import replace
 
 from kvstore.core.raft.messages import Entry
 from kvstore.core.wal.record import (
+    ClockPair,
+    ClockPairs,
     ClockRecord,
     Entries,
     HardStateRecord,
@@ -216,6 +218,7 @@ class Index:
         self.replicas: dict[Key, ReplicaIndex] = {}
         self.clocks: dict[ShardId, int] = {}
         self.marks: MarksRecord | None = None
+        self.clock_pairs: dict[ShardId, ClockPair] = {}
         self.has_lost_track = False
 
     def replica(self, key: Key) -> ReplicaIndex:
@@ -230,6 +233,8 @@ class Index:
                 self.clocks[shard] = max(clock, self.clocks.get(shard, 0))
         elif isinstance(record, MarksRecord):
             self.marks = record
+        elif isinstance(record, ClockPairs):
+            self.clock_pairs.update((pair.shard, pair) for pair in record.pairs)
         elif not isinstance(record, Inventory):
             replica = self.replica((record.shard, record.incarnation))
             replica.number = number

@@ -17,6 +17,7 @@ import msgspec
 from kvstore.core.wal.index import Index, Newest, Piece
 from kvstore.core.wal.reading import read_block
 from kvstore.core.wal.record import (
+    ClockPairs,
     ClockRecord,
     Key,
     Quarantined,
@@ -57,6 +58,8 @@ def lasting_records(index: Index, segment: int) -> list[Record]:
     records: list[Record] = [] if index.marks is None else [index.marks]
     if index.clocks:
         records.append(ClockRecord(tuple(sorted(index.clocks.items()))))
+    if index.clock_pairs:
+        records.append(ClockPairs(tuple(sorted(index.clock_pairs.values()))))
     for key, replica in list(index.replicas.items()):
         mine = [newest for newest in replica.newest.values() if newest.segment == segment]
         if mine and replica.is_destroyed and index.is_superseded(key):

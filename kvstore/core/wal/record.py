@@ -11,7 +11,7 @@ that a damaged part of the log held records of this replica. The format is in
 """
 
 import struct
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -30,6 +30,7 @@ RELOCATED: Final = 8
 CLOCK: Final = 9
 INVENTORY: Final = 10
 MARKS: Final = 11
+CLOCK_PAIRS: Final = 12
 
 KIND_NAMES: Final = {
     ENTRIES: "entries",
@@ -43,6 +44,7 @@ KIND_NAMES: Final = {
     CLOCK: "clock",
     INVENTORY: "inventory",
     MARKS: "marks",
+    CLOCK_PAIRS: "clock-pairs",
 }
 
 ROW = struct.Struct("<B3xIIIQQQI")
@@ -126,8 +128,7 @@ class Relocated(msgspec.Struct, frozen=True):
 
 
 class ClockRecord(msgspec.Struct, frozen=True):
-    """The replicated clock of each shard, in ms. Saved so that the clocks lose little time, and TTLs are
-    extended only slightly, when all nodes restart."""
+    """The replicated clock of each shard, in ms. When all nodes restart, the clocks resume from there."""
 
     clocks: tuple[tuple[ShardId, int], ...]
 
@@ -140,6 +141,20 @@ class MarksRecord(msgspec.Struct, frozen=True, array_like=True):
     """`Files.place` of the log, or "" if no peer may vouch for the directory."""
     heard: dict[NodeId, Mark]
     gone: tuple[NodeId, ...]
+
+
+class ClockPair(NamedTuple):
+    """A shard's clock and this node's Unix time at one moment."""
+
+    shard: ShardId
+    clock_ms: int
+    wall_ms: int
+
+
+class ClockPairs(msgspec.Struct, frozen=True):
+    """Each pair replaces the shard's earlier one. After a restart, it tells how much time has passed."""
+
+    pairs: tuple[ClockPair, ...]
 
 
 class InventoryLine(msgspec.Struct, frozen=True, array_like=True):
@@ -173,7 +188,7 @@ ReplicaRecord = (
     | Quarantined
     | Relocated
 )
-NodeRecord = ClockRecord | MarksRecord | Inventory
+NodeRecord = ClockRecord | ClockPairs | MarksRecord | Inventory
 Record = ReplicaRecord | NodeRecord
 
 Coded = tuple[int, int, int, int, int, bytes]
@@ -188,6 +203,7 @@ _decode_reason = msgspec.msgpack.Decoder(str).decode
 _decode_relocated = msgspec.msgpack.Decoder(tuple[int, tuple[Entry, ...]]).decode
 _decode_clocks = msgspec.msgpack.Decoder(tuple[tuple[ShardId, int], ...]).decode
 _decode_marks = msgspec.msgpack.Decoder(MarksRecord).decode
+_decode_pairs = msgspec.msgpack.Decoder(tuple[ClockPair, ...]).decode
 _decode_inventory = msgspec.msgpack.Decoder(Inventory).decode
 
 
@@ -216,6 +232,8 @@ def encode(record: Record) -> Coded:
             return CLOCK, 0, 0, 0, 0, _encode(clocks)
         case MarksRecord():
             return MARKS, 0, 0, 0, 0, _encode(record)
+        case ClockPairs(pairs):
+            return CLOCK_PAIRS, 0, 0, 0, 0, _encode(pairs)
         case Inventory():
             return INVENTORY, 0, 0, 0, 0, _encode(record)
 
@@ -253,6 +271,8 @@ def decode(
                 return _decode_inventory(payload)
             case 11:
                 return _decode_marks(payload)
+            case 12:
+                return ClockPairs(_decode_pairs(payload))
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise Corrupt(f"record of type {KIND_NAMES[kind]} makes no sense: {error}") from error
     raise Corrupt(f"record of unknown type {kind}: was it written by a newer version?")

@@ -19,11 +19,14 @@ from kvstore.core.wal.index import BatchLocation, Index, ReplicaIndex
 from kvstore.core.wal.kept import Pieces
 from kvstore.core.wal.record import (
     CLOCK,
+    CLOCK_PAIRS,
     ENTRIES,
     INVENTORY,
     KIND_NAMES,
     MARKS,
     RELOCATED,
+    ClockPair,
+    ClockPairs,
     ClockRecord,
     Entries,
     HardStateRecord,
@@ -88,6 +91,7 @@ class Recovered:
     new if the log has not been opened for writing since it happened."""
     marks: MarksRecord | None = None
     """None if there is no such record, or if damage may have erased a newer one."""
+    clock_pairs: dict[ShardId, ClockPair] = field(default_factory=dict)
 
 
 @dataclass(slots=True)
@@ -313,7 +317,7 @@ class Replay:
             record = record_of(row, payload)
             if isinstance(record, Inventory):
                 self._compare(record)
-            elif isinstance(record, ClockRecord | MarksRecord):
+            elif isinstance(record, ClockRecord | ClockPairs | MarksRecord):
                 self.index.note(record, 0, 0, place)
             else:
                 self._apply(record, row, place)
@@ -350,7 +354,7 @@ class Replay:
             where = f"segment {place.segment} at {place.offset}"
             if kind == INVENTORY and self._is_first_batch:
                 self.damaged(f"{where}: the first inventory is damaged")
-            elif kind in (INVENTORY, CLOCK, MARKS):
+            elif kind in (INVENTORY, CLOCK, CLOCK_PAIRS, MARKS):
                 self.index.marks = None if kind == MARKS else self.index.marks
                 self.damage.append(f"{where}: {KIND_NAMES[kind]} record is damaged, no replica is")
             else:
@@ -456,6 +460,7 @@ class Replay:
             self.torn_bytes,
             self.damage,
             self.index.has_lost_track,
+            clock_pairs=dict(self.index.clock_pairs),
             is_new=False,
             oldest_segment=self._oldest_segment,
             has_just_lost_track=self._may_miss_replicas,

@@ -7,6 +7,8 @@ from random import Random
 import pytest
 
 from kvstore.core.wal import (
+    ClockPair,
+    ClockPairs,
     ClockRecord,
     Entries,
     Key,
@@ -179,6 +181,17 @@ def test_lasting_records_and_clocks_outlive_their_segments() -> None:
     log = _Log()
     log.append(created(1), created(2), hard_state(2, 7, "n2/1", 5), ClockRecord(((key(2)[0], 900),)))
     log.append(created(3), ShardDestroyed(*key(3)))
+    for _ in range(4):
+        log.fill(1, 20)
+        log.reclaim(s1=log.last(1))
+        log.check()
+    assert log.wal.oldest_segment > 8
+
+
+def test_the_latest_clock_pair_of_each_shard_outlives_its_segment_even_if_it_is_lower() -> None:
+    log = _Log()
+    pairs = [ClockPair(key(1)[0], 900, 70), ClockPair(key(2)[0], 5, 70), ClockPair(key(1)[0], 800, 60)]
+    log.append(created(1), *(ClockPairs((pair,)) for pair in pairs))
     for _ in range(4):
         log.fill(1, 20)
         log.reclaim(s1=log.last(1))

@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 from kvstore.core.raft.messages import Configuration, Entry, SnapshotMeta
 from kvstore.core.wal.record import (
     KIND_NAMES,
+    ClockPair,
+    ClockPairs,
     ClockRecord,
     Entries,
     HardStateRecord,
@@ -48,6 +50,7 @@ RECORDS = st.one_of(
     st.builds(Relocated, U32, U32, U64, ENTRY_TUPLES),
     st.builds(ClockRecord, st.lists(st.tuples(U32, U64), max_size=3).map(tuple)),
     st.builds(MarksRecord, MARKS, TEXT, st.dictionaries(TEXT, MARKS, max_size=3), REPLICAS),
+    st.builds(ClockPairs, st.lists(st.builds(ClockPair, U32, U64, U64), max_size=3).map(tuple)),
     st.builds(
         Inventory,
         U64,
@@ -66,8 +69,8 @@ def test_record_decodes_to_what_was_encoded(record: Record) -> None:
 
 
 def test_every_record_type_has_a_code_of_its_own_and_a_name() -> None:
-    assert sorted(KIND_NAMES) == list(range(1, 12))
-    assert len(set(KIND_NAMES.values())) == 11
+    assert sorted(KIND_NAMES) == list(range(1, 13))
+    assert len(set(KIND_NAMES.values())) == 12
 
 
 def test_record_of_an_unknown_type_is_refused_and_names_the_release_that_may_have_written_it() -> None:
