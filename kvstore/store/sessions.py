@@ -13,6 +13,8 @@ Two rules prevent a second execution after a record has been deleted:
 - A missing record counts as "not applied" only for half a lifetime after the client's first try (`since_ms`).
   Later the result is SESSION_UNKNOWN.
 
+Long outages count against neither the lifetime nor its half (`outage_spans.py`).
+
 The objects in this module only cache the records. They are dropped when a write batch fails.
 """
 
@@ -23,6 +25,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from kvstore.base.reserve import fits_reserve
+from kvstore.store import outage_spans
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import SessionHeader
@@ -172,7 +175,12 @@ class Sessions:
         sequence, since_ms = identity.sequence, identity.since_ms
         if sequence < max(session.floor, identity.acked_below):
             return [SESSION_UNKNOWN]
-        is_stale = since_ms is not None and batch.clock_ms - since_ms > batch.limits.session_lifetime_ms // 2
+        half_ms = batch.limits.session_lifetime_ms // 2
+        is_stale = (
+            since_ms is not None
+            and batch.clock_ms - since_ms > half_ms
+            and batch.clock_ms - _after_outages(batch, since_ms) > half_ms
+        )
         if sequence not in session.kept:
             return [SESSION_UNKNOWN] if is_stale else None
         body_hash, results = self._kept(batch, session, sequence)
@@ -289,7 +297,7 @@ class Sessions:
             session.floor = floor
         past_ms = batch.clock_ms - batch.limits.session_lifetime_ms
         for number, (clock_ms, _) in kept.items():
-            if clock_ms >= past_ms:
+            if clock_ms >= past_ms or _after_outages(batch, clock_ms) >= past_ms:
                 break
             if number >= floor:
                 freed.append(number)
@@ -356,7 +364,7 @@ class Sessions:
             _, session_id = keys.expiry_parts(key)
             batch.writes[key] = None
             session = self._cache.get(session_id) or self._load(session_id)
-            again_ms = session.used_ms + batch.limits.session_lifetime_ms
+            again_ms = _after_outages(batch, session.used_ms) + batch.limits.session_lifetime_ms
             if again_ms >= batch.clock_ms:
                 batch.writes[keys.expiry(again_ms, session_id)] = b""
                 self._next_due_ms = min(self._next_due_ms, again_ms)
@@ -371,6 +379,11 @@ class Sessions:
         # Cache the session as absent. The engine still has the old record until this batch is written, so a
         # look-up must not reach the engine.
         self._cache[session.session_id] = Session(session.session_id)
+
+
+def _after_outages(batch: WriteBatch, clock_ms: int) -> int:
+    """Moves a time forward by the long outages since. It reads the engine, so ask only about old times."""
+    return clock_ms + outage_spans.ms_since(outage_spans.read(batch.get), clock_ms)
 
 
 def runs_of(by_index: dict[int, Result]) -> list[list[Any]]:

@@ -15,11 +15,13 @@ from kvstore.store.key_index.ops import IndexKeys
 from kvstore.store.kv.ops import ExpireUntil, LowerHistoryBound, PutOptions, RangeOptions
 from kvstore.store.leases.ops import Grant
 from kvstore.store.locks.ops import Poll, Wait
+from kvstore.store.long_outages import LongOutage
 from kvstore.store.outages import Outage
 from kvstore.store.queues import ops as queues
 from kvstore.store.redis.ops import ExpireAndNotify, Write
 from kvstore.store.restore import ops as backup_commands
 from kvstore.store.standby import ops as standby
+from kvstore.store.stream.ops import PinChanges
 from kvstore.store.stream.timelines import BeginTimeline
 from kvstore.store.switchover import ops as switchover
 from kvstore.store.txn import ops as txn_commands
@@ -111,6 +113,11 @@ OUTAGE_OPS: dict[str, commands.Op] = {
     "poll-again": Poll(b"_locks/l", b"b" * 16, 3, 9_000, 3_000, 21_000, b"v", 1, 2),
     "lapse": queues.Lapse(b"q", 1, SECRET),
 }
+LONG_OUTAGE_OPS: dict[str, commands.Op] = {
+    "long-outage-pin": PinChanges(b"reader", 0, 1_000),
+    "long-outage": LongOutage(3_000),
+    "long-outage-again": LongOutage(10),
+}
 WAIT_OPS: dict[str, commands.Op] = {
     "wait-holds": Wait(b"_locks/l", b"a" * 16, 1, 9_000, 3_000, 20_000, b"v", 1),
     "wait-waits": Wait(b"_locks/l", b"b" * 16, 2, 9_000, 8_000, 20_000, b"v", 1),
@@ -189,6 +196,7 @@ def current() -> dict[str, str]:
         WAIT_OPS,
         LOWERED_OPS,
         UNTIL_OPS,
+        LONG_OUTAGE_OPS,
     )
     return {name: line for sample in samples for name, line in applied(sample).items()}
 

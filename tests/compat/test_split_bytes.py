@@ -64,6 +64,7 @@ def test_the_sample_holds_every_kind_of_record_that_is_copied() -> None:
         keys.BARRIER,
         keys.CLOSED_UNTIL,
         keys.OUTAGES,
+        keys.LONG_OUTAGES,
         keys.HOLD_INDEX,
         keys.HOLD_INDEX_CURSOR,
         keys.SWITCHOVER,

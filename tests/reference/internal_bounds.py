@@ -32,7 +32,7 @@ rules.caches.lfu: USES_MAX
 cli.apps.document_commands: UPDATE_ATTEMPTS_MAX
 cli.backup.options: RATE_MIN
 backup.requests: IN_FLIGHT_MAX TTL_MS_MIN
-backup.full.restoring: CLOCK_RATE_MAX
+backup.full.restoring: CLOCK_RATE_MAX FUTURE_S_MAX
 backup.undo.reverting: NAMED_MAX
 core.backup.undo: CHANGES_MAX MEMBERS_MAX TTL_MS_MAX
 cli.cluster.resize: UNAWARE_POLLS_MAX
@@ -219,6 +219,7 @@ store.request_identity: SESSION_BYTES_MAX PRINCIPAL_BYTES_MAX
 store.quotas.use: PAGE_RECORDS_MAX PAGE_BYTES_MAX LOOKED_UP_BYTES_MAX
 store.transient_keys: KEYS_MAX
 store.sessions: CACHED_MAX
+store.outage_spans: SPANS_MAX
 store.splits.copier: SLICE_RECORDS_MAX SLICE_BYTES_MAX FOLLOWED_RECORDS_MAX FOLLOWED_BYTES_MAX
 store.standby.apply: RECORDS_MAX BYTES_MAX
 store.standby.queries: LEASES_MAX

@@ -18,6 +18,7 @@ A tablet is the database of one replica. A lease id gets a new generation number
 | `mw`, `mx` | the write barrier of a switchover, and its decision (`switchover/state.py`) |
 | `mo` | the shard clock at which a standby or a write barrier last ended (`queues/ops.py`) |
 | `md` | the total length of the shard's outages (`outages.py`) |
+| `mk` | when its latest long outages were (`outage_spans.py`) |
 | `j`, `mj` | the index of queues' holds, and how far it is built (`queues/hold_index.py`) |
 | `mv` | the key of the first head that may still contain a large value (`kv/large_values.py`) |
 | `my` | the bound of the history in bytes, and a running total (`records.HistorySize`) |
@@ -69,6 +70,7 @@ BARRIER: Final = b"mw"
 SWITCHOVER: Final = b"mx"
 CLOSED_UNTIL: Final = b"mo"
 OUTAGES: Final = b"md"
+LONG_OUTAGES: Final = b"mk"
 HOLD_INDEX_CURSOR: Final = b"mj"
 SEPARATION: Final = b"mv"
 HISTORY_SIZE: Final = b"my"

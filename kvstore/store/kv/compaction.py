@@ -31,6 +31,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from kvstore.store import outage_spans
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys, records
 from kvstore.store.format.bounds import StoreLimits
@@ -62,7 +63,7 @@ With 100 changes per record, that covers the default `history_revisions`."""
 _KEPT_BYTES_MAX: Final = 32 << 10
 """A change record that names more bytes of keys is loaded only when its turn is near."""
 PINS_MAX: Final = 16
-_HOLDING: Final = (keys.PINS, keys.NAMED_PINS, keys.CHANGE_READER_PINS, keys.ETCD)
+_HOLDING: Final = (keys.PINS, keys.NAMED_PINS, keys.CHANGE_READER_PINS, keys.ETCD, keys.LONG_OUTAGES)
 
 Pins = dict[int, int]
 """Maps each pinned revision to the time, in the shard's replicated clock, at which the pin expires."""
@@ -99,10 +100,12 @@ class _Holds(NamedTuple):
     pins: Pins
     change_readers: NamedPins
     etcd: KeySpace | None
+    outages: outage_spans.Spans
 
     @classmethod
     def read(cls, get: Get, clock_ms: int) -> _Holds:
-        return cls(_all_pins(get, clock_ms), change_reader_pins(get, clock_ms), key_space_of(get(keys.ETCD)))
+        pins, change_readers = _all_pins(get, clock_ms), change_reader_pins(get, clock_ms)
+        return cls(pins, change_readers, key_space_of(get(keys.ETCD)), outage_spans.read(get))
 
     def is_due(
         self,
@@ -118,6 +121,8 @@ class _Holds(NamedTuple):
         last, since_ms, etcd = record.head.last_revision, following.head.clock_ms, self.etcd
         before = last + 1 if following is record else following.first_revision
         if last > through:
+            if self.outages and since_ms < self.outages[-1][1]:
+                since_ms += outage_spans.ms_since(self.outages, since_ms)
             if size is None or not size.is_exceeded_from(record.head, now.clock_ms - since_ms):
                 since = _aged_from(before, etcd)
                 if not _is_beyond(since, since_ms, now, limits):
@@ -374,6 +379,16 @@ def pin_named(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> 
     else:
         pin(batch, revision, length_ms)
     batch.writes[keys.NAMED_PINS] = msgspec.msgpack.encode(dict(sorted(pins.items()))) if pins else None
+
+
+def extend_pins(batch: WriteBatch, outage_ms: int) -> None:
+    """Extends the pins that were in force when an outage began, because nobody could renew them."""
+    began_ms, encode = batch.clock_ms - outage_ms, msgspec.msgpack.encode
+    if pins := _unnamed_pins(batch.get, began_ms):
+        batch.writes[keys.PINS] = encode({revision: ms + outage_ms for revision, ms in pins.items()})
+    for key in (keys.NAMED_PINS, keys.CHANGE_READER_PINS):
+        if named := _named_pins(batch.get, began_ms, key):
+            batch.writes[key] = encode({name: (first, ms + outage_ms) for name, (first, ms) in named.items()})
 
 
 def pin_changes(batch: WriteBatch, name: bytes, revision: int, length_ms: int) -> None:

@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 
 from kvstore.errors import NotReady
-from kvstore.store import deadlines
+from kvstore.store import deadlines, outage_spans
 from kvstore.store.engine.interface import Engine
 from kvstore.store.format import keys
 from kvstore.store.kv import compaction, mvcc
@@ -182,6 +182,7 @@ def _apply_begin(batch: WriteBatch, op: BeginRestore) -> BeginRestoreResult:
         batch.skip_to(op.revision)
         if op.clock_ms:
             batch.clock_ms = max(batch.clock_ms, op.clock_ms + batch.limits.session_lifetime_ms)
+            outage_spans.forget(batch)
     current = restoring.current
     return BeginRestoreResult(OK, current.state, current.restore_id, batch.key_count)
 

@@ -73,6 +73,7 @@ RULES: Final[dict[bytes, Rule]] = {
     keys.BARRIER: BOTH,
     keys.CLOSED_UNTIL: BOTH,
     keys.OUTAGES: BOTH,
+    keys.LONG_OUTAGES: BOTH,
     keys.HOLD_INDEX: _key,  # It begins with the hash tag of its queue.
     keys.HOLD_INDEX_CURSOR: BOTH,
     # Either child may get the retry of a request, or a late put with an ended lease.

@@ -21,6 +21,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvstore.core.backup.changes import clocks_by_key
+from kvstore.store import outage_spans
 from kvstore.store.format import keys, records
 from kvstore.store.format.records import CHANGE_DELETE, NO_ATTRIBUTES, Attributes
 from kvstore.store.kv import attachments, large_values, mvcc
@@ -104,6 +105,7 @@ def _pass_clock(batch: WriteBatch, facts: ops.CutFacts) -> None:
     client may retry a write here that the source had already applied and mirrored. With the clock moved, that
     retry is refused as too old instead of being applied twice."""
     batch.clock_ms = max(batch.clock_ms, facts.clock_ms + batch.limits.session_lifetime_ms)
+    outage_spans.forget(batch)
 
 
 # ---- each shard ----------------------------------------------------------------------------------

@@ -19,7 +19,7 @@ from tests.support.tablets import Tablet, packed
 
 VALUE = bytes(400_000)
 NEVER_HELD = """
-BoundHistory ClaimOverLeftovers EndStandby EndRenewingHolds Excuse ExcuseHolds Lapse Outage
+BoundHistory ClaimOverLeftovers EndStandby EndRenewingHolds Excuse ExcuseHolds Lapse LongOutage Outage
 Adopt Ask BeginRecovery BeginTimeline ClaimEpoch Commit CompactHistory Decide EndRecovery EndRestore
 EtcdCompact EtcdOpen EtcdRenew EtcdRenewGeneration Extend Finish GiveBack Leave Own Pause PinChanges
 DropStaged PinHistory PinNamed Promote Renew RenewGenerations Reset Revoke Settle ShardDone StartPlaceholders

@@ -40,6 +40,7 @@ NOT_BY_CLIENTS = {
     "kv.Expire": "ExpireUntil takes its place",
     "redis.ExpireAndNotify": "ExpireUntil takes its place",
     "outages.": "leaders propose it after the faults",
+    "long_outages.": "leaders propose it after the faults",
     "locks.Wait": "it differs from Enter only for waiters, which no copy has",
     "locks.Poll": "it differs from Enter only for waiters, which no copy has",
     "queues.IndexHolds": "each cluster builds its own",
