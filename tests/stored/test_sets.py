@@ -77,9 +77,9 @@ def test_a_backup_or_archive_restores_whole(site: Site, tmp_path: Path, name: st
     stored, notes = sets.unpack(name, tmp_path)
     start(site)
     site.kvctl("backup", "verify", stored)
-    site.kvctl("backup", "restore", stored)
+    site.kvctl("backup", "restore", stored, "--shift-deadlines")  # The sets grow older than their TTLs.
     site.cluster.token = notes["admin"]
-    site.kvctl("backup", "restore", stored)  # This one compares the store with the backup.
+    site.kvctl("backup", "restore", stored, "--shift-deadlines")  # This one compares the store with it.
     contents.check(site, notes, is_copy=True, has_versions=notes["level"] >= 4)
     assert site.call("GET", "/v1/cluster")["feature_level"] == SUPPORTED
 

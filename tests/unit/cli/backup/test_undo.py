@@ -1,4 +1,4 @@
-"""`backup restore` with --redis, --etcd and --keep-deadlines."""
+"""`backup restore` with --redis, --etcd and the deadlines of keys."""
 
 from __future__ import annotations
 
@@ -204,7 +204,9 @@ def test_misuse_is_refused(run, save, undo):
     assert run("backup", "restore", "--abort", "--redis", "0").exit_code == 2
 
 
-def test_a_full_restore_can_keep_the_deadlines(run, new, redis, save, undo, tmp_path_factory, monkeypatch):
+def test_a_full_restore_keeps_the_deadlines(
+    run, new, redis, save, undo, tmp_path, tmp_path_factory, monkeypatch
+):
     for name, ttl_s in (("short", 5000), ("long", 20_000)):
         run("put", name, "v", "--ttl", str(ttl_s))
         redis(f"SET {name} v EX {ttl_s}")
@@ -213,14 +215,30 @@ def test_a_full_restore_can_keep_the_deadlines(run, new, redis, save, undo, tmp_
     monkeypatch.setattr("kvstore.backup.archive.replay.measure_skew_ms", lambda *_: -10_000_000)
     there = ("--endpoints", new.endpoints[0])
     new.before = lambda seen: problem(403, "denied") if b"\xa3end" in seen.body else None
-    undo(*there, "--keep-deadlines", code=5)
+    undo(*there, code=5)
     new.before = lambda seen: None
-    undo(*there, code=2)
-    undo(*there, "--keep-deadlines")
+    undo(*there, "--shift-deadlines", code=2)
+    done = run("backup", "restore", str(tmp_path), *there, "--keep-deadlines")
+    assert (done.exit_code, "3 key(s) have expired" in done.stderr) == (0, True), done.stderr
     assert record_count(run, new, tmp_path_factory.mktemp("after"), *there) == 3, "two keys, and the last id"
     with Client(*new.endpoints) as kv:
         ttls_s = [kv.get("long").ttl_s, *redis_of(new)("TTL long")]
     assert ttls_s == [pytest.approx(10_000, abs=1000)] * 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("age_s", [10_000, -10_000])
+def test_shifted_deadlines_need_no_clock_and_bring_keys_back(run, new, save, undo, monkeypatch, age_s):
+    run("put", "short", "v", "--ttl", "5000")
+    save()
+    monkeypatch.setattr("kvstore.backup.archive.replay.measure_skew_ms", lambda *_: -1000 * age_s)
+    there = ("--endpoints", new.endpoints[0])
+    if age_s < 0:
+        undo(*there, code=2)
+    undo(*there, "--shift-deadlines", "--prefix", "s", "--yes", code=2)
+    undo(*there, "--shift-deadlines")
+    with Client(*new.endpoints) as kv:
+        assert kv.get("short").ttl_s == pytest.approx(5000, abs=1000)
 
 
 @pytest.mark.slow
