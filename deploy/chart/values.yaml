@@ -91,6 +91,7 @@ restore:                     # after all volumes of the store are lost. A cluste
   from: ""                   # archive or backup. A new cluster then refuses clients until it is restored
   at: ""                     # a moment of the archive, like 2026-03-01T14:05:00Z; default: the newest
   directory: ""              # a backup or an earlier archive in the claim; default: the newest
+  shiftDeadlines: false      # true also brings back the keys that have expired since, for the time they had left
 
 mirror:                      # a pod that runs `kvctl mirror`, which makes this release's empty store a standby
   enabled: false

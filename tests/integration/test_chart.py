@@ -443,6 +443,11 @@ def test_a_restore_reads_the_chosen_directory(source: str, directory: str | None
     assert f"kvctl backup restore /backups/{path} --once;" in str(made)
 
 
+def test_a_restore_shifts_the_deadlines_on_request() -> None:
+    made = rendered(restore={"from": "backup", "shiftDeadlines": True}, backup__enabled=True)
+    assert "--once --shift-deadlines;" in str(made)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(("founders", "count"), [(1, 1), (1, 2), (2, 3)])
 def test_founders_without_data_wait_until_all_other_pods_are_empty(

@@ -58,6 +58,6 @@ release's revision, so that each upgrade runs it again.
 */}}
 {{- define "kvstore.restore" -}}
 : revision {{ .Release.Revision }};
-{{- with .Values.restore }} until kvctl backup restore /backups/{{ .directory | default "" | trimPrefix "/backups/" }} --once{{ with .at }} --at {{ . }}{{ end }}; do sleep 5; done
+{{- with .Values.restore }} until kvctl backup restore /backups/{{ .directory | default "" | trimPrefix "/backups/" }} --once{{ with .at }} --at {{ . }}{{ end }}{{ if .shiftDeadlines }} --shift-deadlines{{ end }}; do sleep 5; done
 {{- end }}
 {{- end }}
