@@ -121,6 +121,7 @@ class Opening:
         self._tablets.remove_debris(recovered, missing)
         for key in missing:
             self._quarantine.mark(*key, "the log has no trace of this replica")
+        self._host.downtime.restore(recovered.clock_pairs)
         for each in opened:
             self._add(each)
         self.first_replicas = {(shard, each.me) for shard, each in self._host.replicas.items()}
@@ -171,6 +172,7 @@ class Opening:
         limits, reroute = replica_limits(self._config), self._router.dispatch
         on_seal = partial(self._on_seal, shard)
         replica = Replica(shard, me, incarnation_of(me), core, machine, directory, limits, reroute, on_seal)
+        self._host.downtime.inherit(shard, self._router.shard_map.parent_of(shard))
         self._host.add(replica)
         self._on_add(replica, is_copy)
         if replica.machine.seal is not None:

@@ -106,7 +106,7 @@ class HostedNode:
         self.log = ListLog()
         self.fatal: list[BaseException] = []
         self.host = Host(name, peers, self.runtime, self.transport, self.log, settings, self.fatal.append)
-        self.clocks = ShardClocks(self.runtime.now, self.host.replicas, self.host.persist)
+        self.clocks = ShardClocks(self.runtime.now, self.host.replicas, self.host.persist, self.host.downtime)
         self.heartbeats = NodeHeartbeats(self.host, self.clocks, StateHashes(self.host.replicas))
         self.router = Router(self.host, self.clocks, ShardMap(group.shard_count))
         self.expiry = Expiry(self.host)

@@ -35,7 +35,8 @@ class Runtime(Protocol):
         ...
 
     def wall_s(self) -> float:
-        """Unix time. It may jump, and differs between nodes, so nothing but users' dates may depend on it."""
+        """Unix time. It may jump, and differs between nodes, so only users' dates may depend on it, and the
+        length of a downtime, on which a majority agrees (`node/replication/downtime.py`)."""
         ...
 
     def call_soon(self, callback: Callable[..., None], *args: Any) -> None: ...

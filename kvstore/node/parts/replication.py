@@ -53,7 +53,7 @@ class Replication:
             self.peer_settings.vouched,
         )
 
-        self.clocks = ShardClocks(runtime.now, host.replicas, host.persist)
+        self.clocks = ShardClocks(runtime.now, host.replicas, host.persist, host.downtime)
         self.state_hashes = StateHashes(host.replicas)
         self.heartbeats: NodeHeartbeats = NodeHeartbeats(
             host, self.clocks, self.state_hashes, lambda: self.shard_facts.to_send()

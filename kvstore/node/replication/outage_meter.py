@@ -13,8 +13,11 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvstore import levels
 from kvstore.core.raft import Core, NotLeader, ProposalDropped
+from kvstore.node.features import Features
 from kvstore.store import commands
+from kvstore.store.long_outages import LongOutage
 from kvstore.store.machine import Machine
 from kvstore.store.outages import Outage
 
@@ -22,6 +25,8 @@ GRACE_HEARTBEATS: Final = 1.5
 """The grace period, in heartbeats of the node. Each heartbeat brings a check."""
 QUORUM_GRACE_HEARTBEATS: Final = 3
 """At a check, the last reply of a healthy peer can be two heartbeats old."""
+LONG_MS: Final = 2000
+"""An outage of this length is logged as a `LongOutage`, also in a shard without holds."""
 
 
 class OutageMeter:
@@ -69,15 +74,19 @@ class OutageMeter:
     def unlogged_ms(self, now: float) -> int:
         return int((self._unlogged_s + max(0.0, now - self._serves_until)) * 1000)
 
+    def is_long(self, now: float, features: Features) -> bool:
+        return self.unlogged_ms(now) >= LONG_MS and features.has(levels.DOWNTIME)
+
     def is_settled(self, now: float) -> bool:
         """Whether the committed log has all outages until now."""
         core = self._core
         return core.has_committed_in_term and self._logged_index <= core.commit and not self.unlogged_ms(now)
 
-    def propose(self, clock_ms: int, now: float) -> bool:
+    def propose(self, clock_ms: int, now: float, features: Features) -> bool:
         """Log the outages until now, if any. If this returns False, no other entry may be proposed yet."""
         if length_ms := self.unlogged_ms(now):
-            entry = commands.payload(clock_ms, [commands.encode(None, [Outage(length_ms)])])
+            op = LongOutage(length_ms) if self.is_long(now, features) else Outage(length_ms)
+            entry = commands.payload(clock_ms, [commands.encode(None, [op])])
             try:
                 _term, self._logged_index = self._core.propose((entry,))
             except (NotLeader, ProposalDropped):

@@ -63,6 +63,7 @@ class Process:
         rng = Random(f"{cluster.world.seed}/{name}/{machine.lives}")
         self.runtime = SimRuntime(cluster.world, name, rng, machine.disk, machine.clock_rate)
         self.runtime.offset = machine.clock_offset
+        self.runtime.wall_offset_s = machine.wall_offset_s
         self.transport = SimTransport(cluster.network, name, self.runtime)
         self.runtime.on_run = self._on_run
         machine.files.on_datasync = lambda path: self.runtime.block("wal")
@@ -242,6 +243,8 @@ class Machine:
         self.lives = 0
         self.clock_rate = 1.0
         self.clock_offset = 0.0
+        self.wall_offset_s = 0.0
+        """How wrong the wall clock of the next process on this machine is."""
 
 
 class SimCluster:

@@ -145,6 +145,7 @@ class SimRuntime:
         self.disk = disk
         self.rate = rate
         self.offset = 0.0
+        self.wall_offset_s = 0.0
         self.is_alive = True
         self.paused_until = 0.0
         """The loop is paused until this time, or until `wake`."""
@@ -165,7 +166,7 @@ class SimRuntime:
         return (now if now > busy_until else busy_until) * self.rate + self.offset
 
     def wall_s(self) -> float:
-        return EPOCH_S + self.world.now
+        return EPOCH_S + self.world.now + self.wall_offset_s
 
     def block(self, thread: str) -> None:
         """Account for a blocking disk call. Outside a thread, it delays everything else on the loop."""

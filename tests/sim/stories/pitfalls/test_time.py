@@ -14,6 +14,7 @@ import pytest
 from kvstore.core.raft.messages import AppendRequest
 from kvstore.node.leases import expiry as node_expiry
 from kvstore.node.replication.calls import ReadAnswer, ReadCall, WriteCall
+from kvstore.node.replication.downtime import Downtime
 from kvstore.node.replication.replica import Replica
 from kvstore.node.replication.replica_clock import FOLLOWED_PACE
 from kvstore.node.replication.shard_clocks import ShardClocks
@@ -88,7 +89,7 @@ def _lose_all_at_once(script: Script) -> float:
     script.run(30.0)
     script.restart(*NODES)
     script.run_until(script.cluster.has_all_leaders, 60.0, "a leader")
-    return script.world.now - lost_at + 10.0
+    return (script.world.now - lost_at - 30.0) * (1 - FOLLOWED_PACE / 1000)
 
 
 FAILOVERS: dict[str, Callable[[Script], float]] = {
@@ -122,10 +123,12 @@ def _send_no_clocks(patch: pytest.MonkeyPatch) -> None:
 
     patch.setattr(Replica, "run_clock", run_clock)
     patch.setattr(ShardClocks, "to_send", lambda clocks, number: {})
+    patch.setattr(Downtime, "restore", lambda downtime, pairs: None)
 
 
 def _log_no_clocks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ShardClocks, "sweep", lambda clocks: None)
+    patch.setattr(Downtime, "restore", lambda downtime, pairs: None)
 
 
 @pytest.mark.slow

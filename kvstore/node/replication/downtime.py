@@ -1,0 +1,154 @@
+"""Makes a shard's clock catch up with the time for which its replicas were stopped.
+
+Each node logs, for each shard, a *clock pair*: the shard clock and its own wall clock at one moment. The pair
+predicts the shard clock. It is logged anew whenever that prediction is off, and then in the same batch as the
+entries that show this. So in every majority, some voter's pair fits the clock by which the last deadline was
+set.
+
+A replica is *returning* from its node's start until it hears the clock from a leader. Every voter sends its
+prediction with its vote. If one of them is returning, the new leader advances its clock to the smallest
+prediction, so a single wall clock that is ahead ends nothing early. Other elections use no wall clock. The
+time that the leader skips is an outage like any other (`outage_meter.py`).
+
+The leader then *catches up*: it serves no call until it has expired what was due at its election, because a
+read would show such a key, and a write could renew it. It sends no clock until then. So its followers are
+still returning if it fails, and its successor catches up too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+from kvstore import levels
+from kvstore.base.runtime.protocols import Lane
+from kvstore.core.raft.messages import NORMAL, Entry, VoteReply
+from kvstore.core.raft.quorum import has_quorum
+from kvstore.core.wal import ClockPair, ClockPairs
+from kvstore.core.wire.peer import PredictedClock
+from kvstore.node.replication.replica import Replica
+from kvstore.store import commands
+from kvstore.types import LogIndex, NodeId, ShardId, Term, node_of
+
+if TYPE_CHECKING:
+    from kvstore.node.replication.host import Host
+
+TOLERANCE_MS: Final = 250
+"""How far a pair's prediction may be off. Voters subtract this much, so that no key ends early."""
+
+
+class Downtime:
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._pairs: dict[ShardId, ClockPair] = {}
+        self._returning: set[ShardId] = set()
+        self._predictions: dict[ShardId, dict[NodeId, PredictedClock]] = {}
+        """What each voter has sent with its latest vote for this node."""
+        self._catching_up: dict[Replica, LogIndex] = {}
+        """The leaders that catch up, each with the index of its outage's entry."""
+        host.register({PredictedClock: self._on_prediction})
+
+    # ---- pairs -----------------------------------------------------------------------------------
+
+    def restore(self, pairs: Mapping[ShardId, ClockPair]) -> None:
+        """Take the pairs that this node logged before its restart."""
+        self._pairs, self._returning = dict(pairs), set(pairs)
+
+    def inherit(self, child: ShardId, parent: ShardId | None) -> None:
+        """Call this for each replica that is opened. A child's clock continues from its parent's seal, which
+        may lie before the downtime."""
+        if child not in self._pairs and parent in self._pairs:
+            self._save(self._pairs[parent]._replace(shard=child))
+            if parent in self._returning:
+                self._returning.add(child)
+
+    def is_returning(self, shard: ShardId) -> bool:
+        return shard in self._returning
+
+    def note_clock(self, replica: Replica, now: float) -> None:
+        """Call this when the replica has sent its clock as the leader, or has adopted its leader's."""
+        self._returning.discard(replica.shard)
+        self._check_pair(replica.shard, replica.stamp_ms(now))
+
+    def note_entries(self, replica: Replica, entries: Sequence[Entry]) -> None:
+        """Call this before the entries are handed to the log."""
+        core, shard = replica.core, replica.shard
+        if replica.led_term is not None or (core.clock_term == core.term and shard not in self._returning):
+            self._check_pair(shard, replica.stamp_ms(self._host.runtime.now()))
+        elif stamped := [each for each in entries if each.kind == NORMAL and each.term == core.term]:
+            # The replica has not heard this leader's clock. An earlier leader's entry may precede a downtime.
+            self._check_pair(shard, commands.clock_of(stamped[-1].payload))
+
+    def _check_pair(self, shard: ShardId, clock_ms: int) -> None:
+        pair, wall_ms = self._pairs.get(shard), self._wall_ms()
+        if pair is None or abs(pair.clock_ms + wall_ms - pair.wall_ms - clock_ms) > TOLERANCE_MS:
+            self._save(ClockPair(shard, clock_ms, wall_ms))
+
+    def _save(self, pair: ClockPair) -> None:
+        if self._host.features.has(levels.DOWNTIME):
+            self._pairs[pair.shard] = pair
+            self._host.persist([ClockPairs((pair,))])
+
+    def _wall_ms(self) -> int:
+        return int(self._host.runtime.wall_s() * 1000)
+
+    # ---- elections -------------------------------------------------------------------------------
+
+    def before_vote(self, replica: Replica, vote: VoteReply) -> None:
+        """Send the prediction ahead of a vote, in the same frame."""
+        if vote.is_granted and not vote.is_pre_vote and (prediction := self._predict(replica, vote.term)):
+            self._host.post(node_of(vote.target), Lane.CONTROL, prediction)
+
+    def _predict(self, replica: Replica, term: Term) -> PredictedClock | None:
+        pair = self._pairs.get(replica.shard)
+        if pair is None or not self._host.features.has(levels.DOWNTIME):
+            return None
+        clock_ms = max(0, pair.clock_ms + self._wall_ms() - pair.wall_ms - TOLERANCE_MS)
+        return PredictedClock(replica.shard, term, clock_ms, replica.shard in self._returning)
+
+    def _on_prediction(self, node: NodeId, prediction: PredictedClock) -> None:
+        replica = self._host.replicas.get(prediction.shard)
+        if replica is not None and replica.core.term == prediction.term:
+            self._predictions.setdefault(prediction.shard, {})[node] = prediction
+
+    def begin_term(self, leader: Replica, now: float) -> None:
+        """Advance a new leader's clock, begin to measure its outages, and make it catch up if it must."""
+        host, voters = self._host, self._predictions_of_majority(leader)
+        returning = [each.is_returning for each in voters]
+        if any(returning):
+            leader.restore_clock(min(each.clock_ms for each in voters), now)
+            leader.run_clock(now)
+        clock_ms, meter = leader.stamp_ms(now), leader.outages
+        meter.begin_term(leader.machine, clock_ms, now, host.settings.heartbeat_s)
+        # The short outage of a failover holds up nobody, even if a voter has just restarted.
+        if any(returning) and (all(returning) or meter.is_long(now, host.features)):
+            meter.propose(clock_ms, now, host.features)
+            self._catching_up[leader] = leader.core.last_index
+            leader.begin_catching_up(clock_ms)
+            host.mark_dirty(leader)
+        else:
+            self._returning.discard(leader.shard)
+
+    def _predictions_of_majority(self, leader: Replica) -> list[PredictedClock]:
+        """Empty unless a majority has pairs."""
+        core, by_node = leader.core, self._predictions.pop(leader.shard, {})
+        if own := self._predict(leader, core.term):
+            by_node[self._host.me] = own
+        by_node = {node: each for node, each in by_node.items() if each.term == core.term}
+        voters = [each for each in core.configuration.members() if node_of(each) in by_node]
+        return list(by_node.values()) if has_quorum(core.configuration, voters) else []
+
+    def sweep(self) -> None:
+        """Let the leaders serve that have caught up. Runs every tick."""
+        host = self._host
+        for leader, index in list(self._catching_up.items()):
+            if leader.catches_up_to_ms is None or host.replicas.get(leader.shard) is not leader:
+                del self._catching_up[leader]
+            elif leader.machine.applied >= index and not leader.has_overdue_deadlines:
+                self.end_catching_up(leader)
+
+    def end_catching_up(self, leader: Replica) -> None:
+        leader.end_catching_up()
+        if leader.machine.seal is None:  # A sealed shard expires nothing, so its children must catch up.
+            self._returning.discard(leader.shard)
+        self._host.hooks.on_leader_change(leader.shard)
