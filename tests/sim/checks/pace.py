@@ -2,7 +2,8 @@
 
 The shard clock of each applied entry is compared with the world time at which a leader proposed it. Between
 any two entries, the shard clock must not advance more than the fastest allowed machine clock. It may fall
-behind by any amount during outages, and must never catch up.
+behind during outages. After a downtime it leaps, but must never regain what it had lost by an earlier entry.
+`downtime.py` checks that it leaps far enough.
 """
 
 from __future__ import annotations

@@ -70,7 +70,7 @@ ALL_FAULTS = tuple(sorted({*EVERYWHERE, *ALL_STAGED, *_OF_PROFILES} - {"fail_dis
     "fail_datasync",
 )
 """Names under which faults are counted."""
-OF_THE_SCENARIO = ("split", "join", "upgrade", "idle", "late", "bursts", "limp")
+OF_THE_SCENARIO = ("split", "join", "upgrade", "idle", "downtime", "late", "bursts", "limp")
 """What an `Aim` may name besides the faults of this module."""
 CALM_S = 2.5
 """How long a staged fault waits at most for the cluster to be healthy."""

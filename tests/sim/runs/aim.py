@@ -12,8 +12,8 @@ class Aim(NamedTuple):
     scenario: str = ""
     """A key of `KINDS` in `__main__.py`, such as `etcd`. By default the ordinary scenario."""
     faults: tuple[str, ...] | None = None
-    """Kinds of faults (`faults.py`), and any of `split`, `join`, `upgrade`, `idle`, `late`, `bursts` and
-    `limp: MANNER`. A kind that is named twice comes twice as often."""
+    """Kinds of faults (`faults.py`), and any of `split`, `join`, `upgrade`, `idle`, `downtime`, `late`,
+    `bursts` and `limp: MANNER`. A kind that is named twice comes twice as often."""
     clients: tuple[str, ...] | None = None
     """Kinds of clients (`crowd.py`, `through_redis.py`)."""
     fault_s: float = 5.0

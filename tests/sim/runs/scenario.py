@@ -38,6 +38,7 @@ from kvstore.store.splits.copier import Copier
 from kvstore.types import NodeId, ShardId
 from tests.sim.checks.children import watch_children
 from tests.sim.checks.coverage import States
+from tests.sim.checks.downtime import Downtime
 from tests.sim.checks.durability import Durability
 from tests.sim.checks.idle import Idle
 from tests.sim.checks.invariants import ClusterInvariants
@@ -313,6 +314,12 @@ class Scenario:
         self._converge()
         self.failures += [*idle.check(), *self.upgrade.check()]
         self._check_outcome()
+        if self.aim.has("downtime", by_seed=self.aim == ANYTHING):
+            self._check_downtime()
+
+    def _check_downtime(self) -> None:
+        if not (self.failures or self.errors):
+            self.failures += Downtime(self.cluster, Random(f"{self.seed}/downtime"), self._start).check()
 
     def _run_with_faults(self) -> None:
         for client in self.clients:

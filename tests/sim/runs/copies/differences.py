@@ -19,6 +19,8 @@ class Pair(NamedTuple):
     """How far the time that has passed, and the faults of clocks, can have moved a time to live."""
     age_ms: float
     """The same for an idle time."""
+    passed_ms: float = 0
+    """If positive, the least that a key's time to live must have lost."""
 
 
 class Difference(NamedTuple):
@@ -49,6 +51,14 @@ def _times(found: Difference, pair: Pair) -> bool:
             <= pair.slack_ms
         )
     is_running = found.field == "left_ms" and None not in (found.was, found.now)
+    is_of_key = "key" in found.thing.split()[:3]
+    if (
+        is_running
+        and is_of_key
+        and not fields.get("lease")
+        and max(0, found.was - found.now) < pair.passed_ms
+    ):
+        return False
     return is_running and abs(found.now - _span_ms(fields)) <= pair.slack_ms
 
 

@@ -47,6 +47,7 @@ from tests.sim.world.kvctl import Kvctl, Link, endpoints, exchange, virtual_kvct
 from tests.sim.world.large_commands import small_parts
 from tests.sim.world.shape import Shape
 from tests.sim.world.threads import Program, sleep
+from tests.sim.world.world import EPOCH_S
 from tests.support.sim_files import SimFiles
 
 T = TypeVar("T")
@@ -68,6 +69,8 @@ FINISH_S = 60.0
 """After the healing, every copy must have been compared within this time."""
 SLACK_S = 2.5
 """Reading takes time, etcd counts whole seconds, and a restore gives each key a second at least."""
+CUT_S = 1.0
+"""A backup's time is rounded down to this."""
 
 
 class Wrong(Exception):
@@ -217,16 +220,26 @@ class Copies(Scenario):
 
     def _restore(self, cut: Sighting, *arguments: object) -> None:
         target, since = self._found(Shape.plain(1)), self.world.now
-        self._must(target, "backup", "restore", *arguments)
-        self._compare(cut, target, since, is_standby=False)
+        if self.rng.random() < 0.3:
+            self._must(target, "backup", "restore", *arguments, "--shift-deadlines")
+            self._compare(cut, target, since, is_standby=False)
+        else:
+            cut_at = cut.asked_ms / 1000 - EPOCH_S
+            self._must(target, "backup", "restore", *arguments)
+            self._compare(cut, target, cut_at - CUT_S, is_standby=False, passed_s=since - cut_at)
 
-    def _compare(self, cut: Sighting, target: SimCluster, since: float, *, is_standby: bool) -> None:
-        """The target's times to live have run by its own clocks `since` then."""
+    def _compare(
+        self, cut: Sighting, target: SimCluster, since: float, *, is_standby: bool, passed_s: float = 0
+    ) -> None:
+        """The target's times to live have run `since` then, and those of its keys for `passed_s` at least."""
         ports = Ports(target, self.rng)
         copy = self._patiently(partial(_settled_view, ports))
-        age_s = SLACK_S + self.world.now + sum(seconds for _, seconds in self.cluster.clock_jumps)
+        slack_s = SLACK_S + sum(seconds for _, seconds in self.cluster.clock_jumps)
+        age_s, passed_ms = slack_s + self.world.now, (passed_s - slack_s) * 1000
         wrong = []
-        for row, difference in judge(Pair(cut, copy, is_standby, (age_s - since) * 1000, age_s * 1000)):
+        for row, difference in judge(
+            Pair(cut, copy, is_standby, (age_s - since) * 1000, age_s * 1000, passed_ms)
+        ):
             if row is None:
                 wrong.append(difference)
             else:

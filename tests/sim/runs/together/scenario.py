@@ -117,6 +117,7 @@ class Together(Scenario):
         if "switchovers" in self.drawn and "mirror" not in self.drawn:
             assert aim.faults is None, "the part `switchovers` needs `mirror`"
             self.drawn.remove("switchovers")
+        self._ends_with_downtime, self._is_over = aim == ANYTHING, False
         super().__init__(seed, aim=aim._replace(faults=()), **how)
         self.cluster.maintenance = replace(SHORT_LOGS, free_bytes_min=conditions.FREE_BYTES_MIN)
         self.is_late = "late" in self.drawn
@@ -206,7 +207,8 @@ class Together(Scenario):
             patch("kvstore.store.splits.copier.FOLLOWED_RECORDS_MAX", len(BULK) - 1),
             self.site.cleanup,
         ):
-            for phase in (self._prepare, self._overlap, self._mend, self._progress, self._rest, self._finish):
+            phases = (self._prepare, self._overlap, self._mend, self._progress, self._rest, self._finish)
+            for phase in (*phases, self._stop_all) if self._ends_with_downtime else phases:
                 if self.failures or self.errors or self._mending.needs_recovery:
                     self._check_history()
                     return
@@ -256,6 +258,8 @@ class Together(Scenario):
         self._join(HEAL_S)
 
     def _look(self) -> None:
+        if self._is_over:
+            return
         self.harm.look()
         if self._are_clients_paused:
             self.cluster.lull_until = self.world.now + LOOK_S
@@ -295,6 +299,10 @@ class Together(Scenario):
                 self.harm.fail(f"{key} is lost")
         self._spawn("a last check", lambda: [self.parts[name].finish() for name in self.drawn])
         self._join(MEND_S)
+
+    def _stop_all(self) -> None:
+        self._is_over = True
+        self._check_downtime()
 
     def _spawn(self, name: str, work: Callable[[], object]) -> None:
         self._running.append(name)
