@@ -74,7 +74,11 @@ class Downtime:
         """Call this before the entries are handed to the log."""
         core, shard = replica.core, replica.shard
         if replica.led_term is not None or (core.clock_term == core.term and shard not in self._returning):
-            self._check_pair(shard, replica.stamp_ms(self._host.runtime.now()))
+            # Every write comes here, so try the clock of the last tick first. It is never too high.
+            pair, runtime = self._pairs.get(shard), self._host.runtime
+            lead_ms = core.clock_ms - runtime.wall_s() * 1000
+            if pair is None or abs(pair.clock_ms - pair.wall_ms - lead_ms) > TOLERANCE_MS:
+                self._check_pair(shard, replica.stamp_ms(runtime.now()))
         elif stamped := [each for each in entries if each.kind == NORMAL and each.term == core.term]:
             # The replica has not heard this leader's clock. An earlier leader's entry may precede a downtime.
             self._check_pair(shard, commands.clock_of(stamped[-1].payload))
