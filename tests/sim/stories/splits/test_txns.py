@@ -96,7 +96,10 @@ def _until_split(script: Script, every_s: float, send: Callable[[NodeId, int], P
 @pytest.mark.slow
 def test_puts_that_meet_the_seal_find_their_lease_in_either_child() -> None:
     script = _with_a_lease("60s")
-    puts = _until_split(script, 0.002, lambda at, number: script.send(at, "PUT", f"/v1/kv/k{number}?lease=w"))
+    # The seal takes a few milliseconds. So many puts meet it that some belong to either child.
+    puts = _until_split(
+        script, 0.0003, lambda at, number: script.send(at, "PUT", f"/v1/kv/k{number}?lease=w")
+    )
     assert {each.status for each in puts} == {201}
     assert script.ask(N2, "DELETE", "/v1/leases/w").status == 200
     assert _key_count(script) == 0
