@@ -344,8 +344,10 @@ def test_trust_overrules_no_majority_of_witnesses() -> None:
 def test_the_rebuild_of_a_leader_waits_until_it_has_handed_over() -> None:
     story = with_wrong_copy()
     story.assert_dispute()
-    story.trust(N2)
-    story.run_until(lambda: not story.replica(N2).is_disputed, 1.0, "n2 hears the decision")
+    # A comparison that began before the decision would dispute n2 again, until the next one a second later.
+    with patch.object(ComparisonScheduler, "_compare"):
+        story.run(0.5)
+        story.trust(N2)
     assert story.leader() == N1
     assert story.ask(N2, "POST", "/v1/shards/0/rebuild", b'{"node":"n1"}').status == 202
     story.run(20.0)
