@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
@@ -56,6 +56,21 @@ class Duration(click.ParamType):  # type: ignore[type-arg]  # generic from click
 
 DURATION = Duration()
 DURATION_OR_ZERO = Duration(may_be_zero=True)
+
+
+class Credential(NamedTuple):
+    """A token, or the file that holds it, or neither."""
+
+    token: str | None = None
+    file: str | None = None
+
+
+def exported_credential(variable: str) -> Credential:
+    """Reads `variable` and `variable`_FILE. An empty one counts as unset."""
+    token, file = (os.environ.get(name, "").strip() or None for name in (variable, f"{variable}_FILE"))
+    if token and file:
+        raise click.UsageError(f"set {variable} or {variable}_FILE, not both")
+    return Credential(token, file)
 
 
 @dataclass
@@ -161,7 +176,7 @@ class Settings:
     def _client(self, endpoints: list[str], *, is_long: bool, token: str | None = None) -> Client:
         from kvstore.client.blocking.client import Client
 
-        token = token or self.token()
+        credential = Credential(token) if token else self.credential()
 
         def make(kind: type[Client]) -> Client:
             return kind(
@@ -170,14 +185,15 @@ class Settings:
                 direct=is_long,
                 patient=is_long,
                 tls=self._client_tls(endpoints),
-                token=token,
+                token=credential.token,
+                token_file=credential.file,
             )
 
         if self.kept is None or is_long:
             return make(Client)
         from kvstore.cli.kept_client import KeptClient
 
-        key = (*endpoints, self.timeout(), token, *map(self._file, ("ca", "cert", "key")))
+        key = (*endpoints, self.timeout(), credential, *map(self._file, ("ca", "cert", "key")))
         if key not in self.kept:
             self.kept[key] = make(KeptClient)
         return self.kept[key]
@@ -188,25 +204,36 @@ class Settings:
         announce could lead to another cluster."""
         from kvstore.client.blocking.driver import Driver
 
-        endpoints = self.endpoint_list()
+        endpoints, credential = self.endpoint_list(), self.credential()
         return Driver(
             tuple(endpoints),
             self.timeout(default_s),
             is_routing=is_long,
             is_patient=is_long,
             trust=self._client_tls(endpoints),
-            token=self.token(),
+            token=credential.token,
+            token_file=credential.file,
         )
 
     def token(self) -> str | None:
-        """Returns the authentication token. There is no option for it, because `ps` shows command lines."""
-        exported = self._given("token", os.environ.get("KVCTL_TOKEN"))
-        if self.endpoints is not None and self._given("endpoints", self.endpoints) is None:
-            # Here --context has overridden KVCTL_ENDPOINTS. KVCTL_TOKEN is meant for the cluster at
-            # KVCTL_ENDPOINTS, so it must not be sent to the context's cluster.
-            exported = None
-        found = exported or self._from_context().get("token")
-        return None if found is None else found.strip()
+        """Returns the token as it is now, for requests that no client sends."""
+        from kvstore.client.transport.token_file import TokenFile
+
+        token, file = self.credential()
+        return token if file is None else TokenFile(file).current()
+
+    def credential(self) -> Credential:
+        """There is no option for the token, because `ps` shows command lines."""
+        in_context = self._credential_in_context()
+        is_overridden = self.sources.get("context") == "--context" and any(in_context)
+        # If --context has overridden KVCTL_ENDPOINTS, the exported token is meant for another cluster.
+        is_for_others = self.endpoints is not None and self._given("endpoints", self.endpoints) is None
+        exported = Credential() if is_overridden or is_for_others else exported_credential("KVCTL_TOKEN")
+        return exported if any(exported) else in_context
+
+    def _credential_in_context(self) -> Credential:
+        context = self._from_context()
+        return Credential(context["token"].strip() if "token" in context else None, context.get("token_file"))
 
     def tls(self, endpoints: list[str]) -> ssl.SSLContext | None:
         """Returns the TLS context for these endpoints, or None if none uses https. Raises Failure."""
@@ -218,6 +245,12 @@ class Settings:
         if not any(each.startswith("https://") for each in endpoints):
             if given := [f"--{name}" for name in files if self.sources.get(name) == f"--{name}"]:
                 raise click.UsageError(f"{given[0]} is for endpoints that begin with https://")
+            if files["ca"] and any(self.credential()):
+                source = self.sources.get("ca") if files["ca"] == self.ca_file else f"ca of [{self.context}]"
+                raise click.UsageError(
+                    f"{source} is set, but the token would be sent unencrypted: begin the endpoints with "
+                    "https://, or leave the CA out"
+                )
             return None
         from kvstore.base.tls.certificates import CertificateError
         from kvstore.base.tls.client import ClientTls
@@ -275,11 +308,13 @@ def read_context(name: str) -> dict[str, Any]:
     if not isinstance(context, dict):
         known = ", ".join(sorted(contexts)) or "none"
         raise Failure(f"context {name!r} is not in {path}; known: {known}", exit_codes.USAGE, step)
-    unknown = set(context) - {"endpoints", "timeout", "ca", "cert", "key", "token"}
+    unknown = set(context) - {"endpoints", "timeout", "ca", "cert", "key", "token", "token_file"}
     if unknown:
         raise Failure(
             f"{path}: [{name}] has unknown settings: {', '.join(sorted(unknown))}", exit_codes.USAGE
         )
+    if "token" in context and "token_file" in context:
+        raise Failure(f"{path}: [{name}]: expected token or token_file, not both", exit_codes.USAGE)
     for setting, value in context.items():
         where = f"{path}: {setting} of [{name}]"
         if setting == "timeout":

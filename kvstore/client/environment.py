@@ -27,11 +27,20 @@ def client_arguments(variables: Mapping[str, str], given: dict[str, Any]) -> tup
     found = dict(given)
     if "timeout" not in given and (timeout := read("TIMEOUT")):
         found["timeout"] = arguments.seconds(timeout, "KVCTL_TIMEOUT")
-    if "token" not in given:
+    if "token" not in given and "token_file" not in given:
+        if read("TOKEN") and read("TOKEN_FILE"):
+            raise InvalidArgument("set KVCTL_TOKEN or KVCTL_TOKEN_FILE, not both")
+        if path := read("TOKEN_FILE"):
+            found["token_file"] = path
         try:
             found["token"] = arguments.token(read("TOKEN"))
         except InvalidArgument as error:
             raise InvalidArgument(f"KVCTL_TOKEN: {error}") from None
+    if not is_tls and "tls" not in given and read("CA") and (found.get("token") or found.get("token_file")):
+        raise InvalidArgument(
+            "KVCTL_CA is set, but the token would be sent unencrypted: begin KVCTL_ENDPOINTS with https://, "
+            "or unset KVCTL_CA"
+        )
     if is_tls and "tls" not in given:
         from kvstore.base.tls.certificates import CertificateError
         from kvstore.base.tls.client import ClientTls

@@ -8,8 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
 
-from kvstore.base.interruptions import ignoring, raise_if_from_signal
+from kvstore.base.interruptions import raise_if_from_signal
 from kvstore.base.tls.certificates import CertificateError, client_dates
+from kvstore.base.user_files import version_of
 
 log = logging.getLogger("kvstore.tls.certificates")
 
@@ -62,11 +63,4 @@ class ClientFiles(Generic[T]):
                 raise CertificateError(own.warning(now))
 
     def _versions(self) -> _Versions:
-        return [_version(path) for path in self._paths if path]
-
-
-def _version(path: str) -> tuple[int, ...]:
-    with ignoring(OSError, ValueError):
-        status = Path(path).stat()
-        return status.st_ino, status.st_size, status.st_ctime_ns
-    return ()
+        return [version_of(path) for path in self._paths if path]

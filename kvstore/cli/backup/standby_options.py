@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 
 import click
 
 from kvstore.cli.failures import Failure, of_error
-from kvstore.cli.global_settings import Settings
+from kvstore.cli.global_settings import Credential, Settings, exported_credential
 from kvstore.errors import KvError, StandbyRefused, Unauthenticated
 
 _OPTIONS = (
@@ -27,11 +26,11 @@ _NEXT_STEPS = {
 
 
 class _TargetSettings(Settings):
-    def token(self) -> str | None:
+    def credential(self) -> Credential:
         """Returns the standby's own token. It never falls back on the source's, which must not be sent to
         another cluster."""
-        found = os.environ.get("KVCTL_TO_TOKEN") or self._from_context().get("token")
-        return None if found is None else found.strip()
+        exported = exported_credential("KVCTL_TO_TOKEN")
+        return exported if any(exported) else self._credential_in_context()
 
 
 def standby_options(command: Callable[..., None]) -> Callable[..., None]:

@@ -42,7 +42,7 @@ UNREAD_BYTES_MAX = 1 << 20
 class Connections:
     """All connections of one client. A call that is cancelled or times out closes its connection."""
 
-    def __init__(self, tls: ClientTls | None = None, token: str | None = None) -> None:
+    def __init__(self, tls: ClientTls | None = None, token: Callable[[], str | None] = lambda: None) -> None:
         self._tls = tls
         self._token = token
         self._idle: dict[str, list[_Connection]] = {}
@@ -90,7 +90,7 @@ class Connections:
         self, effect: Send | Open, clock: Clock, until: float, what: _Until, pending: Pending | None = None
     ) -> _Connection | Failure:
         """Send a request, and wait for the part of its response that `what` specifies."""
-        encoded = encode(effect.request, effect.address, self._token)
+        encoded = encode(effect.request, effect.address, self._token())
         resumed: _Connection | None = pending.take() if pending else None
         is_fresh = "Connection" in effect.request.headers
         connection = resumed or (None if is_fresh else self._take(effect.address))

@@ -81,6 +81,7 @@ class BaseClient(Generic[Scan, Watch, Lock]):
         patient: bool = True,
         tls: Trust | None = None,
         token: str | None = None,
+        token_file: str | os.PathLike[str] | None = None,
     ) -> None:
         """Create a client. It connects at its first call.
 
@@ -94,6 +95,7 @@ class BaseClient(Generic[Scan, Watch, Lock]):
             tls: for `https://` endpoints, the CA file that verifies the nodes, or an `ssl.SSLContext`, which
                 is needed for a client certificate. None uses the system's CAs.
             token: the credential for a cluster with authentication on. `kvctl user add` creates one.
+            token_file: a file with the token, in place of `token`. It is read again when it has changed.
         """
         self._driver = self._driver_type(
             endpoints,
@@ -102,6 +104,7 @@ class BaseClient(Generic[Scan, Watch, Lock]):
             is_patient=patient,
             trust=tls,
             token=token,
+            token_file=token_file,
             follows_endpoints=True,
         )
         self._set_up_coalescing(direct)
@@ -109,7 +112,7 @@ class BaseClient(Generic[Scan, Watch, Lock]):
     @classmethod
     def from_env(cls, **options: Any) -> Self:
         """Create a client from the variables that kvctl reads: KVCTL_ENDPOINTS, which must be set, and
-        KVCTL_TOKEN, KVCTL_TIMEOUT, KVCTL_CA, KVCTL_CERT and KVCTL_KEY.
+        KVCTL_TOKEN or KVCTL_TOKEN_FILE, KVCTL_TIMEOUT, KVCTL_CA, KVCTL_CERT and KVCTL_KEY.
 
         Args:
             options: arguments of the constructor, like `timeout=2`. They override the variables.

@@ -18,7 +18,7 @@ from kvstore.client.transport.exchange import CLIENT_CLOSED, CLOSED, Event, Send
 from kvstore.client.transport.plan import ApiCall, ClientCore, Plan, execute, time_limit_s
 from kvstore.client.transport.routes import Routes
 from kvstore.client.transport.session import Sessions
-from kvstore.errors import Unavailable
+from kvstore.errors import InvalidArgument, Unavailable
 
 if TYPE_CHECKING:
     from kvstore.base.tls.client import ClientTls
@@ -58,6 +58,7 @@ class BaseDriver(forks.PerProcess):
         is_patient: bool,
         trust: Trust | None = None,
         token: str | None = None,
+        token_file: str | os.PathLike[str] | None = None,
         follows_endpoints: bool = False,
     ) -> None:
         super().__init__()
@@ -68,7 +69,7 @@ class BaseDriver(forks.PerProcess):
         self.followers: dict[Callable[[], None], None] = {}
         """Each starts a background watch that a forked child needs even if it never reads the copy."""
         self._endpoints, self._follows_endpoints = endpoints, follows_endpoints
-        self._token = arguments.token(token)
+        self._token = _token_source(token, token_file)
         self._is_routing, self._is_patient = is_routing, is_patient
         self._tls: ClientTls | None = None
         routes = Routes(endpoints)
@@ -207,3 +208,14 @@ def check_pause(effect: Send | Sleep, has_paused: bool) -> bool:
     if has_paused:
         raise Unavailable(CLOSED.detail, reason=CLIENT_CLOSED)
     return True
+
+
+def _token_source(token: str | None, path: str | os.PathLike[str] | None) -> Callable[[], str | None]:
+    if path is None:
+        fixed = arguments.token(token)
+        return lambda: fixed
+    if token is not None:
+        raise InvalidArgument("give token or token_file, not both")
+    from kvstore.client.transport.token_file import TokenFile
+
+    return TokenFile(path).current

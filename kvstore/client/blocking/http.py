@@ -49,7 +49,7 @@ MOMENT_S = 0.001
 class Pool:
     """Keep-alive connections to each node. A connection that failed or has unread data is never reused."""
 
-    def __init__(self, tls: ClientTls | None = None, token: str | None = None) -> None:
+    def __init__(self, tls: ClientTls | None = None, token: Callable[[], str | None] = lambda: None) -> None:
         self._tls = tls
         self._token = token
         self._idle: dict[str, list[_Connection]] = {}
@@ -151,7 +151,7 @@ class Pool:
                 made = secure = self._tls.wrap(made, host)
                 self._register(made)
                 yield from self._retry(secure.do_handshake, send.timeout_s)
-            made.send(encode(send.request, send.address, self._token))  # It fits into an empty buffer.
+            made.send(encode(send.request, send.address, self._token()))  # It fits into an empty buffer.
             answer = Response()
             while not answer.status:
                 piece = yield from self._retry(lambda: made.recv(RECEIVED_BYTES_MAX), send.timeout_s)
@@ -179,7 +179,7 @@ class Pool:
         self, effect: Send | Open, deadline: float, pending: Pending | None = None
     ) -> _Connection | Failure:
         """Send a request, and wait for the head of its response."""
-        encoded = encode(effect.request, effect.address, self._token)
+        encoded = encode(effect.request, effect.address, self._token())
         resumed: _Connection | None = pending.take() if pending else None
         is_fresh = "Connection" in effect.request.headers
         connection = resumed or (None if is_fresh else self._take(effect.address))
