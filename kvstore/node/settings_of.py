@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from ipaddress import ip_address
-
 from kvstore.base.budget import BYTES_MAX
-from kvstore.base.config import Config, split_address
+from kvstore.base.config import Config
+from kvstore.base.config.exposure import plain_ports
 from kvstore.core.raft import RaftSettings
 from kvstore.core.wal import WalSettings
 from kvstore.core.wire.peer import FRAME_BYTES_MAX
@@ -22,14 +21,7 @@ of a Redis command holds both its writes and its reply."""
 
 def guards_peers(config: Config, me: NodeId) -> bool:
     """Whether the peer port is closed to strangers: it requires a certificate, or is on loopback."""
-    if config.tls.peer is not None and not config.tls.allow_plain:
-        return True
-    mine = config.node(me)
-    host = mine.bind or split_address(mine.peer)[0]
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
+    return "peer" not in plain_ports(config, config.node(me))
 
 
 def wal_settings(config: Config) -> WalSettings:

@@ -20,6 +20,7 @@ import msgspec
 
 from kvstore import levels
 from kvstore.base.config import Config, ConfigError, NodeConfig, parse_config, split_address
+from kvstore.base.config.exposure import needs_authentication
 from kvstore.base.config.settings import PeerTlsFiles, Tls, TlsFiles
 from kvstore.base.config.writing import by_path
 from kvstore.base.http.single_request import request_once
@@ -31,6 +32,7 @@ from kvstore.node.boot.identity import DataDirectory
 from kvstore.node.features import Features
 from kvstore.node.meta.joining import CONFIG, certificate_files, enter, has_entered
 from kvstore.rules.access.tokens import id_of
+from kvstore.server import exposure
 from kvstore.types import NodeId
 
 log = logging.getLogger(__name__)
@@ -42,6 +44,8 @@ OPTIONAL_ANSWER_S: Final = 2.0
 RETRY_S: Final = 1.0
 LOOPBACK: Final = ("127.0.0.1", "::1")
 PORTS_TRIED: Final = 1000
+_PROTECTIONS: Final = ("KVSTORE_INSECURE", "KVSTORE_CLIENT_TLS_BY_PROXY")
+_ANY_CLUSTER: Final = "{cluster: any, nodes: [{id: any, client: 'any:1', peer: 'any:2'}]}"
 
 
 class Contact(NamedTuple):
@@ -99,7 +103,15 @@ def configuration(
     files = OsFiles()
     is_restart = has_entered(files, data)
     if not is_restart:
-        _enter(files, contact, me, data, given, certificates)
+        _enter(
+            files,
+            contact,
+            me,
+            data,
+            given,
+            certificates,
+            settings or _assumed(contact, certificates, environment),
+        )
     if settings is None:
         config = saved_configuration(data, me, given, environment)
     else:
@@ -205,9 +217,17 @@ def saved_configuration(
 
 
 def _enter(
-    files: OsFiles, contact: Contact, me: NodeId, data: str, given: dict[str, Any], certificates: str | None
+    files: OsFiles,
+    contact: Contact,
+    me: NodeId,
+    data: str,
+    given: dict[str, Any],
+    certificates: str | None,
+    expected: Config,
 ) -> None:
-    # Use only routes that every user may call (/v1/info, /v1/routes): a join token permits no other reads.
+    """`expected` has the protections with which the node would run."""
+    # Use only routes that every user may call (/v1/info, /v1/routes, /v1/auth/self): a join token permits no
+    # other reads.
     cluster_info, reached_from = _wait_for(contact, "GET", "/v1/info")
     routes, _ = _wait_for(contact, "GET", "/v1/routes")
     if routes.get("feature_level", 0) < levels.OLDEST:
@@ -219,15 +239,18 @@ def _enter(
         # The member that we are asking runs on this machine. Other nodes cannot reach us at a loopback
         # address, so advertise the same host as that member does.
         reached_from = _host_of(cluster_info["node"], routes)
+    found = {
+        "id": me,
+        "client": given.get("client") or _free_address(reached_from, CLIENT_PORT),
+        "peer": given.get("peer") or _free_address(reached_from, PEER_PORT),
+        "host": socket.gethostname(),
+    }
+    mine, features = _described(found | given), Features()
+    if needs_authentication(expected, mine):
+        is_enforced = _wait_for(contact, "GET", "/v1/auth/self")[0].get("is_enforced")
+        exposure.check(expected, mine, "" if is_enforced else exposure.TURN_ON)
     directory = DataDirectory.open(files, data, cluster_info["cluster"], me, config_file=str(contact))
     try:
-        found = {
-            "id": me,
-            "client": given.get("client") or _free_address(reached_from, CLIENT_PORT),
-            "peer": given.get("peer") or _free_address(reached_from, PEER_PORT),
-            "host": socket.gethostname(),
-        }
-        mine, features = _described(found | given), Features()
         request = msgspec.structs.asdict(mine) | {
             "directory": directory.identity.directory.hex(),
             "release": features.release,
@@ -240,6 +263,18 @@ def _enter(
     finally:
         directory.release()
     log.info("node %s is a member of cluster %r now, and gets its share", mine.id, cluster_info["cluster"])
+
+
+def _assumed(contact: Contact, certificates: str | None, environment: Mapping[str, str]) -> Config:
+    """The protections that a node without --settings will have, as far as is known before the cluster has
+    admitted it. Raises `ConfigError`."""
+    variables = {name: text for name, text in environment.items() if name in _PROTECTIONS}
+    config = parse_config(_ANY_CLUSTER, file="--join", environment=variables, is_founded=True)
+    if certificates is None:
+        return config
+    own = certificate_files(certificates)
+    client = None if contact.tls is None else TlsFiles(**own)
+    return msgspec.structs.replace(config, tls=Tls(client, PeerTlsFiles(**own)))
 
 
 def _described(fields: Mapping[str, Any]) -> NodeConfig:

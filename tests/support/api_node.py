@@ -725,14 +725,14 @@ def config_of(**sections: Any) -> Config:
         NodeConfig(id=f"n{number}", client=f"10.0.0.{number}:7401", peer=f"10.0.0.{number}:7501")
         for number in (1, 2, 3)
     )
-    return Config(cluster="paper", nodes=nodes, shards=4, **sections)
+    return Config(cluster="paper", nodes=nodes, shards=4, insecure=True, **sections)
 
 
 def access_on(router: Any, runtime: Any) -> Access:
     """The access state of a node whose copy of the meta shard is up to date."""
     cluster_map = ClusterMap({}, ClusterSettings(3, 8))
     cluster_map.revision = 1
-    return Access(router, runtime, MetaRecords(router, runtime), cluster_map, lambda: True)
+    return Access(router, runtime, MetaRecords(router, runtime), cluster_map, lambda: "")
 
 
 class ApiNode:

@@ -8,6 +8,7 @@ from kvstore.base.config.settings import KIB, Config
 
 RING_POINTS_MAX = 20_000
 """Maximum points of one node on the hash ring. More would slow placement down without improving balance."""
+_TOKEN_HASH = re.compile(r"[A-Za-z0-9][A-Za-z0-9._@-]{0,63}\.[0-9a-z]{1,16}:[0-9a-f]{64}")
 
 
 def contradictions(config: Config, *, is_founded: bool = False) -> Iterator[tuple[str, str]]:
@@ -24,6 +25,9 @@ def contradictions(config: Config, *, is_founded: bool = False) -> Iterator[tupl
         if not re.fullmatch(r"\*|(\*\.)?[\w-]+(\.[\w-]+)*\.?", host, re.ASCII):
             expected = 'expected names like "kv.example.com" or "*.example.com", in ASCII and without a port'
             yield "browser_hosts", f"{expected}, found {host!r:.100}"
+    if config.admin_token_hash and not _TOKEN_HASH.fullmatch(config.admin_token_hash):
+        # The value is not shown, because it may be the token itself.
+        yield "admin_token_hash", 'expected a token\'s id and its SHA-256, like "admin.5e884898:9f86…0a08"'
     for entry in config.redis.outside_addresses:
         try:
             split_address(entry.partition("=")[2])

@@ -12,12 +12,19 @@ from kvstore.base.config.auto_shards import AUTO, shards_for
 from kvstore.base.config.blanks import check_blanks
 from kvstore.base.config.checks import contradictions
 from kvstore.base.config.errors import ConfigError
-from kvstore.base.config.settings import AUTO_SETTINGS, SECTIONS, SINGLE_VALUES, Config, describe_settings
+from kvstore.base.config.settings import (
+    AUTO_SETTINGS,
+    NOT_PASSED_ON,
+    SECTIONS,
+    SINGLE_VALUES,
+    Config,
+    describe_settings,
+)
 from kvstore.base.config.yaml_scalars import schema_of
 from kvstore.base.config.yaml_text import read_yaml, shown
 
 ENVIRONMENT_PREFIX = "KVSTORE_"
-_PATHS = (*SINGLE_VALUES, "browser_hosts", *(path for path, _, _ in describe_settings()))
+_PATHS = (*SINGLE_VALUES, "browser_hosts", *NOT_PASSED_ON, *(path for path, _, _ in describe_settings()))
 SETTABLE = {path.replace(".", "_"): path for path in _PATHS}
 """The path of each setting, by the name of its environment variable (in lower case, without the prefix)."""
 MAY_BE_EMPTY = ("nodes.resp", "nodes.etcd", "nodes.bind", "tls.client", "tls.client.ca", "tls.peer")

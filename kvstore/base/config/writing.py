@@ -11,7 +11,8 @@ from kvstore.base.config.settings import SECTIONS, SINGLE_VALUES, Config, Tls
 
 
 def as_tree(config: Config) -> dict[str, Any]:
-    """The top-level values, and every other setting that differs from its default. `nodes` is left out."""
+    """The top-level values, and every other setting that differs from its default. `nodes` and the settings
+    of `NOT_PASSED_ON` are left out."""
     tree = config.single_values()
     for name, struct in SECTIONS.items():
         values, defaults = msgspec.structs.asdict(getattr(config, name)), struct()

@@ -62,6 +62,9 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True):
     to date with the cluster's current level."""
     zones_first: bool = False
     """The first value of `ClusterSettings.zones_first`."""
+    admin_token_hash: str = ""
+    """The setting of that name. Seeds of release 0.9 ignore this field, but never agree with one that has the
+    setting, because it is among `BootState.facts`."""
 
     def directory_of(self, node: NodeId) -> bytes | None:
         return next((each.id for each in self.directories if each.node == node), None)

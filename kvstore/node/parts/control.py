@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
+from kvstore.base.config.exposure import needs_authentication
 from kvstore.base.encoding.cluster_status import TroubleCode
 from kvstore.core.wire.audit_messages import AuditReply, AuditRequest
 from kvstore.node.backup.change_readers import ChangeReaders
@@ -44,8 +45,15 @@ class Control:
         self._milestones = Milestones(host, records, cluster_map)
 
         # Users.
+        written = resources.file_config
         self.access = Access(
-            router, runtime, records, cluster_map, lambda: resources.directory.identity.is_member
+            router,
+            runtime,
+            records,
+            cluster_map,
+            self._founding_admin,
+            is_required=needs_authentication(written, written.node(resources.me)),
+            is_founded_closed=bool(written.admin_token_hash),
         )
         self.audit_survey = PeerSurvey(host, AuditRequest, AuditReply, self.access.audit.report)
 
@@ -118,6 +126,10 @@ class Control:
         else:
             go_on()
 
+    def _founding_admin(self) -> str | None:
+        identity = self._directory.identity
+        return identity.accepted.admin_token_hash if identity.is_member and identity.accepted else None
+
     def _placement(self) -> Check:
         uncopied = self._splits.problems()
         codes = [TroubleCode.COPY_FAILED] if uncopied else []
@@ -126,7 +138,13 @@ class Control:
         return warning("placement", "; ".join(filter(None, (self.balancer.waits_for(), *uncopied))), *codes)
 
     def _strangers(self) -> str:
-        """Warn if authentication is on but the peer port is open to anyone, which would bypass it."""
+        """Warn if authentication is on but the peer port is open to anyone, which would bypass it. Also
+        warn if it is not on, although this node needs it."""
+        if self.access.is_known and self.access.mode != self.access.directory.mode:
+            return (
+                "authentication is not on, but this node listens beyond loopback without `insecure`, so it "
+                "demands credentials and would not start again: run `kvctl auth enable`"
+            )
         me = self._cluster_map.nodes.get(self._host.me)
         if self.access.directory.mode != ON or me is None or me.guards_peers:
             return ""

@@ -252,6 +252,14 @@ class Directory(msgspec.Struct, frozen=True):
         return changed
 
 
+def founded_with(admin_token_hash: str) -> Directory:
+    """The first directory of a cluster, from the setting of that name."""
+    if not admin_token_hash:
+        return EMPTY
+    token_id, _, hashed = admin_token_hash.partition(":")
+    return EMPTY.with_admin(owner_of(token_id), {token_id: hashed}).with_mode(ON)
+
+
 def check_name(name: str, what: str) -> None:
     if not _NAME.fullmatch(name):
         raise InvalidArgument(

@@ -49,6 +49,11 @@ def hash_of(token: str) -> str:
     return sha256(token.encode()).hexdigest()
 
 
+def id_and_hash(token: str) -> str:
+    """The value of the setting `admin_token_hash` for a token."""
+    return f"{id_of(token)}:{hash_of(token)}"
+
+
 def token_in(authorization: str | None) -> str | None:
     """The token in an Authorization header: `Bearer TOKEN`, or Basic with the token as the password. None if
     the header holds no token, for example because it is meant for a proxy."""

@@ -361,7 +361,8 @@ class SimCluster:
                 return
             if response is not None and response.status == 201:
                 answer = msgspec.json.decode(response.body)
-                machine.config = enter(machine.files, directory, mine, b64decode(answer["welcome"]))
+                saved = enter(machine.files, directory, mine, b64decode(answer["welcome"]))
+                machine.config = msgspec.structs.replace(saved, insecure=self.config.insecure)
                 self.machines[name] = self.joining.pop(name)
             directory.release()
             if machine.config is not None:
@@ -591,6 +592,7 @@ def _config(nodes: int, shards: int, replication: int, inline_sync_ms: int, hist
         f"replication: {replication}",
         f"shards: {shards}",
         "virtual_nodes: 16",
+        "insecure: true",
         f"history: {{revisions: {history_revisions}}}",
         "timeouts: {founding_s: 0}",
         "placement: {moves_max: 0}",
