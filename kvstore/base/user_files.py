@@ -2,10 +2,7 @@
 
 import errno
 import json
-from pathlib import Path
 from typing import IO, Final
-
-from kvstore.base.interruptions import ignoring
 
 FILE_BYTES_MAX: Final = 64 << 20
 
@@ -22,14 +19,6 @@ def read_all(file: IO[bytes], name: str) -> bytes:
     if len(content) > FILE_BYTES_MAX:
         raise OSError(errno.EFBIG, f"a file may have at most {FILE_BYTES_MAX >> 20} MiB", name)
     return content
-
-
-def version_of(path: str) -> tuple[int, ...]:
-    """A value that changes when the file is written or replaced. It is empty for a missing file."""
-    with ignoring(OSError, ValueError):
-        status = Path(path).stat()
-        return status.st_ino, status.st_size, status.st_ctime_ns
-    return ()
 
 
 def text_of(content: bytes) -> str:

@@ -8,9 +8,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Generic, TypeVar
 
+from kvstore.base.file_versions import version_of
 from kvstore.base.interruptions import raise_if_from_signal
 from kvstore.base.tls.certificates import CertificateError, client_dates
-from kvstore.base.user_files import version_of
 
 log = logging.getLogger("kvstore.tls.certificates")
 

@@ -6,8 +6,9 @@ import logging
 import os
 from pathlib import Path
 
+from kvstore.base.file_versions import version_of
 from kvstore.base.interruptions import raise_if_from_signal
-from kvstore.base.user_files import read_file, text_of, version_of
+from kvstore.base.user_files import read_file, text_of
 from kvstore.client import arguments
 from kvstore.errors import InvalidArgument
 
