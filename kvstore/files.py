@@ -162,6 +162,15 @@ def read_atomic(files: Files, path: str) -> bytes:
     return files.read(path)
 
 
+def make_private(directory: str) -> None:
+    """Take all rights to a directory and its entries from everybody but their owner. What this process may
+    not change stays as it is, such as the root of a volume."""
+    for path in (directory, *(entry.path for entry in os.scandir(directory))):
+        with suppress(OSError):
+            if (mode := os.stat(path).st_mode) & 0o077:
+                os.chmod(path, mode & 0o7700)
+
+
 def parent(path: str) -> str:
     return os.path.dirname(path) or "."
 
@@ -220,7 +229,7 @@ class OsFiles:
     """`Files` on the real file system."""
 
     def create(self, path: str, allocate_bytes: int = 0) -> File:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o640)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             if allocate_bytes:
                 _allocate(descriptor, allocate_bytes)
@@ -241,7 +250,7 @@ class OsFiles:
     def write_atomic(self, path: str, content: bytes) -> None:
         temporary = path + TEMPORARY
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC
-        with closing(OsFile(os.open(temporary, flags, 0o640))) as file:
+        with closing(OsFile(os.open(temporary, flags, 0o600))) as file:
             file.write_at(0, content)
             file.datasync()
         os.replace(temporary, path)
@@ -296,7 +305,7 @@ class OsFiles:
             missing.append(directory)
             directory = parent(directory)
         for directory in reversed(missing):
-            os.makedirs(directory, mode=0o750, exist_ok=True)
+            os.makedirs(directory, mode=0o700, exist_ok=True)
             self.sync_dir(parent(directory))
 
     def free_bytes(self, path: str) -> int:
@@ -312,7 +321,7 @@ class OsFiles:
                 _demand(join(directory, name), os.R_OK)
 
     def lock(self, path: str) -> FileLock:
-        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+        descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:

@@ -107,7 +107,7 @@ def publish_full(first: ChangeFile, restores_from: int) -> Full:
 
 def recover(series: Path) -> None:
     """Finishes each open file at its last intact cut, or deletes it if it has none."""
-    (series / OPEN).mkdir(mode=0o750, exist_ok=True)
+    (series / OPEN).mkdir(mode=0o700, exist_ok=True)
     for file in layout.changes_in(series):
         if not file.path.exists():
             with suppress(Corrupt), file.reader() as reader:

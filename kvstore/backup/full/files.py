@@ -48,7 +48,7 @@ class PartFile(PartWriter):
     """One file in a directory. Data from an interrupted run is kept up to its last complete block."""
 
     def __init__(self, path: Path) -> None:
-        super().__init__(os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640), "r+b"))
+        super().__init__(os.fdopen(os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600), "r+b"))
         with suppress(Corrupt):
             for block in blocks.read(self._file, path.name):
                 self.sum.add(block.packed, len(block.rows))

@@ -30,7 +30,7 @@ DATED_NAME = re.compile(r"\d{4}-\d\d-\d\dT\d{6}Z")
 @contextmanager
 def locked(folder: Path) -> Iterator[None]:
     """Makes the folder, and locks it against other runs."""
-    folder.mkdir(mode=0o750, parents=True, exist_ok=True)
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     if (folder / MANIFEST).exists() or (folder / UNFINISHED).exists():
         step = "name the folder that holds all backups"
         raise Misuse(f"{folder} is a backup itself", step)
@@ -50,7 +50,7 @@ def new_directory(folder: Path, report: OnEvent) -> Iterator[Path]:
         now = datetime.now(UTC)
         names = (folder / (now + timedelta(seconds=late)).strftime(_TIME_FORMAT) for late in count())
         directory = next(each for each in names if not each.exists())
-        directory.mkdir(mode=0o750)
+        directory.mkdir(mode=0o700)
         try:
             OsFiles().sync_dir(str(folder))
             yield directory
