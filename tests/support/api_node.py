@@ -29,7 +29,7 @@ from kvstore.core.raft.messages import NORMAL, Configuration, Entry
 from kvstore.core.wire.peer import Measures
 from kvstore.errors import KvError
 from kvstore.node.backup.change_readers import ChangeReaders
-from kvstore.node.features import SUPPORTED
+from kvstore.node.features import SUPPORTED, Features
 from kvstore.node.health import Check
 from kvstore.node.meta.access import Access
 from kvstore.node.meta.cluster_map import ClusterMap, ClusterSettings, NodeRecord
@@ -732,7 +732,9 @@ def access_on(router: Any, runtime: Any) -> Access:
     """The access state of a node whose copy of the meta shard is up to date."""
     cluster_map = ClusterMap({}, ClusterSettings(3, 8))
     cluster_map.revision = 1
-    return Access(router, runtime, MetaRecords(router, runtime), cluster_map, lambda: "")
+    features = Features()
+    features.rise(SUPPORTED)
+    return Access(router, runtime, MetaRecords(router, runtime), cluster_map, features, lambda: "")
 
 
 class ApiNode:

@@ -138,6 +138,10 @@ class Request:
     server with `takes_uploads` has such requests."""
 
     @property
+    def is_tls(self) -> bool:
+        return getattr(self.sink, "is_tls", False)
+
+    @property
     def upload(self) -> Upload | None:
         """The body that is still arriving, or None. Always None unless the server has `takes_uploads` set."""
         return None

@@ -43,6 +43,7 @@ class Connection(asyncio.Protocol):
         self.address = ""
         self.client_name = ""
         """The common name of the peer's certificate, or empty."""
+        self.is_tls = False
         self.plain_paths: frozenset[str] | None = None
         """The only paths allowed to a peer that uses plaintext on a TLS port. None allows all paths."""
 

@@ -182,8 +182,10 @@ class Listener:
     def _tls_connection(self, tls: TlsPort, port: int) -> ServerTransport:
         """Create a connection behind a transport that detects TLS from the peer's first byte."""
         connection = self._new_connection()
+        connection.is_tls = True
 
         def on_plain() -> None:
+            connection.is_tls = False
             if not tls.takes_plain:
                 connection.plain_paths = tls.plain_paths
 

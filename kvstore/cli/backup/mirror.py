@@ -29,8 +29,9 @@ def mirror(settings: Settings, recopy: bool, **standby: str | None) -> None:
     """Copy this cluster into an empty one, and keep that up to date until stopped. The other cluster becomes
     a standby: it serves reads, and refuses writes until `kvctl cluster promote`.
 
-    The global options are for the source. The standby's token comes from KVCTL_TO_TOKEN or --to-context. Both
-    need the grant `admin`. After a crash, start the same command again, on any machine.
+    The global options are for the source. The standby's token comes from KVCTL_TO_TOKEN or --to-context. It
+    needs the grant `admin`, and the source's token `backup`. After a crash, start the same command again, on
+    any machine.
 
     It connects only to the addresses that you give, so name several nodes of each cluster.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import secrets
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
@@ -49,6 +50,7 @@ _ROLE_HELP = """Manage roles. A role is a list of grants:
   redis-pubsub                   PUBLISH and SUBSCRIBE at the Redis port
   limit, experiment, gateway     use of that feature
   metrics                        /metrics
+  backup                         read everything for backups, archives and mirrors
   admin                          everything
 
 \b
@@ -104,10 +106,6 @@ def enable(settings: Settings, is_observed: bool) -> None:
         found = settings.fetch("PUT", "/v1/auth", {"mode": mode})
     else:
         found = _enable_with_first_admin(settings)
-    if (before["mode"], found["mode"]) == ("on", "observe"):
-        output.warn(
-            "authentication was on, and the store is now open to everybody: `kvctl auth enable` closes it"
-        )
     settings.hint(f"administrators: {', '.join(found['admins']) or 'none'}")
     _warn_if_stricter(mode, found["mode"])
     if found["mode"] == "observe":
@@ -276,14 +274,26 @@ def token(settings: Settings, name: str, removed: str | None) -> None:
 
 @user.command("ls", short_help="List the users.")
 def user_ls(settings: Settings) -> None:
-    """List the users, their roles and the ids of their tokens.
+    """List the users, their roles and the ids of their tokens with the times when they were made, the oldest
+    first.
 
     \b
     Example:
       kvctl user ls
     """
     rows = settings.fetch("GET", "/v1/users")["users"]
-    settings.show_rows("users", rows, ("user", "roles", "tokens"))
+    if settings.form() == "table":
+        rows = [row | {"created": [_created(row, each) for each in row["tokens"]]} for row in rows]
+        settings.show_rows("users", rows, ("user", "roles", "tokens", "created"))
+    else:
+        settings.show_rows("users", rows, ("user", "roles", "tokens"))
+
+
+def _created(row: dict[str, Any], token_id: str) -> str:
+    time_ms = row.get("created_ms", {}).get(token_id)
+    return (
+        "unknown" if time_ms is None else f"{datetime.fromtimestamp(time_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    )
 
 
 @user.command("rm", is_write=True, short_help="Remove a user and its tokens.")

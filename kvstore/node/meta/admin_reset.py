@@ -57,7 +57,7 @@ async def add_saved_admin(access: Access, runtime: Runtime, files: Files, data: 
     while True:
         try:
             await access.change(
-                lambda held: held.with_admin(admin.name, admin.tokens), runtime.now() + WRITE_S
+                lambda held: held.with_admin(admin.name, admin.tokens), runtime.now() + WRITE_S, admin.tokens
             )
             break
         except KvError as error:

@@ -51,8 +51,9 @@ class Control:
             runtime,
             records,
             cluster_map,
+            resources.features,
             self._founding_admin,
-            is_required=needs_authentication(written, written.node(resources.me)),
+            required_by=host.me if needs_authentication(written, written.node(host.me)) else None,
             is_founded_closed=bool(written.admin_token_hash),
         )
         self.audit_survey = PeerSurvey(host, AuditRequest, AuditReply, self.access.audit.report)

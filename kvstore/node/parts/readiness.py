@@ -88,5 +88,5 @@ class ReplicaReadiness:
         if any(machine.awaits_restore for machine in closed):
             return Check("restored", False, AWAITED)
         if any(machine.restore_id == KEPT_CLOSED for machine in closed):
-            return Check("restored", False, "closed until the next `kvctl backup restore`, or its --abort")
+            return Check("restored", False, "closed until the next `kvctl backup restore`, or --abort --open")
         return Check("restored", not closed, "a backup is being restored" if closed else "")

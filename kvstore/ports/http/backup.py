@@ -12,6 +12,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Parameter, Routes
 from kvstore.ports.http.shards import parse_shard
+from kvstore.rules.access.grants import BACKUP
 from kvstore.service.backup.full import PIN_MS, BackupPage, Cut
 from kvstore.service.backup.restore import RestoreProgress
 from kvstore.store.restore.ops import BACKUP_ID_BYTES_MAX
@@ -34,6 +35,7 @@ routes = Routes()
 @routes.add(
     "POST",
     "/v1/backup",
+    grant=BACKUP,
     parameters=(_FORMAT, _PARTIAL, _ID),
     answers={200: ("", Cut)},
     errors=(410, 503, 504),
@@ -49,11 +51,13 @@ async def backup(exchange: Exchange) -> None:
 @routes.add(
     "GET",
     "/v1/backup/{shard}",
+    grant=BACKUP,
     parameters=(
         _REVISION,
         _FORMAT,
         Parameter("after", "bytes", "The `next` of the previous page."),
         Parameter("cost", "boolean", "Also return the extra work of reading old versions."),
+        Parameter("stale", "boolean", "For the meta shard: read this node's copy, which needs no majority."),
     ),
     answers={200: ("", BackupPage)},
     errors=(404, 410, 503, 504),
@@ -62,7 +66,11 @@ async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
     """Read a page of one shard's keys at a revision. In JSON, bytes are base64."""
     shard = parse_shard(encoded_shard)
     query, backups = exchange.query, exchange.service.backups
-    if shard == META_SHARD:
+    if api.flag_of(query, "stale"):
+        if shard != META_SHARD:
+            raise InvalidArgument("stale is only for the meta shard", parameter="stale")
+        exchange.reply(backups.own_records(exchange))
+    elif shard == META_SHARD:
         revision = api.integer_of(query, "revision", 0, api.INT64_MAX)
         exchange.reply(await backups.records(exchange, query.get("after", b""), revision))
     else:
@@ -74,6 +82,7 @@ async def backup_page(exchange: Exchange, encoded_shard: str) -> None:
 @routes.add(
     "PUT",
     "/v1/backup/{shard}/keepalive",
+    grant=BACKUP,
     parameters=(_REVISION, _ID),
     answers={200: ("The revision stays readable for `ttl_ms`.", Pinned)},
     errors=(404, 410, 503, 504),
@@ -88,6 +97,7 @@ async def backup_keepalive(exchange: Exchange, encoded_shard: str) -> None:
 @routes.add(
     "DELETE",
     "/v1/backup/{shard}/keepalive",
+    grant=BACKUP,
     parameters=(_ID,),
     answers={200: ("The backup no longer holds the shard's history.", Pinned)},
     errors=(404, 503, 504),
@@ -117,6 +127,12 @@ async def restore(exchange: Exchange) -> None:
     if step.step not in ("begin", "end", "abort"):
         exchange.act.skip()
     exchange.reply(await exchange.service.restores.run(exchange, step))
+
+
+@routes.add("GET", "/v1/restore", grant=BACKUP, answers={200: ("", RestoreProgress)})
+async def restore_status(exchange: Exchange) -> None:
+    """Show whether a restore was completed in this cluster, as the step `status` does."""
+    exchange.reply(await exchange.service.restores.status(exchange))
 
 
 @routes.add(

@@ -20,13 +20,16 @@ from kvstore.core.backup.messages import (
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
 from kvstore.ports.http.shards import parse_shard
+from kvstore.rules.access.grants import BACKUP
 
 _ERRORS: Final = (404, 410, 501, 503, 504)
 
 routes = Routes()
 
 
-@routes.add("POST", "/v1/changes", body=CutRequest, answers={200: ("", CutAnswer)}, errors=_ERRORS[1:])
+@routes.add(
+    "POST", "/v1/changes", grant=BACKUP, body=CutRequest, answers={200: ("", CutAnswer)}, errors=_ERRORS[1:]
+)
 async def changes_cut(exchange: Exchange) -> None:
     """Take a cut: a consistent state of all shards that splits no transaction. It changes no key, and delays
     no request."""
@@ -34,7 +37,12 @@ async def changes_cut(exchange: Exchange) -> None:
 
 
 @routes.add(
-    "POST", "/v1/changes/{shard}/keys", body=KeysRequest, answers={200: ("", KeysPage)}, errors=_ERRORS
+    "POST",
+    "/v1/changes/{shard}/keys",
+    grant=BACKUP,
+    body=KeysRequest,
+    answers={200: ("", KeysPage)},
+    errors=_ERRORS,
 )
 async def changed_keys(exchange: Exchange, encoded_shard: str) -> None:
     """Read a page of the keys that changed in one shard between two cuts. In JSON, bytes are base64."""
@@ -43,7 +51,12 @@ async def changed_keys(exchange: Exchange, encoded_shard: str) -> None:
 
 
 @routes.add(
-    "POST", "/v1/changes/{shard}/leases", body=LeasesRequest, answers={200: ("", LeasesPage)}, errors=_ERRORS
+    "POST",
+    "/v1/changes/{shard}/leases",
+    grant=BACKUP,
+    body=LeasesRequest,
+    answers={200: ("", LeasesPage)},
+    errors=_ERRORS,
 )
 async def changed_leases(exchange: Exchange, encoded_shard: str) -> None:
     """Read the leases of one shard that have changed, or a page of all. In JSON, bytes are base64."""
@@ -54,6 +67,7 @@ async def changed_leases(exchange: Exchange, encoded_shard: str) -> None:
 @routes.add(
     "POST",
     "/v1/changes/history",
+    grant=BACKUP,
     body=HistoryRequest,
     body_limit="txn_bytes_max",
     answers={200: ("", HistoryAnswer)},
@@ -66,7 +80,7 @@ async def changes_history(exchange: Exchange) -> None:
 
 
 # The paths and the handlers' names, which are public, call change readers "followers".
-@routes.add("GET", "/v1/followers", answers={200: ("", FollowerList)}, errors=(501,))
+@routes.add("GET", "/v1/followers", grant=BACKUP, answers={200: ("", FollowerList)}, errors=(501,))
 def followers(exchange: Exchange) -> None:
     """List the continuous backups and mirrors that follow the cluster, with their lag."""
     exchange.reply(exchange.service.changes.readers(exchange))
@@ -75,6 +89,7 @@ def followers(exchange: Exchange) -> None:
 @routes.add(
     "PUT",
     "/v1/followers/{name}",
+    grant=BACKUP,
     body=Report,
     body_limit="txn_bytes_max",
     errors=(404, 410, 413, 501, 503, 504),

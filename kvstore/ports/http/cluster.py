@@ -12,6 +12,7 @@ from kvstore.errors import InvalidArgument
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, Parameter, Routes
 from kvstore.ports.http.shards import shard_in_path
+from kvstore.rules.access.grants import BACKUP
 from kvstore.service.cluster.overview import Overview
 from kvstore.service.diagnosis.samples import RelayedMetrics
 from kvstore.service.view.cluster_state import (
@@ -40,7 +41,7 @@ _DRAINING: Final = {200: ("No replica has to move.", MovesRow), 202: ("Replicas 
 routes = Routes()
 
 
-@routes.add("GET", "/v1/cluster", answers={200: ("", ClusterRow)})
+@routes.add("GET", "/v1/cluster", grant=BACKUP, answers={200: ("", ClusterRow)})
 async def cluster(exchange: Exchange) -> None:
     """Show the health of the cluster, and the progress of changes to its shards and replication."""
     exchange.reply(await exchange.service.admin.cluster(exchange))

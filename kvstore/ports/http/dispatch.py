@@ -36,10 +36,10 @@ from kvstore.ports.http import (
     watch,
 )
 from kvstore.ports.http.exchange import Exchange, NamingExchange
-from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
+from kvstore.ports.http.origins import HostNames, refuse_cross_origin
 from kvstore.ports.http.routes import ANY_USER, IDENTITY, PUBLIC, Route
 from kvstore.rules.access.caller import UNRESTRICTED
-from kvstore.rules.access.grants import ADMIN
+from kvstore.rules.access.grants import ADMIN, BACKUP
 from kvstore.rules.access.tokens import token_in
 from kvstore.service.service import Service
 from kvstore.service.view.cluster_state import short_id
@@ -68,6 +68,7 @@ _SUBJECTS: Final = (
 _REQUEST_ID: Final = istr("KV-Request-Id")
 _CLUSTER: Final = istr("KV-Cluster")
 _ORIGIN: Final = istr("Origin")
+_PROBES: Final = ("/livez", "/readyz")
 _KEY_PREFIX: Final = "/v1/kv/"
 _HOT: Final = {"GET": kv.get, "PUT": kv.put, "DELETE": kv.delete, "HEAD": kv.get}
 """The handlers for `/v1/kv/KEY` without a query string, by method. They skip the search of the routes."""
@@ -97,6 +98,7 @@ class Api:
         self.request_s = backend.config.timeouts.request_s
         self._access = backend.access
         self._old_site = backend.old_site
+        self._hosts = HostNames(backend.config, lambda: (node.client for node in backend.view.routes().nodes))
         self._id_prefix = backend.id_prefix.encode()
         self._id_count = 0
         self._cluster = ""
@@ -214,7 +216,7 @@ class Api:
         request = exchange.request
         target = request.target
         try:
-            if _ORIGIN in request.headers:
+            if not exchange.caller.name and (self._hosts.is_for_all or _ORIGIN in request.headers):
                 self._check_host(exchange)
             key = target.removeprefix(_KEY_PREFIX)
             is_plain = key != target and "?" not in key and "#" not in key
@@ -230,14 +232,18 @@ class Api:
 
     def _check_host(self, exchange: Exchange) -> None:
         caller, request = exchange.caller, exchange.request
-        is_anonymous = not caller.name and (caller is UNRESTRICTED or caller.is_observed)
-        if is_anonymous and request.method not in ("GET", "HEAD", "OPTIONS"):
-            addresses = (node.client for node in self.service.backend.view.routes().nodes)
-            try:
-                refuse_rebinding(request.headers, addresses, self.service.backend.config.browser_hosts)
-            except Denied:
-                if not self._only_reads(exchange):
-                    raise
+        if caller is not UNRESTRICTED and not caller.is_observed:
+            return
+        try:
+            self._hosts.check(request)
+        except Denied:
+            if self._hosts.is_for_all:
+                # A probe's details are not exempt.
+                is_exempt = request.target in _PROBES
+            else:
+                is_exempt = request.method in ("GET", "HEAD", "OPTIONS") or self._only_reads(exchange)
+            if not is_exempt:
+                raise
 
     def _only_reads(self, exchange: Exchange) -> bool:
         """Whether a POST is as harmless as a GET. A request with one of the `IDENTITY` headers is not,
@@ -310,7 +316,7 @@ class Api:
 
 async def _audited(route: Route, exchange: Exchange, arguments: tuple[str, ...]) -> None:
     with exchange.service.backend.begin_act(exchange, route.audit) as act:
-        exchange.act, act.is_itemized = act, route.grant == ADMIN
+        exchange.act, act.is_itemized = act, route.grant in (ADMIN, BACKUP)
         # Do not log an argument that looks like a token, which may have been pasted in place of a name.
         if arguments and token_in(f"Bearer {arguments[0]}") is None:
             act.note(subject=unquote_to_bytes(arguments[0].encode("utf-8", "surrogateescape")))

@@ -13,6 +13,7 @@ from kvstore.ports.http.exchange import REPLAYED, Exchange
 from kvstore.ports.http.items import failure_fields
 from kvstore.ports.http.kv import ttl_ms_of
 from kvstore.ports.http.routes import ANY_USER, IDENTITY, Parameter, Routes
+from kvstore.rules.access.grants import BACKUP
 from kvstore.service.coordination.leases import PAGE_ITEMS, PAGE_ITEMS_MAX
 from kvstore.store.leases.ops import Renewal
 from kvstore.types import META_SHARD, ShardId
@@ -107,6 +108,7 @@ async def lease_grant(exchange: Exchange) -> None:
 @routes.add(
     "GET",
     "/v1/leases",
+    grant=BACKUP,
     parameters=(
         Parameter("limit", "integer", "Maximum number of leases in the answer."),
         Parameter("cursor", "string", "The `next` of the previous page."),

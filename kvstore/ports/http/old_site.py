@@ -6,9 +6,9 @@ from typing import Final
 
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import JOIN, PUBLIC, Route
-from kvstore.rules.access.grants import ADMIN
+from kvstore.rules.access.grants import ADMIN, BACKUP
 
-_FOR_OPERATORS: Final = (ADMIN, JOIN, PUBLIC, "metrics")
+_FOR_OPERATORS: Final = (ADMIN, BACKUP, JOIN, PUBLIC, "metrics")
 _WITHOUT_DATA: Final = ("activity", "explain", "index", "info", "openapi", "own_grants", "routes")
 _UNLOGGED: Final = ("cached_put", "cached_delete", "cached_batch")
 """No write barrier stops these writes."""

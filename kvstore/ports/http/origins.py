@@ -1,14 +1,17 @@
-"""Keeps the pages of other sites from making a browser write."""
+"""Keeps the pages of other sites from using the store through a browser."""
 
 from __future__ import annotations
 
 import re
 from base64 import b64encode
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from fnmatch import fnmatchcase
 from typing import Final
 
-from kvstore.base.http.messages import Headers
+from multidict import istr
+
+from kvstore.base.config import Config
+from kvstore.base.http.messages import Headers, Request
 from kvstore.errors import Denied
 
 _NOT_FOR_SALE: Final = re.compile(
@@ -20,6 +23,9 @@ _NOT_FOR_SALE: Final = re.compile(
 _AUTHENTICATED: Final = b64encode(b"authenticate").decode()
 """The gateway's header X-Proxy-State begins with this text if the caller has a token. The 12 bytes are a
 multiple of three, so their base64 form does not depend on what follows them."""
+_HOST: Final = istr("Host")
+_FORWARDED_HOST: Final = istr("X-Forwarded-Host")
+ACCEPTED_MAX: Final = 1000
 
 
 def refuse_cross_origin(headers: Headers) -> None:
@@ -36,24 +42,47 @@ def refuse_cross_origin(headers: Headers) -> None:
         raise Denied(f"a page of another origin must not write here{'' if site else remedy}")
 
 
-def refuse_rebinding(headers: Headers, addresses: Iterable[str], listed: Iterable[str]) -> None:
-    """Refuse a browser's write to a host name that another site may have pointed at this node (DNS
-    rebinding). To the browser that site's page is then of the same origin. `addresses` are the nodes' own,
-    and `listed` is the setting `browser_hosts`.
+class HostNames:
+    """Refuses requests to a host name that another site may have pointed at this node (DNS rebinding). To the
+    browser, that site's page is then of the same origin, so its GET looks like any program's.
 
     Only a request without a user and without TLS needs this: the site has no token, and the node has no
-    certificate for the site's name. Sec-Fetch-Site shows that the browser uses TLS, also through a proxy."""
-    if "Sec-Fetch-Site" in headers:
-        return
-    own, patterns = set(map(_host_of, addresses)), [each.lower().removesuffix(".") for each in listed]
-    for host in map(_host_of, (headers.get("Host", ""), *_forwarded_hosts(headers))):
-        is_listed = any(fnmatchcase(host.removesuffix("."), each) for each in patterns)
-        if not (is_listed or host in own or _NOT_FOR_SALE.fullmatch(host)):
-            raise Denied(
-                f"a browser must not write through the name {host!r:.100}, which may belong to another site: "
-                "if the name is yours, add it to the nodes' setting browser_hosts; or use TLS or "
-                "authentication"
-            )
+    certificate for the site's name. `own_addresses` returns those of the cluster's nodes."""
+
+    def __init__(self, config: Config, own_addresses: Callable[[], Iterable[str]]) -> None:
+        self.is_for_all = not config.insecure or bool(config.browser_hosts)
+        """Whether to check all such requests. Otherwise only browsers' writes are checked, so that programs
+        may use any name."""
+        self._patterns = [each.lower().removesuffix(".") for each in config.browser_hosts]
+        self._own_addresses = own_addresses
+        self._accepted: set[str | None] = set()
+
+    def check(self, request: Request) -> None:
+        """Raises: Denied."""
+        headers = request.headers
+        given = headers.get(_HOST)
+        if given in self._accepted and _FORWARDED_HOST not in headers:
+            return
+        # Sec-Fetch-Site shows that the browser uses TLS, also through a proxy.
+        if request.is_tls or "Sec-Fetch-Site" in headers:
+            return
+        for host in map(_host_of, (given or "", *_forwarded_hosts(headers))):
+            if not self._is_ours(host):
+                raise Denied(
+                    f"the name {host!r:.100} may belong to another site, whose pages must not use this "
+                    "store: if the name is yours, add it to the nodes' setting browser_hosts; or use TLS or "
+                    "authentication"
+                )
+        if len(self._accepted) >= ACCEPTED_MAX:
+            self._accepted.clear()
+        self._accepted.add(given)
+
+    def _is_ours(self, host: str) -> bool:
+        return (
+            _NOT_FOR_SALE.fullmatch(host) is not None
+            or any(fnmatchcase(host.removesuffix("."), each) for each in self._patterns)
+            or host in map(_host_of, self._own_addresses())
+        )
 
 
 def _forwarded_hosts(headers: Headers) -> list[str]:

@@ -73,7 +73,7 @@ class Route(NamedTuple):
     """Whether the route may be called inside `/v1/requests`. That check looks only at the path up to its
     first `{argument}`. So no route with the same prefix may stream its answer."""
     only_reads: Callable[[Any], bool] | None = None
-    """For a POST: whether an exchange changes nothing, so that a browser may send it under any host name."""
+    """For a POST: whether an exchange changes nothing, so that a page of another origin may send it."""
     audit: str = ""
     """For an administrative or bulk-destructive route, the name of the action in its line of the audit log.
     The line's `subject` is the argument in the path. The handler may add facts to `Exchange.act`."""

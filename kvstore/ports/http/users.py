@@ -64,6 +64,7 @@ class AccessGone(TypedDict, total=False):
     deleted: bool
     roles: list[str]
     tokens: list[str]
+    created_ms: dict[str, int]
 
 
 _USER: Final = "/v1/users/{name}"

@@ -6,6 +6,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from hmac import compare_digest
+from itertools import count
 from typing import Final
 
 import msgspec
@@ -53,6 +54,8 @@ class Directory(msgspec.Struct, frozen=True):
     roles: dict[str, tuple[str, ...]] = {}
     """The grants of each role, as text."""
     mirrored: Mirrored | msgspec.UnsetType = msgspec.UNSET
+    created_ms: dict[str, int] | msgspec.UnsetType = msgspec.UNSET
+    """When tokens were made, as Unix time, by their ids. Those made below feature level 9 are missing."""
 
     def __post_init__(self) -> None:
         if self.mode not in MODES:
@@ -92,7 +95,21 @@ class Directory(msgspec.Struct, frozen=True):
         roles = {name for name, grants in self.roles.items() if ADMIN in grants}
         return sorted(name for name, user in self.users.items() if user.tokens and roles & set(user.roles))
 
+    def dates(self) -> dict[str, int]:
+        return self.created_ms if isinstance(self.created_ms, dict) else {}
+
+    def token_ids(self) -> set[str]:
+        return {token_id for user in self.users.values() for token_id in user.tokens}
+
+    def has_grant(self, grant: str) -> bool:
+        return any(grant in grants for grants in self.roles.values())
+
     # ---- changes ---------------------------------------------------------------------------------
+
+    def with_dates(self, created_ms: Mapping[str, int]) -> Directory:
+        """Replace the times of the tokens. Those of tokens that do not exist are dropped."""
+        kept = {token_id: created_ms[token_id] for token_id in created_ms.keys() & self.token_ids()}
+        return self._checked(replace(self, created_ms=kept or msgspec.UNSET))
 
     def with_mode(self, mode: str) -> Directory:
         if mode not in MODES:
@@ -157,29 +174,39 @@ class Directory(msgspec.Struct, frozen=True):
         grants = self.roles.get(ADMIN, ())
         return self.with_role(ADMIN, dict.fromkeys((*grants, ADMIN))).with_user(name, (*roles, ADMIN), tokens)
 
-    def merged(self, backup: Directory) -> Directory:
-        """Add the users, roles and tokens of a backup, and take the stricter of the two modes.
-
-        Raises: AccessRefused, if a user or role exists on both sides with different rights. Choosing either
-        side could give a user rights that no administrator intended."""
-        if differing := self._differing(backup):
-            raise AccessRefused(
-                f"this cluster and the backup give different rights to {differing}: "
-                "remove these from this cluster, or set them as in the backup, and restore again"
-            )
-        users = backup.users | {
-            name: User(user.roles, backup.users.get(name, user).tokens | user.tokens)
-            for name, user in self.users.items()
+    def merged(self, source: Directory) -> Directory:
+        """Add the users, roles and tokens of a backup, and take the stricter of the two modes. No token gets
+        other rights than it had. So an own role that differs from the source's is renamed, and of a user
+        whose rights differ, only one side's tokens hold: the source's, unless ours is an administrator."""
+        own = self._beside(source)
+        users = source.users | {
+            name: User(user.roles, source.users[name].tokens | user.tokens)
+            if name in source.users and own._has_same_rights(name, source)
+            else user
+            for name, user in own.users.items()
         }
-        mode = _stricter(self.mode, backup.mode)
-        return self._checked(Directory(mode, users, backup.roles | self.roles))
+        merged = Directory(_stricter(self.mode, source.mode), users, source.roles | own.roles)
+        return self._checked(merged).with_dates(source.dates() | self.dates())
 
     def following(self, source: Directory, mark: bytes) -> Directory:
         """Return a standby's directory, updated to the newer state `source` of the mirrored cluster. The
         users, roles and tokens that were copied earlier are replaced, and those created on the standby itself
-        stay. The stricter of the two modes of authentication applies. Raises the same errors as `merged`."""
+        stay. The stricter of the two modes of authentication applies. Collisions end as in `merged`."""
         if self.has_followed(mark):
             return self
+        own = self.without_mirrored()._beside(source)
+        mirrored = Mirrored(
+            mark,
+            frozenset(source.users.keys() - own.users.keys()),
+            frozenset(source.roles.keys() - own.roles.keys()),
+            frozenset(source.token_ids() - own.token_ids()),
+            source.mode,
+            own.mode,
+        )
+        return replace(own.merged(source), mirrored=mirrored)
+
+    def without_mirrored(self) -> Directory:
+        """What a standby would have without its source."""
         old = self._last_mirrored()
         users = {
             name: User(
@@ -189,21 +216,7 @@ class Directory(msgspec.Struct, frozen=True):
             if name not in old.users
         }
         roles = {name: self.roles[name] for name in self.roles.keys() - old.roles}
-        own = Directory(self.own_mode(), users, roles)
-        if differing := own._differing(source):
-            raise AccessRefused(
-                f"the standby and its source give different rights to {differing}: remove these from the "
-                "standby, or set them as in the source"
-            )
-        mirrored = Mirrored(
-            mark,
-            frozenset(source.users.keys() - users),
-            frozenset(source.roles.keys() - roles),
-            frozenset(source._ids() - own._ids()),
-            source.mode,
-            own.mode,
-        )
-        return replace(own.merged(source), mirrored=mirrored)
+        return Directory(self.own_mode(), users, roles, created_ms=self.created_ms)
 
     def own_mode(self) -> str:
         """The mode that a standby would have without its source."""
@@ -215,21 +228,33 @@ class Directory(msgspec.Struct, frozen=True):
     def _last_mirrored(self) -> Mirrored:
         return self.mirrored if isinstance(self.mirrored, Mirrored) else Mirrored()
 
-    def _ids(self) -> set[str]:
-        return {token_id for user in self.users.values() for token_id in user.tokens}
+    def _beside(self, source: Directory) -> Directory:
+        """What stays of this directory when `source` is added."""
+        names: dict[str, str] = {}
+        for name in sorted(self.roles.keys() & source.roles.keys()):
+            if {*self.roles[name]} != {*source.roles[name]}:
+                taken = {*self.roles, *source.roles, *names.values()}
+                choices = (f"{name[:50]}.own{number if number > 1 else ''}" for number in count(1))
+                names[name] = next(each for each in choices if each not in taken)
+        own = replace(
+            self,
+            roles={names.get(name, name): grants for name, grants in self.roles.items()},
+            users={
+                name: User(tuple(names.get(role, role) for role in user.roles), user.tokens)
+                for name, user in self.users.items()
+            },
+        )
+        admins = set(own.admins())
+        stays = {name for name in own.users if name not in source.users or name in admins}
+        stays |= {name for name in own.users.keys() - stays if own._has_same_rights(name, source)}
+        return replace(own, users={name: user for name, user in own.users.items() if name in stays})
 
-    def _differing(self, other: Directory) -> str:
-        """Names the first users and roles that exist on both sides with different rights."""
-        differing = [
-            f"role {name}"
-            for name, grants in other.roles.items()
-            if {*self.roles.get(name, grants)} != {*grants}
-        ] + [
-            f"user {name}"
-            for name, user in other.users.items()
-            if {*self.users.get(name, user).roles} != {*user.roles}
-        ]
-        return ", ".join(differing[:10])
+    def _has_same_rights(self, user: str, source: Directory) -> bool:
+        # A standby's own user may hold a role of the source.
+        roles = source.roles | self.roles
+        ours = {grant for role in self.users[user].roles for grant in roles.get(role, ())}
+        theirs = set(source.grants_of_user(user))
+        return ours == theirs or ADMIN in ours & theirs
 
     def _with(self, name: str, user: User) -> Directory:
         return self._checked(replace(self, users=self.users | {name: user}))
@@ -258,6 +283,16 @@ def founded_with(admin_token_hash: str) -> Directory:
         return EMPTY
     token_id, _, hashed = admin_token_hash.partition(":")
     return EMPTY.with_admin(owner_of(token_id), {token_id: hashed}).with_mode(ON)
+
+
+def lost_tokens(own: Directory, source: Directory, merged: Directory) -> list[str]:
+    """Sentences that name the tokens of either side that do not hold in `merged`."""
+    sides = {
+        "this cluster's tokens {} no longer hold, because the source gives their users other rights": own,
+        "the source's tokens {} do not hold here, because administrators have their users' names": source,
+    }
+    lost = {sentence: side.token_ids() - merged.token_ids() for sentence, side in sides.items()}
+    return [sentence.format(_listed(ids)) for sentence, ids in lost.items() if ids]
 
 
 def check_name(name: str, what: str) -> None:

@@ -11,7 +11,7 @@ from kvstore.base.encoding.cluster_status import ClusterRow, NodeRow, PlanRow, S
 from kvstore.core.placement import ShardMap
 from kvstore.errors import NoLeader, NotFound
 from kvstore.rules.access.caller import joiner_name
-from kvstore.rules.access.grants import ADMIN
+from kvstore.rules.access.grants import ADMIN, BACKUP
 from kvstore.service.backend import Backend
 from kvstore.service.cluster.control import ClusterControl
 from kvstore.service.context import Context
@@ -39,7 +39,7 @@ class Admin:
     # ---- the cluster -----------------------------------------------------------------------------
 
     async def cluster(self, context: Context) -> ClusterRow:
-        context.caller.use(ADMIN)
+        context.caller.use(BACKUP)
         return await self._view.cluster()
 
     async def resize(self, context: Context, change: Resize) -> ClusterRow:
@@ -149,9 +149,9 @@ class Admin:
             raise NotFound(f"shard {shard} was split into {low} and {high}; {_living(shard_map)}")
 
 
-def authorize_shard(backend: Backend, context: Context, shard: ShardId) -> None:
-    """Require `admin` and an existing shard, and note that the request is about this shard."""
-    context.caller.use(ADMIN)
+def authorize_shard(backend: Backend, context: Context, shard: ShardId, grant: str = ADMIN) -> None:
+    """Require the grant and an existing shard, and note that the request is about this shard."""
+    context.caller.use(grant)
     check_shard(backend, shard)
     context.shard = shard
 

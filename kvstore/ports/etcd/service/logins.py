@@ -29,11 +29,11 @@ class Logins:
             return token
         with suppress(Unauthenticated):
             self._guard.admit(caller)  # Logs the refusal.
-        if self._access.directory.mode != ON:
+        if self._access.mode != ON:
             raise AccessRefused("authentication is not enabled")
         raise InvalidArgument("authentication failed, invalid user ID or password")
 
     async def is_required(self) -> bool:
         if not self._access.is_known:
             await self._access.refresh()
-        return self._access.directory.mode == ON
+        return self._access.mode == ON

@@ -14,6 +14,7 @@ from kvstore.base.http.messages import JSON, BodyStream, Headers, Request, Respo
 from kvstore.base.runtime.promises import Promise, then
 from kvstore.base.runtime.turns import Slices, detach
 from kvstore.errors import Denied, KvError, Overloaded, TooLarge
+from kvstore.node.meta.access import Credentials
 from kvstore.ports.etcd.api import not_built, status
 from kvstore.ports.etcd.api.large_messages import LARGE_BYTES, PIECE_BYTES
 from kvstore.ports.etcd.api.messages import Message
@@ -25,7 +26,7 @@ from kvstore.ports.etcd.probe_paths import PROBE_PATHS
 from kvstore.ports.etcd.transport import monitoring
 from kvstore.ports.etcd.transport.json_messages import encode, from_json, json_pieces, to_json
 from kvstore.ports.etcd.transport.metadata import credentials_of, timeout_s_of
-from kvstore.ports.http.origins import refuse_cross_origin, refuse_rebinding
+from kvstore.ports.http.origins import HostNames, refuse_cross_origin
 
 SMALL_BODY_BYTES: Final = 4096
 _BY_PATH: Final = {path: method for method in METHODS.values() for path in method.json_paths}
@@ -49,6 +50,8 @@ class JsonApi:
 
     def __init__(self, port: EtcdPort) -> None:
         self._port = port
+        config = port.service.backend.config
+        self._hosts = HostNames(config, lambda: (node.etcd for node in config.nodes if node.etcd))
 
     def handle(self, request: Request) -> None:
         path = _path_of(request.target)
@@ -66,7 +69,7 @@ class JsonApi:
             elif path in PROBE_PATHS and request.method in ("GET", "HEAD"):
                 then(monitoring.probe(self._port.service, request.target), partial(_respond, request))
             elif path == "/metrics" and request.method in ("GET", "HEAD"):
-                self._refuse_foreign_pages(request.headers)
+                self._refuse_foreign_pages(request)
                 then(monitoring.metrics(self._port.service, request), partial(_respond, request))
             elif not_built.advice_for(path):
                 raise not_built.refusal(path)
@@ -88,26 +91,30 @@ class JsonApi:
         code = status.UNAVAILABLE if error.retryable else status.INVALID_ARGUMENT
         return Response(error.http_status, JSON, _failure(Status(code, f"kvstore: {error}")).body)
 
-    def _refuse_foreign_pages(self, headers: Headers) -> None:
-        port = self._port
+    def _refuse_foreign_pages(self, request: Request) -> None:
+        access, headers = self._port.service.backend.access, request.headers
+        is_checked = self._hosts.is_for_all or "Origin" in headers
         try:
             refuse_cross_origin(headers)
-            if "Origin" in headers and port.service.backend.access.is_open:
-                refuse_rebinding(headers, (), port.service.backend.config.browser_hosts)
+            if is_checked and (access.is_open or self._is_observed_stranger(request)):
+                self._hosts.check(request)
         except Denied as error:
             raise Status(status.PERMISSION_DENIED, f"kvstore: {error}") from None
 
+    def _is_observed_stranger(self, request: Request) -> bool:
+        caller = self._port.service.backend.access.authenticate_locally(_credentials_in(request))
+        return caller.is_observed and not caller.name
+
     def _call(self, method: Method, request: Request) -> None:
         port, headers = self._port, request.headers
-        self._refuse_foreign_pages(headers)
-        token = headers.get("Authorization") or headers.get("Grpc-Metadata-Token")
+        self._refuse_foreign_pages(request)
         timeout = headers.get("Grpc-Timeout")
         channel = _Channel(port, request)
         call = channel.call = EtcdCall(
             port,
             method,
             channel,
-            credentials_of(token, request.client_name, request.address),
+            _credentials_in(request),
             timeout_s_of(None if timeout is None else timeout.encode(errors="replace")),
             headers.get("Grpc-Metadata-Hasleader") == "true",
         )
@@ -298,6 +305,11 @@ class _LargeAnswer:
 def is_open_ended(target: str) -> bool:
     method = _BY_PATH.get(_path_of(target))
     return method is not None and method.is_open_ended
+
+
+def _credentials_in(request: Request) -> Credentials:
+    token = request.headers.get("Authorization") or request.headers.get("Grpc-Metadata-Token")
+    return credentials_of(token, request.client_name, request.address)
 
 
 def _path_of(target: str) -> str:
