@@ -293,6 +293,9 @@ class LocalCluster(Cluster):
         given.pop("PYTHONDONTWRITEBYTECODE", None)
         # These directories belong to no earlier cluster, so founding need not wait to hear from one.
         given.setdefault("KVSTORE_TIMEOUTS_FOUNDING_S", "0")
+        if not self.peer[name].startswith("127."):
+            # A variable, because earlier releases ignore it, and nodes that join need it too.
+            given.setdefault("KVSTORE_INSECURE", "true")
         return given
 
     def stop(self, name: str, timeout_s: float = 30.0) -> int:

@@ -2,6 +2,9 @@
 
 declare -A pid_of
 
+# The pages' machines are beyond loopback, and most pages are not about tokens and certificates.
+export KVSTORE_INSECURE=true
+
 # The client address of a node in cluster.yaml.
 address_of() {
   grep -oP "id: $1, client: \"\K[^\"]+" cluster.yaml

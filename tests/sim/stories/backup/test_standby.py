@@ -291,9 +291,23 @@ def test_a_standby_follows_the_users_of_its_source_and_keeps_its_own() -> None:
 
     assert statuses(source.with_user("ann", ["reader"], hashes(ann)), 2) == [200, 200, 200]
     assert statuses(source, 3) == [200, 200, 401]
-    [step] = standby.steps(Records([[b"access", directory.encode(source.with_user("own", [], {}))]]), cut(4))
-    assert "different rights to user own" in standby.step(step)["detail"]
-    assert standby.promote()["cut_ms"] == cut(3).begun_ms
+    namesake = tokens.make("own", b"\x02", b"s" * 20)
+    assert statuses(source.with_user("own", ["reader"], hashes(namesake)), 4) == [200, 200, 401]
+    assert standby.ask(N1, "GET", "/v1/kv/k0", b"", bearer(namesake)).status == 401
+    assert standby.promote()["cut_ms"] == cut(4).begun_ms
+
+
+def test_the_source_does_not_open_a_standby_whose_nodes_need_authentication() -> None:
+    root = tokens.make("root", b"\x01", b"s" * 20)
+    standby, source = copied(), directory.EMPTY.with_admin("root", hashes(root))
+    standby.cluster.headers = bearer(root)
+    standby.feed(Records([[b"access", directory.encode(source.with_mode("on"))]]), cut(2))
+    standby.cluster.config = replace(standby.cluster.config, insecure=False)
+    standby.kill(N1)
+    standby.restart(N1)
+    standby.run(3.0)
+    standby.feed(Records([[b"access", directory.encode(source)]]), cut(3))
+    assert standby.json("GET", "/v1/auth")["mode"] == "on"
 
 
 def test_a_standby_has_the_quotas_of_its_source_and_they_hold_after_the_promotion() -> None:

@@ -186,7 +186,7 @@ def test_a_restore_can_be_given_up(run: Run, filled: LiveCluster, new: LiveClust
     new.before = lambda seen: problem(507, "disk-full") if b"k17" in seen.body else None
     restore(run, new, tmp_path)
     new.seen.clear()
-    assert run("backup", "restore", "--abort", "--endpoints", new.endpoints[0]).exit_code == 0
+    assert run("backup", "restore", "--abort", "--open", "--endpoints", new.endpoints[0]).exit_code == 0
     assert [step["step"] for step in restore_steps(new)] == ["abort"]
     assert not new.keys
     assert run("backup", "restore", "--abort").exit_code == 1, "no restore is under way"

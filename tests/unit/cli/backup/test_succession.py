@@ -68,13 +68,17 @@ def test_a_restore_names_the_scripts_and_key_events_that_it_drops(tmp_path):
         assert "Redis" not in kvctl(unused, "backup", "restore", tmp_path)
 
 
-def test_an_abort_says_whether_clients_get_in():
+def test_an_abort_lets_clients_in_only_on_request():
     with LiveCluster(seed=1) as new:
         begin = msgpack.packb({"step": "begin", "id": b"backup"})
         new.exchange("n1", "POST", "/v1/restore", {"Content-Type": "application/msgpack"}, begin)
         assert "needs --abort" in kvctl(new, "backup", "restore", "-", "--keep-closed", code=2)
-        assert "empty and closed" in kvctl(new, "backup", "restore", "--abort", "--keep-closed")
-        assert "warning: the store is open" in kvctl(new, "backup", "restore", "--abort")
+        assert "either" in kvctl(new, "backup", "restore", "--abort", "--open", "--keep-closed", code=2)
+        for more in ([], ["--keep-closed"]):
+            assert "empty and closed" in kvctl(new, "backup", "restore", "--abort", *more)
+            assert new.exchange("n1", "PUT", "/v1/kv/a", {}, b"1").status == 503
+        assert "warning: the store is open" in kvctl(new, "backup", "restore", "--abort", "--open")
+        assert new.exchange("n1", "PUT", "/v1/kv/a", {}, b"1").status == 200
 
 
 def test_a_damaged_backup_is_passed_over_only_for_a_newer_one_with_keys(tmp_path):

@@ -1,0 +1,78 @@
+"""Backups of clusters with authentication, and restores into them."""
+
+import msgspec
+import pytest
+
+from kvstore.backup.full import copying
+from kvstore.backup.full.copying import Copier
+from tests.support.kvctl import run_kvctl
+from tests.support.live_cluster import LiveCluster
+
+
+@pytest.fixture
+def kvctl(monkeypatch):
+    def kvctl(cluster, token, *arguments, code=0):
+        monkeypatch.setenv("KVCTL_TOKEN", token)
+        done = run_kvctl("--endpoints", cluster.endpoints[0], *map(str, arguments))
+        assert done.exit_code == code, done.stderr
+        return done
+
+    return kvctl
+
+
+def add_user(kvctl, cluster, name, *grants):
+    kvctl(cluster, "", "role", "set", name, *grants)
+    return kvctl(cluster, "", "user", "add", name, "--role", name).stdout.strip()
+
+
+def close(kvctl, cluster):
+    return kvctl(cluster, "", "auth", "enable").stdout.strip()
+
+
+def test_an_archivers_backup_is_restored_where_the_users_collide(kvctl, tmp_path):
+    with LiveCluster(seed=1) as old, LiveCluster(seed=2) as new:
+        old.fill({b"a": b"1", b"b": b"2"})
+        archiver, old_web = add_user(kvctl, old, "archiver", "backup"), add_user(kvctl, old, "web", "read a")
+        new_web = add_user(kvctl, new, "web", "read b")
+        old_admin, new_admin = close(kvctl, old), close(kvctl, new)
+        kvctl(old, archiver, "backup", "create", tmp_path / "made")
+        for refused in (("put", "a", "2"), ("user", "ls"), ("backup", "restore", "--abort")):
+            kvctl(old, archiver, *refused, code=5)
+        assert not [
+            each for each in (tmp_path / "made", *tmp_path.glob("made/*")) if each.stat().st_mode & 0o077
+        ]
+
+        said = kvctl(new, new_admin, "backup", "restore", tmp_path / "made").stderr
+        assert "with the tokens of this cluster and of the source, except" in said
+        assert f"tokens {new_web.split('_')[1]} no longer hold" in said
+        for token, key, code in (
+            (old_admin, "b", 0),
+            (new_admin, "b", 0),
+            (old_web, "a", 0),
+            (old_web, "b", 5),
+        ):
+            kvctl(new, token, "get", key, code=code)
+        kvctl(new, new_web, "get", "b", code=5)
+        assert "nothing was changed" in kvctl(new, new_admin, "backup", "restore", tmp_path / "made").stderr
+
+
+@pytest.mark.parametrize("has_users", [True, False])
+def test_a_backup_without_the_meta_shard_does_not_restore_an_open_store(
+    kvctl, tmp_path, monkeypatch, has_users
+):
+    begin = Copier.begin
+    monkeypatch.setattr(Copier, "begin", lambda self: msgspec.structs.replace(begin(self), missing=["meta"]))
+    if not has_users:  # as release 0.9 made it
+        monkeypatch.setattr(copying, "copied_records", lambda driver: iter(()))
+    with LiveCluster(seed=1) as old, LiveCluster(seed=2) as new:
+        old.fill({b"a": b"1"})
+        admin = close(kvctl, old)
+        kvctl(old, admin, "backup", "create", tmp_path, "--partial")
+        if not has_users:
+            assert (
+                "lacks the users" in kvctl(new, "", "backup", "restore", tmp_path, "--partial", code=2).stderr
+            )
+            admin = close(kvctl, new)
+        kvctl(new, admin, "backup", "restore", tmp_path, "--partial")
+        kvctl(new, "", "get", "a", code=5)
+        assert kvctl(new, admin, "get", "a").stdout.strip() == "1"

@@ -1,0 +1,53 @@
+"""What becomes of users and roles that a cluster and its source both have."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvstore.rules.access import tokens
+from kvstore.rules.access.directory import EMPTY, ON, Directory, lost_tokens
+
+NAMES = st.sampled_from(["admin", "admin.own", "web"])
+ROLES = st.dictionaries(NAMES, st.lists(st.sampled_from(["admin", "read a", "write a"]), max_size=2))
+SIDES = st.tuples(ROLES, st.dictionaries(NAMES, st.lists(NAMES, max_size=2)))
+
+
+def directory_of(tag: int, roles: dict[str, list[str]], users: dict[str, list[str]]) -> Directory:
+    made = EMPTY
+    for name, grants in roles.items():
+        made = made.with_role(name, grants)
+    for name, held in users.items():
+        token = tokens.make(name, bytes([tag]), bytes([tag]) * 20)
+        made = made.with_user(
+            name, filter(roles.__contains__, held), {f"{name}.{tag:02x}": tokens.hash_of(token)}
+        )
+    return (made.with_mode(ON) if made.admins() else made).with_dates(dict.fromkeys(made.token_ids(), tag))
+
+
+def rights(directory: Directory) -> dict[str, set[str]]:
+    grants = {each: set(directory.grants_of_user(tokens.owner_of(each))) for each in directory.token_ids()}
+    return {each: {"admin"} if "admin" in found else found for each, found in grants.items()}
+
+
+def check(own: Directory, source: Directory, merged: Directory) -> None:
+    before, after = rights(own) | rights(source), rights(merged)
+    assert after == {each: before[each] for each in after}
+    assert {each for each, grants in rights(own).items() if grants == {"admin"}} <= after.keys()
+    assert {each for each in source.token_ids() if tokens.owner_of(each) not in own.admins()} <= after.keys()
+    assert all(each in "".join(lost_tokens(own, source, merged)) for each in before.keys() - after.keys())
+    assert merged.dates().keys() == after.keys()
+    assert (merged.mode == ON) == (ON in (own.mode, source.mode))
+
+
+@given(SIDES, SIDES)
+def test_no_token_changes_its_rights_in_a_restore_and_own_administrators_stay(ours, theirs):
+    own, source = directory_of(1, *ours), directory_of(2, *theirs)
+    merged = own.merged(source)
+    check(own, source, merged)
+    assert merged.merged(source) == merged
+
+
+@given(SIDES, SIDES, SIDES)
+def test_nor_in_a_standby_whose_source_changes(ours, first, second):
+    standby = directory_of(1, *ours).following(directory_of(2, *first), b"1")
+    source = directory_of(3, *second)
+    check(standby.without_mirrored(), source, standby.following(source, b"2"))
