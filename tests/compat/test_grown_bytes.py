@@ -64,6 +64,24 @@ def test_an_identity_without_the_field_does_not_put_zones_first() -> None:
     assert decode_identity(bytes.fromhex(identity), "identity") == WITH_MIN_LEVEL
 
 
+def test_an_identity_and_a_boot_state_of_release_0_9_have_no_first_administrator() -> None:
+    identity = (
+        "4b564944056774f49a02a464656d6fa26e31c410000102030405060708090a0b0c0d0e0f029202c4106e6e6e6e6e6e6e"
+        "6e6e6e6e6e6e6e6e6e979202c4106e6e6e6e6e6e6e6e6e6e6e6e6e6e6e6ec410000102030405060708090a0b0c0d0e0f"
+        "c4046861736891920792a46e312f31a46e322f339292a26e31c410000102030405060708090a0b0c0d0e0f92a26e32c4"
+        "10000102030405060708090a0b0c0d0e0f01c29194a26e3104ad31302e302e302e313a37353031ad31302e302e302e31"
+        "3a3734303181a6736861726473a138cd03e8"
+    )
+    state = (
+        "00d227a691990ca26e31c410000102030405060708090a0b0c0d0e0f0181a6736861726473a231369202c4106e6e6e6e"
+        "6e6e6e6e6e6e6e6e6e6e6e6e979202c4106e6e6e6e6e6e6e6e6e6e6e6e6e6e6e6ec410000102030405060708090a0b0c"
+        "0d0e0fc4046861736891920792a46e312f31a46e322f339292a26e31c410000102030405060708090a0b0c0d0e0f92a2"
+        "6e32c410000102030405060708090a0b0c0d0e0f01c3c202"
+    )
+    assert decode_identity(bytes.fromhex(identity), "identity") == WITH_MIN_LEVEL
+    assert decode(bytes.fromhex(state)) == [each for each in GROWN if type(each).__name__ == "BootState"]
+
+
 @pytest.mark.parametrize(("zones_first", "more"), [(False, b""), (True, b',"zones_first":true')])
 def test_the_settings_name_zones_first_only_if_it_is_on(zones_first: bool, more: bytes) -> None:
     settings = cluster_map.ClusterSettings(3, 64, zones_first)
