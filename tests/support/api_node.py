@@ -725,7 +725,7 @@ def config_of(**sections: Any) -> Config:
         NodeConfig(id=f"n{number}", client=f"10.0.0.{number}:7401", peer=f"10.0.0.{number}:7501")
         for number in (1, 2, 3)
     )
-    return Config(cluster="paper", nodes=nodes, shards=4, insecure=True, **sections)
+    return Config(cluster="paper", nodes=nodes, shards=4, **{"insecure": True} | sections)
 
 
 def access_on(router: Any, runtime: Any) -> Access:

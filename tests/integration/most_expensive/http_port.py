@@ -413,7 +413,7 @@ def reclaim(http):
     http("reclaim")
 
 
-@CASES.add("restore", "etcd_import")
+@CASES.add("restore", "restore_status", "etcd_import")
 def imports(http):
     http("range_delete", prefix="", confirm="*")
     http.nodes.stocks.pop("keys", None)
@@ -425,6 +425,7 @@ def imports(http):
         rows = [[b"r/%d" % number, value, None, None, None] for number, value in enumerate(rows)]
         http("restore", body=step | {"step": "keys", "rows": rows})
     http("restore", body=step | {"step": "end"})
+    http("restore_status")
     for values in ([VALUE] * IN_A_BODY, [b""] * min(words, PARTS_MAX - 1)):
         items = [[b"%d" % number, value] for number, value in enumerate(values)]
         http("etcd_import", body={"items": items, "source_revision": 1 << 40})

@@ -93,6 +93,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.base.http.single_request",
         "kvstore.server.scrape",
         "kvstore.server.check",
+        "kvstore.server.exposure",
         "kvstore.server.measures",
         "kvstore.base.runtime.stacks",
         "kvstore.server.process",
@@ -117,6 +118,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.base.tls.dates",
         "kvstore.base.tls.failures",
         "kvstore.base.tls.renewal",
+        "kvstore.base.file_versions",
         "kvstore.base.tls.transport",
     ),
 }

@@ -133,8 +133,8 @@ EXEMPT = {
     "switchover_target node_can_stop cluster_plan transfer": "they use only the cluster's own records",
     "cluster_set upgrade reclaim recover node_add node_remove node_drain rebuild shard_move shard_verify "
     "quota_put promote step_source step_target": "they begin work on whole shards",
-    "backup_page changed_leases restore mirror etcd_import undo etcd_undo etcd_lease redis_undo": "they are "
-    "steps of a program that copies all data",
+    "backup_page changed_leases restore restore_status mirror etcd_import undo etcd_undo etcd_lease "
+    "redis_undo": "they are steps of a program that copies all data",
     "requests redis_keys redis_value": "they run other routes or Redis commands, which have rows",
 }
 

@@ -116,8 +116,8 @@ EXEMPT = {
     "shard_move shard_verify promote switchover_source step_source switchover_target step_target": "they "
     "begin and end the states, and tests/sim/stories has them",
     "backup backup_page backup_keepalive backup_release restore undo mirror changes_cut changed_keys "
-    "changed_leases changes_history report_follower retire_follower etcd_import etcd_undo redis_undo": "they "
-    "are steps of kvctl's commands that copy all data",
+    "changed_leases changes_history report_follower retire_follower etcd_import etcd_undo redis_undo "
+    "restore_status": "they are steps of kvctl's commands that copy all data",
 }
 
 

@@ -90,6 +90,7 @@ MORE_HTTP = {
     "rebuild, refused": lambda h: h("rebuild", 0, body={"node": "n4"}),
     "shard_move, done": lambda h: h("shard_move", 0, body={"from": "n4", "to": "n3"}),
     **each("backup_page backup_keepalive", lambda h, name: h(name, 0, revision=1)),
+    "restore_status": lambda h: h("restore_status"),
     "backup_release": lambda h: h("backup_release", 0, id=h.name),
     "changes_cut": lambda h: h("changes_cut", body=_own(h)),
     "changed_keys": lambda h: h("changed_keys", 0, body=_own(h) | {"revision": 1, "until": 3}),

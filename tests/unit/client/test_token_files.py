@@ -3,7 +3,7 @@
 import pytest
 
 from kvstore.client import AsyncClient, Client
-from kvstore.errors import InvalidArgument
+from kvstore.errors import InvalidArgument, Unauthenticated
 from tests.support.kvctl import run_kvctl
 from tests.support.live_cluster import LiveCluster
 
@@ -68,6 +68,29 @@ def test_kvctl_finds_the_file_by_the_variable_or_the_context(cluster, file, tmp_
         assert cluster.requests("GET", "/v1/users")[-1].headers["authorization"] == f"Bearer {token}"
     monkeypatch.setenv("KVCTL_TOKEN", OLD)
     assert "not both" in run_kvctl("user", "ls").stderr
+
+
+def test_a_watch_outlives_a_rotation_but_not_its_last_token(cluster, file):
+    def kvctl(*arguments):
+        done = run_kvctl(*arguments)
+        assert done.exit_code == 0, done.stderr
+        return done.stdout.strip()
+
+    kvctl("role", "set", "all", "read", "write")
+    old, new = kvctl("user", "add", "ann", "--role", "all"), kvctl("user", "token", "ann")
+    file.write_text(old)
+    with (
+        Client(*cluster.endpoints, token=kvctl("auth", "enable")) as admin,
+        Client(*cluster.endpoints, token_file=file) as kv,
+        kv.watch(key="a") as watch,
+    ):
+        replace(file, new)
+        admin.fetch("DELETE", f"/v1/users/ann?token={old.split('_')[1]}")
+        admin.put("a", "1")
+        assert next(watch).key == b"a"
+        admin.fetch("DELETE", "/v1/users/ann")
+        with pytest.raises(Unauthenticated):
+            next(watch)
 
 
 def test_a_wrong_file_is_refused_without_showing_a_token(file):

@@ -167,6 +167,14 @@ def test_a_page_of_another_origin_and_a_get_write_nothing():
     assert node.call("Range", key=b"a").count == 0
 
 
+def test_a_foreign_name_is_refused_without_an_origin_too_except_for_probes():
+    node = EtcdNode(insecure=False)
+    assert ask(node, "/v3/kv/range", {"key": "YQ=="}, host="other.example").status == 403
+    assert ask(node, "/metrics", method="GET", host="other.example").status == 403
+    assert ask(node, "/livez", method="GET", host="other.example").status == 200
+    assert ask(node, "/v3/kv/range", {"key": "YQ=="}, host="localhost:2379").status == 200
+
+
 def test_a_stream_has_one_result_in_each_chunk_and_ends_with_its_error():
     async def echo(call):
         while (request := await call.receive()) is not None:

@@ -6,14 +6,13 @@ import re
 from pathlib import Path
 
 import pytest
-from msgspec.structs import force_setattr
 
 from kvstore.gateway.call import Principal
 from kvstore.gateway.steps.identity_headers import proxy_state
 from kvstore.ports.http import console
 from tests.support.api_node import ApiNode
 from tests.support.shares import few_rows
-from tests.support.users import as_user, secured, set_mode
+from tests.support.users import add_user, as_user, secured, set_mode
 
 FILES = sorted(Path(console.__file__).with_name("ui").iterdir())
 NAVIGATION = {"Upgrade-Insecure-Requests": "1", "Accept": "text/html"}
@@ -108,8 +107,31 @@ def test_a_page_at_any_other_name_needs_a_user_to_write(host: str) -> None:
         node.problem(node.ask(method, target, b"", page_at(host)), 403, "denied")
     assert node.ask("PUT", "/v1/kv/a", b"", {"Host": host}).status == 201, "programs send no Origin"
     assert guarded.ask("PUT", "/v1/kv/a", b"", page_at(host), **as_user("root")).status == 201
+    set_mode(guarded, "off")
     set_mode(guarded, "observe")
     assert guarded.ask("PUT", "/v1/kv/a", b"", page_at(host)).status == 403
+
+
+@pytest.mark.parametrize("settings", [{"insecure": False}, {"browser_hosts": ("kv.example",)}])
+@pytest.mark.parametrize("mode", ["off", "observe"])
+def test_nor_may_a_request_without_origin_read_there(settings: dict[str, object], mode: str) -> None:
+    node, foreign = ApiNode(**settings), {"Host": "other.example:7401"}
+    add_user(node, "root", "admin")
+    set_mode(node, mode)
+    node.put("a")
+    for _ in range(2):
+        assert node.ask("GET", "/v1/kv/a", b"", {"Host": "localhost:7401"}).status == 200
+        for target in ("/v1/kv/a", "/v1/kv", "/metrics", "/readyz?verbose=1"):
+            node.problem(node.ask("GET", target, b"", foreign), 403, "denied")
+    assert node.ask("POST", "/v1/batch", b'{"ops": [{"op": "get", "key": "a"}]}', foreign).status == 403
+    assert (
+        node.ask("GET", "/v1/kv/a", b"", {"Host": "localhost:7401", "X-Forwarded-Host": "a.example"}).status
+        == 403
+    )
+    assert [node.ask("GET", probe, b"", foreign).status for probe in ("/livez", "/readyz")] == [200, 200]
+    assert node.ask("GET", "/v1/kv/a", b"", foreign, **as_user("root")).status == (
+        403 if mode == "off" else 200
+    )
 
 
 @pytest.mark.parametrize(
@@ -124,19 +146,18 @@ def test_a_page_at_any_other_name_needs_a_user_to_write(host: str) -> None:
     ],
 )
 def test_the_name_that_a_proxy_has_replaced_counts_too(host, caller, site, status) -> None:
-    node = ApiNode()
-    force_setattr(node.api.service.backend.config, "browser_hosts", ("kv.example",))
+    node = ApiNode(browser_hosts=("kv.example",))
     headers = {"Origin": "http://page.example", "Host": "10.0.0.1:7401", "X-Forwarded-Host": host}
     headers |= {"X-Proxy-State": proxy_state(caller, "")} | ({"Sec-Fetch-Site": site} if site else {})
     assert node.ask("PUT", "/v1/kv/a", b"", headers).status == status
     assert node.ask("PUT", "/v1/kv/a", b"", headers | {"Host": "other.example"}).status == 403 or site
-    assert node.ask("POST", "/ofrep/v1/evaluate/flags", b"{}", headers).status != 403
+    assert (node.ask("POST", "/ofrep/v1/evaluate/flags", b"{}", headers).status == 403) == (status == 403)
 
 
 def test_a_setting_that_the_refusal_names_lists_further_names() -> None:
     node = ApiNode()
     assert b"browser_hosts" in node.ask("PUT", "/v1/kv/a", b"", page_at("kv.example")).body
-    force_setattr(node.api.service.backend.config, "browser_hosts", ("KV.example", "*.corp.example"))
+    node = ApiNode(browser_hosts=("KV.example", "*.corp.example"))
     for host, is_listed in (("kv.example.:1", True), ("a.corp.example", True), ("acorp.example", False)):
         assert (node.ask("PUT", "/v1/kv/a", b"", page_at(host)).status != 403) == is_listed
 

@@ -34,6 +34,21 @@ def plain(target: str, grant: str, content: Any = None) -> Row:
 
 
 OP = {"op": "put", "key": "app/1", "value": "v"}
+BACKUP_ROUTES = {
+    "lease_list": ("/v1/leases", None),
+    "cluster": ("/v1/cluster", None),
+    "backup": ("/v1/backup", None),
+    "backup_page": ("/v1/backup/0?revision=0", None),
+    "backup_keepalive": ("/v1/backup/0/keepalive?revision=0", None),
+    "backup_release": ("/v1/backup/0/keepalive?id=b", None),
+    "changes_cut": ("/v1/changes", {"cluster_id": ""}),
+    "changed_keys": ("/v1/changes/0/keys", {"cluster_id": "", "revision": 1, "until": 1}),
+    "changes_history": ("/v1/changes/history", {"cluster_id": "", "points": []}),
+    "changed_leases": ("/v1/changes/0/leases", {"cluster_id": ""}),
+    "followers": ("/v1/followers", None),
+    "report_follower": ("/v1/followers/a", {"cluster_id": ""}),
+    "restore_status": ("/v1/restore", None),
+}
 ADMIN_ROUTES = {
     "limit_policy_put": ("/v1/limits/policies/p", {"rate": 5, "period": "1m"}),
     "limit_policy_delete": ("/v1/limits/policies/p", None),
@@ -42,8 +57,6 @@ ADMIN_ROUTES = {
     "caches": ("/v1/caches", None),
     "cache_put": ("/v1/caches/pages", {"capacity": "1MiB"}),
     "cache_delete": ("/v1/caches/pages", None),
-    "lease_list": ("/v1/leases", None),
-    "cluster": ("/v1/cluster", None),
     "quotas": ("/v1/quotas", None),
     "quota_put": ("/v1/quotas/q", {"prefix": "app/"}),
     "quota_delete": ("/v1/quotas/q", None),
@@ -66,16 +79,6 @@ ADMIN_ROUTES = {
     "rebuild": ("/v1/shards/0/rebuild", {"node": "n2"}),
     "shard_verify": ("/v1/shards/0/verify", {}),
     "shard_move": ("/v1/shards/0/move", {"from": "n1", "to": "n2"}),
-    "backup": ("/v1/backup", None),
-    "backup_page": ("/v1/backup/0?revision=0", None),
-    "backup_keepalive": ("/v1/backup/0/keepalive?revision=0", None),
-    "backup_release": ("/v1/backup/0/keepalive?id=b", None),
-    "changes_cut": ("/v1/changes", {"cluster_id": ""}),
-    "changed_keys": ("/v1/changes/0/keys", {"cluster_id": "", "revision": 1, "until": 1}),
-    "changes_history": ("/v1/changes/history", {"cluster_id": "", "points": []}),
-    "changed_leases": ("/v1/changes/0/leases", {"cluster_id": ""}),
-    "followers": ("/v1/followers", None),
-    "report_follower": ("/v1/followers/a", {"cluster_id": ""}),
     "retire_follower": ("/v1/followers/a", None),
     "restore": ("/v1/restore", None),
     "mirror": ("/v1/mirror", None),
@@ -191,7 +194,8 @@ ROWS: dict[str, Row] = {
     "console_file": plain("/ui/main.js", PUBLIC),
     "livez": plain("/livez", PUBLIC),
     "readyz": plain("/readyz", PUBLIC),
-    **{name: Row(target, "admin", "read", content) for name, (target, content) in ADMIN_ROUTES.items()},
+    **{name: Row(target, "admin", "backup", content) for name, (target, content) in ADMIN_ROUTES.items()},
+    **{name: Row(target, "backup", "read", content) for name, (target, content) in BACKUP_ROUTES.items()},
 }
 METHODS = {operation.name: operation.method for operation in ApiNode().api.routes} | {"openapi": "GET"}
 

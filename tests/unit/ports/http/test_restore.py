@@ -204,18 +204,21 @@ def test_the_users_of_a_backup_are_added_to_the_clusters_own() -> None:
 
 
 @pytest.mark.parametrize(
-    ("target", "body", "named"),
-    [("/v1/roles/admin", {"grants": ["read"]}, "role admin"), ("/v1/users/root", {"roles": []}, "user root")],
+    ("target", "body", "own_roles"),
+    [
+        ("/v1/roles/admin", {"grants": ["read"]}, {"admin.own": ("read",)}),
+        ("/v1/users/root", {"roles": []}, {}),
+    ],
 )
-def test_the_store_stays_closed_while_a_name_has_other_rights(target: str, body: Any, named: str) -> None:
+def test_the_backup_keeps_a_name_that_has_other_rights_here(target: str, body: Any, own_roles: Any) -> None:
     node = ApiNode()
     restore_id = filled(node)
     node.ask_json("PUT", target, body)
-    assert named in node.problem(step(node, "end", restore_id, rows=RECORDS), 409, "access-refused")["detail"]
-    node.problem(node.ask("GET", "/v1/kv/plain"), 503, "not-ready")
-    node.ask("DELETE", target)
     done(node, "end", restore_id, rows=RECORDS)
-    assert node.access.directory == SECURED
+    assert (node.access.directory.users, node.access.directory.roles) == (
+        SECURED.users,
+        SECURED.roles | own_roles,
+    )
 
 
 def test_a_late_end_brings_no_removed_role_back() -> None:

@@ -424,6 +424,7 @@ def test_a_user_sees_its_own_grants_and_whether_they_count() -> None:
     node = secured(ann=["write a/", "read a/"], bob="redis 1")
     own = {"user": "ann", "grants": ["read a/", "write a/"], "is_enforced": True}
     assert node.ask("GET", "/v1/auth/self", **as_user("ann")).content == own
+    set_mode(node, "off")
     set_mode(node, "observe")
     assert node.ask("GET", "/v1/auth/self", **as_user("ann")).content == own | {"is_enforced": False}
     assert ApiNode().ask("GET", "/v1/auth/self").content == {"user": None, "grants": [], "is_enforced": False}

@@ -72,7 +72,8 @@ def test_info_shows_only_the_callers_databases_and_no_flushed_keys(node):
 def test_the_slow_log_is_bounded_and_has_no_passwords(client, all_are_slow):
     for number in range(slow_log.ENTRIES_MAX):
         client("GET", number)
-    client.send("AUTH secret", "HELLO 2 AUTH default secret SETNAME me", "MULTI", "GET a", "EXEC", "GET b")
+    client.send("AUTH secret", "HELLO 2 AUTH default secret", "HELLO 2 SETNAME me")
+    client.send("MULTI", "GET a", "EXEC", "GET b")
     client("SADD", "s" * 130, *range(40))
     newest, multi = client("SLOWLOG", "GET", 2)
     words = [b"SADD", b"s" * 128 + b"... (2 more bytes)", *(b"%d" % n for n in range(29))]

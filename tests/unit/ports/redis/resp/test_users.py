@@ -115,13 +115,35 @@ def test_a_lost_grant_ends_what_rests_on_it(node):
 
 
 @pytest.mark.parametrize("mode", ["off", "observe"])
-def test_unless_users_are_on_any_password_will_do_and_a_token_is_kept(node, client, mode):
+def test_unless_users_are_on_no_password_is_needed_and_a_token_is_kept(node, client, mode):
+    set_mode(node, "off")
     set_mode(node, mode)
     ann, subscribed = client_of(node, "ann"), node.client()
     subscribed.send("SUBSCRIBE c")
-    assert client.send("AUTH somebody secret", "INCR a") == ["+OK", 1]
+    assert client("INCR", "a") == 1
     set_mode(node, "on")
     assert (client("INCR", "a"), ann("INCR", "a"), subscribed.read()) == (NOAUTH, 2, [NOAUTH])
+
+
+@pytest.mark.parametrize(
+    "login",
+    [
+        "AUTH secret",
+        "HELLO 2 AUTH default secret",
+        f"AUTH {token_of('nobody')}",
+        f"AUTH bob {token_of('ann')}",
+    ],
+)
+def test_only_the_mode_observe_takes_a_wrong_password(node, client, login):
+    def reply():
+        replies = client.send(login)
+        node.runtime.run(0.2)
+        return str([*replies, *client.read()][0])
+
+    set_mode(node, "off")
+    assert reply().startswith("-ERR AUTH <password> called without any password configured")
+    set_mode(node, "observe")
+    assert not reply().startswith("-")
 
 
 @pytest.mark.parametrize("grant", ["redis", "redis 16", "redis 01", "redis-pubsub a"])
