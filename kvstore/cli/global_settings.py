@@ -184,7 +184,7 @@ class Settings:
                 timeout=self.timeout(),
                 direct=is_long,
                 patient=is_long,
-                tls=self._client_tls(endpoints),
+                tls=self._client_tls(endpoints, has_token=any(credential)),
                 token=credential.token,
                 token_file=credential.file,
             )
@@ -240,12 +240,12 @@ class Settings:
         found = self._client_tls(endpoints)
         return None if found is None else found.context
 
-    def _client_tls(self, endpoints: list[str]) -> ClientTls | None:
+    def _client_tls(self, endpoints: list[str], *, has_token: bool = False) -> ClientTls | None:
         files = {name: self._file(name) for name in ("ca", "cert", "key")}
         if not any(each.startswith("https://") for each in endpoints):
             if given := [f"--{name}" for name in files if self.sources.get(name) == f"--{name}"]:
                 raise click.UsageError(f"{given[0]} is for endpoints that begin with https://")
-            if files["ca"] and any(self.credential()):
+            if files["ca"] and (has_token or any(self.credential())):
                 source = self.sources.get("ca") if files["ca"] == self.ca_file else f"ca of [{self.context}]"
                 raise click.UsageError(
                     f"{source} is set, but the token would be sent unencrypted: begin the endpoints with "

@@ -103,15 +103,8 @@ def configuration(
     files = OsFiles()
     is_restart = has_entered(files, data)
     if not is_restart:
-        _enter(
-            files,
-            contact,
-            me,
-            data,
-            given,
-            certificates,
-            settings or _assumed(contact, certificates, environment),
-        )
+        expected = settings or _assumed(contact, certificates, environment)
+        _enter(files, contact, me, data, given, certificates, expected)
     if settings is None:
         config = saved_configuration(data, me, given, environment)
     else:

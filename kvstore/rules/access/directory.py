@@ -289,10 +289,14 @@ def lost_tokens(own: Directory, source: Directory, merged: Directory) -> list[st
     """Sentences that name the tokens of either side that do not hold in `merged`."""
     sides = {
         "this cluster's tokens {} no longer hold, because the source gives their users other rights": own,
-        "the source's tokens {} do not hold here, because administrators have their users' names": source,
+        "the source's tokens {} do not hold, because their ids or their users' names are taken here": source,
     }
-    lost = {sentence: side.token_ids() - merged.token_ids() for sentence, side in sides.items()}
+    lost = {sentence: dict(_tokens_of(side) - _tokens_of(merged)) for sentence, side in sides.items()}
     return [sentence.format(_listed(ids)) for sentence, ids in lost.items() if ids]
+
+
+def _tokens_of(directory: Directory) -> set[tuple[str, str]]:
+    return {token for user in directory.users.values() for token in user.tokens.items()}
 
 
 def check_name(name: str, what: str) -> None:

@@ -51,3 +51,9 @@ def test_nor_in_a_standby_whose_source_changes(ours, first, second):
     standby = directory_of(1, *ours).following(directory_of(2, *first), b"1")
     source = directory_of(3, *second)
     check(standby.without_mirrored(), source, standby.following(source, b"2"))
+
+
+def test_of_two_tokens_with_one_id_the_clusters_own_holds_and_the_other_is_named():
+    own, source = (EMPTY.with_admin("admin", {"admin.1": digit * 64}) for digit in "12")
+    assert own.merged(source) == own
+    assert lost_tokens(own, source, own)[0].startswith("the source's tokens admin.1 do not hold")
