@@ -90,6 +90,7 @@ base.http.single_request: BODY_BYTES_MAX
 base.http.upload: WAITING_BYTES_MAX
 rules.limits.algorithms: AFTER_MAX
 rules.limits.allowance: GROWTH_MAX
+ports.http.origins: ACCEPTED_MAX
 ports.redis.lua.frames: RESULT_BYTES_MAX
 ports.redis.service.execution.executor: KEPT_LUA_BYTES_MAX
 ports.redis.lua.process: _BLOCKING_S_MAX _FRAME_BYTES_MAX

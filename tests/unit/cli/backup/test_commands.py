@@ -277,13 +277,13 @@ def test_a_restore_names_the_roles_that_the_cluster_keeps(
     assert (done.exit_code, done.stderr) == (0, "kvctl: this cluster also keeps its own role monitoring\n")
 
 
-def test_a_role_with_other_grants_stops_a_restore_before_it_begins(
+def test_a_role_with_other_grants_is_renamed_by_a_restore(
     run: Run, new: LiveCluster, with_shop: Path
 ) -> None:
     run("role", "set", "shop", "admin", "--endpoints", new.endpoints[0])
-    refused = restore(run, new, with_shop)
-    assert (refused.exit_code, restore_steps(new)) == (7, [])
-    assert "role shop" in refused.stderr
+    done = restore(run, new, with_shop)
+    assert (done.exit_code, done.stderr) == (0, "kvctl: this cluster also keeps its own role shop.own\n")
+    assert new.ask("GET", "/v1/roles/shop")["grants"] == ["read shop/"]
 
 
 @pytest.mark.parametrize(

@@ -78,7 +78,7 @@ def test_an_abort_lets_clients_in_only_on_request():
             assert "empty and closed" in kvctl(new, "backup", "restore", "--abort", *more)
             assert new.exchange("n1", "PUT", "/v1/kv/a", {}, b"1").status == 503
         assert "warning: the store is open" in kvctl(new, "backup", "restore", "--abort", "--open")
-        assert new.exchange("n1", "PUT", "/v1/kv/a", {}, b"1").status == 200
+        assert new.exchange("n1", "PUT", "/v1/kv/a", {}, b"1").status == 201
 
 
 def test_a_damaged_backup_is_passed_over_only_for_a_newer_one_with_keys(tmp_path):

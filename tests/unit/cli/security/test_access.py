@@ -94,8 +94,8 @@ def test_no_token_is_printed_after_a_refusal_or_if_another_caller_was_first(run,
         assert (done.exit_code != 0, done.stdout) == (True, "")
 
 
-def test_observe_warns_only_if_it_opens_the_store(run, monkeypatch):
+def test_observe_fails_if_it_would_open_the_store(run, monkeypatch):
     assert run("auth", "enable", "--observe").stderr == ""
     monkeypatch.setenv("KVCTL_TOKEN", run("auth", "enable").stdout)
     done = run("auth", "enable", "--observe")
-    assert (done.exit_code, "open to everybody" in done.stderr) == (0, True)
+    assert (done.exit_code, "kvctl auth disable" in done.stderr) == (7, True)

@@ -263,7 +263,8 @@ async def test_a_lost_connection_gives_back_the_memory_of_its_unfinished_command
 def test_without_lupa_a_node_starts_and_says_what_is_missing(tmp_path, monkeypatch, caplog):
     config = tmp_path / "cluster.yaml"
     config.write_text(
-        '{cluster: c, replication: 1, nodes: [{id: n1, client: "a:1", peer: "a:2", resp: "a:3"}]}'
+        "{cluster: c, replication: 1, insecure: true,"
+        ' nodes: [{id: n1, client: "a:1", peer: "a:2", resp: "a:3"}]}'
     )
     monkeypatch.setitem(sys.modules, "lupa", None)
     monkeypatch.setattr("kvstore.server.process.run", lambda *arguments: 0)
