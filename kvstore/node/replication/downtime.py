@@ -26,6 +26,7 @@ from kvstore.core.raft.messages import NORMAL, Entry, VoteReply
 from kvstore.core.raft.quorum import has_quorum
 from kvstore.core.wal import ClockPair, ClockPairs
 from kvstore.core.wire.peer import PredictedClock
+from kvstore.node.replication.outage_meter import LONG_MS
 from kvstore.node.replication.replica import Replica
 from kvstore.store import commands
 from kvstore.types import LogIndex, NodeId, ShardId, Term, node_of
@@ -124,8 +125,11 @@ class Downtime:
             leader.run_clock(now)
         clock_ms, meter = leader.stamp_ms(now), leader.outages
         meter.begin_term(leader.machine, clock_ms, now, host.settings.heartbeat_s)
-        # The short outage of a failover holds up nobody, even if a voter has just restarted.
-        if any(returning) and (all(returning) or meter.is_long(now, host.features)):
+        # The short outage of a failover holds up nobody, even if a voter has just restarted. But the last
+        # leader may have logged a long one, and left overdue keys. A returning leader may not see them yet.
+        is_overdue = (leader.machine.first_deadline_ms or clock_ms) < clock_ms - LONG_MS
+        may_be_overdue = is_overdue or leader.shard in self._returning
+        if any(returning) and (may_be_overdue or meter.is_long(now, host.features)):
             meter.propose(clock_ms, now, host.features)
             self._catching_up[leader] = leader.core.last_index
             leader.begin_catching_up(clock_ms)

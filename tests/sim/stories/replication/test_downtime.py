@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from kvstore import levels
 from kvstore.base.config.settings import PlacementSettings
 from kvstore.core.raft.messages import AppendRequest, Message
+from kvstore.node.leases import expiry
 from kvstore.types import NodeId
 from tests.sim.stages.redis_stages import NIL, OK, RedisScript
 from tests.sim.stages.script import N1, N2, N3, Pending, Script
@@ -170,12 +171,12 @@ def _crowded() -> Script:
     return script
 
 
-def _assert_never_shown(script: Script, *names: NodeId) -> None:
+def _assert_never_shown(script: Script, *names: NodeId, staleness: str = "1h") -> None:
     asked: list[Pending] = []
     while not any(each.status in (200, 404) for each in asked):
         assert len(asked) < 10_000, "the shard does not serve"
         for name in names:
-            for consistency in ("linearizable", "lease", "stale&max_staleness=1h"):
+            for consistency in ("linearizable", "lease", f"stale&max_staleness={staleness}"):
                 asked.append(script.send(name, "GET", f"/v1/kv/short?consistency={consistency}"))
             asked.append(script.send(name, "POST", "/v1/keys/short/touch", b'{"ttl":"1h"}'))
         script.run(0.04)
@@ -189,6 +190,38 @@ def test_no_call_finds_an_expired_key_while_the_leader_catches_up() -> None:
     _stop(script, 100)
     script.restart(*NODES)
     _assert_never_shown(script, *NODES)
+
+
+@pytest.mark.slow
+def test_a_successor_catches_up_although_one_voter_has_never_stopped() -> None:
+    script = _crowded()
+    script.cut_power(N1, N2)
+    script.run(100)
+    script.restart(N1, N2)
+    script.run_until(lambda: bool(script.leader()), 15, "a leader")
+    first = script.leader()
+    script.run_until(lambda: script.replica(first).core.has_committed_in_term, 1, "it has committed")
+    script.run(0.02)
+    assert script.replica(first).catches_up_to_ms
+    script.kill(first)
+    _assert_never_shown(script, *script.cluster.processes, staleness="1m")
+
+
+@pytest.mark.slow
+def test_catching_up_does_not_count_against_a_hold(monkeypatch: pytest.MonkeyPatch) -> None:
+    slow = expiry.ExpirySettings(node_max=40)
+    monkeypatch.setattr(expiry, "ExpirySettings", lambda: slow)
+    script = _crowded()
+    assert script.ask(N1, "POST", "/v1/queues/jobs/items", b"job").status == 201
+    assert script.ask(N1, "POST", "/v1/queues/jobs/take?ttl=5s").status == 200
+    _stop(script, 100)
+    script.start()
+    elected_at = script.world.now
+    script.run_until(lambda: script.replica(script.leader()).catches_up_to_ms is None, 30, "it serves")
+    assert script.world.now > elected_at + 5
+    assert script.ask(N1, "POST", "/v1/queues/jobs/take?ttl=5s").status != 200, "a second worker has the job"
+    script.run(7)
+    assert script.ask(N1, "POST", "/v1/queues/jobs/take?ttl=5s").status == 200
 
 
 @pytest.mark.slow
