@@ -169,7 +169,9 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.LastServed(SHARD, 1_800_000),
     Marks(Mark(9, 300), Mark(0, 7)),
     LogEndsRequest(7, Mark(9, 300)),
-    LogEndsReply(7, Mark(0, 7), (LogEnd(SHARD, A, B, TERM, TERM, INDEX, Configuration((A, B))),), (N1,)),
+    LogEndsReply(
+        7, Mark(0, 7), (LogEnd(SHARD, A, B, TERM, TERM, INDEX, Configuration((A, B)), False),), (N1,)
+    ),
     peer.PredictedClock(SHARD, Term(7), 1_800_000, True),
     peer.MetricsRequest(7),
     peer.MetricsReply(7, b'kv_keys{node="n1+2"} 1.0\n'),

@@ -34,6 +34,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     last_index: LogIndex
     leads: Configuration | None
     """The voter's configuration, if it is the leader."""
+    is_waiting: bool
 
 
 class LogEndsReply(msgspec.Struct, frozen=True, array_like=True, tag=182):

@@ -58,6 +58,11 @@ class Answers:
         """Where the log of each other voter ends."""
         return {node: _end_of(end) for node, end in self._ends_for(shard, core).items()}
 
+    def at_floor(self, shard: ShardId, core: Core) -> list[NodeId]:
+        """The voters whose logs reach the replica's floor. One that waits itself names its own reason."""
+        ends = self._ends_for(shard, core).items()
+        return [node for node, end in ends if _end_of(end) >= core.floor and not end.is_waiting]
+
     def _ends_for(self, shard: ShardId, core: Core) -> dict[NodeId, LogEnd]:
         """Leaves out the voters that do not know this replica, such as those from before a recovery."""
         ends = {node: self._ends.get(node, {}).get(shard) for node in self._holders.get(shard, ())}

@@ -15,7 +15,7 @@ operator vouches for it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Final
 
 from kvstore.base.runtime.protocols import Lane
@@ -109,19 +109,21 @@ class Marks:
         """The mark rises with the replicas' logs. After a peer has come or gone it rises beyond the slack
         even while they are idle, so that an absent peer cannot vouch for a later copy. A node that is alone
         acknowledges nothing, and keeps the mark that its last peer has heard."""
-        company, progress = self._other_machines_heard(), self._progress_of_logs()
+        company, progress = self._others_heard(self._host.settings.lapse_s), self._progress_of_logs()
         if company != self._company:
-            self._company, self._rises_owed = set(company), SLACK + 1
-        if not company or not (self._rises_owed or progress != self._progress):
+            self._company, self._rises_owed = company, SLACK + 1
+        is_alone = not self._others_heard((SLACK - 1) * PERIOD_S)
+        if is_alone or not (self._rises_owed or progress != self._progress):
             return False
         self._rises_owed, self._progress = max(0, self._rises_owed - 1), progress
         return True
 
-    def _other_machines_heard(self) -> Collection[NodeId]:
+    def _others_heard(self, within_s: float) -> set[NodeId]:
+        """The nodes of other machines that have a link, and have sent a heartbeat within that time."""
         host = self._host
         linked = filter(host.transport.is_connected, host.peers)
         others = (node for node in linked if machine_of(node) != machine_of(host.me))
-        return {node for node in others if self._silence_s(node) < host.settings.lapse_s}
+        return {node for node in others if self._silence_s(node) < within_s}
 
     def _progress_of_logs(self) -> int:
         return sum(each.core.term + each.core.last_index for each in self._host.replicas.values())

@@ -117,11 +117,8 @@ class Rejoining:
         core = replica.core
         if core.is_waiting:
             return self._awaited(replica)
-        if core.leader is not None or not core.is_below_floor:
-            return ()
-        floors = self._answers.floors(replica.shard, core)
-        holders = [node for node, floor in floors.items() if floor >= core.floor]
-        return () if any(map(self._host.transport.is_connected, holders)) else holders
+        is_leaderless = core.leader is None and self._host.runtime.now() > replica.lag.heard_at + PATIENCE_S
+        return self._answers.at_floor(replica.shard, core) if is_leaderless and core.is_below_floor else ()
 
     # ---- asking ----------------------------------------------------------------------------------
 
@@ -167,12 +164,16 @@ class Rejoining:
             self._marks.hear(node, marks.mine)
         if self._is_started and is_older(self._marks.own, marks.yours):
             # A process that was frozen while its copy served must stop before it reads on. A waiting node
-            # stops at the peer's answer, because only its question tells the peer not to await it.
+            # first has time for its question, because only that tells the peer not to await it.
             self._is_older = True
             if self._takes_part:
                 self._stop(node, marks.yours)
+            else:
+                self._host.runtime.call_later(PATIENCE_S, self._stop, node, marks.yours)
 
     def _stop(self, node: NodeId, heard: Mark) -> None:
+        if self._host.is_stopped or not is_older(self._marks.own, heard):  # An operator may have vouched.
+            return
         found = (
             f"data directory {self._data} is an older copy: it has mark {self._marks.own.number}, and {node} "
             f"has heard {heard.number}. Start the newest copy, or replace the node"
@@ -245,5 +246,12 @@ def _ends_for(node: NodeId, replica: Replica) -> Iterator[messages.LogEnd]:
     for member in core.configuration.members():
         if core.is_voter and node_of(member) == node:
             yield messages.LogEnd(
-                replica.shard, core.me, member, core.term, core.log.last_term, core.last_index, leads
+                replica.shard,
+                core.me,
+                member,
+                core.term,
+                core.log.last_term,
+                core.last_index,
+                leads,
+                core.is_waiting,
             )

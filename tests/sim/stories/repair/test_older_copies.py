@@ -9,7 +9,7 @@ from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.node.rollback import vouched
 from kvstore.node.rollback.rejoining import OlderCopy
 from kvstore.types import NodeId, ReplicaId, Term
-from tests.sim.stages.script import N1, N2, N3, SHARD, Script
+from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.sim.world.cluster import DATA
 from tests.sim.world.disk_images import Image
 
@@ -197,6 +197,44 @@ def test_a_node_that_has_only_crashed_does_not_wait_for_a_longer_log_that_has_di
     assert script.replica(N2).core.is_below_floor
     script.kill(N1)
     script.run_until(script.cluster.has_all_leaders, 2 * ELECTION_S, "a leader")
+
+
+def test_a_node_names_the_peer_whose_longer_log_it_awaits_although_that_peer_is_up():
+    script = serving()
+    script.kill(N3)
+    live_on(script)
+    script.kill(N2)
+    script.send(N1, "PUT", "/v1/kv/k", b"never committed")
+    script.run(0.3)
+    script.kill(N1)
+    script.sift(lambda source, target, message: source != N1)
+    script.restart(N1, N2, N3)
+    script.run(10.0)
+    assert waits(script, N2).startswith("waits for n1, ")
+
+
+def test_a_node_that_is_left_alone_keeps_its_mark_also_with_long_timeouts():
+    script = serving(edit=with_timeouts(election_ms_min=3000, election_ms_max=6000))
+    script.kill(N2)
+    live_on(script)
+    script.process(N3).runtime.paused_until = script.world.now + 1000
+    for _ in range(100):
+        script.send(N1, "PUT", "/v1/kv/x", b"1")
+        script.run(0.1)
+    script.cut_power(N1, N3)
+    script.start(N1, N3)
+
+
+def test_an_older_copy_stops_also_if_the_peer_that_knows_does_not_hear_it():
+    script = serving()
+    image = Image(script.cluster, N3)
+    live_on(script)
+    script.kill(N2, N3)
+    image.put_back()
+    script.cut(N3, N1)
+    script.restart(N3)
+    script.run(5.0)
+    assert [(name, type(error)) for name, error in script.exits] == [(N3, OlderCopy)]
 
 
 def test_a_copy_gives_no_second_vote_in_a_term():
