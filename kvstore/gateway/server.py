@@ -21,6 +21,7 @@ from kvstore.base.runtime.aio import run_on_best_loop, wait_at_most
 from kvstore.base.runtime.allocator import keep_large_blocks
 from kvstore.base.runtime.log_lines import lost_line_count
 from kvstore.base.runtime.open_files import raise_limit
+from kvstore.base.tcp.binding import bindable
 from kvstore.base.tcp.listener import TlsPort
 from kvstore.errors import Fatal
 from kvstore.gateway.assembly import Parts, assemble
@@ -335,7 +336,7 @@ async def listen_on(
 ) -> None:
     host, port = split_address(address)
     try:
-        await server.start(host, port, is_shared=is_shared, tls=tls)
+        await server.start(await asyncio.to_thread(bindable, host), port, is_shared=is_shared, tls=tls)
     except OSError as error:
         raise Fatal(f"{name}: cannot listen on {address}: {error.strerror or error}") from error
 

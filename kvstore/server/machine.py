@@ -12,6 +12,7 @@ from kvstore.base.config import Config, ConfigError, NodeConfig, split_address
 from kvstore.base.config.cores import own_addresses, with_cores
 from kvstore.base.config.settings import AUTO_CORES_MAX
 from kvstore.base.runtime.linux import usable_cores
+from kvstore.base.tcp.binding import bindable
 from kvstore.errors import Fatal
 from kvstore.files import OsFiles, explained
 from kvstore.node.boot.identity import DataDirectory
@@ -81,10 +82,11 @@ def _check_start(config: Config, me: NodeId, data: str, cores: Iterable[int]) ->
     for setting, address in (*_addresses_of(row), *_addresses_of_cores(row, cores)):
         host, port = split_address(address)
         try:
-            family, *_, place = socket.getaddrinfo(row.bind or host, port, type=socket.SOCK_STREAM)[0]
-            with socket.socket(family) as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-                probe.bind(place)
+            for each in bindable(row.bind or host):
+                family, *_, place = socket.getaddrinfo(each, port, type=socket.SOCK_STREAM)[0]
+                with socket.socket(family) as probe:
+                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                    probe.bind(place)
         except OSError as error:
             raise Fatal(f"cannot listen on {setting} address {address}: {error.strerror or error}") from error
 

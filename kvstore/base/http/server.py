@@ -99,7 +99,7 @@ class HttpServer(Listener):
         self._date_line = b""
 
     async def start(
-        self, host: str | None, port: int, *, is_shared: bool = False, tls: TlsPort | None = None
+        self, host: str | list[str] | None, port: int, *, is_shared: bool = False, tls: TlsPort | None = None
     ) -> None:
         """Listen, like `Listener.start`. Raises Fatal if aiohttp's parser is incompatible."""
         parser.check()

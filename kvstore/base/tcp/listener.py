@@ -134,7 +134,7 @@ class Listener:
         return [each.getsockname()[:2] for server in self._servers for each in server.sockets]
 
     async def start(
-        self, host: str | None, port: int, *, is_shared: bool = False, tls: TlsPort | None = None
+        self, host: str | list[str] | None, port: int, *, is_shared: bool = False, tls: TlsPort | None = None
     ) -> None:
         """Listen. With `is_shared`, other processes of the same user may listen on the port too
         (SO_REUSEPORT). Raises OSError if the address is in use."""
