@@ -60,9 +60,7 @@ NODE_COMMAND = command_for("kvstore.node")
 @click.option(
     "--gateway", "has_gateway", is_flag=True, help="Also start an API gateway and a sample service."
 )
-@click.option(
-    "--secure", "is_secure", is_flag=True, help="Turn on TLS and authentication. Needs cryptography."
-)
+@click.option("--secure", "is_secure", is_flag=True, help="Turn on TLS and authentication.")
 def demo(
     settings: Settings,
     node_count: int,

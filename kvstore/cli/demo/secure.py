@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Final
 
+from kvstore.cli.security import authority
 from kvstore.cli.security.access import FIRST_ADMIN, new_token
-from kvstore.cli.security.cert import authority
 from kvstore.client import Client
 from kvstore.errors import KvError
 
@@ -23,9 +23,9 @@ SETTINGS: Final = """tls:
 class DemoSecurity:
     def __init__(self, directory: Path, cluster: str, nodes: Iterable[str]) -> None:
         """Creates the certificate files that `SETTINGS` refers to, in `directory` beside cluster.yaml."""
-        pairs = {"ca": authority().make_ca(cluster, DAYS)}
+        pairs = {"ca": authority.make_ca(cluster, DAYS)}
         for node in nodes:
-            pairs[node] = authority().issue(*pairs["ca"], node, DAYS, ("127.0.0.1", "localhost"))
+            pairs[node] = authority.issue(*pairs["ca"], node, DAYS, ("127.0.0.1", "localhost"))
         place = directory / "certs"
         place.mkdir()
         for name, (certificate, key) in pairs.items():

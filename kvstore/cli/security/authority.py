@@ -1,4 +1,4 @@
-"""A small certificate authority (CA) that creates PEM keys and certificates. Needs the extra `tls`."""
+"""A small certificate authority (CA) that creates PEM keys and certificates."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from kvstore.base.tls.certificates import node_uri
 from kvstore.base.tls.dates import Period
 from kvstore.base.tls.names import server_names
 
+CA_DAYS: Final = 3650
 CLOCK_SKEW: Final = timedelta(minutes=5)
 """New certificates are backdated by this much, because other machines' clocks may be behind."""
 COMMON_NAME_CHARS_MAX: Final = 64
@@ -39,9 +40,9 @@ def make_ca(cluster: str, days: int) -> KeyPair:
     """Creates a CA. The cluster's name goes into the subject's organization field, where `issue` reads it."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = _name(f"{cluster} CA", cluster)
-    usage = _key_usage(is_authority=True)
+    usage, now = _key_usage(is_authority=True), datetime.now(UTC)
     builder = (
-        _builder(name, name, key, days)
+        _builder(name, name, key, now, now + timedelta(days=days))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
     )
@@ -52,11 +53,12 @@ def issue(
     ca_certificate: bytes,
     ca_key: bytes,
     name: str,
-    days: int,
+    days: int | None,
     hosts: Sequence[str] = (),
     begins_at: datetime | None = None,
 ) -> KeyPair:
-    """Issues a certificate: for the node `name` if `hosts` are given, otherwise for a client.
+    """Issues a certificate: for the node `name` if `hosts` are given, otherwise for a client. Without `days`
+    it lasts as long as the CA.
 
     Raises ValueError if the CA's files or a host name are invalid."""
     authority = x509.load_pem_x509_certificate(ca_certificate)
@@ -66,12 +68,16 @@ def issue(
         raise ValueError("ca.key is encrypted: expected a key without a password") from None
     if not isinstance(signer, ec.EllipticCurvePrivateKey) or signer.public_key() != authority.public_key():
         raise ValueError("ca.key is not the key of ca.crt")
+    begins_at = begins_at or datetime.now(UTC)
+    ends_at = authority.not_valid_after_utc if days is None else begins_at + timedelta(days=days)
+    if days is None and ends_at <= begins_at:
+        raise ValueError(f"ca.crt has expired, on {ends_at:%Y-%m-%d}")
     cluster = _first(authority.subject, NameOID.ORGANIZATION_NAME)
     key = ec.generate_private_key(ec.SECP256R1())
     usages = [_SERVER, _CLIENT] if hosts else [_CLIENT]
     authority_key = x509.AuthorityKeyIdentifier.from_issuer_public_key(signer.public_key())
     builder = (
-        _builder(_name(name, cluster), authority.subject, key, days, begins_at)
+        _builder(_name(name, cluster), authority.subject, key, begins_at, ends_at)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(_key_usage(is_authority=False), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
@@ -158,10 +164,9 @@ def _builder(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePrivateKey,
-    days: int,
-    begins_at: datetime | None = None,
+    begins_at: datetime,
+    ends_at: datetime,
 ) -> x509.CertificateBuilder:
-    begins_at = begins_at or datetime.now(UTC)
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
@@ -169,7 +174,7 @@ def _builder(
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(begins_at - CLOCK_SKEW)
-        .not_valid_after(begins_at + timedelta(days=days))
+        .not_valid_after(ends_at)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
 

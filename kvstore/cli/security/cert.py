@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
@@ -16,11 +15,8 @@ from kvstore.cli.command import LazyGroup
 from kvstore.cli.directory_argument import LocalDirectory
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
-
-if TYPE_CHECKING:
-    from kvstore.cli.security.authority import KeyPair
-
-Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+from kvstore.cli.security import authority
+from kvstore.cli.security.authority import KeyPair
 
 _DIRECTORY = click.option(
     "--dir",
@@ -34,14 +30,8 @@ _DIRECTORY = click.option(
 _FORCE = click.option("-f", "--force", is_flag=True, help="Replace the files if they exist.")
 
 
-def _days(default: int) -> Callable[[Decorated], Decorated]:
-    return click.option(
-        "--days",
-        type=click.IntRange(1, 36_500),
-        default=default,
-        show_default=True,
-        help="Days until it expires.",
-    )
+_DAYS = click.IntRange(1, 36_500)
+_LIFE = click.option("--days", type=_DAYS, help="Days until it expires.  [default: as long as the CA]")
 
 
 @click.group(cls=LazyGroup)
@@ -58,11 +48,13 @@ def cert() -> None:
 
 
 @cert.command("ca", short_help="Create the cluster's certificate authority.")
-@click.option("--cluster", default="demo", show_default=True, help="The cluster's name, as in cluster.yaml.")
-@_days(3650)
+@click.option("--cluster", help="The cluster's name.  [default: that in the cluster.yaml beside DIR]")
+@click.option(
+    "--days", type=_DAYS, default=authority.CA_DAYS, show_default=True, help="Days until it expires."
+)
 @_DIRECTORY
 @_FORCE
-def ca(settings: Settings, cluster: str, days: int, directory: Path, force: bool) -> None:
+def ca(settings: Settings, cluster: str | None, days: int, directory: Path, force: bool) -> None:
     """Create the cluster's certificate authority: ca.crt, which all nodes and clients need, and ca.key, which
     signs certificates. Keep ca.key off the nodes.
 
@@ -71,7 +63,7 @@ def ca(settings: Settings, cluster: str, days: int, directory: Path, force: bool
       kvctl cert ca --cluster orders
     """
     try:
-        pair = authority().make_ca(cluster, days)
+        pair = authority.make_ca(_cluster_beside(directory) if cluster is None else cluster, days)
     except ValueError as error:
         raise click.UsageError(f"--cluster: {error}") from error
     _write(settings, directory, "ca", pair, force=force)
@@ -86,11 +78,11 @@ def ca(settings: Settings, cluster: str, days: int, directory: Path, force: bool
     required=True,
     help="Name or IP address by which clients reach the node; may be repeated.",
 )
-@_days(825)
+@_LIFE
 @_DIRECTORY
 @_FORCE
 def node(
-    settings: Settings, node: str, hosts: tuple[str, ...], days: int, directory: Path, force: bool
+    settings: Settings, node: str, hosts: tuple[str, ...], days: int | None, directory: Path, force: bool
 ) -> None:
     """Create ID.crt and ID.key, which a node presents to clients and to other nodes.
 
@@ -103,10 +95,10 @@ def node(
 
 @cert.command("client")
 @click.argument("name", metavar="NAME")
-@_days(825)
+@_LIFE
 @_DIRECTORY
 @_FORCE
-def client(settings: Settings, name: str, days: int, directory: Path, force: bool) -> None:
+def client(settings: Settings, name: str, days: int | None, directory: Path, force: bool) -> None:
     """Create NAME.crt and NAME.key for a client.
 
     \b
@@ -128,7 +120,7 @@ def show(settings: Settings, file: str) -> None:
     """
     pem = read_file(file)
     try:
-        facts = authority().describe(pem)
+        facts = authority.describe(pem)
     except ValueError as error:
         raise Failure(f"{file}: {error}", exit_codes.USAGE) from error
     _warn(Path(file), pem)
@@ -140,26 +132,25 @@ def show(settings: Settings, file: str) -> None:
         click.echo(f"{name:<{width}}  {output.cell(value)}")
 
 
-def authority() -> Any:
-    """Imports the module `authority`, which needs the optional package cryptography. Raises Failure."""
+def _cluster_beside(directory: Path) -> str:
+    """The cluster's name in the cluster.yaml beside `directory`. A guess could spoil all certificates."""
+    from kvstore.base.config import ConfigError, parse_config
+
+    file, step = str(directory.absolute().parent / "cluster.yaml"), "name the cluster with --cluster NAME"
     try:
-        from kvstore.cli.security import authority as found
-    except ImportError:
-        raise Failure(
-            "certificates need the package cryptography",
-            exit_codes.USAGE,
-            "in kvstore's source directory: pip install '.[tls]'",
-        ) from None
-    return found
+        return parse_config(read_file(file), file=file, is_founded=True).cluster
+    except OSError as error:
+        raise Failure(f"{file}: {error.strerror}", exit_codes.USAGE, step) from None
+    except ConfigError as error:
+        raise Failure(str(error), exit_codes.USAGE, step) from None
 
 
-def _issue(directory: Path, name: str, days: int, hosts: Sequence[str] = ()) -> KeyPair:
+def _issue(directory: Path, name: str, days: int | None, hosts: Sequence[str] = ()) -> KeyPair:
     if name == "ca":
         raise click.UsageError("'ca' is the authority's own name")
-    maker = authority()
     certificate, key = (Path(directory, f"ca.{kind}") for kind in ("crt", "key"))
     try:
-        pair: KeyPair = maker.issue(read_file(str(certificate)), read_file(str(key)), name, days, hosts)
+        pair = authority.issue(read_file(str(certificate)), read_file(str(key)), name, days, hosts)
     except FileNotFoundError as error:
         raise Failure(
             f"{error.filename} is missing", exit_codes.USAGE, "create it with kvctl cert ca"
@@ -191,7 +182,7 @@ def _warn(file: Path, pem: bytes) -> None:
     ca_file, ca_pem = file.with_name("ca.crt"), b""
     with suppress(OSError):
         ca_pem = read_file(str(ca_file))
-    for warning in authority().warnings(str(file), pem, str(ca_file), ca_pem):
+    for warning in authority.warnings(str(file), pem, str(ca_file), ca_pem):
         click.echo(f"warning: {warning}", err=True)
 
 

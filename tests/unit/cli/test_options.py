@@ -107,5 +107,5 @@ def test_an_odd_argument_is_wrong_usage(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    run("cert", "ca")
+    run("cert", "ca", "--cluster", "demo")
     assert run(*words).exit_code == 2
