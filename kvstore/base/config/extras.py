@@ -1,4 +1,5 @@
-"""The optional packages that a node's ports need."""
+"""Whether the packages of a node's ports are usable. Another program in the environment may have replaced
+them."""
 
 from importlib import import_module
 from importlib.util import find_spec

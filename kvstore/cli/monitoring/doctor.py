@@ -17,8 +17,8 @@ from kvstore.cli.failures import Quiet
 from kvstore.cli.global_settings import DURATION, Settings
 from kvstore.cli.monitoring import samples
 from kvstore.core.backup.manifest import MANIFEST, Manifest
-from kvstore.errors import Corrupt, Unsupported
-from kvstore.service.diagnosis import checks, links
+from kvstore.errors import Corrupt, KvError, Unsupported
+from kvstore.service.diagnosis import checks, links, protection
 from kvstore.service.diagnosis.checks import FAILED, OK, WARNING, Finding
 
 if TYPE_CHECKING:
@@ -40,7 +40,8 @@ def doctor(settings: Settings, backups: Path | None, age_s: float, shows_links: 
     """Observe the cluster for a second and print one line per check, with a remedy for each problem. Checks
     nodes, links, leaders and what they avoid, whether the store is serving, replicas and their number,
     splits, lag, transactions, disk space, sync times, processor, open files, clocks, versions, interpreter,
-    settings, and whether a shard depends on one zone or machine. Changes nothing.
+    settings, ports, authentication, backups, and whether a shard depends on one zone or machine. Changes
+    nothing.
 
     Exits 7 if a check fails. Warnings do not affect the exit code.
 
@@ -62,6 +63,7 @@ def doctor(settings: Settings, backups: Path | None, age_s: float, shows_links: 
         findings = findings_of(client, settings)
         if backups is not None:
             cluster_id = decode_status(client.fetch("GET", "/v1/cluster"), ClusterRow).id
+            findings = [each for each in findings if each.check != "backup"]
             findings.append(_newest_backup(backups, cluster_id, _cluster_time(client), age_s))
     if settings.form() == "table":
         _print(findings, has_color=settings.has_color and output.is_terminal())
@@ -84,8 +86,17 @@ def _examine(before: ClusterSample, client: Client, settings: Settings) -> list[
     from kvstore.cli.monitoring import stored_experiments, stored_patterns
 
     time.sleep(INTERVAL_S)
-    findings = checks.examine(before, samples.take(client, settings, before))
-    return [*findings, stored_patterns.check(client), stored_experiments.check(client)]
+    now = samples.take(client, settings, before)
+    stored = stored_patterns.check(client), stored_experiments.check(client)
+    return [*checks.examine(before, now), *stored, _authentication(client, now), protection.backup(now)]
+
+
+def _authentication(client: Client, now: ClusterSample) -> Finding:
+    try:
+        return protection.authentication(now, client.fetch("GET", "/v1/auth")["mode"])
+    except KvError as error:
+        found = f"the mode cannot be read ({error.code})"
+        return Finding("authentication", WARNING, found, "run doctor again when the meta shard answers")
 
 
 def _cluster_time(client: Client) -> datetime:

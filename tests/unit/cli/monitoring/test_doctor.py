@@ -16,6 +16,7 @@ from kvstore.base.config.agreement import common_settings
 from kvstore.cli.monitoring import doctor
 from kvstore.core.backup.manifest import encode
 from kvstore.service.diagnosis import checks as checkup
+from kvstore.service.diagnosis import protection
 from kvstore.service.diagnosis.checks import FAILED, OK, WARNING, Finding
 from kvstore.service.diagnosis.samples import ClusterSample, Metrics, NodeScrape, quantile
 from tests.support.live_cluster import Answer, LiveCluster
@@ -68,6 +69,41 @@ def trouble(name: str, *codes: str, detail: str = "it is so") -> dict[str, Any]:
 
 def findings(before: ClusterSample, now: ClusterSample) -> dict[str, Finding]:
     return {each.check: each for each in checkup.examine(before, now)}
+
+
+def at(host: str, more: str = "") -> ClusterSample:
+    """n1 is on loopback, and the peer port of n2 at `host`."""
+    local = {"client": "localhost:7401", "peer": "[::1]:7501"}
+    return survey(more, nodes={"n1": local, "n2": local | {"peer": f"{host}:7501"}})
+
+
+@pytest.mark.parametrize(
+    ("host", "mode", "state"),
+    [("db2", "on", OK), ("db2", "observe", WARNING), ("10.0.0.2", "off", WARNING), ("127.0.0.2", "off", OK)],
+)
+def test_a_cluster_beyond_loopback_needs_authentication(host: str, mode: str, state: str) -> None:
+    assert protection.authentication(at(host), mode).state == state
+
+
+@pytest.mark.parametrize(
+    ("host", "reader", "lag_s", "state"),
+    [("db2", "archive-1", 1, OK), ("db2", "archive-1", 99, WARNING), ("db2", "mirror-1", 1, WARNING),
+     ("db2", "", 0, WARNING), ("127.0.0.1", "", 0, OK)],
+)  # fmt: skip
+def test_a_cluster_beyond_loopback_needs_an_archiver(host: str, reader: str, lag_s: int, state: str) -> None:
+    series = f'kv_change_reader_lag_seconds{{reader="{reader}"}} {lag_s}\n' if reader else ""
+    assert protection.backup(at(host, series)).state == state
+
+
+def test_a_node_that_lacks_a_port_of_the_others_is_a_warning() -> None:
+    def ports(**nodes: Any) -> Finding | None:
+        return findings(survey(), survey(nodes=nodes)).get("ports")
+
+    both = {"resp": "a:6379", "etcd": "a:2379"}
+    assert ports() is None
+    assert ports(n1=both, n2=both)[1:3] == (OK, "all nodes serve Redis and etcd")
+    assert ports(n1=both, n2={"etcd": "b:2379"})[1:3] == (WARNING, "no Redis port on n2")
+    assert ports(n1=both, n2={"state": "joining"}).state == OK
 
 
 def test_history_that_is_dropped_early_is_a_warning() -> None:
