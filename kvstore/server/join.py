@@ -20,6 +20,7 @@ import msgspec
 
 from kvstore import levels
 from kvstore.base.config import Config, ConfigError, NodeConfig, parse_config, split_address
+from kvstore.base.config.addresses import with_port
 from kvstore.base.config.exposure import needs_authentication
 from kvstore.base.config.settings import PeerTlsFiles, Tls, TlsFiles
 from kvstore.base.config.writing import by_path
@@ -271,8 +272,12 @@ def _assumed(contact: Contact, certificates: str | None, environment: Mapping[st
 
 
 def _described(fields: Mapping[str, Any]) -> NodeConfig:
-    """Validate the fields of a node. Raises `ConfigError`."""
+    """Validate the fields of a node. A mere port stands for that port at the client address. Raises
+    `ConfigError`."""
+    fields = dict(fields)
     for name in ("client", "peer", "resp", "etcd"):
+        if name in ("resp", "etcd") and (fields.get(name) or "").isdecimal():
+            fields[name] = with_port(fields["client"], int(fields[name]))
         try:
             if fields.get(name) is not None:
                 split_address(fields[name])

@@ -1,7 +1,6 @@
 """Parses `host:port` addresses."""
 
 import re
-from ipaddress import ip_address
 
 
 def split_address(address: str) -> tuple[str, int]:
@@ -14,13 +13,6 @@ def split_address(address: str) -> tuple[str, int]:
     if not 1 <= port <= 65535:
         raise ValueError(f"expected a port from 1 to 65535, found {port}")
     return match[1], port
-
-
-def is_loopback(host: str) -> bool:
-    try:
-        return ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"
 
 
 def with_port(address: str, port: int) -> str:

@@ -69,9 +69,9 @@ def ls(settings: Settings, by_core: bool) -> None:
 @node.command("add", short_help="Print the command that starts a new node.")
 @click.argument("node_id", metavar="NODE")
 def add(settings: Settings, node_id: str) -> None:
-    """Reserve the id NODE and print the command that starts the node on the new machine. The node receives
-    its share of the data automatically. If authentication is on, the command includes a single-use join token
-    for this node. Otherwise a node can also join without this step.
+    """Reserve the id NODE and print the command that starts the node on the new machine. The command
+    gives it the cluster's Redis and etcd ports and TLS, and if authentication is on, a single-use join token.
+    The node receives its share of the data automatically.
 
     \b
     Examples:
@@ -86,6 +86,9 @@ def add(settings: Settings, node_id: str) -> None:
     if settings.form() in ("table", "raw"):
         click.echo(output.cell(added.get("join")))
         settings.hint(f"run this on the machine of {node_id}")
+        if " --tls " in added["join"]:
+            files = f"ca.crt, {node_id}.crt and {node_id}.key"
+            settings.hint(f"it needs {files} in certs/ there: kvctl cert node {node_id} --host ITS_IP")
     else:
         settings.show({name: value for name, value in added.items() if value is not None})
 

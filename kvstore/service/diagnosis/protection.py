@@ -3,7 +3,8 @@ its own machine reaches passes without them."""
 
 from __future__ import annotations
 
-from kvstore.base.config.addresses import is_loopback, split_address
+from kvstore.base.config import NodeConfig
+from kvstore.base.config.exposure import exposed_ports
 from kvstore.service.diagnosis.checks import CHANGE_READER_LAG_S, OK, WARNING, Finding, reader_lags_s
 from kvstore.service.diagnosis.samples import ClusterSample
 
@@ -36,5 +37,7 @@ def backup(now: ClusterSample) -> Finding:
 
 
 def _is_local(now: ClusterSample) -> bool:
-    addresses = (address for row in now.nodes for address in (row.client, row.peer, row.resp, row.etcd))
-    return all(is_loopback(split_address(each)[0]) for each in addresses if each)
+    """A node that was added, but has not started yet, has no address."""
+    return not any(
+        exposed_ports(NodeConfig(id=row.id, client=row.client, peer=row.peer)) for row in now.nodes
+    )

@@ -58,6 +58,17 @@ def wait_for_member(cluster: Process) -> dict[str, object]:
 
 
 @pytest.mark.slow
+def test_the_next_node_is_told_of_the_ports_that_a_member_has(cluster: Process) -> None:
+    resp, etcd = free_ports(2)
+    with joined(cluster, "--resp", str(resp), "--etcd", str(etcd)):
+        row = wait_for_member(cluster)
+        assert (row["resp"], row["etcd"]) == (f"127.0.0.1:{resp}", f"127.0.0.1:{etcd}")
+        words = msgspec.json.decode(cluster.ask("POST", "/v1/nodes", b'{"id": "n3"}')[1])["join"].split()
+    offered = {int(words[words.index(option) + 1]) for option in ("--resp", "--etcd")}
+    assert len(offered - {resp, etcd}) == 2, "on one machine, each node needs other ports"
+
+
+@pytest.mark.slow
 def test_a_node_joins_without_a_file_and_goes_on_when_started_again(cluster: Process) -> None:
     client, peer = free_ports(2)
     with joined(cluster, "--client", f"127.0.0.1:{client}", "--host", "h2") as process:
