@@ -5,14 +5,14 @@ WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY kvstore kvstore
 RUN python -m venv /opt/kvstore \
- && /opt/kvstore/bin/pip install --no-cache-dir --disable-pip-version-check '.[auth,etcd,redis]' \
+ && /opt/kvstore/bin/pip install --no-cache-dir --disable-pip-version-check . \
  && /opt/kvstore/bin/pip uninstall --yes --quiet pip setuptools
 
 FROM python:3.11-slim-bookworm
 # A fixed uid, so that a volume written by one image is readable by the next.
 RUN groupadd --gid 10001 kvstore \
  && useradd --uid 10001 --gid kvstore --no-create-home --home-dir /data --shell /usr/sbin/nologin kvstore \
- && install -d -o kvstore -g kvstore -m 0750 /data
+ && install -d -o kvstore -g kvstore -m 0700 /data
 COPY --from=build /opt/kvstore /opt/kvstore
 # These files configure the cluster of docker-compose.yml. For any other cluster, mount your own over them.
 COPY deploy/cluster.compose.yaml /etc/kvstore/cluster.yaml

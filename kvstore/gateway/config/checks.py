@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import re
 from collections.abc import Callable, Iterator
 from typing import Any, Final
@@ -58,8 +57,6 @@ def contradictions(parsed: Settings) -> Iterator[tuple[str, str]]:
         yield "address_limit", f'expected a limit like "100/second": {problem}'
     if parsed.passport_keys and (problem := _error_of(passport.parse_keys, parsed.passport_keys)):
         yield "passport_keys", problem
-    if parsed.jwt_sections and importlib.util.find_spec("jwt") is None:
-        yield "jwt", "needs the package PyJWT; in kvstore's source directory: pip install '.[auth]'"
     for where, jwt in parsed.jwt_sections.items():
         if "://" in jwt.keys and _error_of(lambda url: origin_of("{}://{}".format(*urlsplit(url))), jwt.keys):
             yield f"{where}.keys", f"expected a file, or an http(s) URL without a user, found {jwt.keys!r}"

@@ -80,7 +80,7 @@ class Scripts:
         if interpreter is None:
             return Killed(
                 f"node {self._backend.view.me} leads this database, and needs lupa for scripts. "
-                "In kvstore's source directory there: pip install '.[redis]'"
+                "In kvstore's source directory there: pip install ."
             )
         config = self._backend.config
         timed = self._hosted[shard] = _Timed(

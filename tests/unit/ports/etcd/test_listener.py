@@ -211,4 +211,4 @@ def test_a_port_without_its_packages_stops_the_start(tmp_path, monkeypatch, caps
     )
     monkeypatch.setitem(sys.modules, *module)
     assert main.run(["--config", str(config), "--node", "n1"]) == 2
-    assert "pip install '.[etcd]'" in capsys.readouterr().err
+    assert "pip install ." in capsys.readouterr().err

@@ -269,7 +269,7 @@ def test_without_lupa_a_node_starts_and_says_what_is_missing(tmp_path, monkeypat
     monkeypatch.setitem(sys.modules, "lupa", None)
     monkeypatch.setattr("kvstore.server.process.run", lambda *arguments: 0)
     assert main.run(["--config", str(config), "--node", "n1", "--data", str(tmp_path / "data")]) == 0
-    assert "pip install '.[redis]'" in caplog.text
+    assert "pip install ." in caplog.text
 
 
 @pytest.mark.slow

@@ -227,7 +227,7 @@ async def test_a_leader_without_lupa_names_itself_and_the_remedy(leader_with):
     leader.start_interpreter = lambda: None
     reply = await leader.eval("return 1")
     assert b"node n7" in reply
-    assert b"pip install '.[redis]'" in reply
+    assert b"pip install ." in reply
 
 
 async def test_a_child_that_cannot_start_fails_the_script(leader_with, monkeypatch, tmp_path):
