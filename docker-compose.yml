@@ -6,6 +6,11 @@ x-node: &node
   restart: unless-stopped
   # A stopping node hands over its shards and finishes its requests (timeouts.stop_s).
   stop_grace_period: 30s
+  # Without TLS and authentication: every container of this network, and every user of this machine, has full access.
+  # `browser_hosts` keeps the pages of other sites out.
+  environment:
+    KVSTORE_INSECURE: "true"
+    KVSTORE_BROWSER_HOSTS: localhost
 
 services:
   n1:
@@ -14,7 +19,7 @@ services:
     build: .
     hostname: n1
     command: --node n1 ${KVSTORED_OPTIONS:-}
-    # Published to this machine only: TLS and authentication are off until you turn them on (docs/operations/security.md).
+    # Publish to other machines only after you have secured the cluster (docs/operations/security.md).
     ports: ["127.0.0.1:${KVSTORE_N1_PORT:-7401}:7401"]
     volumes: ["n1:/data"]
   n2:

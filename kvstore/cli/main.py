@@ -44,7 +44,7 @@ _SECTIONS = {
         "version": ("kvstore.cli.about:version", "Print the version of kvctl."),
     },
     "Running a cluster": {
-        "init": ("kvstore.cli.cluster.init:init", "Write a commented cluster.yaml."),
+        "init": ("kvstore.cli.cluster.init:init", "Prepare a secure cluster, or write a cluster.yaml."),
         "cluster": (
             "kvstore.cli.cluster.commands:cluster",
             "Inspect, resize, upgrade or recover the cluster.",

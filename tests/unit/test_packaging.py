@@ -50,6 +50,11 @@ def service() -> dict[str, str]:
     return dict(parser["Service"])
 
 
+@pytest.mark.parametrize("name", ["kvstore.service", "kvstore-archive.service"])
+def test_kvctl_init_has_a_copy_of_the_unit(name: str) -> None:
+    assert (ROOT / "kvstore/cli/cluster/folder_files" / name).read_text() == (UNIT.parent / name).read_text()
+
+
 def test_the_service_has_time_to_stop_and_files_for_all_connections() -> None:
     assert int(service()["TimeoutStopSec"].removesuffix("s")) >= 2 * Timeouts().stop_s
     assert int(service()["LimitNOFILE"]) >= 2 * Limits().connections_max

@@ -1,22 +1,30 @@
-"""`kvctl init`: writes a commented cluster.yaml."""
+"""`kvctl init`: prepares a secure cluster for several machines, or writes a commented cluster.yaml."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+import shutil
+from collections.abc import Iterator, Mapping
+from ipaddress import ip_address
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from kvstore.cli import exit_codes
+from kvstore.cli import exit_codes, output
 from kvstore.cli.cluster.shard_count import SHARD_COUNT
 from kvstore.cli.command import Command
-from kvstore.cli.failures import Failure
-from kvstore.cli.global_settings import Settings
+from kvstore.cli.directory_argument import LocalDirectory
+from kvstore.cli.failures import Failure, writing_to
+from kvstore.cli.global_settings import Settings, contexts_file
+
+if TYPE_CHECKING:
+    from kvstore.base.config import Config
 
 CLIENT_PORT = 7401
 PEER_PORT = 7501
+REDIS_PORT = 6379
+ETCD_PORT = 2379
 _COMMENT_COLUMN = 38
 _TLS = """
 # TLS is off by default. `kvctl cert` makes the files; paths are relative to this file, and {node} is the
@@ -26,14 +34,25 @@ _TLS = """
 #   client: {certificate: "certs/{node}.crt", key: "certs/{node}.key", ca: certs/ca.crt}
 #   peer: {certificate: "certs/{node}.crt", key: "certs/{node}.key", ca: certs/ca.crt}
 #   allow_plain: false"""
+_CLOSED = """\
+# The cluster is founded with authentication on, and with the user of this token. It has no effect later.
+admin_token_hash: "{hashed}"
+
+# Paths are relative to this file, and {{node}} is the node's id.
+tls:
+  client: {{certificate: "certs/{{node}}.crt", key: "certs/{{node}}.key", ca: certs/ca.crt}}
+  peer: {{certificate: "certs/{{node}}.crt", key: "certs/{{node}}.key", ca: certs/ca.crt}}
+"""
 
 
 @click.command(cls=Command)
-@click.argument("file", default="cluster.yaml")
-@click.option("--name", default="demo", show_default=True, help="The cluster's name.")
+@click.argument("path", required=False)
 @click.option(
-    "--nodes", "node_count", type=click.IntRange(1, 99), default=3, show_default=True, help="Number of nodes."
+    "--hosts", metavar="A,B,C", help="Prepare a secure cluster with a node on each of these machines."
 )
+@click.option("--name", help="The cluster's name.  [default: demo, or main with --hosts]")
+@click.option("--redis", "has_redis", is_flag=True, help="Open the port for Redis' clients.")
+@click.option("--etcd", "has_etcd", is_flag=True, help="Open the port for etcd's clients.")
 @click.option(
     "--shards", type=SHARD_COUNT, default="auto", show_default=True, help="A power of two, or auto."
 )
@@ -42,29 +61,91 @@ _TLS = """
     type=click.IntRange(1, 9),
     help="Replicas per shard, an odd number.  [default: 3, or 1 for fewer nodes]",
 )
-@click.option("--host", default="127.0.0.1", show_default=True, help="Address of all nodes, to be edited.")
-@click.option("-f", "--force", is_flag=True, help="Replace FILE if it exists.")
+@click.option("--nodes", "node_count", type=click.IntRange(1, 99), help="Number of nodes.  [default: 3]")
+@click.option("--host", help="Address of all nodes, to be edited.  [default: 127.0.0.1]")
+@click.option("-f", "--force", is_flag=True, help="Replace the file if it exists.")
 def init(
     settings: Settings,
-    file: str,
-    name: str,
-    node_count: int,
+    path: str | None,
+    hosts: str | None,
+    name: str | None,
+    has_redis: bool,
+    has_etcd: bool,
     shards: int | str,
     replication: int | None,
-    host: str,
+    node_count: int | None,
+    host: str | None,
     force: bool,
 ) -> None:
-    """Write FILE, a cluster.yaml with every setting, its default and an explanation. "-" writes to stdout.
+    """With --hosts, prepare a cluster with TLS and authentication, and print the next steps. The new
+    directory PATH, by default the cluster's name, gets a folder for each machine, the CA and the
+    administrator's token. kvctl gets a context of that name. Nothing is ever replaced.
+
+    Without --hosts, write only the file PATH, by default cluster.yaml, for nodes on one machine. It has every
+    setting, its default and an explanation. "-" writes to stdout.
 
     \b
     Examples:
+      kvctl init --name orders --hosts 10.0.0.1,10.0.0.2,10.0.0.3 --redis
       kvctl init
       kvctl init --nodes 5 --shards 64 --name orders orders.yaml
       kvctl init - | less
     """
-    copies = replication if replication is not None else (3 if node_count >= 3 else 1)
-    text = render(name=name, host=host, node_count=node_count, shards=shards, replication=copies)
-    _check(text, file)
+    more = {**({"resp": REDIS_PORT} if has_redis else {}), **({"etcd": ETCD_PORT} if has_etcd else {})}
+    if hosts is None:
+        count = node_count or 3
+        text = render(
+            name="demo" if name is None else name,
+            host="127.0.0.1" if host is None else host,
+            node_count=count,
+            shards=shards,
+            replication=replication or _replication_for(count),
+            more_ports=more,
+        )
+        _write_file(settings, text, "cluster.yaml" if path is None else path, force=force)
+        return
+    for option, value in {"--nodes": node_count, "--host": host, "--force": force or None}.items():
+        if value is not None:
+            raise click.UsageError(f"{option} does not go with --hosts")
+    ports = {"client": CLIENT_PORT, "peer": PEER_PORT, **more}
+    nodes = [
+        {"id": f"n{number}", **{field: f"{each}:{port}" for field, port in ports.items()}}
+        for number, each in enumerate(_hosts_in(hosts), 1)
+    ]
+    name = "main" if name is None else name
+    head = cluster_yaml(name, nodes, shards, replication or _replication_for(len(nodes)))
+    _write_folders(head, name if path is None else path)
+
+
+def _replication_for(node_count: int) -> int:
+    return 3 if node_count >= 3 else 1
+
+
+def _hosts_in(text: str) -> list[str]:
+    """The hosts as addresses spell them: those of IPv6 in brackets."""
+    hosts = []
+    for each in (each.strip() for each in text.split(",")):
+        try:
+            address = ip_address(each.strip("[]"))
+        except ValueError:
+            is_valid, host = bool(re.fullmatch(r"[a-z0-9][a-z0-9._-]*", each.lower())), each.lower()
+            is_valid &= not host.rstrip(".").rpartition(".")[2].isdecimal()  # a mistyped IP address
+        else:
+            is_valid, host = not address.is_unspecified, f"[{address}]" if address.version == 6 else each
+        if not is_valid:
+            raise click.UsageError(
+                f"--hosts: expected a machine's name or IP address, without a port: {each!r}"
+            )
+        if host in hosts:
+            raise click.UsageError(f"--hosts: expected each machine once, found {each} twice")
+        hosts.append(host)
+    return hosts
+
+
+def _write_file(settings: Settings, text: str, file: str, *, force: bool) -> None:
+    from kvstore.base.config.exposure import exposed_ports
+
+    is_exposed = exposed_ports(_checked(text, file).nodes[0])
     if file == "-":
         click.echo(text, nl=False)
         return
@@ -78,16 +159,83 @@ def init(
     except OSError as error:
         raise Failure(f"{file}: {error.strerror}") from error
     settings.hint(f"wrote {file}; start a node: kvstored --config {file} --node n1")
+    if is_exposed:
+        settings.hint("beyond loopback, nodes need TLS and users, as from --hosts, or KVSTORE_INSECURE=true")
 
 
-def render(*, name: str, host: str, node_count: int, shards: int | str, replication: int) -> str:
-    """Returns a cluster.yaml with the nodes n1, n2, … on consecutive ports from 7401 and 7501."""
+def _write_folders(head: str, path: str) -> None:
+    """`head` is the first part of cluster.yaml. After a failure, the directory is gone again."""
+    from kvstore.cli.cluster import machine_folders
+    from kvstore.cli.security.access import FIRST_ADMIN, new_token
+    from kvstore.rules.access.tokens import id_and_hash
+
+    token, _ = new_token(FIRST_ADMIN)
+    text = "\n".join([head, _CLOSED.format(hashed=id_and_hash(token)), *_optional(), ""])
+    config = _checked(text, "cluster.yaml")
+    directory = LocalDirectory(is_written=True, may_be_file=True).convert(path, None, None)
+    try:
+        contents = machine_folders.contents(config, text, token)
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
+    with writing_to(directory):
+        try:
+            directory.mkdir(mode=0o700, parents=True)
+        except FileExistsError:
+            step = "use the cluster that it describes, or choose another --name"
+            raise Failure(f"{directory} exists already", exit_codes.USAGE, step) from None
+    try:
+        with writing_to(directory):
+            for name, (content, mode) in contents.items():
+                (file := directory / name).parent.mkdir(parents=True, exist_ok=True)
+                file.touch(mode)
+                file.write_bytes(content)
+        _add_context(config.cluster, machine_folders.context(config, directory))
+    except BaseException:
+        shutil.rmtree(directory)
+        raise
+    if config.replication == 1:
+        output.warn("each key has one copy: to survive the loss of a machine, a cluster needs three")
+    click.echo(machine_folders.next_steps(config, directory), nl=False)
+
+
+def _add_context(name: str, section: str) -> None:
+    import tomllib
+
+    file = contexts_file()
+    try:
+        present = file.read_text(encoding="utf-8") if file.exists() else ""
+        if name in tomllib.loads(present):
+            step = "choose another --name, or remove that section"
+            raise Failure(f"{file} has a context [{name}] already", exit_codes.USAGE, step)
+        encoded = section.encode()
+        file.parent.mkdir(parents=True, exist_ok=True)
+        file.touch(0o600)
+        with file.open("ab") as target:
+            target.write(encoded)
+    except (OSError, ValueError) as error:
+        raise Failure(
+            f"{file}: {error}", next_step="mend it, or set XDG_CONFIG_HOME to another place"
+        ) from error
+
+
+def render(
+    *,
+    name: str,
+    host: str,
+    node_count: int,
+    shards: int | str,
+    replication: int,
+    more_ports: Mapping[str, int] | None = None,
+) -> str:
+    """Returns a cluster.yaml with the nodes n1, n2, … on consecutive ports from 7401 and 7501, and from
+    `more_ports`."""
+    ports = {"client": CLIENT_PORT, "peer": PEER_PORT, **(more_ports or {})}
     nodes = [
-        {"id": f"n{number + 1}", "client": f"{host}:{CLIENT_PORT + number}",
-         "peer": f"{host}:{PEER_PORT + number}", "host": f"h{number + 1}", "zone": "abc"[number % 3]}
+        {"id": f"n{number + 1}", **{field: f"{host}:{port + number}" for field, port in ports.items()},
+         "host": f"h{number + 1}", "zone": "abc"[number % 3]}
         for number in range(node_count)
     ]  # fmt: skip
-    return cluster_yaml(name, nodes, shards, replication) + "\n" + "\n".join(_optional()) + "\n"
+    return "\n".join([cluster_yaml(name, nodes, shards, replication), *_optional(), _TLS, ""])
 
 
 def cluster_yaml(name: str, nodes: list[dict[str, str]], shards: int | str, replication: int) -> str:
@@ -103,8 +251,8 @@ def cluster_yaml(name: str, nodes: list[dict[str, str]], shards: int | str, repl
         "# the addresses by which others reach the node. No two replicas of a shard are put on one `host`,",
         "# and zones are kept apart where possible. `weight: 2` gives a node twice the share.",
         "# `bind` is the IP address to listen on, where it differs from that of `client` and `peer`.",
-        '# `resp: "HOST:6379"` opens a port for Redis\' clients; Lua scripts need the package lupa.',
-        '# `etcd: "HOST:2379"` opens a port for etcd\'s clients; it needs the packages hpack and protobuf.',
+        '# `resp: "HOST:6379"` opens a port for Redis\' clients.',
+        '# `etcd: "HOST:2379"` opens a port for etcd\'s clients.',
         "nodes:",
     ]
     for node in nodes:
@@ -129,7 +277,6 @@ def _optional() -> Iterator[str]:
             yield ""
             yield f"{head}:"
         yield _line(f"  # {field}: {'auto' if path in AUTO_SETTINGS else _scalar(default)}", description)
-    yield _TLS
 
 
 def _scalar(value: Any) -> str:
@@ -146,11 +293,11 @@ def _scalar(value: Any) -> str:
 _YAML_WORDS = {"null", "true", "false", "yes", "no", "on", "off", "y", "n"}
 
 
-def _check(text: str, file: str) -> None:
+def _checked(text: str, file: str) -> Config:
     """Parses the generated file as a node would, which also validates the command's options."""
     from kvstore.base.config import ConfigError, parse_config
 
     try:
-        parse_config(text, file=file)
+        return parse_config(text, file=file)
     except ConfigError as error:
         raise click.UsageError(str(error)) from error

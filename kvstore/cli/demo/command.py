@@ -26,7 +26,7 @@ from kvstore.base.config.addresses import split_address
 from kvstore.base.config.extras import has_etcd_extra
 from kvstore.base.http.single_request import request_once
 from kvstore.cli import exit_codes, output
-from kvstore.cli.cluster.init import CLIENT_PORT, PEER_PORT, cluster_yaml
+from kvstore.cli.cluster.init import CLIENT_PORT, ETCD_PORT, PEER_PORT, REDIS_PORT, cluster_yaml
 from kvstore.cli.cluster.shard_count import SHARD_COUNT
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure, Quiet
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from kvstore.cli.demo.gateway import DemoGateway
     from kvstore.cli.demo.secure import DemoSecurity
 
-ETCD_PORT, REDIS_PORT = 2379, 6379
 POLL_S = 0.05
 STOP_S = 10.0
 """A process that has not exited this long after SIGTERM is killed."""

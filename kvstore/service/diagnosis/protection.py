@@ -38,6 +38,5 @@ def backup(now: ClusterSample) -> Finding:
 
 def _is_local(now: ClusterSample) -> bool:
     """A node that was added, but has not started yet, has no address."""
-    return not any(
-        exposed_ports(NodeConfig(id=row.id, client=row.client, peer=row.peer)) for row in now.nodes
-    )
+    started = (NodeConfig(id=row.id, client=row.client, peer=row.peer) for row in now.nodes if row.client)
+    return not any(map(exposed_ports, started))

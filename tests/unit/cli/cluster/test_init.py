@@ -1,11 +1,17 @@
 """kvctl init writes a configuration that a node can read."""
 
+import stat
 from pathlib import Path
 
 import pytest
+import yaml
 
 from kvstore.base.config import Config, describe_settings, parse_config
 from kvstore.cli.cluster.init import render
+from kvstore.cli.global_settings import Settings, contexts_file
+from kvstore.rules.access.tokens import id_and_hash
+from kvstore.server.main import run as kvstored
+from tests.support.kvctl import run_kvctl
 from tests.unit.cli.conftest import Run
 
 
@@ -77,3 +83,76 @@ def test_options_that_make_no_cluster_are_wrong_usage(
     assert refused.exit_code == 2
     assert "expected" in refused.stderr
     assert not file.exists()
+
+
+def test_nodes_on_one_machine_get_further_ports_of_their_own() -> None:
+    second = parse_config(run_kvctl("init", "--redis", "--etcd", "-").stdout).nodes[1]
+    assert (second.resp, second.etcd) == ("127.0.0.1:6380", "127.0.0.1:2380")
+
+
+@pytest.fixture
+def place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The working directory. Its name needs quotes in a shell and in TOML."""
+    (made := tmp_path / 'Ann\'s "café"').mkdir()
+    monkeypatch.chdir(made)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(made / "config"))
+    return made
+
+
+def files_in(place: Path) -> dict[Path, bytes]:
+    return {each: each.read_bytes() for each in place.rglob("*") if each.is_file()}
+
+
+def test_each_machine_gets_what_its_node_needs_and_no_other_secret(place: Path) -> None:
+    done = run_kvctl("init", "--name", "eu.orders", "--hosts", "10.0.0.1, 10.0.0.2,fd00::3", "--redis")
+    assert (done.exit_code, done.stderr) == (0, "")
+    made = place / "eu.orders"
+    token, ca_key = (made / "admin.token").read_text().strip(), (made / "certs/ca.key").read_text()
+    assert token not in done.stdout
+    assert stat.S_IMODE(made.stat().st_mode) == 0o700
+    assert {stat.S_IMODE(each.stat().st_mode) for each in (*made.rglob("*.key"), *made.rglob("*token"))} == {
+        0o600
+    }
+    for node in ("n1", "n2", "n3"):
+        file = made / node / "cluster.yaml"
+        assert kvstored(["--check", f"--config={file}", f"--node={node}", "--data=data"]) == 0
+        assert [each.name for each in (made / node).rglob("*.key")] == [f"{node}.key"]
+        assert f"Environment=NODE={node}\n" in (made / node / "kvstore.service").read_text()
+    for folder in ("n1", "n2", "n3", "backup", "prometheus"):
+        everything = b"".join(files_in(made / folder).values()).decode()
+        assert (token in everything, ca_key in everything) == (False, False)
+    config = parse_config(file.read_text())
+    assert (config.admin_token_hash, config.insecure, config.replication) == (id_and_hash(token), False, 3)
+    assert (config.nodes[2].resp, config.nodes[2].etcd) == ("[fd00::3]:6379", None)
+    [job] = yaml.safe_load((made / "prometheus/job.yaml").read_text())["scrape_configs"]
+    assert job["static_configs"] == [{"targets": [each.client for each in config.nodes]}]
+    settings = Settings(context="eu.orders")
+    assert (settings.token(), settings.endpoint_list()[2]) == (token, "https://[fd00::3]:7401")
+    assert settings.tls(settings.endpoint_list()) is not None
+
+
+@pytest.mark.parametrize("directory", [(), ("elsewhere",)], ids=["the directory", "the context"])
+def test_a_second_run_replaces_nothing(place: Path, directory: tuple[str, ...]) -> None:
+    assert run_kvctl("init", "--hosts", "a,b,c").exit_code == 0
+    before = files_in(place)
+    refused = run_kvctl("init", "--hosts", "d,e,f", *directory)
+    assert (refused.exit_code, "already" in refused.stderr, files_in(place)) == (2, True, before)
+
+
+def test_other_contexts_stay(place: Path) -> None:
+    contexts_file().parent.mkdir(parents=True)
+    contexts_file().write_text('[old]\nendpoints = ["a:1"]  # no newline follows')
+    assert "one copy" in run_kvctl("init", "--hosts", "b").stderr
+    assert [Settings(context=each).endpoint_list() for each in ("old", "main")] == [
+        ["a:1"],
+        ["https://b:7401"],
+    ]
+
+
+@pytest.mark.parametrize(
+    "wrong",
+    [("",), ("a,,b",), ("a,A",), ("a:7401",), ("https://a",), ("a b",), ("0.0.0.0",), ("10.0.0.256",),
+     ("a", "--nodes=3"), ("a", "--force"), ("a", "-"), ("a", "--name=../b"), ("a", "--replication=3")],
+)  # fmt: skip
+def test_hosts_that_make_no_cluster_leave_nothing(place: Path, wrong: tuple[str, ...]) -> None:
+    assert (run_kvctl("init", "--hosts", *wrong).exit_code, list(place.iterdir())) == (2, [])
