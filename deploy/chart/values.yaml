@@ -9,6 +9,7 @@ bind: 0.0.0.0                # "::" in a Kubernetes cluster with IPv6 only
 
 store:
   enabled: true
+  insecure: false            # true: no TLS and no authentication, so that every pod has full access
   replicas: 3                # pods; those above `founders` join the running cluster
   founders: 3                # pods that found the cluster together; never changes
   replication: 3             # copies of each shard at the founding; odd, at most `founders`
@@ -18,7 +19,7 @@ store:
   redis: false               # open port 6379 for Redis' clients (docs/reference/redis.md)
   settings:                  # the other sections of cluster.yaml
     timeouts: {drain_s: 5}   # time for Services to notice that a pod is stopping
-  environment: []            # such as KVCTL_TOKEN from a Secret, which joins and checks need if authentication is on
+  environment: []            # further variables. An administrator's KVCTL_TOKEN here replaces the generated one
   antiAffinity: required     # one pod per machine: required, preferred or none
   zones:                     # spread the pods over zones, and tell each node its zone. Adds a ClusterRole to get Nodes
     enabled: false
@@ -26,8 +27,9 @@ store:
   updateStrategy: RollingUpdate  # or OnDelete: a pod changes only when you delete it
   stopped: []                # numbers of pods that start without their node, for commands that need it stopped
   tls:
-    secret: ""               # a Secret with ca.crt, and NODE.crt and NODE.key for each pod
-    allowPlain: false        # also accept plain connections, while switching a running cluster to TLS
+    hosts: []                # further names and IP addresses in the generated certificates, as of a load balancer
+    secret: ""               # your own certificates instead: a Secret with ca.crt, and NODE.crt and NODE.key for each pod
+    allowPlain: false        # also accept plain connections, while switching a running cluster to TLS; needs `insecure`
   storage:
     size: 10Gi
     className: ""            # default: the default storage class. Fast local disks are best
@@ -39,7 +41,7 @@ store:
 
 checks:                      # refuse an upgrade that would cost a shard its majority, or changes `founders`
   enabled: true
-  resources:                 # of the Job that asks the nodes
+  resources:                 # of the Job that asks the nodes, and of those for credentials and users
     requests: {cpu: 50m, memory: 64Mi}
     limits: {cpu: 500m, memory: 128Mi}
   podLabels: {}
@@ -49,7 +51,7 @@ serviceMonitor:              # has the Prometheus Operator scrape nodes and gate
   enabled: false
   interval: 15s
   labels: {}                 # those by which your Prometheus selects it
-  tokenSecret: ""            # a Secret whose key `token` has the grant `metrics`, if authentication is on
+  tokenSecret: ""            # a Secret whose key `token` has the grant `metrics`; default: a generated token
 
 prometheusRule:              # the alerts of files/alerts.yaml, for the series of that ServiceMonitor
   enabled: false
@@ -61,7 +63,7 @@ backup:                      # a CronJob that runs `kvctl backup create --keep` 
   timeZone: Etc/UTC
   hoursMax: 12               # a job that takes longer fails
   keep: 7
-  environment: []            # such as KVCTL_TOKEN from a Secret, if authentication is on
+  environment: []            # a KVCTL_TOKEN here replaces the generated one
   storage:
     size: 20Gi
     className: ""            # choose storage that does not fail together with the nodes' disks
@@ -76,7 +78,7 @@ archive:                     # a pod that runs `kvctl backup follow`, so that an
   enabled: false
   fullEvery: 24h             # time between full backups
   keep: 7                    # full backups, each with the changes after it
-  environment: []            # such as KVCTL_TOKEN from a Secret, if authentication is on
+  environment: []            # a KVCTL_TOKEN here replaces the generated one
   storage:
     size: 50Gi               # one full backup more than `keep`, and everything written since the oldest
     className: ""            # choose storage that does not fail together with the nodes' disks
@@ -98,7 +100,7 @@ mirror:                      # a pod that runs `kvctl mirror`, which makes this 
   source: []                 # several nodes of the cluster to copy, each as [https://]HOST:PORT
   sourceCaSecret: ""         # a Secret with that cluster's ca.crt
   recopy: false              # see --recopy
-  environment: []            # such as KVCTL_TOKEN for the source and KVCTL_TO_TOKEN for this store, from a Secret
+  environment: []            # such as KVCTL_TOKEN for the source, from a Secret
   resources:
     requests: {cpu: 100m, memory: 256Mi}
   podLabels: {}

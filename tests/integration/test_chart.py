@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -57,7 +58,10 @@ def test_helm_finds_no_fault() -> None:
 def test_its_files_are_what_the_programs_read() -> None:
     assert yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"] == __version__
     made = rendered(
-        gateway__enabled=True, gateway__config=GATEWAY, store__tls={"secret": "t", "allowPlain": True}
+        gateway__enabled=True,
+        gateway__config=GATEWAY,
+        store__insecure=True,
+        store__tls={"secret": "t", "allowPlain": True},
     )
     text = made["ConfigMap", "kvstore-nodes"]["data"]["cluster.yaml"]
     container = made["StatefulSet", "kvstore"]["spec"]["template"]["spec"]["containers"][0]
@@ -104,7 +108,9 @@ def test_an_upgrade_keeps_the_shards_of_its_release(
     chart = shutil.copytree(
         CHART,
         tmp_path / "chart",
-        ignore=shutil.ignore_patterns("store.yaml", "*network*", "checks.yaml", "test.yaml"),
+        ignore=shutil.ignore_patterns(
+            "store.yaml", "*network*", "checks.yaml", "test.yaml", "credentials.yaml"
+        ),
     )
     (tmp_path / "kubeconfig").touch(0o600)
     with HTTPServer(("127.0.0.1", 0), Kubernetes) as server, ExitStack() as stack:
@@ -258,6 +264,9 @@ def test_settings_of_the_gateway_that_the_chart_overrides_are_named() -> None:
         ("restore.at=10m ago", "restore"),
         ("store.stopped={3}", "store.stopped: expected numbers of pods, below 3"),
         ("store.cores=17", "cores"),
+        ("store.tls.secret=t,store.tls.allowPlain=true", "allowPlain: needs store.insecure=true"),
+        ("store.tls.secret=t,store.tls.hosts={a}", "only for generated certificates"),
+        ("store.tls.hosts={a b}", "hosts"),
         ("store.replica=3", "replica"),
         ("store.antiAffinity=no", "antiAffinity"),
     ],
@@ -305,15 +314,25 @@ def test_a_founder_without_data_joins_if_any_node_answers(
     assert message.split()[0] == flag
 
 
-@pytest.fixture(params=["", "certs"], ids=["plain", "tls"])
+@pytest.fixture(params=["insecure", "own certificates", "generated"])
 def pods(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Pods]:
     if missing := can_make_networks("hosts"):
         pytest.skip(missing)
     settings = {"timeouts": {"drain_s": 0}, "storage": {"wal_segment_bytes": 1 << 20}}
-    secrets = {"store__tls__secret": request.param, "gateway__tls__secret": request.param}
-    made = rendered(store__settings=settings, gateway__enabled=True, gateway__config=GATEWAY, **secrets)
+    values = {
+        "insecure": {"store__insecure": True},
+        "own certificates": {"store__tls__secret": "certs", "gateway__tls__secret": "certs"},
+        "generated": {},
+    }[request.param]
+    made = rendered(store__settings=settings, gateway__enabled=True, gateway__config=GATEWAY, **values)
     running = Pods(tmp_path, made, "chaos.targets.bridge")
-    if request.param:
+    if request.param != "insecure":
+        (place := tmp_path / "credentials").mkdir()
+        generated = runpy.run_path(str(CHART / "files" / "make_credentials.py"))["generated"]
+        for key, text in generated("kvstore").items():
+            (place / key).write_text(text)
+        running.secrets["kvstore-credentials"] = place
+    if request.param == "own certificates":
         certificates = Certificates(tmp_path / "certs", "kvstore")
         hosts = (f"*.kvstore-nodes.{NAMESPACE}.svc", f"kvstore.{NAMESPACE}.svc")
         for name in ("kvstore-0", "kvstore-1", "kvstore-2", "kvstore-3", "kvstore-1-b", "tls"):
@@ -324,10 +343,13 @@ def pods(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Pods]:
 
 
 def kvctl(pods: Pods, *arguments: str) -> str:
-    place = (
-        [f"https://{CLIENTS}", "--ca", str(pods.secrets["certs"] / "ca.crt")] if pods.secrets else [CLIENTS]
-    )
-    done = pods.ask("kvctl", "--endpoints", *place, *arguments)
+    variables = [f"KVCTL_ENDPOINTS={'https://' * bool(pods.secrets)}{CLIENTS}"]
+    if place := pods.secrets.get("kvstore-credentials"):
+        variables += [
+            f"KVCTL_CA={pods.secrets.get('certs', place)}/ca.crt",
+            f"KVCTL_TOKEN_FILE={place}/admin",
+        ]
+    done = pods.ask("env", *variables, "kvctl", *arguments)
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
 
@@ -344,6 +366,13 @@ def test_pods_found_a_cluster_grow_it_and_replace_a_lost_volume(pods: Pods) -> N
     assert pods.all_pass("livenessProbe")
     pods.update_dns()
     kvctl(pods, "put", "greeting", "hello")
+    if pods.secrets:
+        stranger = pods.ask("curl", "-sk", "-w", " %{http_code}", f"https://{CLIENTS}/v1/kv/greeting")
+        assert stranger.stdout.endswith(" 401")
+        [job] = (name for kind, name in pods.documents if kind == "Job" and "-users-" in name)
+        users = pods.start("Job", job, "users")
+        assert users.process.wait(WAIT_S) == 0, users.log()
+        del pods.running["users"]
 
     pods.start("StatefulSet", "kvstore", "kvstore-3")
     pods.update_dns()
@@ -359,7 +388,7 @@ def test_pods_found_a_cluster_grow_it_and_replace_a_lost_volume(pods: Pods) -> N
         gateway = pods.start("Deployment", "kvstore-gateway", "kvstore-gateway-1")
         pods.wait()
         secret = kvctl(pods, "gateway", "token", "create")
-        url = f"{'https' if pods.secrets else 'http'}://{gateway.address}:8080/Chart.yaml"
+        url = f"{'https' if 'certs' in pods.secrets else 'http'}://{gateway.address}:8080/Chart.yaml"
         known = pods.ask("curl", "-skf", "-H", f"Authorization: Bearer {secret}", url)
         assert known.stdout == (CHART / "Chart.yaml").read_text()
         assert pods.ask("curl", "-skf", url).returncode == 22
@@ -381,6 +410,60 @@ def test_pods_found_a_cluster_grow_it_and_replace_a_lost_volume(pods: Pods) -> N
     assert nodes["kvstore-2"]["host"] == f"machine-{pods.running['kvstore-2'].address}"
     assert [each for each in nodes if each.startswith("kvstore-1-")]
     assert kvctl(pods, "get", "greeting") == "hello"
+
+
+def variables_of(pod: dict) -> dict[str, dict]:
+    return {each["name"]: each for each in pod["containers"][0].get("env", ())}
+
+
+def keys_given(made: dict) -> dict[str, set[str]]:
+    """The keys of the generated Secret that each pod gets, by the beginning of its owner's name."""
+    found = {}
+    for (_, name), document in made.items():
+        spec = document.get("spec", {})
+        pod = spec.get("jobTemplate", {"spec": spec})["spec"].get("template", {"spec": spec})["spec"]
+        if "containers" in pod:
+            sources = [each.get("valueFrom", {}).get("secretKeyRef") for each in variables_of(pod).values()]
+            items = [
+                item
+                for each in pod.get("volumes", ())
+                if "secret" in each
+                for item in each["secret"]["items"]
+            ]
+            found[re.sub(r"-\w{8}$", "", name)] = {each["key"] for each in sources + items if each} - {
+                "ca.crt"
+            }
+    return found
+
+
+def test_each_pod_gets_only_the_credentials_that_it_needs_and_rendering_makes_none() -> None:
+    values = {f"{part}__enabled": True for part in ("backup", "archive", "gateway", "serviceMonitor")}
+    made = rendered(**values, gateway__config=GATEWAY)
+    assert made == rendered(**values, gateway__config=GATEWAY)
+    assert "Secret" not in {kind for kind, _ in made}
+    assert keys_given(made) == {
+        "kvstore": {"admin", "ca.key"},
+        "kvstore-credentials": set(),
+        "kvstore-users": {"admin", "backup", "gateway", "metrics"},
+        "kvstore-gateway": {"gateway"},
+        **{f"kvstore-{name}": {"backup"} for name in ("backup", "archive", "mount")},
+        **{f"kvstore-{name}": {"admin"} for name in ("test", "upgrade-check", "rollback-check")},
+    }
+    [scrape] = made["ServiceMonitor", "kvstore"]["spec"]["endpoints"]
+    assert (scrape["scheme"], scrape["authorization"]["credentials"]["key"]) == ("https", "metrics")
+    assert "kvstore-credentials" not in str(rendered(**values, gateway__config=GATEWAY, store__insecure=True))
+
+
+@pytest.mark.parametrize(
+    ("store", "token"),
+    [({}, "'admin'"), ({"environment": [{"name": "KVCTL_TOKEN", "value": "of the store"}]}, "of the store"),
+     ({"tls": {"secret": "t"}}, "of the archive")],
+)  # fmt: skip
+def test_a_restore_uses_the_token_with_which_the_store_is_founded(store: dict, token: str) -> None:
+    archive = {"enabled": True, "environment": [{"name": "KVCTL_TOKEN", "value": "of the archive"}]}
+    pod = pod_of("Deployment", "kvstore-archive", store=store, archive=archive, restore__from="archive")
+    [found] = (each for each in pod["containers"][0]["env"] if each["name"] == "KVCTL_TOKEN")
+    assert token in str(found)
 
 
 def test_scaling_stopping_and_restoring_restart_no_pod() -> None:
@@ -466,7 +549,7 @@ def test_founders_without_data_wait_until_all_other_pods_are_empty(
             pods.update_dns()
             time.sleep(0.2)
 
-    with closing(Pods(tmp_path, rendered(store=store), "chaos.targets.bridge")) as pods:
+    with closing(Pods(tmp_path, rendered(store=store, store__insecure=True), "chaos.targets.bridge")) as pods:
         for name in names:
             pods.start("StatefulSet", "kvstore", name)
         until(lambda: pods.all_pass("readinessProbe"))
@@ -486,7 +569,7 @@ def test_founders_without_data_wait_until_all_other_pods_are_empty(
 
 
 def test_the_backup_job_makes_backups(tmp_path: Path) -> None:
-    made = rendered(backup={"enabled": True, "keep": 1})
+    made = rendered(backup={"enabled": True, "keep": 1}, store__insecure=True)
     assert made["PersistentVolumeClaim", "kvstore-backup"]["metadata"]["annotations"]
     pod = made["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     [container] = pod["containers"]
@@ -500,7 +583,7 @@ def test_the_backup_job_makes_backups(tmp_path: Path) -> None:
 
 
 def test_one_pod_follows_the_store_onto_its_own_claim() -> None:
-    made = rendered(archive={"enabled": True, "fullEvery": "6h"})
+    made = rendered(archive={"enabled": True, "fullEvery": "6h"}, store__insecure=True)
     assert made["PersistentVolumeClaim", "kvstore-archive"]["metadata"]["annotations"]
     deployment = made["Deployment", "kvstore-archive"]["spec"]
     assert (deployment["replicas"], deployment["strategy"]) == (1, {"type": "Recreate"})
@@ -519,7 +602,7 @@ def test_the_backup_job_gets_the_authority_and_no_private_key() -> None:
     made = rendered(backup={"enabled": True, "storage": {"existingClaim": "nfs"}}, store__tls={"secret": "t"})
     assert ("PersistentVolumeClaim", "kvstore-backup") not in made
     pod = made["CronJob", "kvstore-backup"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-    assert pod["containers"][0]["env"][0]["value"] == ",".join(f"https://{each}" for each in PODS)
+    assert variables_of(pod)["KVCTL_ENDPOINTS"]["value"] == ",".join(f"https://{each}" for each in PODS)
     claim, authority, _ = pod["volumes"]
     assert claim["persistentVolumeClaim"] == {"claimName": "nfs"}
     assert authority["secret"]["items"] == [{"key": "ca.crt", "path": "ca.crt"}]
@@ -532,7 +615,7 @@ def test_every_pod_takes_labels_and_annotations() -> None:
     specs = [each["spec"].get("jobTemplate", each)["spec"] for each in made.values() if "spec" in each]
     pods = [each["template"]["metadata"] for each in specs if "template" in each]
     pods.append(made["Pod", "kvstore-test"]["metadata"])
-    assert [(each["labels"]["team"], each["annotations"]["note"]) for each in pods] == [("a", "b")] * 9
+    assert [(each["labels"]["team"], each["annotations"]["note"]) for each in pods] == [("a", "b")] * 11
     assert "team" not in str([each.get("selector") for each in specs])
 
 

@@ -84,10 +84,15 @@ class Pod:
             "PYTHONPATH": str(self._pods.images.get(self.container["image"], PROJECT)),
             "HOSTNAME": self.name,
         }
-        for each in self.container["env"]:
-            source = each.get("valueFrom")
-            value = fields[source["fieldRef"]["fieldPath"]] if source else expanded(each.get("value", ""))
-            variables[each["name"]] = value
+        for each in self.container.get("env", ()):
+            source = each.get("valueFrom", {})
+            if secret := source.get("secretKeyRef"):
+                content = self._pods.secret(secret["name"])
+                if secret["key"] in content or not secret.get("optional"):
+                    variables[each["name"]] = content[secret["key"]]
+            else:
+                value = fields[source["fieldRef"]["fieldPath"]] if source else expanded(each.get("value", ""))
+                variables[each["name"]] = value
         with (self.directory / "log").open("ab") as log:
             return subprocess.Popen(
                 [*self._pods.at(self.address), *map(expanded, command)],
@@ -134,8 +139,16 @@ class Pods:
             return self.documents["ConfigMap", volume["configMap"]["name"]]["data"]
         if not (secret := volume.get("secret")):
             return {}
-        content = {file.name: file.read_text() for file in self.secrets[secret["secretName"]].iterdir()}
+        content = self.secret(secret["secretName"])
         return {each["path"]: content[each["key"]] for each in secret.get("items", ())} or content
+
+    def secret(self, name: str) -> dict[str, str]:
+        """Empty if there is none."""
+        return (
+            {file.name: file.read_text() for file in self.secrets[name].iterdir()}
+            if name in self.secrets
+            else {}
+        )
 
     def at(self, address: str) -> list[str]:
         """The command prefix that runs a command in the pod with this address."""

@@ -22,19 +22,29 @@ spec:
 {{- end }}
 {{- end }}
 
-{{- /* Their container and volumes. Also takes the command. */}}
+{{- /* Their container and volumes. Also takes whether it restores, and the command. */}}
 {{- define "kvstore.backupContainer" -}}
 {{- $root := first . }}
 {{- $name := index . 1 }}
 {{- $command := last . }}
 {{- $tls := include "kvstore.requiresTls" $root }}
 {{- $endpoints := include "kvstore.endpoints" (list $root $root.Values.store.replicas) }}
+{{- $restores := index . 3 }}
 {{- with index . 2 -}}
+{{- $token := include "kvstore.token" (list $root "KVCTL_TOKEN" "backup") }}
+{{- $variables := .environment | default list }}
+{{- /* A new cluster knows only the token that it was founded with. An optional one may not exist. */}}
+{{- with and $restores (include "kvstore.adminToken" (list $root "KVCTL_TOKEN")) }}
+{{- $token = . }}
+{{- if not (or $root.Values.store.insecure (dig "valueFrom" "secretKeyRef" "optional" false (fromJson .))) }}
+{{- range $variables }}{{ if eq .name "KVCTL_TOKEN" }}{{ $variables = without $variables . }}{{ end }}{{ end }}
+{{- end }}
+{{- end -}}
 containers:
   - name: backup
     {{- include "kvstore.container" $root | nindent 4 }}
     command: {{ toJson $command }}
-    env: {{- include "kvstore.kvctlVariables" (list $endpoints (and $tls "/etc/kvstore-ca/ca.crt") .environment) | nindent 6 }}
+    env: {{- include "kvstore.kvctlVariables" (list $endpoints (and $tls "/etc/kvstore-ca/ca.crt") $token $variables) | nindent 6 }}
     resources: {{- toYaml .resources | nindent 6 }}
     volumeMounts:
       - {name: backups, mountPath: /backups}
@@ -46,7 +56,7 @@ volumes:
   - name: backups
     persistentVolumeClaim: {claimName: {{ .storage.existingClaim | default $name | quote }}}
   {{- if $tls }}
-  - {{ include "kvstore.caVolume" (list "store-ca" $root.Values.store.tls.secret) }}
+  - {{ include "kvstore.caVolume" (list "store-ca" (include "kvstore.tlsSecret" $root)) }}
   {{- end }}
   - {name: scratch, emptyDir: {}}
 {{- end }}

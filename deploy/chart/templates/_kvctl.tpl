@@ -1,6 +1,6 @@
 {{- /* Not empty if clients must use TLS. While allowPlain is set, some nodes may not have it yet. */}}
 {{- define "kvstore.requiresTls" -}}
-{{ if and .Values.store.tls.secret (not .Values.store.tls.allowPlain) }}true{{ end }}
+{{ if and (include "kvstore.tlsSecret" .) (not .Values.store.tls.allowPlain) }}true{{ end }}
 {{- end }}
 
 {{- /*
@@ -18,14 +18,18 @@ the Service for clients, which leads nowhere while no pod is ready, as during a 
 {{- end }}
 {{- end }}
 
-{{- /* Takes the endpoints, the CA's file if any, and the user's variables, which replace those of the same name. */}}
+{{- /*
+Takes the endpoints, the CA's file and a token's variable, each if any, and the user's variables, which replace those of
+the same name.
+*/}}
 {{- define "kvstore.kvctlVariables" -}}
-{{- $own := dict "KVCTL_ENDPOINTS" (first .) "KVCTL_CA" (index . 1) }}
+{{- $own := dict }}
+{{- with first . }}{{ $_ := set $own "KVCTL_ENDPOINTS" (dict "name" "KVCTL_ENDPOINTS" "value" .) }}{{ end }}
+{{- with index . 1 }}{{ $_ := set $own "KVCTL_CA" (dict "name" "KVCTL_CA" "value" .) }}{{ end }}
+{{- with index . 2 }}{{ $_ := set $own (fromJson .).name (fromJson .) }}{{ end }}
 {{- $variables := last . | default list }}
 {{- range $variables }}{{ $_ := unset $own .name }}{{ end }}
-{{- range $name, $value := $own }}
-{{- if $value }}{{ $variables = prepend $variables (dict "name" $name "value" $value) }}{{ end }}
-{{- end }}
+{{- range $own }}{{ $variables = prepend $variables . }}{{ end }}
 {{- toYaml $variables }}
 {{- end }}
 

@@ -36,9 +36,20 @@ template:
           {{- with include "kvstore.zoneLabel" $ }}
           - {name: ZONE_LABEL, value: {{ quote . }}}
           {{- end }}
+          {{- if .insecure }}
+          - {name: KVSTORE_INSECURE, value: "true"}
+          {{- end }}
+          {{- if include "kvstore.signs" $ }}
+          {{- $hosts := list (include "kvstore.name" $) (printf "%s.%s" (include "kvstore.name" $) $.Release.Namespace) "localhost" "127.0.0.1" }}
+          {{- range list (include "kvstore.clients" $) (print "$(POD)." (include "kvstore.nodes" $)) }}
+          {{- $hosts = concat $hosts (list . (print . ".cluster.local")) }}
+          {{- end }}
+          - {name: CERTIFICATE_HOSTS, value: {{ concat $hosts (.tls.hosts | default list) | join " " | quote }}}
+          {{- end }}
           {{- $endpoints := include "kvstore.endpoints" (list $ .founders "$(POD)") }}
           {{- $ca := and (include "kvstore.requiresTls" $) "/etc/kvstore-tls/ca.crt" }}
-          {{- include "kvstore.kvctlVariables" (list $endpoints $ca .environment) | nindent 10 }}
+          {{- $token := include "kvstore.token" (list $ "KVCTL_TOKEN" "admin") }}
+          {{- include "kvstore.kvctlVariables" (list $endpoints $ca $token .environment) | nindent 10 }}
         {{- $wait := sub (fromYaml $pod).terminationGracePeriodSeconds 60 }}
         {{- if gt $wait 0 }}
         lifecycle:
@@ -77,8 +88,11 @@ template:
           - {name: data, mountPath: /data}
           - {name: config, mountPath: /etc/kvstore}
           - {name: scratch, mountPath: /var/tmp}
-          {{- if .tls.secret }}
+          {{- if include "kvstore.tlsSecret" $ }}
           - {name: tls, mountPath: /etc/kvstore-tls}
+          {{- end }}
+          {{- if include "kvstore.signs" $ }}
+          - {name: signer, mountPath: /etc/kvstore-signer}
           {{- end }}
     volumes:
       - {name: scratch, emptyDir: {}}
@@ -87,6 +101,13 @@ template:
       {{- if .tls.secret }}
       - name: tls
         secret: {secretName: {{ .tls.secret }}, defaultMode: 0440}
+      {{- else if include "kvstore.signs" $ }}
+      - {name: tls, emptyDir: {medium: Memory}}
+      - name: signer
+        secret:
+          secretName: {{ include "kvstore.credentials" $ }}
+          defaultMode: 0440
+          items: [{key: ca.crt, path: ca.crt}, {key: ca.key, path: ca.key}]
       {{- end }}
     {{- end }}
 {{- end }}

@@ -24,11 +24,12 @@ spec:
     spec:
       {{- include "kvstore.pod" (list $ dict .pod) | nindent 6 }}
       {{- $command := list "kvctl" "backup" "follow" "/backups" "--keep" (int .keep | toString) "--full-every" .fullEvery }}
-      {{- if eq (toString ($.Values.restore).from) "archive" }}
+      {{- $restores := eq (toString ($.Values.restore).from) "archive" }}
+      {{- if $restores }}
       {{- /* In this pod, because the claim may be mounted on only one machine. */}}
       {{- $command = list "sh" "-c" (printf "%s & exec %s" (include "kvstore.restore" $) (join " " $command)) }}
       {{- end }}
       {{- $_ := set . "environment" (append (.environment | default list) (dict "name" "KVCTL_AWAIT_RESTORE" "value" "1")) }}
-      {{- include "kvstore.backupContainer" (list $ $name . $command) | nindent 6 }}
+      {{- include "kvstore.backupContainer" (list $ $name . $restores $command) | nindent 6 }}
 {{- end }}
 {{- end }}

@@ -26,7 +26,7 @@ spec:
         spec:
           {{- include "kvstore.pod" (list $ (dict "restartPolicy" "Never") .pod) | nindent 10 }}
           {{- $command := list "kvctl" "backup" "create" "/backups" "--keep" (int .keep | toString) "-o" "jsonl" }}
-          {{- include "kvstore.backupContainer" (list $ $name . $command) | nindent 10 }}
+          {{- include "kvstore.backupContainer" (list $ $name . false $command) | nindent 10 }}
 {{- $restores := eq (toString ($.Values.restore).from) "backup" }}
 {{- if or $restores (not .storage.existingClaim) }}
 {{- /* Some storage binds a claim only when a pod mounts it, and `helm --wait` waits for that. */}}
@@ -34,7 +34,7 @@ spec:
 {{- if $restores }}{{ $command = list "sh" "-c" (printf "trap 'exit 1' TERM; %s & wait" (include "kvstore.restore" $)) }}{{ end }}
 {{- $metadata := include "kvstore.podMetadata" (list $ "backup" .) }}
 {{- $pod := include "kvstore.pod" (list $ (dict "restartPolicy" "Never") .pod) }}
-{{- $container := include "kvstore.backupContainer" (list $ $name . $command) }}
+{{- $container := include "kvstore.backupContainer" (list $ $name . $restores $command) }}
 ---
 apiVersion: batch/v1
 kind: Job

@@ -9,6 +9,10 @@
 {{- if ne $founders (int $store.founders) }}
 {{- fail (printf "store.founders: expected %d, as at the install, found %d. Set it back, and change the number of pods with store.replicas" $founders (int $store.founders)) }}
 {{- end }}
+{{- $tls := (index .data "cluster.yaml" | fromYaml).tls }}
+{{- if and $tls (not $tls.allow_plain) (not (include "kvstore.tlsSecret" $)) }}
+{{- fail "store.insecure: the nodes speak only TLS, so they would refuse a pod without it. Leave this value out, or keep store.tls.secret" }}
+{{- end }}
 {{- end }}
 
 {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
@@ -40,6 +44,6 @@ spec:
     spec:
       {{- /* The script is given as text, because a hook runs before the ConfigMap is updated. */}}
       {{- $command := list "python" "-c" ($.Files.Get "files/check.py") $name (include "kvstore.nodes" $) $occasion }}
-      {{- include "kvstore.checkPod" (list $ (concat $command $numbers)) | nindent 6 }}
+      {{- include "kvstore.checkPod" (list $ list (concat $command $numbers)) | nindent 6 }}
 {{- end }}
 {{- end }}

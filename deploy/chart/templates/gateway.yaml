@@ -49,7 +49,8 @@ spec:
             - {name: KVGATEWAY_TLS_CERTIFICATE, value: /etc/kvgateway-tls/tls.crt}
             - {name: KVGATEWAY_TLS_KEY, value: /etc/kvgateway-tls/tls.key}
             {{- end }}
-            {{- with .environment }}
+            {{- $token := and $storeTls (not .config.store_token) (include "kvstore.token" (list $ "KVGATEWAY_STORE_TOKEN" "gateway")) }}
+            {{- with include "kvstore.kvctlVariables" (list "" "" $token .environment) | fromYamlArray }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
           ports:
@@ -79,7 +80,7 @@ spec:
         - name: config
           configMap: {name: {{ $name }}}
         {{- if $storeTls }}
-        - {{ include "kvstore.caVolume" (list "store-ca" $.Values.store.tls.secret) }}
+        - {{ include "kvstore.caVolume" (list "store-ca" (include "kvstore.tlsSecret" $)) }}
         {{- end }}
         {{- if .tls.secret }}
         - name: tls

@@ -43,7 +43,8 @@ spec:
             - --recopy
             {{- end }}
           env:
-            {{- include "kvstore.kvctlVariables" (list (join "," .source) (and .sourceCaSecret "/etc/source-ca/ca.crt") .environment) | nindent 12 }}
+            {{- $token := include "kvstore.adminToken" (list $ "KVCTL_TO_TOKEN") }}
+            {{- include "kvstore.kvctlVariables" (list (join "," .source) (and .sourceCaSecret "/etc/source-ca/ca.crt") $token .environment) | nindent 12 }}
           resources: {{- toYaml (.resources | default dict) | nindent 12 }}
           volumeMounts:
             {{- if $tls }}
@@ -54,7 +55,7 @@ spec:
             {{- end }}
       volumes:
         {{- if $tls }}
-        - {{ include "kvstore.caVolume" (list "store-ca" $.Values.store.tls.secret) }}
+        - {{ include "kvstore.caVolume" (list "store-ca" (include "kvstore.tlsSecret" $)) }}
         {{- end }}
         {{- with .sourceCaSecret }}
         - {{ include "kvstore.caVolume" (list "source-ca" .) }}

@@ -23,14 +23,16 @@ spec:
         - {action: replace, targetLabel: job, replacement: {{ $name }}}
         # A pod keeps its name, but not its address.
         - {action: replace, targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
-      {{- with .tokenSecret }}
-      authorization: {credentials: {name: {{ quote . }}, key: token}}
+      {{- if .tokenSecret }}
+      authorization: {credentials: {name: {{ quote .tokenSecret }}, key: token}}
+      {{- else if not $.Values.store.insecure }}
+      authorization: {credentials: {name: {{ include "kvstore.credentials" $ }}, key: metrics}}
       {{- end }}
       {{- if include "kvstore.requiresTls" $ }}
       scheme: https
       tlsConfig:
         serverName: {{ include "kvstore.clients" $ }}
-        ca: {secret: {name: {{ quote $.Values.store.tls.secret }}, key: ca.crt}}
+        ca: {secret: {name: {{ include "kvstore.tlsSecret" $ | quote }}, key: ca.crt}}
       {{- end }}
 {{- if $.Values.gateway.enabled }}
 ---

@@ -6,6 +6,9 @@
 {{- if gt (int .replication) (int .founders) }}
 {{- fail (printf "store.replication: expected at most the %d founders, found %d" (int .founders) (int .replication)) }}
 {{- end }}
+{{- if and .tls.hosts (not (include "kvstore.signs" $)) }}
+{{- fail "store.tls.hosts: only for generated certificates, so not with store.tls.secret or store.insecure" }}
+{{- end }}
 {{- range .stopped }}
 {{- if ge (int .) (int $.Values.store.replicas) }}
 {{- fail (printf "store.stopped: expected numbers of pods, below %d, found %d" (int $.Values.store.replicas) (int .)) }}
@@ -52,7 +55,7 @@ data:
         host: {{ $pod }}
         id: {{ $pod }}
     {{- end }}
-    {{- if .tls.secret }}
+    {{- if include "kvstore.tlsSecret" $ }}
     tls:
       {{- range list "client" "peer" }}
       {{ . }}:

@@ -12,5 +12,5 @@ kind: Pod
 {{- $metadata := include "kvstore.podMetadata" (list . "check" (.Values.checks | default dict)) | fromYaml }}
 {{- $hook := dict "helm.sh/hook" "test" "helm.sh/hook-delete-policy" "before-hook-creation" }}
 metadata: {{- merge (dict "name" (printf "%s-test" (include "kvstore.name" .)) "annotations" $hook) $metadata | toYaml | nindent 2 }}
-spec: {{- include "kvstore.checkPod" (list . (list "sh" "-exc" (join "\n" $steps))) | nindent 2 }}
+spec: {{- include "kvstore.checkPod" (list . list (list "sh" "-exc" (join "\n" $steps))) | nindent 2 }}
 {{- end }}

@@ -109,8 +109,9 @@ class Drill:
         assert self.nodes()[pod] != lost
 
     @contextmanager
-    def writer(self, *, is_secure=False):
-        """A pod writes through the Service during the block. Afterwards no acknowledged write is missing."""
+    def writer(self, *, is_secure=False, tls_secret="tls"):
+        """A pod writes through the Service during the block, which gets its name. Afterwards no acknowledged
+        write is missing."""
         name = f"writer-{secrets.token_hex(3)}"
         address = f"{'https://' * is_secure}kvstore.{self.namespace}.svc:7401"
         variables = [{"name": "KVCTL_ENDPOINTS", "value": address}]
@@ -124,7 +125,7 @@ class Drill:
         if is_secure:
             variables += [TOKEN, {"name": "KVCTL_CA", "value": "/tls/ca.crt"}]
             container["volumeMounts"] = [{"name": "tls", "mountPath": "/tls"}]
-            spec["volumes"] = [{"name": "tls", "secret": {"secretName": "tls"}}]
+            spec["volumes"] = [{"name": "tls", "secret": {"secretName": tls_secret}}]
         metadata = {"name": name, "labels": {"drill": "writer"}}
         self.kubectl(
             "create",
@@ -134,7 +135,7 @@ class Drill:
         )
         eventually(lambda: self.kubectl("logs", name))
         try:
-            yield
+            yield name
             before = self.acknowledged()
             eventually(lambda: self.acknowledged() > before)
         finally:

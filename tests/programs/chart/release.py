@@ -14,8 +14,10 @@ SMALL = "store.shards=4,store.settings.timeouts.drain_s=0,store.settings.storage
 
 class Release:
     def __init__(self, kubernetes, values="", name="kvstore", chart=CHART):
+        """It is open, because `Load` has no credentials."""
+        values += ",store.insecure=true" * (chart == CHART)
         self.kubernetes, self.name = kubernetes, name
-        self.helm("install", name, chart, f"--set={SMALL},{values}")
+        self.helm("install", name, chart, f"--set={SMALL},{values.lstrip(',')}")
         self.wait()
 
     def helm(self, *arguments):

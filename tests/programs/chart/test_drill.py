@@ -8,33 +8,19 @@ DRILL_NAMESPACE it works in that existing namespace and leaves it, so `-k` can r
 """
 
 import json
-import os
 import re
-import secrets
 import subprocess
 from datetime import datetime
 
 import pytest
 
-from tests.programs.chart.drill import TOKEN, WAIT_S, Drill, Failed, eventually, run
+from tests.programs.chart.drill import TOKEN, WAIT_S, Failed, eventually, run
+from tests.support.pods import CHART
 from tests.support.releases import LAST_RELEASE, check_out
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(4 * WAIT_S)]
 
 ARCHIVE = "deploy/kvstore-archive"
-
-
-@pytest.fixture(scope="module")
-def drill():
-    if not (kubeconfig := os.environ.get("DRILL_KUBECONFIG")):
-        pytest.skip("needs DRILL_KUBECONFIG")
-    if kept := os.environ.get("DRILL_NAMESPACE"):
-        yield Drill(kubeconfig, kept)
-        return
-    made = Drill(kubeconfig, f"drill-{secrets.token_hex(3)}")
-    made.kubectl("create", "namespace", made.namespace)
-    yield made
-    made.kubectl("delete", "namespace", made.namespace, "--wait=false")
 
 
 def test_the_released_chart_installs(drill, tmp_path):
@@ -49,11 +35,26 @@ def test_the_released_chart_installs(drill, tmp_path):
     assert len(drill.nodes()) == 3
 
 
+def test_its_upgrade_is_refused_until_the_values_choose(drill):
+    with pytest.raises(Failed, match="set store.insecure=true"):
+        drill.upgrade(image__tag="drill")
+    # Tools that only render the chart run this hook too.
+    job = drill.helm(
+        "template", "kvstore", CHART, "--set=image.tag=drill", "-s", "templates/credentials.yaml"
+    )
+    drill.kubectl("create", "-f", "-", given=job)
+    drill.kubectl("wait", "job/kvstore-credentials", "--for=condition=Failed", f"--timeout={WAIT_S}s")
+    assert "has no authentication" in drill.kubectl("logs", "job/kvstore-credentials")
+    drill.kubectl("delete", "-f", "-", given=job)
+    assert "kvstore-credentials" not in drill.kubectl("get", "secrets")
+
+
 def test_an_upgrade_that_adds_backups_ends(drill):
-    with drill.writer():
-        drill.upgrade(image__tag="drill", backup__enabled=True, archive__enabled=True)
+    with drill.writer() as writer:
+        drill.upgrade(image__tag="drill", store__insecure=True, backup__enabled=True, archive__enabled=True)
         drill.kvctl("cluster", "upgrade")
         drill.helm("test", "kvstore")
+    assert "failed:" not in drill.kubectl("logs", writer)
 
 
 def test_it_grows_to_five_pods_and_shrinks_to_three(drill):
@@ -102,6 +103,8 @@ def test_removed_values_leave_a_joined_pod_so_that_authentication_can_be_enabled
         values[part]["environment"] = [TOKEN]
     with drill.writer(is_secure=True):
         drill.deploy(values)
+        with pytest.raises(Failed, match="has no authentication|kvstore-credentials"):
+            drill.deploy(values, "--set=store.insecure=false")
         drill.kvctl("auth", "enable")
     assert "limits.txn_ops_max: 500 is no longer used" in drill.kubectl("logs", "kvstore-1")
     with pytest.raises(Failed, match="TLS|https"):
@@ -118,6 +121,12 @@ def test_removed_values_leave_a_joined_pod_so_that_authentication_can_be_enabled
     assert "the same on all nodes" in drill.kubectl(
         "exec", "kvstore-0", "--", "sh", "-c", "kvctl doctor | grep settings"
     )
+
+
+def test_the_secured_release_needs_no_opt_out(drill):
+    with drill.writer(is_secure=True):
+        drill.upgrade(store__insecure=False)
+    assert "kvstore-credentials" not in drill.kubectl("get", "secrets")
 
 
 def test_a_secured_pod_is_replaced(drill):

@@ -1,0 +1,60 @@
+"""Makes the generated tokens of backups, gateways and Prometheus valid: add_users.py KEY...
+
+The variable TOKEN_KEY has each token. Without it the cluster has no generated credentials, and needs no user.
+
+It imports nothing of kvstore, because the chart may be used with another release's image.
+"""
+
+import json
+import os
+import signal
+import ssl
+import sys
+import time
+from hashlib import sha256
+from http.client import HTTPException, HTTPSConnection
+from itertools import cycle
+
+GRANTS = {"backup": ["backup"], "gateway": ["gateway", "limit"], "metrics": ["metrics"]}
+ANSWER_S = 10
+AGAIN_S = 1
+
+
+def add(token: str, grants: list[str]) -> None:
+    token_id = token.removeprefix("kv_").rpartition("_")[0]
+    user = token_id.rpartition(".")[0]
+    put(f"/v1/roles/{user}", {"grants": grants})
+    put(f"/v1/users/{user}", {"roles": [user], "tokens": {token_id: sha256(token.encode()).hexdigest()}})
+    sys.stderr.write(f"the user {user} has the token {token_id}\n")
+
+
+def put(path: str, body: object) -> None:
+    """Waits for the cluster. Exits if that refuses."""
+    context, logged = ssl.create_default_context(cafile=os.environ["KVCTL_CA"]), set()
+    headers = {"Authorization": f"Bearer {os.environ['KVCTL_TOKEN'].strip()}"}
+    for endpoint in cycle(os.environ["KVCTL_ENDPOINTS"].split(",")):
+        connection = HTTPSConnection(endpoint.removeprefix("https://"), timeout=ANSWER_S, context=context)
+        try:
+            connection.request("PUT", path, json.dumps(body), headers)
+            response = connection.getresponse()
+            if response.status < 300:
+                return
+            problem = f"{endpoint}{path}: {response.read().decode()}"
+            if response.status < 500 and response.status != 429:
+                sys.exit(problem)
+        except (OSError, HTTPException) as error:
+            problem = f"{endpoint}: {error}"
+        finally:
+            connection.close()
+        if problem not in logged:
+            sys.stderr.write(f"waiting: {problem}\n")
+            logged.add(problem)
+        time.sleep(AGAIN_S)
+
+
+if __name__ == "__main__":
+    # The first process of a container ignores the signals that it does not handle.
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
+    for key in sys.argv[1:]:
+        if token := os.environ.get(f"TOKEN_{key.upper()}", "").strip():
+            add(token, GRANTS[key])

@@ -1,0 +1,110 @@
+"""Creates the Secret with the CA and the tokens of a new cluster. Exits with 1, and says why, if the cluster
+exists but is open, or lacks its credentials.
+
+    make_credentials.py NAME NODES_SERVICE CERTIFICATES
+
+CERTIFICATES is `generated`, or `own` if store.tls.secret names them.
+
+It imports nothing of kvstore, because the chart may be used with another release's image.
+"""
+
+import json
+import os
+import re
+import secrets
+import ssl
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import Any
+
+ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
+PORT = 7401
+ANSWER_S = 10
+USERS = {"admin": "admin", "backup": "chart-backup", "gateway": "chart-gateway", "metrics": "chart-metrics"}
+"""By the keys of their tokens in the Secret."""
+KEEP_OPEN = (
+    "To keep it open to every pod, set store.insecure=true. To close it, see 'Secure an open release' in the "
+    "manual. Nothing was changed."
+)
+
+
+def prepare(name: str, service: str, certificates: str) -> str:
+    """Returns the problem, if there is one."""
+    secret = f"{name}-credentials"
+    claims = {
+        found[1]: each["metadata"].get("labels", {})
+        for each in ask("GET", "persistentvolumeclaims")["items"]
+        if (found := re.fullmatch(rf"data-({re.escape(name)}-\d+)", each["metadata"]["name"]))
+    }
+    with ThreadPoolExecutor() as pool:
+        if any(pool.map(serves_strangers, (f"{pod}.{service}" for pod in claims))):
+            return f"The cluster has no authentication. {KEEP_OPEN}"
+    if ask("GET", f"secrets/{secret}"):
+        return ""
+    # The StatefulSet labels the claims that it creates. Others were prepared for it.
+    if not any(labels.get("app.kubernetes.io/component") == "store" for labels in claims.values()):
+        metadata = {"name": secret, "labels": {"app.kubernetes.io/name": "kvstore"}}
+        ask("POST", "secrets", {"metadata": metadata, "stringData": generated(name)})
+    elif certificates == "generated":
+        return (
+            f"The volumes data-{name}-* belong to a cluster, but there is no Secret {secret}, and only a new "
+            f"cluster gets credentials. If it had that Secret, put it back. Otherwise it is open. "
+            f"{KEEP_OPEN}"
+        )
+    return ""
+
+
+def generated(cluster: str) -> dict[str, str]:
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as place:
+        subprocess.run(["kvctl", "cert", "ca", "--cluster", cluster, "--dir", place], check=True)
+        authority = {file: Path(place, file).read_text() for file in ("ca.crt", "ca.key")}
+    return authority | {
+        key: f"kv_{user}.{secrets.token_hex(4)}_{secrets.token_hex(20)}" for key, user in USERS.items()
+    }
+
+
+def serves_strangers(host: str) -> bool:
+    """No secret is sent, so any certificate will do."""
+    anybody = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    anybody.check_hostname, anybody.verify_mode = False, ssl.CERT_NONE
+    for connection in (
+        HTTPSConnection(host, PORT, timeout=ANSWER_S, context=anybody),
+        HTTPConnection(host, PORT, timeout=ANSWER_S),
+    ):
+        try:
+            connection.request("GET", "/v1/auth")
+            return connection.getresponse().status == 200
+        except (OSError, HTTPException):
+            continue
+        finally:
+            connection.close()
+    return False
+
+
+def ask(method: str, path: str, body: object = None) -> Any:
+    """Asks the API server about this namespace. Returns None for an object that does not exist."""
+    host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+    context = ssl.create_default_context(cafile=ACCOUNT / "ca.crt")
+    namespace, token = ((ACCOUNT / file).read_text().strip() for file in ("namespace", "token"))
+    connection = HTTPSConnection(host, port, timeout=ANSWER_S, context=context)
+    headers = {"Authorization": f"Bearer {token}", "Content-Type": "application/json"}
+    connection.request(
+        method, f"/api/v1/namespaces/{namespace}/{path}", json.dumps(body) if body else None, headers
+    )
+    response = connection.getresponse()
+    if (method, response.status) == ("GET", 404):
+        return None
+    if response.status >= 300:
+        raise OSError(f"{method} {path}: {response.status} {response.read().decode()}")
+    return json.load(response)
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(prepare(*sys.argv[1:]) or 0)
+    except (OSError, HTTPException) as error:
+        sys.exit(f"This Job needs the API server, to look for the cluster's credentials: {error}")
