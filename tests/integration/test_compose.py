@@ -135,6 +135,17 @@ def test_a_value_put_at_any_node_is_read_at_every_node(compose: Compose) -> None
             assert compose.request(reader, "GET", f"/v1/kv/from-{writer}") == writer.encode()
 
 
+def test_only_compose_opens_the_image_and_not_to_pages_of_other_sites(compose: Compose) -> None:
+    alone = subprocess.run(
+        ["docker", "run", "--rm", built_image()], capture_output=True, text=True, check=False
+    )
+    assert (alone.returncode, "KVSTORE_INSECURE" in alone.stderr) == (2, True)
+    url = f"http://127.0.0.1:{compose.ports['n1']}/v1/nodes"
+    with pytest.raises(urllib.error.HTTPError, match="403") as refusal:
+        urllib.request.urlopen(urllib.request.Request(url, headers={"Host": "other.example.com"}), timeout=10)
+    refusal.value.close()
+
+
 def test_a_value_survives_down_and_up(compose: Compose) -> None:
     for number in range(50):
         compose.request("n1", "PUT", f"/v1/kv/down-{number}", str(number).encode())
