@@ -123,7 +123,7 @@ def test_the_new_disk_of_a_founder_that_was_refused_joins_under_another_id(scrip
 @pytest.mark.slow
 def test_a_name_can_be_reserved_and_is_not_missed_before_its_node_starts(script: Script) -> None:
     answer = script.ask(N2, "POST", "/v1/nodes", b'{"id": "n4"}')
-    expected = "kvstored --join 10.0.0.2:7400 --node n4 --data data/n4"
+    expected = "env KVSTORE_INSECURE=true kvstored --join 10.0.0.2:7400 --node n4 --data data/n4"
     assert (answer.status, msgspec.json.decode(answer.body)["join"]) == (201, expected)
     script.run(1.0)
     assert states(script, N1)["n4"] == ("joining", False)
