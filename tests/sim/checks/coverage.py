@@ -52,6 +52,7 @@ FAKES: dict[str, tuple[str, ...]] = {
         "kvstore.base.http.upgrade",
         "kvstore.base.tcp",
         "kvstore.base.tcp.acceptor",
+        "kvstore.base.tcp.binding",
         "kvstore.base.tcp.connection",
         "kvstore.base.tcp.dial",
         "kvstore.base.tcp.eviction",
