@@ -15,10 +15,10 @@ from kvstore.cli import exit_codes, output
 from kvstore.cli.command import Command, warn_unused
 from kvstore.cli.failures import Quiet
 from kvstore.cli.global_settings import DURATION, Settings
-from kvstore.cli.monitoring import samples
+from kvstore.cli.monitoring import protection, samples
 from kvstore.core.backup.manifest import MANIFEST, Manifest
 from kvstore.errors import Corrupt, KvError, Unsupported
-from kvstore.service.diagnosis import checks, links, protection
+from kvstore.service.diagnosis import checks, links
 from kvstore.service.diagnosis.checks import FAILED, OK, WARNING, Finding
 
 if TYPE_CHECKING:
