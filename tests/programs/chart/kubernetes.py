@@ -201,7 +201,8 @@ class Kubernetes(Pods):
         while "nodeName" not in document["spec"]:
             document = yield
         server = {"KUBERNETES_SERVICE_HOST": KUBELET, "KUBERNETES_SERVICE_PORT": "6443"}
-        document["spec"]["containers"][0]["env"] += [{"name": key, "value": to} for key, to in server.items()]
+        variables = document["spec"]["containers"][0].setdefault("env", [])
+        variables += [{"name": key, "value": to} for key, to in server.items()]
         pod = self.running[name] = Pod(self, name, self._free.pop(0), document)
         reported, ran_at = None, time.monotonic()
         while "deletionTimestamp" not in document["metadata"]:
