@@ -21,6 +21,7 @@ from kvstore.base.http.messages import Request, Response
 from kvstore.core.placement.hashing import TOKEN_BITS, ShardMap
 from kvstore.errors import Corrupt, KvError
 from kvstore.node.watch.positions import At, before, behind, revision_of
+from kvstore.reserved import is_queue_bookkeeping
 from kvstore.types import META_SHARD, ShardId
 from tests.sim.clients.caller import Caller, parse
 from tests.sim.world.cluster import Process, SimCluster
@@ -358,6 +359,13 @@ class WatchClient(Caller):
             if shard in self._compacted_at(old)
         ]
         first_at = _at_in(self._first_position, shard_map, shard)
+        # A scan shows these revisions, so the watch from its position must not.
+        shown = _ahead_in(self._first_position, shard_map, shard)
+        changes = [
+            each
+            for each in changes
+            if revision_of(each[0]) not in shown or is_queue_bookkeeping(each[2].encode())
+        ]
         wanted = [
             change[1:]
             for change in changes
@@ -375,12 +383,20 @@ class WatchClient(Caller):
 def _at_in(position: str, shard_map: ShardMap, shard: ShardId) -> At:
     """Where a position stands in a shard, which may be younger than the position. The nodes' own code for
     this is not used, so that its bugs show."""
+    entry = _entry_in(position, shard_map, shard)
+    return behind(entry) if isinstance(entry, int) else before(entry[0] + 1, entry[1])
+
+
+def _ahead_in(position: str, shard_map: ShardMap, shard: ShardId) -> set[int]:
+    entry = _entry_in(position, shard_map, shard)
+    return set() if isinstance(entry, int) else {entry[0] + offset for offset in entry[2:]}
+
+
+def _entry_in(position: str, shard_map: ShardMap, shard: ShardId) -> Any:
     entries = api.unseal("pos", position)
     if isinstance(entries[0], dict):
         while shard not in entries[0]:
             shard = shard_map.parent_of(shard)
             assert shard is not None, f"{entries} lacks a watched shard"
-        entry = entries[0][shard]
-    else:
-        entry = entries[shard_map.start_of(shard) * len(entries) >> TOKEN_BITS]
-    return behind(entry) if isinstance(entry, int) else before(entry[0] + 1, entry[1])
+        return entries[0][shard]
+    return entries[shard_map.start_of(shard) * len(entries) >> TOKEN_BITS]
