@@ -75,6 +75,9 @@ class Switchover(Part):
     @contextmanager
     def _completing(self) -> Iterator[None]:
         self._is_cancelling = False
+        # A client that began while the source was down is at the standby, and moves only after a refusal.
+        if not self._count():
+            sleep(FOLLOW_S)
         self._ask("POST", "/v1/leases", {"id": "follower", "ttl": "600s"})
         self._ask("POST", "/v1/queues/follower/items", "job")
         token = self._ask("POST", "/v1/queues/follower/take?ttl=600s").get("token")
