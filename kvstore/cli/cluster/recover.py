@@ -63,8 +63,6 @@ def recover(settings: Settings, dead: tuple[str, ...], avoids_wrong: bool, is_su
             _step(driver, "take", dead=nodes, avoid_wrong=avoids_wrong)
             torn = rows_of(_step(driver, "settle"), "torn", PATH)
             _step(driver, "open")
-        elif is_sure and nodes and not gone:
-            _step(driver, "take", dead=nodes, avoid_wrong=avoids_wrong)  # Survivors may wait for the dead.
     if not is_table:
         settings.show({**plan, "torn": torn})
     elif torn:
@@ -76,6 +74,8 @@ def recover(settings: Settings, dead: tuple[str, ...], avoids_wrong: bool, is_su
         output.say(f"{found}; {_RESTORE}")
     elif not is_needed:
         output.say(f"nothing to recover: every shard has a majority{f' without {names}' if nodes else ''}")
+        if nodes:
+            output.say(f"if a node waits for {names} before it votes, `kvctl doctor` says what to do")
     elif not is_sure:
         first = f"switch off {names} for good, then " if nodes else ""
         output.say(f"nothing is changed yet: {first}add --yes")

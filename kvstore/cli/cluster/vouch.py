@@ -7,6 +7,7 @@ from typing import Final
 
 import click
 
+from kvstore.cli import output
 from kvstore.cli.command import Command
 from kvstore.cli.failures import Failure
 from kvstore.cli.global_settings import Settings
@@ -45,7 +46,9 @@ def vouch(settings: Settings, directory: str, is_sure: bool) -> None:
     rows = [{"node": node, "directory": path, "state": states[path]} for path, node in nodes.items()]
     settings.show_rows("nodes", rows, ("node", "directory", "state"))
     if not is_sure:
-        settings.hint("nothing is changed yet: add --yes")
+        output.say(
+            "nothing is changed yet: add --yes. If this is an older copy, acknowledged writes can be lost"
+        )
 
 
 def _nodes_in(files: OsFiles, directory: str) -> dict[str, str]:

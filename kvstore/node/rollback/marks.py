@@ -26,6 +26,8 @@ from kvstore.types import Mark, NodeId, machine_of
 
 PERIOD_S: Final = 0.5
 """A mark rises at most once in this time, and the peers' marks are logged as often."""
+IDLE_S: Final = 10.0
+"""It rises once in this time while the replicas' logs stand still, so that an old image shows even then."""
 SLACK: Final = 4
 """Nodes that fail within so many periods of each other vouch for each other."""
 TORN: Final = 1
@@ -62,6 +64,7 @@ class Marks:
         self._company: set[NodeId] = set()
         self._progress = 0
         self._rises_owed = 0
+        self._rose_at = host.runtime.now()
 
     def begin_lineage(self) -> None:
         self.own, self._at_start = Mark(self._host.runtime.rng.getrandbits(62) + 1, 0), None
@@ -113,8 +116,10 @@ class Marks:
         if company != self._company:
             self._company, self._rises_owed = company, SLACK + 1
         is_alone = not self._others_heard((SLACK - 1) * PERIOD_S)
-        if is_alone or not (self._rises_owed or progress != self._progress):
+        now = self._host.runtime.now()
+        if is_alone or not (self._rises_owed or progress != self._progress or now >= self._rose_at + IDLE_S):
             return False
+        self._rose_at = now
         self._rises_owed, self._progress = max(0, self._rises_owed - 1), progress
         return True
 

@@ -30,7 +30,7 @@ from kvstore.node.replication.replica import Replica
 from kvstore.node.rollback import vouched
 from kvstore.node.rollback.answers import Answers, floor_of
 from kvstore.node.rollback.marks import PERIOD_S, Marks, is_older
-from kvstore.types import Mark, NodeId, node_of
+from kvstore.types import Mark, NodeId, machine_of, node_of
 
 log = logging.getLogger(__name__)
 
@@ -85,6 +85,11 @@ class Rejoining:
         self._hear_operator()
         self._ask()
         self._advance()
+        self._host.runtime.call_later(2 * PATIENCE_S, self._log_wait)
+
+    def _log_wait(self) -> None:
+        for check in () if self._host.is_stopped else self.checks():
+            log.warning("this node %s", check.detail)
 
     def adopt(self, replica: Replica) -> None:
         """Call this with each replica that is hosted. A forgotten split creates the same children again."""
@@ -101,9 +106,8 @@ class Rejoining:
         self._marks.gone.update(dead)
 
     def checks(self) -> Iterator[Check]:
-        if awaited := sorted(
-            {node for each in self._host.replicas.values() for node in self._blockers(each)}
-        ):
+        blockers = (node for each in self._host.replicas.values() for node in self._blockers(each))
+        if awaited := sorted(set(map(machine_of, blockers))):
             names = ", ".join(awaited)
             yield Check(
                 VOUCHED,

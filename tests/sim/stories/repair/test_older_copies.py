@@ -1,14 +1,17 @@
 """An older copy of a data directory does not vote, and nodes that have merely crashed serve again."""
 
+from itertools import combinations
+
+import msgspec
 import pytest
 
 from kvstore import levels
 from kvstore.core.raft.messages import VoteRequest
 from kvstore.core.wire import peer
 from kvstore.node.boot.identity import DirectoryRefused
-from kvstore.node.rollback import vouched
+from kvstore.node.rollback import marks, vouched
 from kvstore.node.rollback.rejoining import OlderCopy
-from kvstore.types import NodeId, ReplicaId, Term
+from kvstore.types import META_SHARD, NodeId, ReplicaId, Term, node_of
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.sim.world.cluster import DATA
 from tests.sim.world.disk_images import Image
@@ -107,12 +110,44 @@ def test_the_operators_word_ends_the_wait_once_and_the_awaited_node_may_return()
     script.check()
 
 
-def test_a_recovery_ends_the_wait_for_the_dead():
+def take(script, via, *dead):
+    body = msgspec.json.encode({"step": "take", "dead": dead, "revision": 1 << 20})
+    pending = script.send(via, "POST", "/v1/cluster/recover", body, {"KV-Timeout": "30s"})
+    script.run_until(lambda: pending.is_done, 31.0, "the recovery")
+    assert pending.status == 200, pending.response
+
+
+def test_a_recovery_that_finds_no_lost_shard_vouches_for_nobody():
     script = n3_went_on_without_n2()
-    body = b'{"step":"take","dead":["n1"],"revision":1048576}'
-    assert script.ask(N2, "POST", "/v1/cluster/recover", body).status == 200
-    script.run_until(script.cluster.has_all_leaders, ELECTION_S, "a leader")
-    assert answer(script, N3) == "old"
+    take(script, N2, N1)
+    script.run(5.0)
+    assert waits(script, N3)
+
+
+def test_a_recovery_works_on_nodes_that_wait_for_the_dead():
+    script = Script(nodes=5, shards=4)
+    script.start()
+    live_on(script)
+    shards = {
+        each: set(
+            map(node_of, script.cluster.leader_of(each).node.host.replicas[each].core.configuration.voters)
+        )
+        for each in (META_SHARD, *range(4))
+    }
+    dead = next(
+        {*pair}
+        for pair in combinations(script.cluster.machines, 2)
+        if len(shards[META_SHARD] & {*pair}) == 1 and any({*pair} <= each for each in shards.values())
+    )
+    alive = sorted(script.cluster.machines.keys() - dead)
+    script.kill(*script.cluster.machines)
+    for name in alive:
+        Image(script.cluster, name).put_back(as_new_files=True)
+    script.restart(*alive)
+    script.run(5.0)
+    assert script.leader(META_SHARD) is None, "the meta shard has its majority, and waits"
+    take(script, alive[0], *dead)
+    script.run_until(script.cluster.has_all_leaders, ELECTION_S, "all shards have leaders")
 
 
 def rolled_back_after_a_write_that_n2_lacks():
@@ -304,19 +339,33 @@ def test_the_nodes_of_a_whole_cluster_move_to_new_disks():
     assert answer(script, N1) == "old"
 
 
-def test_an_idle_cluster_logs_no_marks():
+def test_an_idle_node_logs_marks_only_now_and_then():
     script = serving()
     script.run(10.0)
-    before = [script.process(name).node.wal.sync_count for name in (N1, N2, N3)]
-    script.run(30.0)
-    assert [script.process(name).node.wal.sync_count for name in (N1, N2, N3)] == before
+    log = script.process(N1).node.wal
+    before = log.sync_count
+    script.run(6 * marks.IDLE_S)
+    assert log.sync_count - before <= 6 * 3
+
+
+def test_an_image_of_an_idle_node_grows_old_too():
+    script = serving()
+    script.run(10.0)
+    image = Image(script.cluster, N3)
+    script.run(marks.IDLE_S + 2.0)
+    script.kill(N2)
+    assert script.put(N1, "k", "new").status == 200
+    script.cut_power(N1, N3)
+    image.put_back()
+    script.restart(N2, N3)
+    assert answer(script, N2) is None, "the older copy has voted"
 
 
 def test_a_peer_that_left_an_idle_cluster_does_not_vouch_for_a_later_image():
     script = serving()
     script.run(10.0)
     script.kill(N2)
-    script.run(10.0)
+    script.run(5.0)
     image = Image(script.cluster, N3)
     assert script.put(N1, "k", "new").status == 200
     script.cut_power(N1, N3)
