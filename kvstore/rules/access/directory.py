@@ -4,7 +4,7 @@ least one administrator remains", can then be enforced by comparing a single rev
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from hmac import compare_digest
 from itertools import count
 from typing import Final
@@ -177,7 +177,10 @@ class Directory(msgspec.Struct, frozen=True):
     def merged(self, source: Directory) -> Directory:
         """Add the users, roles and tokens of a backup, and take the stricter of the two modes. No token gets
         other rights than it had. So an own role that differs from the source's is renamed, and of a user
-        whose rights differ, only one side's tokens hold: the source's, unless ours is an administrator."""
+        whose rights differ, only one side's tokens hold: the source's, unless ours is an administrator.
+
+        Raises: AccessRefused, if the user that would give way has no token. It logs in by certificate, which
+        holds only a name, and would get the other's rights."""
         own = self._beside(source)
         users = source.users | {
             name: User(user.roles, source.users[name].tokens | user.tokens)
@@ -245,9 +248,20 @@ class Directory(msgspec.Struct, frozen=True):
             },
         )
         admins = set(own.admins())
-        stays = {name for name in own.users if name not in source.users or name in admins}
-        stays |= {name for name in own.users.keys() - stays if own._has_same_rights(name, source)}
-        return replace(own, users={name: user for name, user in own.users.items() if name in stays})
+        differing = own._differing_users(source)
+        losers = {name: (source if name in admins else own).users[name] for name in differing}
+        if by_certificate := [name for name, user in losers.items() if not user.tokens]:
+            raise AccessRefused(
+                f"this cluster and the source give different rights to the users {_listed(by_certificate)}, "
+                "whose certificates would get the other side's: remove these users from this cluster, or "
+                "give them the same grants as in the source, and try again"
+            )
+        dropped = differing - admins
+        return replace(own, users={name: user for name, user in own.users.items() if name not in dropped})
+
+    def _differing_users(self, source: Directory) -> set[str]:
+        shared = self.users.keys() & source.users.keys()
+        return {name for name in shared if not self._has_same_rights(name, source)}
 
     def _has_same_rights(self, user: str, source: Directory) -> bool:
         # A standby's own user may hold a role of the source.
@@ -286,13 +300,21 @@ def founded_with(admin_token_hash: str) -> Directory:
 
 
 def lost_tokens(own: Directory, source: Directory, merged: Directory) -> list[str]:
-    """Sentences that name the tokens of either side that do not hold in `merged`."""
+    """Sentences that name the tokens of either side that do not hold in `merged`, and the users whose
+    certificates have other rights there."""
     sides = {
         "this cluster's tokens {} no longer hold, because the source gives their users other rights": own,
         "the source's tokens {} do not hold, because their ids or their users' names are taken here": source,
     }
     lost = {sentence: dict(_tokens_of(side) - _tokens_of(merged)) for sentence, side in sides.items()}
-    return [sentence.format(_listed(ids)) for sentence, ids in lost.items() if ids]
+    differing = own._differing_users(source)
+    ours = differing & own._beside(source).users.keys()
+    named: dict[str, Collection[str]] = {
+        **lost,
+        "certificates for {} now have the rights of the source's user of that name": differing - ours,
+        "the source's certificates for {} now have the rights of this cluster's administrator": ours,
+    }
+    return [sentence.format(_listed(names)) for sentence, names in named.items() if names]
 
 
 def _tokens_of(directory: Directory) -> set[tuple[str, str]]:

@@ -1,8 +1,10 @@
 """What becomes of users and roles that a cluster and its source both have."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvstore.errors import AccessRefused
 from kvstore.rules.access import tokens
 from kvstore.rules.access.directory import EMPTY, ON, Directory, lost_tokens
 
@@ -57,3 +59,28 @@ def test_of_two_tokens_with_one_id_the_clusters_own_holds_and_the_other_is_named
     own, source = (EMPTY.with_admin("admin", {"admin.1": digit * 64}) for digit in "12")
     assert own.merged(source) == own
     assert lost_tokens(own, source, own)[0].startswith("the source's tokens admin.1 do not hold")
+
+
+ROOT = EMPTY.with_admin("root", {"root.1": "1" * 64}).with_mode(ON)
+READERS = ROOT.with_role("reader", ["read a"])
+ADMIN_ANN = ROOT.with_admin("ann", {"ann.1": "1" * 64})
+
+
+def test_a_user_without_a_token_does_not_get_the_rights_of_its_namesake():
+    reader = READERS.with_user("ann", ["reader"], {})
+    for own, source in (reader, ADMIN_ANN), (ADMIN_ANN, reader):
+        with pytest.raises(AccessRefused, match=r"users ann, .* remove these users"):
+            own.merged(source)
+        with pytest.raises(AccessRefused, match="users ann, "):
+            own.following(source, b"1")
+    assert reader.merged(reader) == reader
+
+
+def test_the_notice_says_whose_rights_the_certificates_of_a_shared_name_have():
+    reader = READERS.with_user("ann", ["reader"], {"ann.2": "2" * 64})
+    said = lost_tokens(reader, ADMIN_ANN, reader.merged(ADMIN_ANN))
+    assert said[1:] == ["certificates for ann now have the rights of the source's user of that name"]
+    said = lost_tokens(ADMIN_ANN, reader, ADMIN_ANN.merged(reader))
+    assert said[1:] == [
+        "the source's certificates for ann now have the rights of this cluster's administrator"
+    ]
