@@ -247,7 +247,7 @@ class Directory(msgspec.Struct, frozen=True):
                 for name, user in self.users.items()
             },
         )
-        admins = set(own.admins())
+        admins = set(replace(own, roles=source.roles | own.roles).admins())
         differing = own._differing_users(source)
         losers = {name: (source if name in admins else own).users[name] for name in differing}
         if by_certificate := [name for name, user in losers.items() if not user.tokens]:

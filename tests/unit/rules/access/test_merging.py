@@ -84,3 +84,10 @@ def test_the_notice_says_whose_rights_the_certificates_of_a_shared_name_have():
     assert said[1:] == [
         "the source's certificates for ann now have the rights of this cluster's administrator"
     ]
+
+
+def test_a_standbys_own_administrator_holds_with_a_role_of_the_source():
+    standby = EMPTY.following(ROOT, b"1").with_user("ops", ["admin"], {"ops.1": "1" * 64})
+    after = standby.following(READERS.with_user("ops", ["reader"], {"ops.2": "2" * 64}), b"2")
+    assert after.users["ops"] == standby.users["ops"]
+    assert "ops" in after.admins()
