@@ -143,3 +143,24 @@ def test_tokens_are_listed_with_their_times_and_the_oldest_first() -> None:
     root = json.loads(script.ask(N1, "GET", "/v1/users/root").body)
     assert root["tokens"] == list(root["created_ms"]) == ["root.01", "root.09", "root.00"]
     assert "root.05" not in script.process(N1).node.access.directory.dates()
+
+
+def test_a_token_from_before_the_upgrade_gets_no_time_when_it_is_put_again() -> None:
+    script = Script()
+    machines = script.cluster.machines
+    for machine in machines.values():
+        machine.supported = levels.OLDEST
+    script.start()
+    script.cluster.headers = bearer(ROOT)
+    put(script, N1, "/v1/auth", {"mode": "on", "admin": {"name": "root", "tokens": hashes(ROOT)}})
+    for machine in machines.values():
+        machine.supported = levels.ACCESS_DETAILS
+    script.kill(*machines)
+    script.restart(*machines)
+    script.run(5)
+    assert script.ask(N1, "POST", "/v1/cluster/upgrade").status == 200
+    script.run(2)
+    for token in tokens.make("root", b"\x07", b"s" * 20), ROOT:
+        put(script, N1, "/v1/users/root", {"roles": ["admin"], "tokens": hashes(token)})
+    root = json.loads(script.ask(N1, "GET", "/v1/users/root").body)
+    assert (root["tokens"], list(root["created_ms"])) == (["root.01", "root.07"], ["root.07"])
