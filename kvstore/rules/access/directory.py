@@ -194,7 +194,8 @@ class Directory(msgspec.Struct, frozen=True):
     def following(self, source: Directory, mark: bytes) -> Directory:
         """Return a standby's directory, updated to the newer state `source` of the mirrored cluster. The
         users, roles and tokens that were copied earlier are replaced, and those created on the standby itself
-        stay. The stricter of the two modes of authentication applies. Collisions end as in `merged`."""
+        stay. The stricter of the two modes of authentication applies. Collisions end as in `merged`.
+        A token that a mirrored user was given on the standby stays while the user's rights are the same."""
         if self.has_followed(mark):
             return self
         own = self.without_mirrored()._beside(source)
@@ -206,7 +207,20 @@ class Directory(msgspec.Struct, frozen=True):
             source.mode,
             own.mode,
         )
-        return replace(own.merged(source), mirrored=mirrored)
+        after = replace(own.merged(source), mirrored=mirrored)
+        for name, added in self._added_to_mirrored().items():
+            if name in after.users and _are_same(self.grants_of_user(name), after.grants_of_user(name)):
+                after = after.with_token(name, added | after.users[name].tokens)
+        return after.with_dates(self.dates() | after.dates())
+
+    def _added_to_mirrored(self) -> dict[str, dict[str, str]]:
+        """The tokens that mirrored users were given on the standby, by user."""
+        old = self._last_mirrored()
+        added = {
+            name: {each: hashed for each, hashed in self.users[name].tokens.items() if each not in old.tokens}
+            for name in self.users.keys() & old.users
+        }
+        return {name: tokens for name, tokens in added.items() if tokens}
 
     def without_mirrored(self) -> Directory:
         """What a standby would have without its source."""
@@ -266,9 +280,8 @@ class Directory(msgspec.Struct, frozen=True):
     def _has_same_rights(self, user: str, source: Directory) -> bool:
         # A standby's own user may hold a role of the source.
         roles = source.roles | self.roles
-        ours = {grant for role in self.users[user].roles for grant in roles.get(role, ())}
-        theirs = set(source.grants_of_user(user))
-        return ours == theirs or ADMIN in ours & theirs
+        ours = [grant for role in self.users[user].roles for grant in roles.get(role, ())]
+        return _are_same(ours, source.grants_of_user(user))
 
     def _with(self, name: str, user: User) -> Directory:
         return self._checked(replace(self, users=self.users | {name: user}))
@@ -315,6 +328,22 @@ def lost_tokens(own: Directory, source: Directory, merged: Directory) -> list[st
         "the source's certificates for {} now have the rights of this cluster's administrator": ours,
     }
     return [sentence.format(_listed(names)) for sentence, names in named.items() if names]
+
+
+def lost_in_standby(before: Directory, source: Directory, after: Directory) -> list[str]:
+    """Like `lost_tokens`, and also for the tokens that mirrored users were given on the standby."""
+    sentences = lost_tokens(before.without_mirrored(), source, after)
+    added = {token for tokens in before._added_to_mirrored().values() for token in tokens.items()}
+    if lost := dict(added - _tokens_of(after)):
+        sentences.append(
+            f"this cluster's tokens {_listed(lost)} no longer hold, because the source has changed "
+            "or removed their users"
+        )
+    return sentences
+
+
+def _are_same(grants: Collection[str], others: Collection[str]) -> bool:
+    return {*grants} == {*others} or (ADMIN in grants and ADMIN in others)
 
 
 def _tokens_of(directory: Directory) -> set[tuple[str, str]]:

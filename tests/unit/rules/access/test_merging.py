@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 
 from kvstore.errors import AccessRefused
 from kvstore.rules.access import tokens
-from kvstore.rules.access.directory import EMPTY, ON, Directory, lost_tokens
+from kvstore.rules.access.directory import EMPTY, ON, Directory, lost_in_standby, lost_tokens
 
 NAMES = st.sampled_from(["admin", "admin.own", "web"])
 ROLES = st.dictionaries(NAMES, st.lists(st.sampled_from(["admin", "read a", "write a"]), max_size=2))
@@ -91,3 +91,16 @@ def test_a_standbys_own_administrator_holds_with_a_role_of_the_source():
     after = standby.following(READERS.with_user("ops", ["reader"], {"ops.2": "2" * 64}), b"2")
     assert after.users["ops"] == standby.users["ops"]
     assert "ops" in after.admins()
+
+
+def test_a_token_added_to_a_mirrored_user_holds_while_its_rights_are_the_same():
+    source = READERS.with_user("web", ["reader"], {"web.1": "1" * 64})
+    standby = ROOT.following(source, b"1").with_token("web", {"web.2": "2" * 64}).with_dates({"web.2": 7})
+    for mark in b"2", b"3":
+        standby = standby.following(source.without_token("web", "web.1"), mark)
+        assert (list(standby.users["web"].tokens), standby.dates()) == (["web.2"], {"web.2": 7})
+    assert not lost_in_standby(standby, source, standby.following(source, b"4"))
+    for changed in source.with_role("reader", ["write a"]), source.without_user("web"):
+        after = standby.following(changed, b"4")
+        assert after.token_ids() == changed.token_ids()
+        assert "tokens web.2 no longer hold" in lost_in_standby(standby, changed, after)[0]
