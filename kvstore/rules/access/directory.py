@@ -261,7 +261,7 @@ class Directory(msgspec.Struct, frozen=True):
                 for name, user in self.users.items()
             },
         )
-        admins = set(replace(own, roles=source.roles | own.roles).admins())
+        admins = own._admins_beside(source)
         differing = own._differing_users(source)
         losers = {name: (source if name in admins else own).users[name] for name in differing}
         if by_certificate := [name for name, user in losers.items() if not user.tokens]:
@@ -272,6 +272,9 @@ class Directory(msgspec.Struct, frozen=True):
             )
         dropped = differing - admins
         return replace(own, users={name: user for name, user in own.users.items() if name not in dropped})
+
+    def _admins_beside(self, source: Directory) -> set[str]:
+        return set(replace(self, roles=source.roles | self.roles).admins())
 
     def _differing_users(self, source: Directory) -> set[str]:
         shared = self.users.keys() & source.users.keys()
@@ -321,7 +324,7 @@ def lost_tokens(own: Directory, source: Directory, merged: Directory) -> list[st
     }
     lost = {sentence: dict(_tokens_of(side) - _tokens_of(merged)) for sentence, side in sides.items()}
     differing = own._differing_users(source)
-    ours = differing & own._beside(source).users.keys()
+    ours = differing & own._admins_beside(source)
     named: dict[str, Collection[str]] = {
         **lost,
         "certificates for {} now have the rights of the source's user of that name": differing - ours,
