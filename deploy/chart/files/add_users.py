@@ -2,6 +2,9 @@
 
 The variable TOKEN_KEY has each token. Without it the cluster has no generated credentials, and needs no user.
 
+Each token is added once, so that a revoked one stays revoked. A role without grants, named after the token's
+id, records that. The user's name would not do: a restore or a mirror may bring it from another cluster.
+
 It imports nothing of kvstore, because the chart may be used with another release's image.
 """
 
@@ -23,22 +26,33 @@ AGAIN_S = 1
 def add(token: str, grants: list[str]) -> None:
     token_id = token.removeprefix("kv_").rpartition("_")[0]
     user = token_id.rpartition(".")[0]
-    put(f"/v1/roles/{user}", {"grants": grants})
-    put(f"/v1/users/{user}", {"roles": [user], "tokens": {token_id: sha256(token.encode()).hexdigest()}})
+    if ask("GET", f"/v1/roles/{token_id}"):
+        sys.stderr.write(f"the token {token_id} was added before\n")
+        return
+    tokens = {token_id: sha256(token.encode()).hexdigest()}
+    if ask("GET", f"/v1/users/{user}"):
+        ask("POST", f"/v1/users/{user}", {"tokens": tokens})
+    else:
+        if not ask("GET", f"/v1/roles/{user}"):
+            ask("PUT", f"/v1/roles/{user}", {"grants": grants})
+        ask("PUT", f"/v1/users/{user}", {"roles": [user], "tokens": tokens})
+    ask("PUT", f"/v1/roles/{token_id}", {"grants": []})
     sys.stderr.write(f"the user {user} has the token {token_id}\n")
 
 
-def put(path: str, body: object) -> None:
-    """Waits for the cluster. Exits if that refuses."""
+def ask(method: str, path: str, body: object = None) -> bool:
+    """Waits for the cluster. Exits if that refuses. Returns False if a GET finds nothing."""
     context, logged = ssl.create_default_context(cafile=os.environ["KVCTL_CA"]), set()
     headers = {"Authorization": f"Bearer {os.environ['KVCTL_TOKEN'].strip()}"}
-    for endpoint in cycle(os.environ["KVCTL_ENDPOINTS"].split(",")):
+    endpoints = cycle(os.environ["KVCTL_ENDPOINTS"].split(","))
+    while True:
+        endpoint = next(endpoints)
         connection = HTTPSConnection(endpoint.removeprefix("https://"), timeout=ANSWER_S, context=context)
         try:
-            connection.request("PUT", path, json.dumps(body), headers)
+            connection.request(method, path, json.dumps(body) if body else None, headers)
             response = connection.getresponse()
-            if response.status < 300:
-                return
+            if response.status < 300 or (method, response.status) == ("GET", 404):
+                return response.status < 300
             problem = f"{endpoint}{path}: {response.read().decode()}"
             if response.status < 500 and response.status != 429:
                 sys.exit(problem)
