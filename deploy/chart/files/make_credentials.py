@@ -36,7 +36,7 @@ def prepare(name: str, service: str, certificates: str) -> str:
     """Returns the problem, if there is one."""
     secret = f"{name}-credentials"
     claims = {
-        found[1]: each["metadata"].get("labels", {})
+        found[1]: each
         for each in ask("GET", "persistentvolumeclaims")["items"]
         if (found := re.fullmatch(rf"data-({re.escape(name)}-\d+)", each["metadata"]["name"]))
     }
@@ -45,8 +45,7 @@ def prepare(name: str, service: str, certificates: str) -> str:
             return f"The cluster has no authentication. {KEEP_OPEN}"
     if ask("GET", f"secrets/{secret}"):
         return ""
-    # The StatefulSet labels the claims that it creates. Others were prepared for it.
-    if not any(labels.get("app.kubernetes.io/component") == "store" for labels in claims.values()):
+    if not any(map(has_data, claims.values())):
         metadata = {"name": secret, "labels": {"app.kubernetes.io/name": "kvstore"}}
         ask("POST", "secrets", {"metadata": metadata, "stringData": generated(name)})
     elif certificates == "generated":
@@ -56,6 +55,14 @@ def prepare(name: str, service: str, certificates: str) -> str:
             f"{KEEP_OPEN}"
         )
     return ""
+
+
+def has_data(claim: dict[str, Any]) -> bool:
+    """The StatefulSet labels the claims that it creates, and a copy names its source. Other claims were
+    prepared for a new cluster."""
+    labels, spec = claim["metadata"].get("labels", {}), claim.get("spec", {})
+    is_copy = bool(spec.get("dataSource") or spec.get("dataSourceRef"))
+    return is_copy or labels.get("app.kubernetes.io/component") == "store"
 
 
 def generated(cluster: str) -> dict[str, str]:
