@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Iterator, Mapping
-from ipaddress import ip_address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -107,6 +107,8 @@ def init(
     for option, value in {"--nodes": node_count, "--host": host, "--force": force or None}.items():
         if value is not None:
             raise click.UsageError(f"{option} does not go with --hosts")
+    if path is not None and _address(path.strip(",").partition(",")[0]):
+        raise click.UsageError(f"expected a directory, found {path}: separate --hosts by commas alone")
     ports = {"client": CLIENT_PORT, "peer": PEER_PORT, **more}
     nodes = [
         {"id": f"n{number}", **{field: f"{each}:{port}" for field, port in ports.items()}}
@@ -121,13 +123,22 @@ def _replication_for(node_count: int) -> int:
     return 3 if node_count >= 3 else 1
 
 
+def _address(text: str) -> IPv4Address | IPv6Address | None:
+    try:
+        return ip_address(text.strip("[]"))
+    except ValueError:
+        return None
+
+
+def _is_loopback(host: str) -> bool:
+    return address.is_loopback if (address := _address(host)) else host == "localhost"
+
+
 def _hosts_in(text: str) -> list[str]:
     """The hosts as addresses spell them: those of IPv6 in brackets."""
     hosts = []
     for each in (each.strip() for each in text.split(",")):
-        try:
-            address = ip_address(each.strip("[]"))
-        except ValueError:
+        if (address := _address(each)) is None:
             is_valid, host = bool(re.fullmatch(r"[a-z0-9][a-z0-9._-]*", each.lower())), each.lower()
             is_valid &= not host.rstrip(".").rpartition(".")[2].isdecimal()  # a mistyped IP address
         else:
@@ -139,6 +150,8 @@ def _hosts_in(text: str) -> list[str]:
         if host in hosts:
             raise click.UsageError(f"--hosts: expected each machine once, found {each} twice")
         hosts.append(host)
+    if 0 < len(local := [*filter(_is_loopback, hosts)]) < len(hosts):
+        raise click.UsageError(f"--hosts: the other machines cannot reach the loopback address {local[0]}")
     return hosts
 
 

@@ -139,6 +139,10 @@ def test_a_second_run_replaces_nothing(place: Path, directory: tuple[str, ...]) 
     assert (refused.exit_code, "already" in refused.stderr, files_in(place)) == (2, True, before)
 
 
+def test_all_hosts_may_be_loopback(place: Path) -> None:
+    assert run_kvctl("init", "--hosts", "127.0.0.1,127.0.0.2,::1").exit_code == 0
+
+
 def test_other_contexts_stay(place: Path) -> None:
     contexts_file().parent.mkdir(parents=True)
     contexts_file().write_text('[old]\nendpoints = ["a:1"]  # no newline follows')
@@ -152,7 +156,8 @@ def test_other_contexts_stay(place: Path) -> None:
 @pytest.mark.parametrize(
     "wrong",
     [("",), ("a,,b",), ("a,A",), ("a:7401",), ("https://a",), ("a b",), ("0.0.0.0",), ("10.0.0.256",),
-     ("a", "--nodes=3"), ("a", "--force"), ("a", "-"), ("a", "--name=../b"), ("a", "--replication=3")],
+     ("a", "--nodes=3"), ("a", "--force"), ("a", "-"), ("a", "--name=../b"), ("a", "--replication=3"),
+     ("127.0.0.1,10.0.0.2",), ("a,localhost",), ("::1,a",), ("a", "10.0.0.2"), ("a", ",10.0.0.2,10.0.0.3")],
 )  # fmt: skip
 def test_hosts_that_make_no_cluster_leave_nothing(place: Path, wrong: tuple[str, ...]) -> None:
     assert (run_kvctl("init", "--hosts", *wrong).exit_code, list(place.iterdir())) == (2, [])
