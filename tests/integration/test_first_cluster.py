@@ -108,7 +108,8 @@ def site(tmp_path: Path) -> Iterator[Site]:
 
 
 def test_eight_commands_make_a_secure_cluster_that_can_grow(site: Site) -> None:
-    blocks = [each for each in blocks_of((ROOT / "docs/operations/start.md").read_text()) if each.is_exempt]
+    recipe = (ROOT / "docs/operations/start.md").read_text().partition("\n### ")[0]
+    blocks = [each for each in blocks_of(recipe) if each.is_exempt]
     *shell, program = blocks
     _install, *commands = (line for block in shell for line in block.text.splitlines())
     assert len(commands) == 7
@@ -124,12 +125,14 @@ def test_eight_commands_make_a_secure_cluster_that_can_grow(site: Site) -> None:
 
     kvctl = "kvctl --endpoints https://10.0.0.2:7401 --ca orders/certs/ca.crt"
     site.run(OWN, f"{kvctl} get shop/open", 5)
-    site.run(OWN, f"KVCTL_TOKEN_FILE=shop.token {kvctl} put other 1", 5)
+    site.run(OWN, f"KVCTL_TOKEN_FILE=orders/shop.token {kvctl} put other 1", 5)
     site.run(OWN, f"KVCTL_TOKEN_FILE=orders/backup/archiver/token {kvctl} put shop/open no", 5)
-    assert site.run(OWN, f"KVCTL_TOKEN_FILE=shop.token {kvctl} get shop/open") == "yes"
+    assert site.run(OWN, f"KVCTL_TOKEN_FILE=orders/shop.token {kvctl} get shop/open") == "yes"
 
     shutil.copytree(site.home(OWN) / "orders/n2", site.home("10.0.0.1") / "n2")
     assert "Nothing was changed" in site.run("10.0.0.1", "sh n2/install", 2)
+    changed = "echo >> n1/cluster.yaml; sh n1/install"
+    assert "remove /etc/kvstore/cluster.yaml" in site.run("10.0.0.1", changed, 2)
 
     site.run(OWN, "kvctl cert node n4 --host 10.0.0.5 --dir orders/certs")
     others = shutil.ignore_patterns("ca.key")
@@ -140,3 +143,23 @@ def test_eight_commands_make_a_secure_cluster_that_can_grow(site: Site) -> None:
     site.wait_for("nodes", "ports", "settings")
     row = json.loads(site.run(OWN, "kvctl --context orders node ls -o json"))["nodes"][3]
     assert (row["resp"], row["etcd"]) == ("10.0.0.5:6379", "10.0.0.5:2379")
+
+
+def test_install_takes_only_its_machines_folder_and_add_user_waits_and_replaces_nothing(site: Site) -> None:
+    site.run(OWN, "kvctl init --name orders --hosts 10.0.0.1")
+    for host in ("10.0.0.1", "10.0.0.2"):
+        shutil.copytree(site.home(OWN) / "orders/n1", site.home(host) / "n1")
+    assert "n1 is for 10.0.0.1" in site.run("10.0.0.2", "sh n1/install", 2)
+    site.run("10.0.0.2", "test ! -e /etc/kvstore/cluster.yaml")
+    site.run("10.0.0.2", """sed -i 's/7501"}/7501", bind: 10.0.0.2}/' n1/cluster.yaml; sh n1/install""")
+
+    site.run(OWN, "(orders/add-user shop 'read shop/' && touch added; touch ended) >token 2>log &")
+    site.run(OWN, "until [ -s log ]; do sleep 0.1; done")
+    site.run("10.0.0.1", "sh n1/install")
+    site.run(OWN, "until [ -e ended ]; do sleep 0.1; done; cat log; test -e added")
+
+    site.run(OWN, "kvctl --context orders role set spare limit")
+    assert "the user shop exists" in site.run(OWN, "orders/add-user shop admin", 2)
+    assert "the role spare exists" in site.run(OWN, "orders/add-user spare admin", 2)
+    roles = json.loads(site.run(OWN, "kvctl --context orders role ls -o json"))["roles"]
+    assert [each["role"] for each in roles if "admin" in each["grants"]] == ["admin"]

@@ -36,7 +36,23 @@ _ADD_USER: Final = """\
 # Creates a user and a role of the same name, and prints a new token: add-user NAME GRANT...
 set -eu
 [ $# -ge 2 ] || {{ echo "usage: $0 NAME GRANT..., as in: shop 'read shop/' 'write shop/'" >&2; exit 2; }}
-# The time is for a cluster that has only just started.
+# A cluster that has only just started gets a minute. Exit code 6 means that no node answers.
+end=$(($(date +%s) + 60))
+list() {{
+  until kvctl --context {context} "$1" ls -o jsonl; do
+    code=$?
+    [ $code = 6 ] && [ "$(date +%s)" -lt $end ] || exit $code
+    sleep 2
+  done
+}}
+for kind in user role; do
+  rows=$(list $kind)
+  case $(printf %s "$rows" | tr -d ' ') in *"\\"$kind\\":\\"$1\\""*)
+    echo "add-user: the $kind $1 exists already, and was not changed. Use kvctl role set for other grants," \\
+      "kvctl user add for other roles, or kvctl user token for a new token" >&2
+    exit 2
+  esac
+done
 kvctl --context {context} --timeout 60s role set -- "$@" >&2
 exec kvctl --context {context} user add --role="$1" -- "$1"
 """
