@@ -207,7 +207,7 @@ def test_the_users_of_a_backup_are_added_to_the_clusters_own() -> None:
     ("target", "body", "own_roles"),
     [
         ("/v1/roles/admin", {"grants": ["read"]}, {"admin.own": ("read",)}),
-        ("/v1/users/root", {"roles": []}, {}),
+        ("/v1/users/root", {"roles": [], "tokens": {"root.2": "1" * 64}}, {}),
     ],
 )
 def test_the_backup_keeps_a_name_that_has_other_rights_here(target: str, body: Any, own_roles: Any) -> None:
