@@ -5,9 +5,11 @@ import secrets
 import subprocess
 import time
 from contextlib import contextmanager
+from datetime import datetime
 
 from tests.support.pods import CHART
 
+ARCHIVE = "deploy/kvstore-archive"
 WAIT_S = 600
 TOKEN = {"name": "KVCTL_TOKEN", "valueFrom": {"secretKeyRef": {"name": "admin", "key": "token"}}}
 WRITER = """
@@ -151,3 +153,13 @@ class Drill:
 
     def stored(self):
         return set(self.kubectl("exec", "kvstore-0", "--", "python", "-c", READER).split())
+
+
+def wait_until_archived(drill):
+    now_s = float(drill.kubectl("exec", ARCHIVE, "--", "date", "+%s.%N"))
+
+    def newest_s():
+        facts = json.loads(drill.kvctl("backup", "inspect", "/backups", "-o", "json", at=ARCHIVE))
+        return datetime.fromisoformat(facts["newest"]).timestamp()
+
+    eventually(lambda: newest_s() > now_s)

@@ -6,8 +6,7 @@ import json
 
 import pytest
 
-from tests.programs.chart.drill import WAIT_S, Failed, eventually
-from tests.programs.chart.test_drill import ARCHIVE, wait_until_archived
+from tests.programs.chart.drill import ARCHIVE, WAIT_S, Failed, eventually, wait_until_archived
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(4 * WAIT_S)]
 

@@ -7,20 +7,16 @@ class, and the images kvstore:0.9.0 and kvstore:drill, as .github/workflows/long
 DRILL_NAMESPACE it works in that existing namespace and leaves it, so `-k` can resume after a failure.
 """
 
-import json
 import re
 import subprocess
-from datetime import datetime
 
 import pytest
 
-from tests.programs.chart.drill import TOKEN, WAIT_S, Failed, eventually, run
+from tests.programs.chart.drill import TOKEN, WAIT_S, Failed, eventually, run, wait_until_archived
 from tests.support.pods import CHART
 from tests.support.releases import LAST_RELEASE, check_out
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(4 * WAIT_S)]
-
-ARCHIVE = "deploy/kvstore-archive"
 
 
 def test_the_released_chart_installs(drill, tmp_path):
@@ -148,16 +144,6 @@ def test_a_stopped_node_gets_a_new_administrator(drill):
     eventually(
         lambda: drill.kubectl("exec", "kvstore-0", "--", "env", f"KVCTL_TOKEN={token}", "kvctl", "user", "ls")
     )
-
-
-def wait_until_archived(drill):
-    now_s = float(drill.kubectl("exec", ARCHIVE, "--", "date", "+%s.%N"))
-
-    def newest_s():
-        facts = json.loads(drill.kvctl("backup", "inspect", "/backups", "-o", "json", at=ARCHIVE))
-        return datetime.fromisoformat(facts["newest"]).timestamp()
-
-    eventually(lambda: newest_s() > now_s)
 
 
 @pytest.mark.parametrize("source", ["archive", "backup"])

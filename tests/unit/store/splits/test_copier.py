@@ -150,7 +150,7 @@ def test_the_random_load_writes_every_kind_of_record_that_an_open_shard_writes()
     rare = {keys.CONFIGURATION, keys.ETCD, keys.LIMITS, keys.RESTORE, keys.SEAL}
     # tests/sim/stories/backup/test_change_stream.py and test_standby.py split shards that have these.
     rare |= {keys.CHANGE_READER_PINS, keys.TIMELINES, keys.LEDGER, keys.STAGED, keys.STANDBY}
-    rare |= {keys.BARRIER, keys.SWITCHOVER, keys.CLOSED_UNTIL, keys.OUTAGES}
+    rare |= {keys.BARRIER, keys.SWITCHOVER, keys.CLOSED_UNTIL, keys.OUTAGES, keys.LONG_OUTAGES}
     rare |= {keys.STAGING, keys.STAGED_WRITES, keys.PIECE_LISTS, keys.ANSWER_PIECE}  # Large Redis commands.
     rare |= {keys.HOLD_INDEX, keys.HOLD_INDEX_CURSOR}  # See tests/unit/store/queues/test_hold_index.py.
     rare |= {keys.KEY_INDEX}  # See tests/unit/store/test_key_index.py.
