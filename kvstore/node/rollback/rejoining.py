@@ -62,6 +62,7 @@ class Rejoining:
         self._gone: dict[NodeId, Collection[NodeId]] = {}
         """What each peer has last said in `LogEndsReply.gone`."""
         self._is_started = False
+        self._started_at = 0.0
         self._is_settled = False
         """Each replica takes part and has reached its floor, or did so once."""
         self._takes_part = False
@@ -78,7 +79,7 @@ class Rejoining:
 
     def start(self) -> None:
         """Call this in the event in which the replicas are opened, once the saved feature level is known."""
-        self._is_started = True
+        self._is_started, self._started_at = True, self._host.runtime.now()
         self._is_settled = self._takes_part = not self._host.features.has(levels.MARKS)
         for replica in self._host.replicas.values():
             replica.core.is_waiting = not self._is_settled
@@ -119,10 +120,12 @@ class Rejoining:
     def _blockers(self, replica: Replica) -> Collection[NodeId]:
         """The nodes for whose answer the replica waits, or for whose log it keeps its vote."""
         core = replica.core
+        since = max(self._started_at, replica.lag.heard_at)
+        if core.leader is not None or self._host.runtime.now() < since + PATIENCE_S:
+            return ()  # Every start waits for a moment.
         if core.is_waiting:
             return self._awaited(replica)
-        is_leaderless = core.leader is None and self._host.runtime.now() > replica.lag.heard_at + PATIENCE_S
-        return self._answers.at_floor(replica.shard, core) if is_leaderless and core.is_below_floor else ()
+        return self._answers.at_floor(replica.shard, core) if core.is_voter and core.is_below_floor else ()
 
     # ---- asking ----------------------------------------------------------------------------------
 
