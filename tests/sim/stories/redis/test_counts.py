@@ -122,7 +122,7 @@ def test_a_leader_that_has_just_started_waits_for_the_counts():
     script.hold(lambda source, target, message: target == N2 and isinstance(message, CENSUS_MESSAGES))
     script.kill(N2)
     script.restart(N2)
-    script.run(3.0)
+    script.run(1.2)  # It may lead by then, and cannot have given up on its peers yet.
     script.lead(N2)
     published = script.begin(N1, "PUBLISH news m")
     script.run(0.3)
