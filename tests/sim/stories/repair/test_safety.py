@@ -16,6 +16,7 @@ from kvstore.node.disk.layouts import Conversion
 from kvstore.node.features import SUPPORTED
 from kvstore.phrases import DISPUTED
 from kvstore.service.diagnosis.checks import FAILED, Finding
+from kvstore.store.long_outages import LONG_OUTAGE
 from kvstore.types import NodeId
 from tests.sim.runs.bad_day.full_disks import leave_free
 from tests.sim.stages.rotting import COLD, Rotting, rotting
@@ -473,9 +474,11 @@ def test_a_restart_starts_no_conversion() -> None:
         add_many_keys(script)
         script.run(3.0)
         script.flush()
-        last_index, term = script.replica(N1).core.last_index, script.replica(N1).core.term
+        last_index = script.replica(N1).core.last_index
         script.kill(N1, N2, N3)
         script.restart(N1, N2, N3)
         script.run(6.0)
         core = script.replica(N1).core
-        assert 0 < core.last_index - last_index <= core.term - term, "a needless conversion"
+        payloads = [core.log.entry(index).payload for index in range(last_index + 1, core.last_index + 1)]
+        tags = [msgspec.msgpack.decode(payload)[1][1][0] for payload in payloads if payload]
+        assert tags == [LONG_OUTAGE], "the report of the downtime is all that a restart proposes"
