@@ -481,4 +481,4 @@ def test_a_restart_starts_no_conversion() -> None:
         core = script.replica(N1).core
         payloads = [core.log.entry(index).payload for index in range(last_index + 1, core.last_index + 1)]
         tags = [msgspec.msgpack.decode(payload)[1][1][0] for payload in payloads if payload]
-        assert tags == [LONG_OUTAGE], "the report of the downtime is all that a restart proposes"
+        assert tags == [LONG_OUTAGE], "a restart proposes the downtime, and no needless conversion"
