@@ -46,7 +46,8 @@ class Cluster(SimCluster):
 
 
 class WithCores(Scenario):
-    def __init__(self, seed: int, **how: Any) -> None:
+    def __init__(self, seed: int, *, rolls_back: bool | None = None, **how: Any) -> None:
+        """Without `rolls_back`, the seed decides whether disks are set back or cores change."""
         super().__init__(seed, **how)
         self.aim = self.aim._replace(faults=FAULTS if self.aim.faults is None else self.aim.faults)
         self.faults.keep_to(self.aim.faults)
@@ -60,7 +61,8 @@ class WithCores(Scenario):
         self._orders: list[tuple[str, str]] = []
         """The operator's requests, of which the first is repeated until it is accepted."""
         self._rollbacks = Rollbacks(self, self._cut_power)
-        self._rolls_back = self.aim.faults == FAULTS and Random(f"{seed}/rolls back").random() < 1 / 3
+        is_drawn = self.aim.faults == FAULTS and Random(f"{seed}/rolls back").random() < 1 / 3
+        self._rolls_back = is_drawn if rolls_back is None else rolls_back
 
     def _make_cluster(self) -> SimCluster:
         count = self.aim.nodes or self.rng.choice((1, 3, 3, 4, 4))
