@@ -33,7 +33,7 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     last_term: Term
     last_index: LogIndex
     leads: Configuration | None
-    """The voter's configuration, if it is the leader."""
+    """The voter's configuration, if it is the leader and has fenced off earlier campaigns."""
     is_waiting: bool
 
 

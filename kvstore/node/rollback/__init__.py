@@ -2,6 +2,7 @@
 
     marks.py      the counter by which peers recognise an older copy, or vouch for a directory
     rejoining.py  lets the replicas of a started node take part again
+    log_ends.py   answers the question of a started peer
     answers.py    decides from the peers' answers which replicas may, and what they must not vote for
     vouched.py    the operator's word
 

@@ -29,8 +29,9 @@ from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.rollback import vouched
 from kvstore.node.rollback.answers import Answers, floor_of
+from kvstore.node.rollback.log_ends import LogEnds
 from kvstore.node.rollback.marks import PERIOD_S, Marks, is_older
-from kvstore.types import Mark, NodeId, machine_of, node_of
+from kvstore.types import Mark, NodeId, machine_of
 
 log = logging.getLogger(__name__)
 
@@ -56,6 +57,7 @@ class Rejoining:
         self._data = data
         self._id = host.runtime.rng.getrandbits(48)
         self._answers = Answers()
+        self._log_ends = LogEnds(host)
         self._vouchers: set[NodeId] = set()
         """The peers that vouch for the directory. This node's own id stands for the operator."""
         self._patient_until = 0.0
@@ -150,7 +152,7 @@ class Rejoining:
         if is_older(request.mark, heard) and node not in self._marks.gone:
             log.error("node %s has started with an older copy of its data directory", node)
             self._marks.gone.add(node)
-        ends = tuple(end for each in self._host.replicas.values() for end in _ends_for(node, each))
+        ends = self._log_ends.for_peer(node, request.id)
         reply = messages.LogEndsReply(request.id, heard, ends, tuple(sorted(self._known_gone())))
         self._host.post(node, Lane.CONTROL, reply)
 
@@ -244,21 +246,4 @@ class Rejoining:
             files, data = self._files, self._data
             self._host.runtime.in_thread(
                 lambda: vouched.take_back(files, data), _warn_if_kept, thread="files"
-            )
-
-
-def _ends_for(node: NodeId, replica: Replica) -> Iterator[messages.LogEnd]:
-    core = replica.core
-    leads = core.configuration if core.is_leader else None
-    for member in core.configuration.members():
-        if core.is_voter and node_of(member) == node:
-            yield messages.LogEnd(
-                replica.shard,
-                core.me,
-                member,
-                core.term,
-                core.log.last_term,
-                core.last_index,
-                leads,
-                core.is_waiting,
             )

@@ -8,6 +8,7 @@ from unittest.mock import patch
 from kvstore.core.raft import Core
 from kvstore.node.rollback import answers, marks, rejoining
 from kvstore.node.rollback.answers import Answers
+from kvstore.node.rollback.log_ends import LogEnds
 from kvstore.node.rollback.marks import Marks
 from tests.sim.planted.plant import planted
 from tests.sim.runs.aim import Aim
@@ -62,6 +63,17 @@ def forgotten_vote_is_given_again() -> Iterator[None]:
         self.become_follower(max(term, self.term), None)
 
     with patch.object(Core, "end_wait", with_a_free_vote):
+        yield
+
+
+@planted(
+    0,
+    "a serving majority ends the wait without a fence",
+    shown_by=STORIES + "test_a_vote_that_a_copy_has_forgotten_elects_no_candidate_that_was_paused",
+    sign="forgotten vote has elected",
+)
+def wait_ends_without_a_fence() -> Iterator[None]:
+    with patch.object(LogEnds, "_has_fence", lambda *_: True):
         yield
 
 

@@ -301,6 +301,40 @@ def test_a_copy_gives_no_second_vote_in_a_term():
     assert voter.vote != rival, "it has voted twice in a term"
 
 
+def test_a_vote_that_a_copy_has_forgotten_elects_no_candidate_that_was_paused():
+    script = serving(nodes=5, replication=5)
+    image, delayed = Image(script.cluster, N3), []
+
+    def only_n3_hears_the_campaign(source, target, message):
+        if isinstance(message, VoteRequest) and target == N4:
+            delayed.append(message)
+        return source not in (N2, N3) or target in (N2, N3)
+
+    script.sift(only_n3_hears_the_campaign)
+    script.process(N1).node.transfers.ask(SHARD, N2)
+    candidate = script.replica(N2).core
+    script.run_until(lambda: len(candidate.votes) == 2, 1.0, "n3 has voted")
+    script.process(N2).runtime.paused_until = script.world.now + 1000
+    script.part(N2)
+    script.kill(N3)
+    image.put_back(as_new_files=True)
+    script.sift(lambda *_: True)
+    script.restart(N3)
+    script.run(ELECTION_S)
+    script.part(N4)
+    assert script.put(N1, "k", "new").status == 200
+
+    script.mend()
+    script.part(N1, N2, N4)
+    script.network.inject(N2, N4, peer.RaftMessages(SHARD, tuple(delayed)))
+    script.process(N2).runtime.wake()
+    script.run(0.2)
+    assert not candidate.is_leader, "a forgotten vote has elected a leader"
+    script.mend()
+    assert answer(script, N2) == "new"
+    script.check()
+
+
 def test_a_waiting_replica_confirms_no_read_of_a_deposed_leader():
     script = serving()
     image = Image(script.cluster, N3)

@@ -1,0 +1,65 @@
+"""Tells a started peer where the logs of this node's voters end (`answers.py` is the other side).
+
+A leader and a majority of its voters may end the peer's wait without the other voters. But one of those may
+be a paused candidate, which still holds a vote that the peer has forgotten. So the leader first commits a
+*fence*: an empty entry that it appends after the peer's start. A majority without the peer then has a longer
+log than that candidate, and never votes for it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from kvstore.core.raft.quorum import has_quorum
+from kvstore.core.wire.rollback_messages import LogEnd
+from kvstore.node.replication.host import Host
+from kvstore.node.replication.replica import Replica
+from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, node_of
+
+
+class _Fence(NamedTuple):
+    request_id: int
+    term: Term
+    entry_index: LogIndex
+
+
+class LogEnds:
+    def __init__(self, host: Host) -> None:
+        self._host = host
+        self._fences: dict[tuple[ShardId, NodeId], _Fence] = {}
+
+    def for_peer(self, node: NodeId, request_id: int) -> tuple[LogEnd, ...]:
+        """`request_id` is the same for as long as the peer's process runs."""
+        replicas = self._host.replicas.values()
+        return tuple(end for each in replicas for end in self._ends_of(each, node, request_id))
+
+    def _ends_of(self, replica: Replica, node: NodeId, request_id: int) -> Iterator[LogEnd]:
+        core = replica.core
+        for member in core.configuration.members():
+            if core.is_voter and node_of(member) == node:
+                leads = core.is_leader and self._has_fence(replica, member, request_id)
+                yield LogEnd(
+                    replica.shard,
+                    core.me,
+                    member,
+                    core.term,
+                    core.log.last_term,
+                    core.last_index,
+                    core.configuration if leads else None,
+                    core.is_waiting,
+                )
+
+    def _has_fence(self, leader: Replica, asker: ReplicaId, request_id: int) -> bool:
+        """Whether a fence is committed, or none is needed. Appends one if it is missing."""
+        core, key = leader.core, (leader.shard, node_of(asker))
+        others = {*core.configuration.voters, *core.configuration.outgoing} - {asker}
+        if not any(has_quorum(core.configuration, others - {each}) for each in others - {core.me}):
+            return True  # All other voters must answer anyway, as in a group of three.
+        fence = self._fences.get(key)
+        if fence is not None and (fence.request_id, fence.term) == (request_id, core.term):
+            return core.commit >= fence.entry_index
+        if core.transfer_target is None:
+            self._host.mark_dirty(leader)
+            self._fences[key] = _Fence(request_id, core.term, core.propose_empty())
+        return False
