@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from kvstore import levels
+from kvstore.base.config.settings import PlacementSettings
 from kvstore.core.raft.messages import VoteRequest
 from kvstore.core.wire import peer
 from kvstore.node.boot.identity import DirectoryRefused
@@ -333,6 +334,80 @@ def test_a_vote_that_a_copy_has_forgotten_elects_no_candidate_that_was_paused():
     script.mend()
     assert answer(script, N2) == "new"
     script.check()
+
+
+@pytest.mark.parametrize("is_founder", [True, False])
+def test_a_copy_awaits_the_voters_that_its_log_names_and_its_tablet_does_not(is_founder):
+    script = Script(
+        replication=1, edit=lambda config: msgspec.structs.replace(config, placement=PlacementSettings())
+    )
+    script.start()
+    founder = script.leader()
+    script.set_cluster(replication=3)
+    core = script.replica(founder).core
+    script.run_until(lambda: len(core.configuration.voters) == 3, 25.0, "three voters")
+    script.run(5.0)
+    leader, other = (name for name in (N1, N2, N3) if name != founder)
+    copy, behind = (founder, other) if is_founder else (other, founder)
+    script.lead(leader)
+    live_on(script)
+    script.kill(behind)
+    image = Image(script.cluster, copy)
+    assert script.put(leader, "k", "new").status == 200
+    script.cut_power(leader, copy)
+    image.put_back(as_new_files=True)
+    script.restart(behind, copy)
+    assert answer(script, behind) is None, "the copy has voted"
+    assert waits(script, copy).startswith(f"waits for {leader}, ")
+    script.start(leader)
+    assert answer(script, behind) == "new"
+    script.check()
+
+
+@pytest.mark.parametrize("knows_of_the_move", [True, False])
+def test_a_copy_awaits_a_voter_that_has_come_since_its_image(knows_of_the_move):
+    script = serving(nodes=4)
+    script.lead(N2)
+    core = script.replica(N3).core
+    assert script.ask(N2, "POST", "/v1/shards/0/move", b'{"from":"n1","to":"n4"}').status == 202
+    script.run_until(lambda: bool(core.configuration.learners), 10.0, "n4 is a learner")
+    script.run_until(lambda: bool(script.replica(N2).core.log.unapplied_configurations), 10.0, "the swap")
+    image = Image(script.cluster, N3)
+    script.run_until(lambda: N1 not in str(core.configuration), 10.0, "n1 has left")
+    script.lead(N4)
+    if knows_of_the_move:
+        image = Image(script.cluster, N3)
+    script.part(N2)
+    assert script.put(N4, "k", "new").status == 200
+    script.cut_power(N3, N4)
+    image.put_back(as_new_files=True)
+    script.mend()
+    script.restart(N3)
+    assert answer(script, N2) is None, "the copy has voted"
+    script.start(N4)
+    assert (answer(script, N2), script.exits) == ("new", [])
+
+
+@pytest.mark.parametrize("is_voucher_first", [False, True])
+def test_a_copy_adopts_the_term_of_a_peer_that_answers_after_the_voucher(is_voucher_first):
+    script = serving()
+    image = Image(script.cluster, N3)
+    deposed, successor = script.replica(N1).core, script.replica(N2).core
+    script.process(N1).node.transfers.ask(SHARD, N2)
+    script.run_until(lambda: successor.term > deposed.term, 1.0, "n2 campaigns")
+    script.part(N1)
+    script.process(N1).runtime.paused_until = script.world.now + 1000
+    assert script.put(N2, "k", "new").status == 200
+    script.kill(N2, N3)
+    image.put_back()
+    script.mend()
+    script.part(N1, N2)
+    script.restart(N3)
+    steps = [lambda: script.restart(N2), script.process(N1).runtime.wake]
+    for step in reversed(steps) if is_voucher_first else steps:
+        step()
+        script.run(0.3)
+    assert answer(script, N1) != "old", "a deposed leader has served a read"
 
 
 def test_a_waiting_replica_confirms_no_read_of_a_deposed_leader():

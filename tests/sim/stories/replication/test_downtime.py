@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from kvstore import levels
 from kvstore.base.config.settings import PlacementSettings
-from kvstore.core.raft.messages import AppendRequest, Message
+from kvstore.core.raft.messages import AppendRequest, Heartbeat, Message, VoteRequest
 from kvstore.node.leases import expiry
 from kvstore.types import NodeId
 from tests.sim.stages.redis_stages import NIL, OK, RedisScript
@@ -204,6 +204,33 @@ def test_a_successor_catches_up_although_one_voter_has_never_stopped() -> None:
     script.run(0.02)
     assert script.replica(first).catches_up_to_ms
     script.kill(first)
+    _assert_never_shown(script, *script.cluster.processes, staleness="1m")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_applied", [True, False])
+def test_a_successor_catches_up_although_it_has_not_applied_the_overdue_key(has_applied: bool) -> None:
+    script = Script()
+    script.start()
+    script.lead(N1)
+    survivor = script.replica(N3).core
+    if not has_applied:
+        script.sift(lambda _, target, message: target != N3 or type(message) is not Heartbeat)
+    _put(script, "short", 30)
+    script.run(0.1)
+    script.cut_power(N1, N2)
+    script.run(100)
+    script.sift(lambda source, _, message: source != N3 or type(message) is not VoteRequest)
+    script.restart(N1, N2)
+    script.run_until(lambda: bool(script.leader()), 15, "a leader")
+    first = script.leader()
+    assert first is not None
+    index = script.replica(first).core.last_index
+    script.run_until(lambda: survivor.last_index >= index, 1, "n3 has the outage's entry")
+    script.kill(first)
+    script.sift(lambda source, _, message: source == N3 or type(message) is not VoteRequest)
+    script.run_until(lambda: script.leader() == N3, 15, "n3 leads")
+    assert (script.replica(N3).machine.first_deadline_ms is not None) == has_applied
     _assert_never_shown(script, *script.cluster.processes, staleness="1m")
 
 
