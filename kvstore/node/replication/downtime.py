@@ -127,8 +127,7 @@ class Downtime:
         meter.begin_term(leader.machine, clock_ms, now, host.settings.heartbeat_s)
         # The short outage of a failover holds up nobody, even if a voter has just restarted. But the last
         # leader may have logged a long one, and left overdue keys. A returning leader may not see them yet.
-        is_overdue = (leader.machine.first_deadline_ms or clock_ms) < clock_ms - LONG_MS
-        may_be_overdue = is_overdue or leader.shard in self._returning
+        may_be_overdue = leader.shard in self._returning or _may_have_deadline(leader, clock_ms - LONG_MS)
         if any(returning) and (may_be_overdue or meter.is_long(now, host.features)):
             meter.propose(clock_ms, now, host.features)
             self._catching_up[leader] = leader.core.last_index
@@ -160,3 +159,11 @@ class Downtime:
         if leader.machine.seal is None:  # A sealed shard expires nothing, so its children must catch up.
             self._returning.discard(leader.shard)
         self._host.hooks.on_leader_change(leader.shard)
+
+
+def _may_have_deadline(replica: Replica, before_ms: int) -> bool:
+    """Entries that are not applied yet may set one, at any time after the applied clock."""
+    core, machine = replica.core, replica.machine
+    if machine.clock_ms < before_ms and core.log.newest_normal(machine.applied, core.last_index):
+        return True
+    return machine.first_deadline_ms is not None and machine.first_deadline_ms < before_ms
