@@ -35,6 +35,8 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
     leads: Configuration | None
     """The voter's configuration, if it is the leader and has fenced off earlier campaigns."""
     is_waiting: bool
+    voters: tuple[ReplicaId, ...]
+    """The voters that this one's log names. The asker may have forgotten that they have joined."""
 
 
 class LogEndsReply(msgspec.Struct, frozen=True, array_like=True, tag=182):

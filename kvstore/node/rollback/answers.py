@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from kvstore.core.raft import Core
 from kvstore.core.raft.quorum import has_quorum
 from kvstore.core.wire.rollback_messages import LogEnd
-from kvstore.types import LogIndex, NodeId, ShardId, Term, node_of
+from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, node_of
 
 Floor = tuple[Term, LogIndex]
 NO_FLOOR: Floor = (Term(0), LogIndex(0))
@@ -41,7 +41,10 @@ class Answers:
         """The nodes that must still answer before the replica may take part, unless somebody vouches."""
         if self._has_serving_majority(shard, core):
             return set()
-        voters = (*core.configuration.voters, *core.configuration.outgoing)
+        voters = logged_voters(core)
+        for end in self._ends_for(shard, core).values():
+            if _end_of(end) > (core.log.last_term, core.last_index):
+                voters.update(end.voters)
         return set(map(node_of, voters)) - {node_of(core.me)} - self._ends.keys()
 
     def _has_serving_majority(self, shard: ShardId, core: Core) -> bool:
@@ -67,6 +70,11 @@ class Answers:
         """Leaves out the voters that do not know this replica, such as those from before a recovery."""
         ends = {node: self._ends.get(node, {}).get(shard) for node in self._holders.get(shard, ())}
         return {node: end for node, end in ends.items() if end is not None and end.yours == core.me}
+
+
+def logged_voters(core: Core) -> set[ReplicaId]:
+    """The replicas that are voters by this one's log, or become so if all of it is committed."""
+    return {voter for each in core.logged_configurations() for voter in (*each.voters, *each.outgoing)}
 
 
 def floor_of(floors: dict[NodeId, Floor], vouchers: Collection[NodeId]) -> Floor:

@@ -15,6 +15,7 @@ from kvstore.core.raft.quorum import has_quorum
 from kvstore.core.wire.rollback_messages import LogEnd
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
+from kvstore.node.rollback.answers import logged_voters
 from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, node_of
 
 
@@ -36,8 +37,10 @@ class LogEnds:
 
     def _ends_of(self, replica: Replica, node: NodeId, request_id: int) -> Iterator[LogEnd]:
         core = replica.core
-        for member in core.configuration.members():
-            if core.is_voter and node_of(member) == node:
+        committed = core.logged_configurations()[0]
+        is_voter = core.me in (*committed.voters, *committed.outgoing)
+        for member in committed.members():
+            if is_voter and node_of(member) == node:
                 leads = core.is_leader and self._has_fence(replica, member, request_id)
                 yield LogEnd(
                     replica.shard,
@@ -48,6 +51,7 @@ class LogEnds:
                     core.last_index,
                     core.configuration if leads else None,
                     core.is_waiting,
+                    tuple(sorted(logged_voters(core))),
                 )
 
     def _has_fence(self, leader: Replica, asker: ReplicaId, request_id: int) -> bool:
