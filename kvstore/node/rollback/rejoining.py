@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import shlex
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from typing import Final
 
 from kvstore import levels
@@ -165,6 +165,8 @@ class Rejoining:
         if self._marks.vouches(node, reply.yours):
             self._add_voucher(node)
         self._answers.add(node, reply.ends)
+        if node not in self._gone:
+            self._adopt_terms(reply.ends)
         self._gone[node] = reply.gone
         self._review_all()
 
@@ -208,6 +210,18 @@ class Rejoining:
         if core.is_waiting and is_safe and not self._is_older:
             self._host.mark_dirty(replica)
             core.end_wait(self._answers.term(shard, core))
+
+    def _adopt_terms(self, ends: Iterable[messages.LogEnd]) -> None:
+        """Call this with a peer's first answer, which may come after a voucher has ended the wait. Later
+        answers name no term that was forgotten, and would cost a running election this node's vote."""
+        for end in ends:
+            replica = self._host.replicas.get(end.shard)
+            if replica is None or replica.me != end.yours:
+                continue
+            core = replica.core
+            if end.term > core.term and not (core.is_waiting or core.is_leader):
+                self._host.mark_dirty(replica)
+                core.end_wait(end.term)
 
     def _awaited(self, replica: Replica) -> set[NodeId]:
         return self._answers.awaited(replica.shard, replica.core) - self._all_gone()
