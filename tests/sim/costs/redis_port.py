@@ -56,7 +56,7 @@ LINES = {
         xgroup|destroy x NEW < xgroup|create x NEW 0 | xgroup|delconsumer x g NEW < {PENDING}
         xack x g NEW < {PENDING}
         xclaim x g c 0 NEW < {PENDING} | xpending x g | xpending x g - + 5
-        xinfo|consumers x g
+        xinfo|consumers x g | xinfo|groups x
 
         eval {SCRIPT} 0 | eval_ro {SCRIPT} 0 | script|load {SCRIPT} | evalsha {SHA} 0 | evalsha_ro {SHA} 0
         script|exists {SHA} | script|flush | function|flush
@@ -71,7 +71,7 @@ LINES = {
         expire k NEW | pexpire k NEW | expireat k 9999999999 < persist k | persist k < expire k NEW
         pexpireat k 9999999999999 < persist k
         hget h f | hmget h f | lindex l 0 | xrange x - + count 1 | xread count 1 streams x 0 | xinfo|stream x
-        xinfo|groups x | xreadgroup group g c count 1 streams x > < xadd x NEW f v
+        xreadgroup group g c count 1 streams x > < xadd x NEW f v
         xautoclaim x g c 0 3 count 1
     """,
     "writes:value": "set NEW VALUE | hset h2 NEW VALUE",

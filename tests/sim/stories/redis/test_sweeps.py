@@ -45,6 +45,7 @@ def test_the_next_leader_sweeps_without_a_command(script, change) -> None:
         script.replies(script.begin(N1, [b"SADD", b"s", *MEMBERS]))
         script.say(N1, "DEL s")
         script.kill(N1) if change == "kill" else script.split(2)
+        script.run_until(lambda: b"g" in script.kinds(), 5.0, "the next leader has applied the delete")
         assert script.kinds().count(b"m") == len(MEMBERS)
     script.run(3.0)
     assert script.kinds() == b"n"
