@@ -37,15 +37,19 @@ class Answers:
     def drop(self, node: NodeId) -> None:
         self._ends.pop(node, None)
 
-    def awaited(self, shard: ShardId, core: Core) -> set[NodeId]:
+    def awaited(self, shard: ShardId, core: Core, peers: Collection[NodeId]) -> set[NodeId]:
         """The nodes that must still answer before the replica may take part, unless somebody vouches."""
         if self._has_serving_majority(shard, core):
             return set()
-        voters = logged_voters(core)
-        for end in self._ends_for(shard, core).values():
+        voters, ends = logged_voters(core), self._ends_for(shard, core)
+        for end in ends.values():
             if _end_of(end) > (core.log.last_term, core.last_index):
                 voters.update(end.voters)
-        return set(map(node_of, voters)) - {node_of(core.me)} - self._ends.keys()
+        nodes = set(map(node_of, voters))
+        if not nodes or any(node in self._ends and node not in ends for node in nodes):
+            # The voters are unknown, or one has no replica any more: it may have moved to any node.
+            nodes.update(peers)
+        return nodes - {node_of(core.me)} - self._ends.keys()
 
     def _has_serving_majority(self, shard: ShardId, core: Core) -> bool:
         """Whether a leader and a majority of its voters have answered, and none knows of a later term. Such a

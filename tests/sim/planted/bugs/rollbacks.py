@@ -79,6 +79,18 @@ def wait_ends_without_a_fence() -> Iterator[None]:
 
 @planted(
     0,
+    "a copy does not look for the successor of a voter that has moved",
+    shown_by=STORIES + "test_a_copy_awaits_all_nodes_if_one_of_its_voters_has_moved_away",
+    sign="the copy has voted",
+)
+def moved_voter_counts_as_heard() -> Iterator[None]:
+    awaited = Answers.awaited
+    with patch.object(Answers, "awaited", lambda self, shard, core, peers: awaited(self, shard, core, ())):
+        yield
+
+
+@planted(
+    0,
     "a peer vouches however long ago it has heard the node",
     shown_by=STORIES + "test_a_peer_that_left_an_idle_cluster_does_not_vouch_for_a_later_image",
     sign="older copy has voted",

@@ -388,6 +388,31 @@ def test_a_copy_awaits_a_voter_that_has_come_since_its_image(knows_of_the_move):
     assert (answer(script, N2), script.exits) == ("new", [])
 
 
+def test_a_copy_awaits_all_nodes_if_one_of_its_voters_has_moved_away():
+    script = serving(nodes=4)
+    script.lead(N2)
+    core = script.replica(N2).core
+    script.sift(lambda source, target, message: source != N4)
+    assert script.ask(N2, "POST", "/v1/shards/0/move", b'{"from":"n1","to":"n4"}').status == 202
+    script.run_until(lambda: bool(core.configuration.learners), 10.0, "n4 is a learner")
+    script.run(1.0)
+    script.sift(lambda source, target, message: N3 not in (source, target))
+    while not core.log.unapplied_configurations and N1 in map(node_of, core.configuration.voters):
+        image = Image(script.cluster, N2)
+        script.run(0.02)
+    script.run_until(lambda: SHARD not in script.process(N1).node.host.replicas, 10.0, "n1 has left")
+    assert script.put(N2, "k", "new").status == 200
+    script.cut_power(N2, N4)
+    image.put_back(as_new_files=True)
+    script.mend()
+    script.restart(N2)
+    assert answer(script, N3) is None, "the copy has voted"
+    assert waits(script, N2).startswith("waits for n4, ")
+    script.restart(N4)
+    script.run_until(script.cluster.has_all_leaders, 2 * ELECTION_S, "a leader")
+    assert (answer(script, N3), script.exits) == ("new", [])
+
+
 @pytest.mark.parametrize("is_voucher_first", [False, True])
 def test_a_copy_adopts_the_term_of_a_peer_that_answers_after_the_voucher(is_voucher_first):
     script = serving()
