@@ -26,7 +26,7 @@ def users_in(rows: Iterable[Sequence[Any]]) -> Directory:
 
 def which_tokens_hold(own: Directory, source: Directory, merged: Directory) -> list[str]:
     """Sentences for the operator. There are none if the cluster needs no tokens afterwards."""
-    lost = directories.lost_tokens(own, source, merged)
+    lost = directories.lost_tokens(source, merged)
     if merged.mode != ON:
         return lost
     sides = [name for name, side in {"this cluster": own, "the source": source}.items() if side.token_ids()]

@@ -4,7 +4,7 @@ least one administrator remains", can then be enforced by comparing a single rev
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from hmac import compare_digest
 from itertools import count
 from typing import Final
@@ -175,17 +175,14 @@ class Directory(msgspec.Struct, frozen=True):
         return self.with_role(ADMIN, dict.fromkeys((*grants, ADMIN))).with_user(name, (*roles, ADMIN), tokens)
 
     def merged(self, source: Directory) -> Directory:
-        """Add the users, roles and tokens of a backup, and take the stricter of the two modes. No token gets
-        other rights than it had. So an own role that differs from the source's is renamed, and of a user
-        whose rights differ, only one side's tokens hold: the source's, unless ours is an administrator.
+        """Add the users, roles and tokens of a backup, and take the stricter of the two modes. No user gets
+        other rights than it had, so an own role that differs from the source's is renamed.
 
-        Raises: AccessRefused, if the user that would give way has no token. It logs in by certificate, which
-        holds only a name, and would get the other's rights."""
+        Raises: AccessRefused, if the two give a user different rights. Dropping one side's tokens would not
+        do: a certificate holds only the name, and no record tells whether the user has one."""
         own = self._beside(source)
         users = source.users | {
-            name: User(user.roles, source.users[name].tokens | user.tokens)
-            if name in source.users and own._has_same_rights(name, source)
-            else user
+            name: User(user.roles, source.users.get(name, user).tokens | user.tokens)
             for name, user in own.users.items()
         }
         merged = Directory(_stricter(self.mode, source.mode), users, source.roles | own.roles)
@@ -246,7 +243,7 @@ class Directory(msgspec.Struct, frozen=True):
         return self.mirrored if isinstance(self.mirrored, Mirrored) else Mirrored()
 
     def _beside(self, source: Directory) -> Directory:
-        """What stays of this directory when `source` is added."""
+        """This directory, with other names for the roles that differ in `source`. Raises: AccessRefused."""
         names: dict[str, str] = {}
         for name in sorted(self.roles.keys() & source.roles.keys()):
             if {*self.roles[name]} != {*source.roles[name]}:
@@ -261,24 +258,10 @@ class Directory(msgspec.Struct, frozen=True):
                 for name, user in self.users.items()
             },
         )
-        admins = own._admins_beside(source)
-        differing = own._differing_users(source)
-        losers = {name: (source if name in admins else own).users[name] for name in differing}
-        if by_certificate := [name for name, user in losers.items() if not user.tokens]:
-            raise AccessRefused(
-                f"this cluster and the source give different rights to the users {_listed(by_certificate)}, "
-                "whose certificates would get the other side's: remove these users from this cluster, or "
-                "give them the same grants as in the source, and try again"
-            )
-        dropped = differing - admins
-        return replace(own, users={name: user for name, user in own.users.items() if name not in dropped})
-
-    def _admins_beside(self, source: Directory) -> set[str]:
-        return set(replace(self, roles=source.roles | self.roles).admins())
-
-    def _differing_users(self, source: Directory) -> set[str]:
-        shared = self.users.keys() & source.users.keys()
-        return {name for name in shared if not self._has_same_rights(name, source)}
+        shared = sorted(own.users.keys() & source.users.keys())
+        if differing := [name for name in shared if not own._has_same_rights(name, source)]:
+            raise _collision(differing, source)
+        return own
 
     def _has_same_rights(self, user: str, source: Directory) -> bool:
         # A standby's own user may hold a role of the source.
@@ -315,27 +298,16 @@ def founded_with(admin_token_hash: str) -> Directory:
     return EMPTY.with_admin(owner_of(token_id), {token_id: hashed}).with_mode(ON)
 
 
-def lost_tokens(own: Directory, source: Directory, merged: Directory) -> list[str]:
-    """Sentences that name the tokens of either side that do not hold in `merged`, and the users whose
-    certificates have other rights there."""
-    sides = {
-        "this cluster's tokens {} no longer hold, because the source gives their users other rights": own,
-        "the source's tokens {} do not hold, because their ids or their users' names are taken here": source,
-    }
-    lost = {sentence: dict(_tokens_of(side) - _tokens_of(merged)) for sentence, side in sides.items()}
-    differing = own._differing_users(source)
-    ours = differing & own._admins_beside(source)
-    named: dict[str, Collection[str]] = {
-        **lost,
-        "certificates for {} now have the rights of the source's user of that name": differing - ours,
-        "the source's certificates for {} now have the rights of this cluster's administrator": ours,
-    }
-    return [sentence.format(_listed(names)) for sentence, names in named.items() if names]
+def lost_tokens(source: Directory, merged: Directory) -> list[str]:
+    """A sentence that names the source's tokens that do not hold in `merged`, if there are any."""
+    if lost := dict(_tokens_of(source) - _tokens_of(merged)):
+        return [f"the source's tokens {_listed(lost)} do not hold, because their ids are taken here"]
+    return []
 
 
 def lost_in_standby(before: Directory, source: Directory, after: Directory) -> list[str]:
     """Like `lost_tokens`, and also for the tokens that mirrored users were given on the standby."""
-    sentences = lost_tokens(before.without_mirrored(), source, after)
+    sentences = lost_tokens(source, after)
     added = {token for tokens in before._added_to_mirrored().values() for token in tokens.items()}
     if lost := dict(added - _tokens_of(after)):
         sentences.append(
@@ -343,6 +315,16 @@ def lost_in_standby(before: Directory, source: Directory, after: Directory) -> l
             "or removed their users"
         )
     return sentences
+
+
+def _collision(names: Sequence[str], source: Directory) -> AccessRefused:
+    shown = [f"{name} ({_listed(source.grants_of_user(name)):.200})" for name in names[:10]]
+    more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
+    return AccessRefused(
+        f"users of this cluster have other grants in the source: {', '.join(shown)}{more}. Give them those "
+        "grants here, or remove them here (`kvctl user rm`), and try again. Either way, a certificate for "
+        "such a name gets the source's grants: if its holder must not, change this cluster's CA first"
+    )
 
 
 def _are_same(grants: Collection[str], others: Collection[str]) -> bool:

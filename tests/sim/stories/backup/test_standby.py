@@ -292,8 +292,8 @@ def test_a_standby_follows_the_users_of_its_source_and_keeps_its_own() -> None:
     assert statuses(source.with_user("ann", ["reader"], hashes(ann)), 2) == [200, 200, 200]
     assert statuses(source, 3) == [200, 200, 401]
     namesake = tokens.make("own", b"\x02", b"s" * 20)
-    assert statuses(source.with_user("own", ["reader"], hashes(namesake)), 4) == [200, 200, 401]
-    assert standby.ask(N1, "GET", "/v1/kv/k0", b"", bearer(namesake)).status == 401
+    assert statuses(source.with_admin("own", hashes(namesake)), 4) == [200, 200, 401]
+    assert standby.ask(N1, "GET", "/v1/kv/k0", b"", bearer(namesake)).status == 200
     assert standby.promote()["cut_ms"] == cut(4).begun_ms
 
 

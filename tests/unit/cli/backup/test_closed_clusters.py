@@ -43,18 +43,24 @@ def test_an_archivers_backup_is_restored_where_the_users_collide(kvctl, tmp_path
             each for each in (tmp_path / "made", *tmp_path.glob("made/*")) if each.stat().st_mode & 0o077
         ]
 
+        assert "web (read a)" in kvctl(new, new_admin, "backup", "restore", tmp_path / "made", code=7).stderr
+        kvctl(new, new_web, "get", "b", code=3)
+        kvctl(new, new_admin, "role", "set", "web", "read a")
         said = kvctl(new, new_admin, "backup", "restore", tmp_path / "made").stderr
-        assert "with the tokens of this cluster and of the source, except" in said
-        assert f"tokens {new_web.split('_')[1]} no longer hold" in said
-        for token, key, code in (
-            (old_admin, "b", 0),
-            (new_admin, "b", 0),
-            (old_web, "a", 0),
-            (old_web, "b", 5),
-        ):
-            kvctl(new, token, "get", key, code=code)
-        kvctl(new, new_web, "get", "b", code=5)
+        assert "with the tokens of this cluster and of the source" in said
+        for admin, web in (old_admin, old_web), (new_admin, new_web):
+            kvctl(new, admin, "get", "b")
+            kvctl(new, web, "get", "a")
+            kvctl(new, web, "get", "b", code=5)
         assert "nothing was changed" in kvctl(new, new_admin, "backup", "restore", tmp_path / "made").stderr
+
+
+def test_a_mirror_refuses_users_that_collide_before_it_copies(kvctl, monkeypatch):
+    monkeypatch.setattr(Copier, "begin", lambda self: pytest.fail("the copy has begun"))
+    with LiveCluster(seed=1) as old, LiveCluster(seed=2) as new:
+        add_user(kvctl, old, "web", "read a")
+        add_user(kvctl, new, "web", "read b")
+        assert "web (read a)" in kvctl(old, "", "mirror", "--to", new.endpoints[0], code=7).stderr
 
 
 @pytest.mark.parametrize("has_users", [True, False])

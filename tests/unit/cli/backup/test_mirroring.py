@@ -15,7 +15,6 @@ from kvstore.backup.mirroring import Mirror
 from kvstore.cli.global_settings import Settings
 from kvstore.core.backup.mirror import Feeder
 from kvstore.errors import DiskFull
-from kvstore.rules.access.directory import EMPTY
 from kvstore.service.diagnosis import checks
 from kvstore.service.diagnosis.samples import Metrics, NodeScrape
 from kvstore.store.standby.ops import CutFacts
@@ -48,8 +47,9 @@ def test_the_cut_of_a_full_copy_ends_after_its_leases_and_users_were_read(monkey
     monkeypatch.setattr(mirroring, "Copier", lambda *_, **__: copier)
     monkeypatch.setattr(mirroring, "measure_skew_ms", lambda *_: skew_ms)
     monkeypatch.setattr(mirroring, "_now_ms", lambda: script.now)
+    monkeypatch.setattr(mirroring.requests, "records", lambda driver: ())
     mirror = Mirror(None, None, print, may_recopy=False)
-    mirror._stream, mirror._own_users = lambda position: nullcontext(()), lambda: EMPTY
+    mirror._stream = lambda position: nullcontext(())
     mirror._send = lambda step: facts.append(CutFacts(*step["cut"]))
     mirror._copy_and_follow(Feeder(b"s", 1, is_full=True), script.id)
     assert [(each.time_ms, each.until_ms) for each in facts] == [(-skew_ms, 5 - skew_ms)]

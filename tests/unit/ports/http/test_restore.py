@@ -203,22 +203,17 @@ def test_the_users_of_a_backup_are_added_to_the_clusters_own() -> None:
     assert set(node.access.directory.users["root"].tokens) == {"root.1", "root.2"}
 
 
-@pytest.mark.parametrize(
-    ("target", "body", "own_roles"),
-    [
-        ("/v1/roles/admin", {"grants": ["read"]}, {"admin.own": ("read",)}),
-        ("/v1/users/root", {"roles": [], "tokens": {"root.2": "1" * 64}}, {}),
-    ],
-)
-def test_the_backup_keeps_a_name_that_has_other_rights_here(target: str, body: Any, own_roles: Any) -> None:
+def test_a_role_that_has_other_rights_here_is_renamed_and_such_a_user_is_refused() -> None:
     node = ApiNode()
     restore_id = filled(node)
-    node.ask_json("PUT", target, body)
+    node.ask_json("PUT", "/v1/roles/admin", {"grants": ["read"]})
+    node.ask_json("PUT", "/v1/users/root", {"roles": [], "tokens": {"root.2": "1" * 64}})
+    node.problem(step(node, "end", restore_id, rows=RECORDS), 409, "access-refused")
+    assert node.ask("GET", "/v1/kv/plain").status == 503
+    node.ask("DELETE", "/v1/users/root")
     done(node, "end", restore_id, rows=RECORDS)
-    assert (node.access.directory.users, node.access.directory.roles) == (
-        SECURED.users,
-        SECURED.roles | own_roles,
-    )
+    assert node.access.directory.users == SECURED.users
+    assert node.access.directory.roles == SECURED.roles | {"admin.own": ("read",)}
 
 
 def test_a_late_end_brings_no_removed_role_back() -> None:

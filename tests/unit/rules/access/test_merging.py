@@ -1,5 +1,7 @@
 """What becomes of users and roles that a cluster and its source both have."""
 
+from collections.abc import Callable
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -26,39 +28,43 @@ def directory_of(tag: int, roles: dict[str, list[str]], users: dict[str, list[st
 
 
 def rights(directory: Directory) -> dict[str, set[str]]:
-    grants = {each: set(directory.grants_of_user(tokens.owner_of(each))) for each in directory.token_ids()}
-    return {each: {"admin"} if "admin" in found else found for each, found in grants.items()}
+    """By user, because a certificate holds only the name."""
+    grants = {name: set(directory.grants_of_user(name)) for name in directory.users}
+    return {name: {"admin"} if "admin" in found else found for name, found in grants.items()}
 
 
-def check(own: Directory, source: Directory, merged: Directory) -> None:
-    before, after = rights(own) | rights(source), rights(merged)
-    assert after == {each: before[each] for each in after}
-    assert {each for each, grants in rights(own).items() if grants == {"admin"}} <= after.keys()
-    assert {each for each in source.token_ids() if tokens.owner_of(each) not in own.admins()} <= after.keys()
-    assert all(each in "".join(lost_tokens(own, source, merged)) for each in before.keys() - after.keys())
-    assert merged.dates().keys() == after.keys()
+def check(own: Directory, source: Directory, merge: Callable[[], Directory]) -> None:
+    if rights(own) | rights(source) != rights(source) | rights(own):
+        with pytest.raises(AccessRefused):
+            merge()
+        return
+    merged = merge()
+    assert rights(merged) == rights(own) | rights(source)
+    assert merged.token_ids() == merged.dates().keys() == own.token_ids() | source.token_ids()
     assert (merged.mode == ON) == (ON in (own.mode, source.mode))
+    assert merged.merged(source).users == merged.users
 
 
 @given(SIDES, SIDES)
-def test_no_token_changes_its_rights_in_a_restore_and_own_administrators_stay(ours, theirs):
+def test_no_user_changes_its_rights_in_a_restore(ours, theirs):
     own, source = directory_of(1, *ours), directory_of(2, *theirs)
-    merged = own.merged(source)
-    check(own, source, merged)
-    assert merged.merged(source) == merged
+    check(own, source, lambda: own.merged(source))
 
 
 @given(SIDES, SIDES, SIDES)
 def test_nor_in_a_standby_whose_source_changes(ours, first, second):
-    standby = directory_of(1, *ours).following(directory_of(2, *first), b"1")
+    try:
+        standby = directory_of(1, *ours).following(directory_of(2, *first), b"1")
+    except AccessRefused:
+        return
     source = directory_of(3, *second)
-    check(standby.without_mirrored(), source, standby.following(source, b"2"))
+    check(standby.without_mirrored(), source, lambda: standby.following(source, b"2"))
 
 
 def test_of_two_tokens_with_one_id_the_clusters_own_holds_and_the_other_is_named():
     own, source = (EMPTY.with_admin("admin", {"admin.1": digit * 64}) for digit in "12")
     assert own.merged(source) == own
-    assert lost_tokens(own, source, own)[0].startswith("the source's tokens admin.1 do not hold")
+    assert lost_tokens(source, own)[0].startswith("the source's tokens admin.1 do not hold")
 
 
 ROOT = EMPTY.with_admin("root", {"root.1": "1" * 64}).with_mode(ON)
@@ -66,31 +72,23 @@ READERS = ROOT.with_role("reader", ["read a"])
 ADMIN_ANN = ROOT.with_admin("ann", {"ann.1": "1" * 64})
 
 
-def test_a_user_without_a_token_does_not_get_the_rights_of_its_namesake():
-    reader = READERS.with_user("ann", ["reader"], {})
-    for own, source in (reader, ADMIN_ANN), (ADMIN_ANN, reader):
-        with pytest.raises(AccessRefused, match=r"users ann, .* remove these users"):
+@pytest.mark.parametrize("held", [{}, {"ann.2": "2" * 64}])
+def test_a_user_that_may_have_a_certificate_does_not_get_the_rights_of_its_namesake(held):
+    reader = READERS.with_user("ann", ["reader"], held)
+    for own, source, grant in (reader, ADMIN_ANN, "admin"), (ADMIN_ANN, reader, "read a"):
+        with pytest.raises(AccessRefused, match=rf"source: ann \({grant}\)\. .*kvctl user rm"):
             own.merged(source)
-        with pytest.raises(AccessRefused, match="users ann, "):
+        with pytest.raises(AccessRefused, match="source: ann "):
             own.following(source, b"1")
     assert reader.merged(reader) == reader
 
 
-def test_the_notice_says_whose_rights_the_certificates_of_a_shared_name_have():
-    reader = READERS.with_user("ann", ["reader"], {"ann.2": "2" * 64})
-    said = lost_tokens(reader, ADMIN_ANN, reader.merged(ADMIN_ANN))
-    assert said[1:] == ["certificates for ann now have the rights of the source's user of that name"]
-    said = lost_tokens(ADMIN_ANN, reader, ADMIN_ANN.merged(reader))
-    assert said[1:] == [
-        "the source's certificates for ann now have the rights of this cluster's administrator"
-    ]
-
-
-def test_a_standbys_own_administrator_holds_with_a_role_of_the_source():
+def test_a_standbys_own_user_has_the_rights_of_its_mirrored_role():
     standby = EMPTY.following(ROOT, b"1").with_user("ops", ["admin"], {"ops.1": "1" * 64})
-    after = standby.following(READERS.with_user("ops", ["reader"], {"ops.2": "2" * 64}), b"2")
-    assert after.users["ops"] == standby.users["ops"]
-    assert "ops" in after.admins()
+    after = standby.following(ROOT.with_admin("ops", {"ops.2": "2" * 64}), b"2")
+    assert after.users["ops"].tokens.keys() == {"ops.1", "ops.2"}
+    with pytest.raises(AccessRefused, match="source: ops "):
+        standby.following(READERS.with_user("ops", ["reader"], {"ops.2": "2" * 64}), b"2")
 
 
 def test_a_token_added_to_a_mirrored_user_holds_while_its_rights_are_the_same():
