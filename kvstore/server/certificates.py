@@ -86,26 +86,29 @@ class NodeCertificates:
 
 def load(config: Config, me: NodeId, wall_clock: Callable[[], float]) -> NodeCertificates:
     """Load the certificates that the configuration names. Raises `Fatal` if a file is unusable."""
-
-    def files_of(written: TlsFiles | PeerTlsFiles) -> PemFiles:
-        paths = (written.certificate, written.key, written.ca)
-        found = [path and join(dirname(config.file), path.replace("{node}", me)) for path in paths]
-        return PemFiles(found[0] or "", found[1] or "", found[2])
-
     client = peer = None
     more: dict[str, Certificate] = {}
     section = "client"
     try:
         if config.tls.client is not None:
-            client = Certificate(files_of(config.tls.client))
+            client = Certificate(files_of(config, me, config.tls.client))
             for each in PROTOCOLS:
                 if each.tls_protocols and getattr(config.node(me), each.setting):
                     more[each.setting] = Certificate(
-                        files_of(config.tls.client), protocols=each.tls_protocols
+                        files_of(config, me, config.tls.client), protocols=each.tls_protocols
                     )
         section = "peer"
         if config.tls.peer is not None:
-            peer = Certificate(files_of(config.tls.peer), is_mutual=True, uri=node_uri(config.cluster, me))
+            peer = Certificate(
+                files_of(config, me, config.tls.peer), is_mutual=True, uri=node_uri(config.cluster, me)
+            )
     except CertificateError as error:
         raise Fatal(f"{config.file}: tls.{section}: {error}") from error
     return NodeCertificates(client, peer, wall_clock, **more)
+
+
+def files_of(config: Config, me: NodeId, written: TlsFiles | PeerTlsFiles) -> PemFiles:
+    """This node's paths for a section of `config.tls`."""
+    paths = (written.certificate, written.key, written.ca)
+    found = [path and join(dirname(config.file), path.replace("{node}", me)) for path in paths]
+    return PemFiles(found[0] or "", found[1] or "", found[2])

@@ -26,7 +26,7 @@ from kvstore.base.config.settings import PeerTlsFiles, Tls, TlsFiles
 from kvstore.base.config.writing import by_path
 from kvstore.base.http.single_request import request_once
 from kvstore.base.runtime import systemd
-from kvstore.base.tls.certificates import CertificateError, client_context
+from kvstore.base.tls.certificates import CertificateError, check_host, client_context
 from kvstore.errors import Fatal, OutcomeUnknown
 from kvstore.files import OsFiles, join
 from kvstore.node.boot.identity import DataDirectory
@@ -34,6 +34,7 @@ from kvstore.node.features import Features
 from kvstore.node.meta.joining import CONFIG, certificate_files, enter, has_entered
 from kvstore.rules.access.tokens import id_of
 from kvstore.server import exposure
+from kvstore.server.certificates import files_of
 from kvstore.types import NodeId
 
 log = logging.getLogger(__name__)
@@ -243,6 +244,7 @@ def _enter(
     if needs_authentication(expected, mine):
         is_enforced = _wait_for(contact, "GET", "/v1/auth/self")[0].get("is_enforced")
         exposure.check(expected, mine, "" if is_enforced else exposure.TURN_ON)
+    _check_certificate(expected, mine)
     directory = DataDirectory.open(files, data, cluster_info["cluster"], me, config_file=str(contact))
     try:
         request = msgspec.structs.asdict(mine) | {
@@ -257,6 +259,24 @@ def _enter(
     finally:
         directory.release()
     log.info("node %s is a member of cluster %r now, and gets its share", mine.id, cluster_info["cluster"])
+
+
+def _check_certificate(expected: Config, mine: NodeConfig) -> None:
+    """Raise `ConfigError` if clients would refuse the node at its address. Its peers verify only its id, so
+    they would admit it. Behind a proxy, clients see the proxy's certificate."""
+    if expected.tls.client is None or expected.client_tls_by_proxy:
+        return
+    host = split_address(mine.client)[0]
+    try:
+        check_host(files_of(expected, NodeId(mine.id), expected.tls.client), host)
+    except CertificateError as error:
+        raise ConfigError(
+            "--join",
+            "",
+            f"clients would refuse node {mine.id} at {mine.client}, so it has not joined: {error}. Replace "
+            f"the certificate (kvctl cert node {mine.id} --host {host} --force), or give --client with a "
+            "host that it has",
+        ) from None
 
 
 def _assumed(contact: Contact, certificates: str | None, environment: Mapping[str, str]) -> Config:

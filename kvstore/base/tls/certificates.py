@@ -181,6 +181,18 @@ def client_dates(ca: str | None = None, certificate: str | None = None, key: str
     return Dates(tuple(periods))
 
 
+def check_host(files: PemFiles, host: str) -> None:
+    """Raise CertificateError unless a client that connects to `host` accepts the certificate's names."""
+    own = _described(files.certificate, files.key, is_server=True)
+    try:
+        _described(files.certificate, files.key, is_server=True, host=host)
+    except (CertificateError, ValueError):
+        hosts = [name for kind, name in own.get("subjectAltName", ()) if kind in ("DNS", "IP Address")]
+        raise CertificateError(
+            f"{files.certificate} is for {', '.join(hosts) or 'no host'}, and not for {host}"
+        ) from None
+
+
 def load_chain(context: ssl.SSLContext, certificate: str, key: str) -> None:
     """Load a certificate chain and its private key into `context`. Raises: CertificateError."""
     for path in (certificate, key):
@@ -234,11 +246,12 @@ def _authorities(file: str) -> list[Described]:
     return list(context.get_ca_certs())
 
 
-def _described(certificate: str, key: str, *, is_server: bool) -> dict[str, Any]:
+def _described(certificate: str, key: str, *, is_server: bool, host: str | None = None) -> dict[str, Any]:
     """Return the file's first certificate in the form of `getpeercert`.
 
     Python's `ssl` exposes the fields only of CA certificates and of a peer's certificate. So this function
-    runs a handshake in memory, in which the certificate is the peer's."""
+    runs a handshake in memory, in which the certificate is the peer's. With `host`, the certificate must
+    be valid for that name or address."""
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client.check_hostname = False
     for context in (server, client):
@@ -252,7 +265,8 @@ def _described(certificate: str, key: str, *, is_server: bool) -> dict[str, Any]
     verifier.verify_mode = ssl.CERT_REQUIRED
     verifier.verify_flags = ssl.VerifyFlags(ssl.VERIFY_X509_PARTIAL_CHAIN | _NO_CHECK_TIME)
     to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    asking = client.wrap_bio(to_client, to_server)
+    client.check_hostname = host is not None
+    asking = client.wrap_bio(to_client, to_server, server_hostname=host)
     answering = server.wrap_bio(to_server, to_client, server_side=True)
     try:
         for side in (asking, answering) * 2:

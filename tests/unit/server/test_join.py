@@ -212,6 +212,35 @@ def test_what_can_never_work_is_not_waited_for(options, message, capsys, tmp_pat
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.slow
+def test_a_node_joins_only_at_an_address_that_its_certificate_has(tmp_path: Path) -> None:
+    certificates = Certificates(tmp_path / "certs")
+    certificates.node("n1")
+    certificates.node(N2)
+    files = "{certificate: 'certs/{node}.crt', key: 'certs/{node}.key', ca: certs/ca.crt}"
+    node = Process(tmp_path, f"tls: {{client: {files}, peer: {files}, allow_plain: true}}")
+    directory, data = str(certificates.directory), tmp_path / "n2"
+    contact = join.contact_of(f"127.0.0.1:{node.client}", directory, N2, None)
+    client, peer = free_ports(2)
+    given = {"client": f"127.0.0.2:{client}", "peer": f"127.0.0.1:{peer}"}
+    settings = parse_config((file := tmp_path / "cluster.yaml").read_text(), file=str(file))
+    with node.running() as process:
+        node.wait_until_ready(process)
+        for each in (None, settings):
+            with pytest.raises(
+                ConfigError, match=r"n2\.crt is for .*localhost.* --host 127\.0\.0\.2 --force"
+            ):
+                join.configuration(contact, N2, str(data), given, {}, directory, each)
+        assert not data.exists()
+        assert b'"n2"' not in node.ask("GET", "/v1/nodes")[1]
+
+        certificates.node(N2, hosts=("127.0.0.2",))
+        assert (
+            join.configuration(contact, N2, str(data), given, {}, directory).node(N2).client
+            == given["client"]
+        )
+
+
 def test_given_settings_replace_all_saved_ones_and_the_unused_are_logged(restart, tmp_path, caplog) -> None:
     restart("limits: {key_bytes_max: 9, txn_ops_max: 5}\ntls: {allow_plain: true}")
     saved = tmp_path / "cluster.yaml"
