@@ -2,8 +2,10 @@
 
 declare -A pid_of
 
-# The pages' machines are beyond loopback, and most pages are not about tokens and certificates.
-export KVSTORE_INSECURE=true
+# A cluster is on loopback, unless the page has opted out of TLS and authentication: then it is at 10.0.0.1.
+init() {
+  kvctl init --nodes "$1" ${KVSTORE_INSECURE:+--host 10.0.0.1}
+}
 
 # The client address of a node in cluster.yaml.
 address_of() {
@@ -20,7 +22,7 @@ ready() {
 # Starts nodes and waits for them. Without a cluster.yaml they found a new cluster.
 start() {
   local node
-  [[ -e cluster.yaml ]] || kvctl init --nodes $# --host 10.0.0.1
+  [[ -e cluster.yaml ]] || init $#
   for node; do
     kvstored --config cluster.yaml --node "$node" --data "var/lib/kvstore/$node" 2>>"$node.log" &
     pid_of[$node]=$!
@@ -76,6 +78,6 @@ found() {
 
 # Before `start n1`: gives that node the etcd and Redis ports, at their clients' default addresses.
 with_ports() {
-  kvctl init --nodes 1 --host 10.0.0.1
+  init 1
   sed -i 's/{id: n1, .*zone: a/&, etcd: "127.0.0.1:2379", resp: "127.0.0.1:6379"/' cluster.yaml
 }

@@ -104,6 +104,13 @@ def test_a_block_that_no_test_would_run_is_found(text: str) -> None:
 
 
 @pytest.mark.slow
+def test_examples_run_with_the_opt_out_only_where_their_page_says_so() -> None:
+    assert not re.search(r"(?i)insecure[=:] ?true", (ROOT / "tests/support/pages.sh").read_text())
+    for page in PAGES:
+        text = page.read_text(encoding="utf-8").lower()
+        assert "insecure" not in text or "insecure" in re.sub(r"<!--.*?-->", "", text), page
+
+
 def test_every_page_that_the_code_names_exists() -> None:
     folders = ("kvstore", "chaos", "deploy")
     files = [path for name in folders for path in (ROOT / name).rglob("*") if path.is_file()]
