@@ -139,7 +139,11 @@ def test_eight_commands_make_a_secure_cluster_that_can_grow(site: Site) -> None:
     shutil.copytree(site.home(OWN) / "orders/certs", site.home("10.0.0.5") / "certs", ignore=others)
     join = site.run(OWN, "kvctl --context orders node add n4").strip()
     assert " --resp 6379 --etcd 2379 --tls certs --token " in join
-    site.run("10.0.0.5", f"{join} >n4.log 2>&1 &")
+    page = (ROOT / "docs/operations/systemd.md").read_text()
+    (block,) = (each for each in blocks_of(page) if "run by" in each.notes)
+    script = block.text.partition("\n")[2]  # The machine has /opt/kvstore already.
+    shutil.copytree(ROOT / "deploy", site.home("10.0.0.5") / "kvstore/deploy")
+    site.run("10.0.0.5", script.replace("kv_join.…", f"{join.split()[-1]} --resp 6379 --etcd 2379"))
     site.wait_for("nodes", "ports", "settings")
     row = json.loads(site.run(OWN, "kvctl --context orders node ls -o json"))["nodes"][3]
     assert (row["resp"], row["etcd"]) == ("10.0.0.5:6379", "10.0.0.5:2379")
