@@ -321,9 +321,9 @@ def _collision(names: Sequence[str], source: Directory) -> AccessRefused:
     shown = [f"{name} ({_listed(source.grants_of_user(name)):.200})" for name in names[:10]]
     more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""
     return AccessRefused(
-        f"users of this cluster have other grants in the source: {', '.join(shown)}{more}. Give them those "
-        "grants here, or remove them here (`kvctl user rm`), and try again. Either way, a certificate for "
-        "such a name gets the source's grants: if its holder must not, change this cluster's CA first"
+        f"the target's users have other grants in the source: {', '.join(shown)}{more}. In the target, give "
+        "them those grants or remove them (`kvctl user rm`), and try again. Either way, a certificate for "
+        "such a name gets the source's grants: if its holder must not, change the target's CA first"
     )
 
 

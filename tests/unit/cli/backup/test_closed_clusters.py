@@ -60,7 +60,8 @@ def test_a_mirror_refuses_users_that_collide_before_it_copies(kvctl, monkeypatch
     with LiveCluster(seed=1) as old, LiveCluster(seed=2) as new:
         add_user(kvctl, old, "web", "read a")
         add_user(kvctl, new, "web", "read b")
-        assert "web (read a)" in kvctl(old, "", "mirror", "--to", new.endpoints[0], code=7).stderr
+        said = kvctl(old, "", "mirror", "--to", new.endpoints[0], code=7).stderr
+        assert "web (read a). In the target, " in said
 
 
 @pytest.mark.parametrize("has_users", [True, False])
