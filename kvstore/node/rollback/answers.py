@@ -37,7 +37,9 @@ class Answers:
     def drop(self, node: NodeId) -> None:
         self._ends.pop(node, None)
 
-    def awaited(self, shard: ShardId, core: Core, peers: Collection[NodeId]) -> set[NodeId]:
+    def awaited(
+        self, shard: ShardId, core: Core, peers: Collection[NodeId], gone: set[NodeId]
+    ) -> set[NodeId]:
         """The nodes that must still answer before the replica may take part, unless somebody vouches."""
         if self._has_serving_majority(shard, core):
             return set()
@@ -45,11 +47,11 @@ class Answers:
         for end in ends.values():
             if _end_of(end) > (core.log.last_term, core.last_index):
                 voters.update(end.voters)
-        nodes = set(map(node_of, voters))
-        if not nodes or any(node in self._ends and node not in ends for node in nodes):
+        nodes, accounted_for = set(map(node_of, voters)), gone | self._ends.keys()
+        if not nodes or (nodes & accounted_for) - ends.keys():
             # The voters are unknown, or one has no replica any more: it may have moved to any node.
             nodes.update(peers)
-        return nodes - {node_of(core.me)} - self._ends.keys()
+        return nodes - {node_of(core.me)} - accounted_for
 
     def _has_serving_majority(self, shard: ShardId, core: Core) -> bool:
         """Whether a leader and a majority of its voters have answered, and none knows of a later term. Such a

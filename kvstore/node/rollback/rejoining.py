@@ -224,7 +224,7 @@ class Rejoining:
                 core.end_wait(end.term)
 
     def _awaited(self, replica: Replica) -> set[NodeId]:
-        return self._answers.awaited(replica.shard, replica.core, self._host.peers) - self._all_gone()
+        return self._answers.awaited(replica.shard, replica.core, self._host.peers, self._all_gone())
 
     def _known_gone(self) -> set[NodeId]:
         return self._marks.gone.union(filter(self._map.has_removed, self._map.nodes))

@@ -85,7 +85,11 @@ def wait_ends_without_a_fence() -> Iterator[None]:
 )
 def moved_voter_counts_as_heard() -> Iterator[None]:
     awaited = Answers.awaited
-    with patch.object(Answers, "awaited", lambda self, shard, core, peers: awaited(self, shard, core, ())):
+
+    def without_peers(self, shard, core, peers, gone):
+        return awaited(self, shard, core, (), gone)
+
+    with patch.object(Answers, "awaited", without_peers):
         yield
 
 

@@ -413,6 +413,29 @@ def test_a_copy_awaits_all_nodes_if_one_of_its_voters_has_moved_away():
     assert (answer(script, N3), script.exits) == ("new", [])
 
 
+@pytest.mark.parametrize("is_copy", [False, True])
+def test_a_copy_awaits_all_nodes_if_one_of_its_voters_was_removed(is_copy):
+    script = serving(nodes=4)
+    script.lead(N4, META_SHARD)
+    script.part(N1, N3)
+    image = Image(script.cluster, N1)
+    assert script.ask(N1, "POST", "/v1/shards/0/move", b'{"from":"n2","to":"n4"}').status == 202
+    script.run_until(lambda: SHARD not in script.process(N2).node.host.replicas, 10.0, "n2 has left")
+    assert script.ask(N4, "DELETE", "/v1/nodes/n2").status in (200, 202)
+    script.run_until(lambda: N2 not in script.cluster.processes, 10.0, "n2 is removed")
+    assert script.put(N1, "k", "new").status == 200
+    script.cut_power(N1, N4)
+    if is_copy:
+        image.put_back(as_new_files=True)
+    script.mend()
+    script.restart(N1)
+    assert answer(script, N3) is None, "the copy has voted"
+    assert waits(script, N1).startswith("waits for n4, ")
+    script.restart(N4)
+    script.run(2 * ELECTION_S)
+    assert answer(script, N3) == "new"
+
+
 @pytest.mark.parametrize("is_voucher_first", [False, True])
 def test_a_copy_adopts_the_term_of_a_peer_that_answers_after_the_voucher(is_voucher_first):
     script = serving()
