@@ -170,7 +170,11 @@ SAMPLES: list[peer.PeerMessage] = [
     Marks(Mark(9, 300), Mark(0, 7)),
     LogEndsRequest(7, Mark(9, 300)),
     LogEndsReply(
-        7, Mark(0, 7), (LogEnd(SHARD, A, B, TERM, TERM, INDEX, Configuration((A, B)), False, (A, B)),), (N1,)
+        7,
+        Mark(0, 7),
+        (LogEnd(SHARD, A, B, TERM, TERM, INDEX, Configuration((A, B)), False, (A, B)),),
+        (N1,),
+        (N1,),
     ),
     peer.PredictedClock(SHARD, Term(7), 1_800_000, True),
     peer.MetricsRequest(7),

@@ -45,3 +45,5 @@ class LogEndsReply(msgspec.Struct, frozen=True, array_like=True, tag=182):
     ends: tuple[LogEnd, ...]
     gone: tuple[Name, ...]
     """The nodes that need not be awaited: removed ones, dead ones and older copies."""
+    peers: tuple[Name, ...]
+    """The other nodes that the sender knows. The asker may have forgotten that they have joined."""

@@ -63,6 +63,8 @@ class Rejoining:
         self._patient_until = 0.0
         self._gone: dict[NodeId, Collection[NodeId]] = {}
         """What each peer has last said in `LogEndsReply.gone`."""
+        self._named: set[NodeId] = set()
+        """The nodes that any peer has named in `LogEndsReply.peers`."""
         self._is_started = False
         self._started_at = 0.0
         self._is_settled = False
@@ -153,8 +155,10 @@ class Rejoining:
             log.error("node %s has started with an older copy of its data directory", node)
             self._marks.gone.add(node)
         ends = self._log_ends.for_peer(node, request.id)
-        reply = messages.LogEndsReply(request.id, heard, ends, tuple(sorted(self._known_gone())))
-        self._host.post(node, Lane.CONTROL, reply)
+        gone = tuple(sorted(self._known_gone()))
+        self._host.post(
+            node, Lane.CONTROL, messages.LogEndsReply(request.id, heard, ends, gone, self._host.peers)
+        )
 
     def _on_reply(self, node: NodeId, reply: messages.LogEndsReply) -> None:
         if reply.id != self._id:
@@ -168,6 +172,7 @@ class Rejoining:
         if node not in self._gone:
             self._adopt_terms(reply.ends)
         self._gone[node] = reply.gone
+        self._named.update(reply.peers)
         self._review_all()
 
     def _on_marks(self, node: NodeId, marks: messages.Marks) -> None:
@@ -224,7 +229,8 @@ class Rejoining:
                 core.end_wait(end.term)
 
     def _awaited(self, replica: Replica) -> set[NodeId]:
-        return self._answers.awaited(replica.shard, replica.core, self._host.peers, self._all_gone())
+        peers = self._named.union(self._host.peers)
+        return self._answers.awaited(replica.shard, replica.core, peers, self._all_gone())
 
     def _known_gone(self) -> set[NodeId]:
         return self._marks.gone.union(filter(self._map.has_removed, self._map.nodes))

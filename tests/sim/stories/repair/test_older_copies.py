@@ -436,6 +436,35 @@ def test_a_copy_awaits_all_nodes_if_one_of_its_voters_was_removed(is_copy):
     assert answer(script, N3) == "new"
 
 
+@pytest.mark.parametrize("knows_the_node", [True, False])
+def test_a_copy_awaits_a_node_that_has_replaced_a_voter_since_its_image(knows_the_node):
+    script = serving()
+    image = Image(script.cluster, N1)
+    script.lead(N2, META_SHARD)
+    script.part(N1, N3)
+    assert script.join(N4, N2) == 201
+    script.run(3.0)
+    if knows_the_node:
+        image = Image(script.cluster, N1)
+    held = script.process(N2).node.host.replicas
+    for shard in (SHARD, META_SHARD):
+        assert script.ask(N2, "POST", f"/v1/shards/{shard}/move", b'{"from":"n2","to":"n4"}').status == 202
+        script.run_until(lambda shard=shard: shard not in held, 20.0, "n2 has left")
+    script.lead(N4, META_SHARD)
+    assert script.ask(N4, "DELETE", "/v1/nodes/n2").status in (200, 202)
+    script.run_until(lambda: N2 not in script.cluster.processes, 10.0, "n2 is removed")
+    assert script.put(N1, "k", "new").status == 200
+    script.cut_power(N1, N4)
+    image.put_back(as_new_files=True)
+    script.mend()
+    script.restart(N1)
+    assert answer(script, N3) is None, "the copy has voted"
+    assert waits(script, N1).startswith("waits for n4, ")
+    script.restart(N4)
+    script.run(2 * ELECTION_S)
+    assert answer(script, N3) == "new"
+
+
 @pytest.mark.parametrize("is_voucher_first", [False, True])
 def test_a_copy_adopts_the_term_of_a_peer_that_answers_after_the_voucher(is_voucher_first):
     script = serving()
