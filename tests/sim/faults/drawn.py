@@ -138,6 +138,9 @@ class Faults:
     def _next(self) -> None:
         if self.is_healing:
             return
+        if not self.weights:
+            self.world.after(0.5, self._next)
+            return
         kind = self.rng.choices(tuple(self.weights), tuple(self.weights.values()))[0]
         if kind in BETWEEN_NODES and len(self.cluster.node_ids()) == 1:
             self._fire(kind, lambda: "nothing", 0.0)

@@ -4,8 +4,8 @@ A minority of the machines is away while the victim acknowledges writes with the
 and the victim's copy starts together with the minority. The rest returns later, or first only for a moment.
 
 The copy is either old and put back in place, so that only the peers' marks show it. Or it is so young that
-no mark shows it, and consists of new files. The history that no node can recognise, an image in place from
-the time at which a peer failed, is left out (decision 20 in docs/decisions).
+no mark shows it, and consists of new files; it may predate a move. The history that no node can recognise,
+an image in place from the time at which a peer failed, is left out (decision 20 in docs/decisions).
 
 If the copy stops, an operator brings the newest disk back, or vouches for the copy in a healthy cluster. The
 operator also has the replicas rebuilt that the copy lacks.
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from kvstore.node.rollback import vouched
 from kvstore.node.rollback.rejoining import PATIENCE_S
 from kvstore.types import NodeId, ShardId, machine_of, node_of
-from tests.sim.world.disk_images import Image, is_refused, nodes_of
+from tests.sim.world.disk_images import Image, is_refused
 
 if TYPE_CHECKING:
     from tests.sim.runs.scenario import Scenario
@@ -30,6 +30,8 @@ Steps = Iterator[float]
 LOOK_S = 0.05
 AGE_S = 4.0
 """After so long in a healthy cluster, every peer has logged a mark that shows an image to be old."""
+SWAP_S = 8.0
+UNREST_S = 15.0
 END_S = 90.0
 
 
@@ -73,7 +75,11 @@ class Rollbacks:
         victim, *others = rng.sample(self._machines(), len(self._machines()))
         away, rest = others[: len(others) // 2], others[len(others) // 2 :]
         is_young = rng.random() < 0.6
-        if is_young:
+        if is_young and "move" in self._weights and rng.random() < 0.6:
+            yield from self._until(self._is_about_to_swap, SWAP_S)
+            self._take_down(away)
+            image = Image(cluster, victim)
+        elif is_young:
             self._take_down(away)
             yield from self._until(cluster.has_all_leaders, rng.choice((0.0, 4.0, 4.0)))
             image = Image(cluster, victim)
@@ -99,10 +105,12 @@ class Rollbacks:
         self._bring_up(rest)
         yield 1.0
         yield from self._mend(victim, newest)
+        while self._refused():  # The peer that knows better has returned late.
+            yield from self._mend(victim, newest)
 
     def _mend(self, victim: NodeId, newest: Image) -> Steps:
         cluster = self._cluster
-        while refused := [node for node in nodes_of(cluster, victim) if is_refused(cluster, node)]:
+        while refused := self._refused():
             if self._rng.random() < 0.5 and self._others_serve(victim):
                 self._note("older copy vouched for", victim)
                 for machine in map(cluster.machines.__getitem__, refused):
@@ -125,18 +133,24 @@ class Rollbacks:
             self._scenario.durability.excuse(victim)
 
     def _calm(self) -> Steps:
-        """End the other faults, and wait until all is well. Transfers and moves go on."""
+        """End the other faults, and wait until all is well or a copy is refused. Transfers and moves go on
+        for `UNREST_S`: a snapshot begins anew with each leader."""
         kept = {kind: weight for kind, weight in self._weights.items() if kind in ("transfer", "move")}
         self._faults.weights = kept or {"transfer": 1}
         self._faults._calm()
-        lacking = set()
-        while not self._is_healthy() or self._lacking():
+        lacking, until = set(), self._world.now + UNREST_S
+        while (not self._is_healthy() or self._lacking()) and not self._refused():
+            if self._world.now > until:
+                self._faults.weights = {}
             for process in self._cluster.processes.values():
                 for shard in process.node.host.damaged:
                     self._faults._ask_rebuild(shard, process.name)
             for shard, node in sorted(lacking & (lacking := self._lacking())):
                 self._faults._ask_rebuild(shard, node)
             yield 1.0
+
+    def _refused(self) -> list[NodeId]:
+        return [node for node in sorted(self._cluster.machines) if is_refused(self._cluster, node)]
 
     def _lacking(self) -> set[tuple[ShardId, NodeId]]:
         """The voters that their nodes do not have. An older copy may have forgotten their creation."""
@@ -151,6 +165,15 @@ class Rollbacks:
             for at, node in living
             if node in processes and at not in processes[node].node.host.replicas
         }
+
+    def _is_about_to_swap(self) -> bool:
+        """Whether the learner of a move has caught up, and so replaces a voter soon."""
+        cores = (each.core for process in self._cluster.processes.values() for each in process.replicas())
+        return any(
+            peer.match and peer.replica in core.configuration.learners
+            for core in cores
+            for peer in core.peers
+        )
 
     def _is_disturbed(self) -> bool:
         """Whether some node may not hear another, or not log what it hears."""
