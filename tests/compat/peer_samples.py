@@ -168,11 +168,11 @@ SAMPLES: list[peer.PeerMessage] = [
     peer.ShardReports((peer.ShardReport(SHARD, TERM, True, (N1,), 3, False, "paris", 1_800_000, "lyon"),)),
     peer.LastServed(SHARD, 1_800_000),
     Marks(Mark(9, 300), Mark(0, 7)),
-    LogEndsRequest(7, Mark(9, 300)),
+    LogEndsRequest(7, Mark(9, 300), (SHARD,)),
     LogEndsReply(
         7,
         Mark(0, 7),
-        (LogEnd(SHARD, A, B, TERM, TERM, INDEX, Configuration((A, B)), False, (A, B)),),
+        (LogEnd(SHARD, A, Incarnation(4), TERM, TERM, INDEX, Configuration((A, B)), False, (A, B)),),
         (N1,),
         (N1,),
     ),

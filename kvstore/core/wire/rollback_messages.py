@@ -4,7 +4,7 @@ import msgspec
 
 from kvstore.core.raft.messages import Configuration
 from kvstore.core.wire.link_messages import Name
-from kvstore.types import LogIndex, Mark, ReplicaId, ShardId, Term
+from kvstore.types import Incarnation, LogIndex, Mark, ReplicaId, ShardId, Term
 
 
 class Marks(msgspec.Struct, frozen=True, array_like=True, tag=180):
@@ -20,6 +20,8 @@ class LogEndsRequest(msgspec.Struct, frozen=True, array_like=True, tag=181):
     id: int
     """The same in all requests of one process. Only an answer from after its start counts."""
     mark: Mark
+    shards: tuple[ShardId, ...]
+    """Those of the sender's replicas, which may have been removed without its knowing."""
 
 
 class LogEnd(msgspec.Struct, frozen=True, array_like=True):
@@ -27,13 +29,13 @@ class LogEnd(msgspec.Struct, frozen=True, array_like=True):
 
     shard: ShardId
     replica: ReplicaId
-    yours: ReplicaId
-    """The member of this voter's configuration that is on the asking node."""
+    next_incarnation: Incarnation
+    """This voter knows the replicas with a lower incarnation, as members or as former members."""
     term: Term
     last_term: Term
     last_index: LogIndex
     leads: Configuration | None
-    """The voter's configuration, if it is the leader and has fenced off earlier campaigns."""
+    """The voter's configuration, if it leads the asker and has fenced off earlier campaigns."""
     is_waiting: bool
     voters: tuple[ReplicaId, ...]
     """The voters that this one's log names. The asker may have forgotten that they have joined."""

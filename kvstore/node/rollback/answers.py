@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from kvstore.core.raft import Core
 from kvstore.core.raft.quorum import has_quorum
 from kvstore.core.wire.rollback_messages import LogEnd
-from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, node_of
+from kvstore.types import LogIndex, NodeId, ReplicaId, ShardId, Term, incarnation_of, node_of
 
 Floor = tuple[Term, LogIndex]
 NO_FLOOR: Floor = (Term(0), LogIndex(0))
@@ -75,7 +75,12 @@ class Answers:
     def _ends_for(self, shard: ShardId, core: Core) -> dict[NodeId, LogEnd]:
         """Leaves out the voters that do not know this replica, such as those from before a recovery."""
         ends = {node: self._ends.get(node, {}).get(shard) for node in self._holders.get(shard, ())}
-        return {node: end for node, end in ends.items() if end is not None and end.yours == core.me}
+        return {node: end for node, end in ends.items() if end is not None and knows(end, core)}
+
+
+def knows(end: LogEnd, core: Core) -> bool:
+    """Whether the voter that has answered knows this replica, as a member or as a former one."""
+    return incarnation_of(core.me) < end.next_incarnation
 
 
 def logged_voters(core: Core) -> set[ReplicaId]:
@@ -95,6 +100,8 @@ def _end_of(end: LogEnd) -> Floor:
 
 
 def _earliest(new: LogEnd, old: LogEnd) -> LogEnd:
-    if (old.replica, old.yours) != (new.replica, new.yours) or _end_of(new) <= _end_of(old):
+    if (old.replica, old.next_incarnation) != (new.replica, new.next_incarnation) or _end_of(new) <= _end_of(
+        old
+    ):
         return new
     return replace(new, last_term=old.last_term, last_index=old.last_index)

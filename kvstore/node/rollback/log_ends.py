@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from kvstore.core.raft.quorum import has_quorum
-from kvstore.core.wire.rollback_messages import LogEnd
+from kvstore.core.wire.rollback_messages import LogEnd, LogEndsRequest
+from kvstore.node.moves.steps import next_incarnation
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.rollback.answers import logged_voters
@@ -30,22 +31,19 @@ class LogEnds:
         self._host = host
         self._fences: dict[tuple[ShardId, NodeId], _Fence] = {}
 
-    def for_peer(self, node: NodeId, request_id: int) -> tuple[LogEnd, ...]:
-        """`request_id` is the same for as long as the peer's process runs."""
-        replicas = self._host.replicas.values()
-        return tuple(end for each in replicas for end in self._ends_of(each, node, request_id))
-
-    def _ends_of(self, replica: Replica, node: NodeId, request_id: int) -> Iterator[LogEnd]:
-        core = replica.core
-        committed = core.logged_configurations()[0]
-        is_voter = core.me in (*committed.voters, *committed.outgoing)
-        for member in committed.members():
-            if is_voter and node_of(member) == node:
-                leads = core.is_leader and self._has_fence(replica, member, request_id)
+    def for_peer(self, node: NodeId, request: LogEndsRequest) -> Iterator[LogEnd]:
+        """Covers the shards that the peer names, and those in which it has a member."""
+        named = set(request.shards)
+        for replica in self._host.replicas.values():
+            core = replica.core
+            committed = core.logged_configurations()[0]
+            member = next((each for each in committed.members() if node_of(each) == node), None)
+            if core.me in (*committed.voters, *committed.outgoing) and (member or replica.shard in named):
+                leads = core.is_leader and member and self._has_fence(replica, member, request.id)
                 yield LogEnd(
                     replica.shard,
                     core.me,
-                    member,
+                    next_incarnation(committed),
                     core.term,
                     core.log.last_term,
                     core.last_index,

@@ -28,7 +28,7 @@ from kvstore.node.meta.cluster_map import ClusterMap
 from kvstore.node.replication.host import Host
 from kvstore.node.replication.replica import Replica
 from kvstore.node.rollback import vouched
-from kvstore.node.rollback.answers import Answers, floor_of
+from kvstore.node.rollback.answers import Answers, floor_of, knows
 from kvstore.node.rollback.log_ends import LogEnds
 from kvstore.node.rollback.marks import PERIOD_S, Marks, is_older
 from kvstore.types import Mark, NodeId, machine_of
@@ -143,8 +143,9 @@ class Rejoining:
         if is_urgent or not self._is_settled or any(core.is_below_floor for core in cores):
             self._hear_operator()
             self._review_all()
+            request = messages.LogEndsRequest(self._id, self._marks.own, tuple(sorted(host.replicas)))
             for node in host.peers if host.features.has(levels.MARKS) else ():
-                host.post(node, Lane.CONTROL, messages.LogEndsRequest(self._id, self._marks.own))
+                host.post(node, Lane.CONTROL, request)
         host.runtime.call_later(ASK_S if is_urgent else PERIOD_S, self._ask)
 
     def _on_request(self, node: NodeId, request: messages.LogEndsRequest) -> None:
@@ -154,7 +155,7 @@ class Rejoining:
         if is_older(request.mark, heard) and node not in self._marks.gone:
             log.error("node %s has started with an older copy of its data directory", node)
             self._marks.gone.add(node)
-        ends = self._log_ends.for_peer(node, request.id)
+        ends = tuple(self._log_ends.for_peer(node, request))
         gone = tuple(sorted(self._known_gone()))
         self._host.post(
             node, Lane.CONTROL, messages.LogEndsReply(request.id, heard, ends, gone, self._host.peers)
@@ -221,7 +222,7 @@ class Rejoining:
         answers name no term that was forgotten, and would cost a running election this node's vote."""
         for end in ends:
             replica = self._host.replicas.get(end.shard)
-            if replica is None or replica.me != end.yours:
+            if replica is None or not knows(end, replica.core):
                 continue
             core = replica.core
             if end.term > core.term and not (core.is_waiting or core.is_leader):

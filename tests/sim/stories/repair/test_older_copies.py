@@ -465,6 +465,38 @@ def test_a_copy_awaits_a_node_that_has_replaced_a_voter_since_its_image(knows_th
     assert answer(script, N3) == "new"
 
 
+@pytest.mark.parametrize("as_new_files", [True, False])
+def test_a_copy_whose_own_replica_has_moved_away_elects_nobody(as_new_files):
+    script = serving(nodes=4)
+    script.lead(N1, META_SHARD)
+    core = script.replica(N1).core
+    script.sift(lambda source, target, message: source != N4)
+    assert script.ask(N1, "POST", "/v1/shards/0/move", b'{"from":"n2","to":"n4"}').status == 202
+    script.run_until(lambda: bool(core.configuration.learners), 10.0, "n4 is a learner")
+    script.run(1.0)
+    script.sift(lambda source, target, message: N3 not in (source, target))
+    while not core.log.unapplied_configurations and N2 in map(node_of, core.configuration.voters):
+        image = Image(script.cluster, N2)
+        script.run(0.02)
+    script.run_until(lambda: N2 not in map(node_of, core.configuration.members()), 10.0, "n2 has left")
+    script.cut_power(N2)
+    script.part(N3)
+    script.sift(lambda *_: True)
+    assert script.put(N1, "k", "new").status == 200
+    image.put_back(as_new_files=as_new_files)
+    script.restart(N2)
+    script.run(0.3)
+    script.mend()
+    script.part(N3, N1, N4)
+    script.run(4.0)
+    assert answer(script, N3) != "old", "the copy has voted"
+    script.mend()
+    script.run(5.0)
+    assert answer(script, N3) == "new"
+    assert SHARD not in script.process(N2).node.host.replicas
+    script.check()
+
+
 @pytest.mark.parametrize("is_voucher_first", [False, True])
 def test_a_copy_adopts_the_term_of_a_peer_that_answers_after_the_voucher(is_voucher_first):
     script = serving()
