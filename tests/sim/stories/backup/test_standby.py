@@ -376,14 +376,20 @@ def test_a_standby_that_is_promoted_at_a_random_moment_has_exactly_its_cut(seed:
     for fault in rng.sample(faults, 3):
         run(rng.uniform(0.0, 1.0))
         fault()
-    run(apply.HOLD_MS / 1000 + rng.uniform(1.0, 3.0))
+    # A step may have gone to a node that was killed, and a delayed one may renew the earlier mirror's hold.
+    healed_ms = source.world.now * 1000
+    limit_ms = healed_ms + STEP_TIMEOUT_S * 1000 + 2 * apply.HOLD_MS
+    while max(mirror.cuts) < healed_ms:
+        assert source.world.now * 1000 < limit_ms, "the mirror did not resume"
+        run(0.1)
+    run(rng.uniform(1.0, 3.0))
     standby.send(N2, "POST", "/v1/cluster/promote")
     standby.run(rng.uniform(0.0, 0.02))
     standby.kill(N2)
     run(3.0)
     last = mirror.cuts[standby.promote()["cut_ms"]]
     run(1.5)
-    assert last.begun_ms > transfers[-1][2] - 9000, "the mirror did not resume"
+    assert last.begun_ms >= healed_ms, "the standby has no cut from after the faults"
     if not mirror.is_refused:
         run(STEP_TIMEOUT_S)  # Its last step went to the node that was killed.
     assert mirror.is_refused
