@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable
 
 from msgspec.structs import replace
 
+from kvstore.core.placement import ShardMap
 from kvstore.core.raft import Core
 from kvstore.core.raft.quorum import has_quorum
 from kvstore.core.wire.rollback_messages import LogEnd
@@ -21,7 +22,8 @@ NO_FLOOR: Floor = (Term(0), LogIndex(0))
 
 
 class Answers:
-    def __init__(self) -> None:
+    def __init__(self, shard_map: ShardMap) -> None:
+        self._shard_map = shard_map
         self._ends: dict[NodeId, dict[ShardId, LogEnd]] = {}
         self._holders: dict[ShardId, set[NodeId]] = {}
         """For each shard, the nodes that have named it in some answer."""
@@ -51,7 +53,14 @@ class Answers:
         if not nodes or (nodes & accounted_for) - ends.keys():
             # The voters are unknown, or one has no replica any more: it may have moved to any node.
             nodes.update(peers)
-        return nodes - {node_of(core.me)} - accounted_for
+        return (nodes - {node_of(core.me)} - accounted_for) | self._retirers(shard, core)
+
+    def _retirers(self, shard: ShardId, core: Core) -> set[NodeId]:
+        """The voters' nodes that have only the children of a split shard. They have destroyed what the
+        replica may have forgotten, so it takes no part until it is destroyed too."""
+        children = self._shard_map.children_of(shard)
+        answers = {node: self._ends.get(node, {}) for node in map(node_of, logged_voters(core))}
+        return {node for node, ends in answers.items() if shard not in ends and ends.keys() & children}
 
     def _has_serving_majority(self, shard: ShardId, core: Core) -> bool:
         """Whether a leader and a majority of its voters have answered, and none knows of a later term. Such a

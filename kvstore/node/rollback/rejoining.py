@@ -19,6 +19,7 @@ from typing import Final
 from kvstore import levels
 from kvstore.base.runtime.promises import warn_on_error
 from kvstore.base.runtime.protocols import Lane
+from kvstore.core.placement import ShardMap
 from kvstore.core.wire import rollback_messages as messages
 from kvstore.errors import Fatal
 from kvstore.files import Files
@@ -49,14 +50,16 @@ class OlderCopy(Fatal):
 
 
 class Rejoining:
-    def __init__(self, host: Host, cluster_map: ClusterMap, marks: Marks, files: Files, data: str) -> None:
+    def __init__(
+        self, host: Host, cluster_map: ClusterMap, shard_map: ShardMap, marks: Marks, files: Files, data: str
+    ) -> None:
         self._host = host
         self._map = cluster_map
         self._marks = marks
         self._files = files
         self._data = data
         self._id = host.runtime.rng.getrandbits(48)
-        self._answers = Answers()
+        self._answers = Answers(shard_map)
         self._log_ends = LogEnds(host)
         self._vouchers: set[NodeId] = set()
         """The peers that vouch for the directory. This node's own id stands for the operator."""

@@ -1,6 +1,7 @@
 """An older copy of a data directory does not vote, and nodes that have merely crashed serve again."""
 
 from itertools import combinations
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -12,6 +13,7 @@ from kvstore.core.wire import peer
 from kvstore.node.boot.identity import DirectoryRefused
 from kvstore.node.rollback import marks, vouched
 from kvstore.node.rollback.rejoining import OlderCopy
+from kvstore.node.splits.retirement import Retirement
 from kvstore.types import META_SHARD, NodeId, ReplicaId, Term, node_of
 from tests.sim.stages.script import N1, N2, N3, SHARD, Script, with_timeouts
 from tests.sim.world.cluster import DATA
@@ -495,6 +497,25 @@ def test_a_copy_whose_own_replica_has_moved_away_elects_nobody(as_new_files):
     assert answer(script, N3) == "new"
     assert SHARD not in script.process(N2).node.host.replicas
     script.check()
+
+
+def test_a_copy_elects_nobody_in_a_split_shard_that_a_voter_has_destroyed():
+    """That voter may have been the only one to know the newest term."""
+    script = serving()
+    script.set_cluster(shards=2)
+    script.wait_for_seal()
+    with patch.object(Retirement, "retire_below"):
+        script.run(3.0)
+        script.process(N2).node.replicas.hosting.destroy((SHARD, script.replica(N2).incarnation))
+        script.run(0.5)
+        script.kill(N1, N3)
+        Image(script.cluster, N3).put_back(as_new_files=True)
+        script.restart(N1, N3)
+        script.run(2 * ELECTION_S)
+        assert not script.leader(), "the copy has voted"
+        assert answer(script, N3) == "old"
+    script.wait_for_splits(2)
+    assert not waits(script, N3)
 
 
 @pytest.mark.parametrize("is_voucher_first", [False, True])
