@@ -210,9 +210,13 @@ def test_a_replica_that_was_left_out_is_compared_later(is_full: bool) -> None:
 def test_a_recovery_avoids_a_wrong_copy_or_warns(wrong, is_newer, avoids, chosen) -> None:
     def step(name: str) -> dict:
         body = {"step": name, "dead": dead, "revision": 1 << 40, "avoid_wrong": avoids}
-        answer = story.ask(N2, "POST", "/v1/cluster/recover", msgspec.json.encode(body))
-        assert answer.status == 200, answer.body
-        return msgspec.json.decode(answer.body)
+        # Like kvctl, allow for two elections in a row, which may outlast the default timeout.
+        pending = story.send(
+            N2, "POST", "/v1/cluster/recover", msgspec.json.encode(body), {"KV-Timeout": "30s"}
+        )
+        story.run_until(lambda: pending.is_done, 31.0, name)
+        assert pending.status == 200, pending.response
+        return msgspec.json.decode(pending.response.body)
 
     story, dead = Story(nodes=5, scrub_s=5), ["n3", "n4", "n5"]
     story.lead(N3)
