@@ -19,11 +19,12 @@ from kvstore.errors import KvError
 with Client.from_env() as kv:
     for number in itertools.takewhile(lambda _: not os.path.exists("/tmp/stop"), range(100_000)):
         key = f"drill/{sys.argv[1]}/{number}"
+        began_s = time.time()
         try:
             kv.put(key, key)
             print(key)
         except KvError as error:
-            print("failed:", repr(error))
+            print("failed:", time.ctime(began_s), f"after {time.time() - began_s:.1f} s:", repr(error))
         time.sleep(0.2)
 """
 READER = """
@@ -122,6 +123,8 @@ class Drill:
             "image": "kvstore:drill",
             "command": ["python", "-c", WRITER, name],
             "env": variables,
+            # Without a request, starting pods can keep it off the processor for longer than a call's timeout.
+            "resources": {"requests": {"cpu": "250m"}},
         }
         spec = {"containers": [container], "restartPolicy": "Never", "terminationGracePeriodSeconds": 1}
         if is_secure:

@@ -50,7 +50,8 @@ def test_an_upgrade_that_adds_backups_ends(drill):
         drill.upgrade(image__tag="drill", store__insecure=True, backup__enabled=True, archive__enabled=True)
         drill.kvctl("cluster", "upgrade")
         drill.helm("test", "kvstore")
-    assert "failed:" not in drill.kubectl("logs", writer)
+    failures = re.findall("failed:.*", drill.kubectl("logs", writer))
+    assert not failures, "\n".join(failures)
 
 
 def test_it_grows_to_five_pods_and_shrinks_to_three(drill):
