@@ -16,6 +16,20 @@
 {{- end }}
 
 {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace $name }}
+{{- $next := include "kvstore.tlsSecret" . }}
+{{- range dig "spec" "template" "spec" "volumes" list $live }}
+{{- $used := dig "secret" "secretName" $next . }}
+{{- if and $next (has .name (list "tls" "signer")) (ne $used $next) }}
+{{- $trusted := dict }}
+{{- range list $used $next }}
+{{- $_ := set $trusted . (lookup "v1" "Secret" $.Release.Namespace . | dig "data" "ca.crt" "" | b64dec | trim) }}
+{{- end }}
+{{- if ne (get $trusted $used) (get $trusted $next) }}
+{{- fail (printf "store.tls.secret: the Secrets %s and %s must have the same ca.crt, or old and new pods may refuse each other. Put both CAs into both: see 'Change the Secret' in docs/operations/kubernetes.md. Nothing was changed" $used $next) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{- $replicas := int $store.replicas }}
 {{- $present := dig "spec" "replicas" $replicas $live | int }}
 {{- $isSame := eq (dig "metadata" "annotations" "checksum/pods" "" $live) (include "kvstore.storePods" . | sha256sum) }}

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from tests.programs.chart.drill import ARCHIVE, WAIT_S, Failed, eventually, wait_until_archived
+from tests.programs.chart.drill import ARCHIVE, WAIT_S, Failed, eventually, run, wait_until_archived
 
 pytestmark = [pytest.mark.kubernetes, pytest.mark.timeout(4 * WAIT_S)]
 
@@ -112,3 +112,29 @@ def test_the_credentials_outlive_the_release_and_are_not_replaced(drill):
     assert drill.kvctl("get", "secret") == "hidden"
     wait_until_archived(drill)
     assert_closed(drill)
+
+
+def test_it_moves_to_own_certificates_only_if_both_secrets_have_both_authorities(
+    drill, tmp_path, monkeypatch
+):
+    monkeypatch.chdir(tmp_path)
+    hosts = f"--host=*.kvstore-nodes.{drill.namespace}.svc", f"--host=kvstore.{drill.namespace}.svc"
+    run("kvctl", "cert", "ca", "--cluster=kvstore")
+    for node in drill.nodes().values():
+        run("kvctl", "cert", "node", node, *hosts)
+    (tmp_path / "certs/ca.key").unlink()
+    drill.kubectl("create", "secret", "generic", "own", "--from-file=certs")
+    both = credentials(drill)["ca.crt"] + (tmp_path / "certs/ca.crt").read_text()
+    for secret in ("own", SECRET):
+        with pytest.raises(Failed, match=f"{SECRET} and own must have the same ca.crt"):
+            drill.upgrade(store__tls__secret="own")
+        drill.kubectl("patch", "secret", secret, "-p", json.dumps({"stringData": {"ca.crt": both}}))
+    for pod in drill.nodes():
+        eventually(lambda pod=pod: drill.kubectl("exec", pod, "--", "cat", "/etc/kvstore-tls/ca.crt") == both)
+    with writer(drill):
+        drill.upgrade(store__tls__secret="own")
+    assert drill.kvctl("get", "secret") == "hidden"
+    with pytest.raises(Failed, match="own and absent must have the same ca.crt"):
+        drill.upgrade(store__tls__secret="absent")
+    with writer(drill):
+        drill.upgrade(store__tls__secret="")
