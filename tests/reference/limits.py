@@ -50,6 +50,16 @@ GROUPS = {
         ),
         ("a body that has no limit of its own here", "ports.http.dispatch:BODY_BYTES_MAX", TOO_LARGE),
         (
+            "values in a body of JSON or MessagePack, plus one for every 48 of its bytes",
+            "base.encoding.value_count:VALUES_MAX",
+            f"{TOO_LARGE}; see [what counts](http.md#values-in-a-body)",
+        ),
+        (
+            "the same in `/v1/redis/{database}/undo`, in MessagePack",
+            "ports.redis.undo_route:PACKED_VALUES_MAX",
+            TOO_LARGE,
+        ),
+        (
             "a chunk's size line, or a trailer field",
             "base.http.body:LINE_BYTES_MAX",
             "the connection is closed",

@@ -1,4 +1,5 @@
 """The bodies of requests, in JSON and in MessagePack. Decoding checks types, and refuses unknown fields.
+Before that, `value_count.py` refuses a body that would take too much memory.
 
 In JSON a key or value is text, or base64 under `key_b64` or `value_b64`. In MessagePack it may also be bytes.
 msgspec has no type for "text or bytes", so these fields are `Text`, and `bytes_of` checks them.
@@ -11,18 +12,25 @@ import json
 import math
 import re
 from functools import cache
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Final, Generic, TypeVar
 
 import msgspec
 
 from kvstore.base.encoding.api import MSGPACK_TYPES, HeaderLookup, text_or_base64
+from kvstore.base.encoding.value_count import VALUES_MAX, ValueLimits, check_values
 from kvstore.errors import InvalidArgument, UnsupportedMedia
 
 T = TypeVar("T")
+_Key = TypeVar("_Key")
+_Value = TypeVar("_Value")
+
+_USUAL_LIMITS: Final = ValueLimits()
 
 _JSON_TYPES = frozenset({"application/json", "application/x-www-form-urlencoded", "text/plain"})
 """Content types that are parsed as JSON. The form type is included because `curl -d` sends it by default."""
 
+_SHOWN_CHARS: Final = 200
+"""msgspec's errors quote an unknown name in full. So much of their start and of their end is passed on."""
 _PLACE = re.compile(r" - at `\$\.?(.+)`$")
 _FIELD = re.compile(r"field `(.+?)`")
 
@@ -74,15 +82,25 @@ class Batch(msgspec.Struct, forbid_unknown_fields=True):
     """In a batch without operations: the shards that may delete the session's acknowledged results."""
 
 
-class PlainPut(msgspec.Struct, forbid_unknown_fields=True, tag_field="op", tag="put", gc=False):
+class PlainPut(
+    msgspec.Struct, Generic[_Key, _Value], forbid_unknown_fields=True, tag_field="op", tag="put", gc=False
+):
     """A put without options, which decodes faster than a `BatchPut`."""
 
-    key: Any
-    value: Any
+    key: _Key
+    value: _Value
 
 
-class _PlainBatch(msgspec.Struct, forbid_unknown_fields=True):
-    ops: list[PlainPut]
+class _PlainBatch(msgspec.Struct, Generic[_Key, _Value], forbid_unknown_fields=True):
+    """Its types bound its memory, so its values need no counting."""
+
+    ops: Annotated[list[PlainPut[_Key, _Value]], msgspec.Meta(max_length=VALUES_MAX)]
+
+
+_PLAIN_JSON: Final = (msgspec.json.Decoder(_PlainBatch[str, str]),)
+_PLAIN_PACKED: Final = tuple(
+    map(msgspec.msgpack.Decoder, (_PlainBatch[bytes, bytes], _PlainBatch[str, bytes], _PlainBatch[str, str]))
+)
 
 
 class InnerRequest(msgspec.Struct, forbid_unknown_fields=True, gc=False):
@@ -125,9 +143,11 @@ def is_msgpack(headers: HeaderLookup) -> bool:
     raise UnsupportedMedia(f"the body must be application/json or application/msgpack, not {media[:80]!r}")
 
 
-def decode(kind: type[T], headers: HeaderLookup, body: bytes, expected: str) -> T:
+def decode(
+    kind: type[T], headers: HeaderLookup, body: bytes, expected: str, limits: ValueLimits = _USUAL_LIMITS
+) -> T:
     """Decode a body from JSON or MessagePack. `expected` describes a valid body in error messages."""
-    found: T = decoded(_decoder(kind, is_msgpack(headers)), body, expected)  # type: ignore[arg-type]
+    found: T = decoded(_decoder(kind, is_msgpack(headers)), body, expected, limits)  # type: ignore[arg-type]
     return found
 
 
@@ -136,23 +156,31 @@ def _decoder(kind: type, is_packed: bool) -> Any:
     return msgspec.msgpack.Decoder(kind) if is_packed else msgspec.json.Decoder(kind)
 
 
-def decoded(decoder: Any, body: bytes, expected: str, what: str = "the body") -> Any:
+def decoded(
+    decoder: Any, body: bytes, expected: str, limits: ValueLimits = _USUAL_LIMITS, what: str = "the body"
+) -> Any:
     if not body:
         raise InvalidArgument(f"{what} is empty; expected {expected}")
     try:
         if not isinstance(decoder, msgspec.json.Decoder):
+            check_values(body, True, limits)
             return decoder.decode(body)
         encoding = json.detect_encoding(body)
-        return _from_json(decoder, body if encoding == "utf-8" else body.decode(encoding))
+        text = body if encoding == "utf-8" else body.decode(encoding).encode()
+        check_values(text, False, limits)
+        return _from_json(decoder, text)
     except msgspec.ValidationError as error:
-        raise InvalidArgument(f"{what} is not {expected}: {error}", **_named_in(error)) from None
+        problem = str(error)
+        if len(problem) > 2 * _SHOWN_CHARS:
+            problem = f"{problem[:_SHOWN_CHARS]}...{problem[-_SHOWN_CHARS:]}"
+        raise InvalidArgument(f"{what} is not {expected}: {problem}", **_named_in(problem)) from None
     except (msgspec.DecodeError, UnicodeDecodeError, ValueError) as error:
         raise InvalidArgument(f"{what} cannot be decoded: {error}{_line_of(error, decoder, body)}") from None
     except RecursionError:
         raise InvalidArgument(f"{what} is nested too deeply") from None
 
 
-def _from_json(decoder: Any, text: bytes | str) -> Any:
+def _from_json(decoder: Any, text: bytes) -> Any:
     """Decode JSON, accepting `5.0` for an integer: some languages write all numbers as floats."""
     try:
         return decoder.decode(text)
@@ -182,30 +210,31 @@ def _line_of(error: Exception, decoder: Any, body: bytes) -> str:
     return f" in line {line}"
 
 
-def _named_in(error: msgspec.ValidationError) -> dict[str, str]:
+def _named_in(text: str) -> dict[str, str]:
     """Extract the field's path from a msgspec error such as "unknown field `x` - at `$.a[0]`"."""
-    text = str(error)
     place, name = _PLACE.search(text), _FIELD.search(text)
     parts = (place and place[1], name and name[1])
     field = ".".join(part for part in parts if part)
     return {"field": field} if field else {}
 
 
-def plain_puts(headers: HeaderLookup, body: bytes) -> list[PlainPut]:
+def plain_puts(headers: HeaderLookup, body: bytes) -> list[PlainPut[bytes, bytes]]:
     """Fast path: return the operations of a batch that has only puts without options, else an empty list.
-
-    Text keys and values are encoded to bytes, but only if the first put uses text. So the service must still
-    check that all keys and values are bytes."""
-    decoder = _decoder(_PlainBatch, is_msgpack(headers))
-    try:
-        puts: list[PlainPut] = decoder.decode(body).ops
-        if puts and str in (type(puts[0].key), type(puts[0].value)):
+    The list is also empty if some keys, or some values, are text and others are bytes."""
+    decoders: tuple[Any, ...] = _PLAIN_PACKED if is_msgpack(headers) else _PLAIN_JSON
+    for decoder in decoders:
+        try:
+            puts: list[PlainPut[Any, Any]] = decoder.decode(body).ops
+        except (msgspec.DecodeError, ValueError, RecursionError) as error:
+            if str(error).startswith("Expected `bytes`"):
+                continue
+            break
+        if puts and type(puts[0].key) is str:
             for put in puts:
-                put.key = put.key.encode() if type(put.key) is str else put.key
+                put.key = put.key.encode()
                 put.value = put.value.encode() if type(put.value) is str else put.value
-    except (msgspec.DecodeError, ValueError, RecursionError):
-        return []
-    return puts
+        return puts
+    return []
 
 
 def bytes_of(plain: Any, encoded: Any, name: str, where: str) -> bytes:

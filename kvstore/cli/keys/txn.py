@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
+import sys
 from collections.abc import Callable, Sequence
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -167,9 +168,13 @@ def _of_document(content: bytes) -> _Parts:
 
     from kvstore.base.encoding.bodies import decoded
     from kvstore.base.encoding.txn_bodies import EXPECTED, Txn, tests_of
+    from kvstore.base.encoding.value_count import ValueLimits
 
     try:
-        found = decoded(msgspec.json.Decoder(Txn), content, EXPECTED, "the document")
+        # The limits are the node's to check, since they depend on its settings.
+        found = decoded(
+            msgspec.json.Decoder(Txn), content, EXPECTED, ValueLimits(sys.maxsize), "the document"
+        )
         return (
             [_document_compare(each) for each in tests_of(found)],
             [_document_op(each, f"$.then[{number}]") for number, each in enumerate(found.then)],

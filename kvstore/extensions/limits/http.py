@@ -6,8 +6,8 @@ from typing import Any, Final, NotRequired, Required, TypedDict, TypeVar
 
 import msgspec
 
-from kvstore.base.encoding import api
-from kvstore.base.encoding.object_count import check_objects
+from kvstore.base.encoding import api, bodies
+from kvstore.base.encoding.value_count import VALUES_MAX, ValueLimits
 from kvstore.base.runtime.turns import Slices
 from kvstore.errors import InvalidArgument, RateLimited
 from kvstore.extensions.limits.requests import Allowance, Numbers, OneCheck, Peek, Reset
@@ -181,8 +181,10 @@ def _may_be_partial(exchange: Exchange) -> bool:
 def _body(exchange: Exchange, kind: type[T], expected: str) -> T:
     backend, request = exchange.service.backend, exchange.request
     backend.guard.check_bytes("the body", "check_bytes_max", len(request.body))
-    check_objects(request.headers, request.body, backend.limits.body_objects_max)
-    return exchange.body(kind, expected)
+    objects_max = backend.limits.body_objects_max
+    # A list or an object counts as three values, so raising the setting raises both limits.
+    limits = ValueLimits(max(VALUES_MAX, 3 * objects_max), objects_max)
+    return bodies.decode(kind, request.headers, request.body, expected, limits)
 
 
 def _answer_one(exchange: Exchange, outcome: Outcome, enforces: bool) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
+from kvstore.base.encoding import bodies
+from kvstore.base.encoding.value_count import ValueLimits
 from kvstore.core.backup.undo import RedisChanges, Undone
 from kvstore.ports.http.exchange import Exchange
 from kvstore.ports.http.routes import Routes
@@ -12,6 +14,10 @@ from kvstore.ports.redis.browser_routes import database_in_path
 
 if TYPE_CHECKING:
     from kvstore.ports.redis.service.undo import Undo
+
+PACKED_VALUES_MAX: Final = 700_000
+"""kvctl sends up to 134,000 members of collections at once, and each counts as five values. They fit into
+memory in MessagePack, where nothing is built but what the types allow."""
 
 routes = Routes()
 
@@ -28,7 +34,9 @@ routes = Routes()
 async def redis_undo(undo: Callable[[], Undo], exchange: Exchange, database: str) -> None:
     """Replace keys of a Redis database by a backup's, each unless it has changed. In JSON, bytes are
     base64."""
-    changes = exchange.body(RedisChanges, 'an object with "changes"').changes
+    headers, body = exchange.request.headers, exchange.request.body
+    limits = ValueLimits(PACKED_VALUES_MAX) if bodies.is_msgpack(headers) else ValueLimits()
+    changes = bodies.decode(RedisChanges, headers, body, 'an object with "changes"', limits).changes
     outcomes = await undo().run(exchange, database_in_path(database), changes)
     of_keys = (outcome for it, outcome in zip(changes, outcomes, strict=True) if it.value or not it.stage)
     exchange.act.totals.update(of_keys)
