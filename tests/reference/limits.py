@@ -26,7 +26,11 @@ GROUPS = {
         ("a value", "limits.value_bytes_max", TOO_LARGE),
         ("a value's content type", "limits.content_type_bytes_max", TOO_LARGE),
         ("the time to live of a key or lease", "limits.ttl_ms_min limits.ttl_ms_max", INVALID),
-        ("the head of a request", "limits.header_bytes_max", "431 `headers-too-large`"),
+        (
+            "the head of a request, also inside `/v1/requests`",
+            "limits.header_bytes_max",
+            "431 `headers-too-large`",
+        ),
         ("the time to send a head", "timeouts.header_s", "408 `request-timeout`"),
         ("the time to send a body", "timeouts.body_s", "408 `request-timeout`"),
         (

@@ -21,6 +21,7 @@ from multidict import CIMultiDict, CIMultiDictProxy
 
 from kvstore.base.encoding.bodies import InnerRequest, Requests, is_msgpack
 from kvstore.base.http.messages import MSGPACK, BodyStream, Request, Response
+from kvstore.base.http.refusals import headers_too_large
 from kvstore.errors import InvalidArgument, UnsupportedMedia
 from kvstore.ports.http.exchange import AUTHORIZATION, Exchange, UnencodedResponse
 from kvstore.ports.http.routes import PER_OPERATION, Routes
@@ -70,7 +71,19 @@ def requests(exchange: Exchange) -> None:
             raise InvalidArgument(
                 f"$.requests[{number}] has control characters in its method, target or headers"
             )
-    _Answers(exchange, asked).start_more()
+    _Answers(exchange, asked, _drop_large_heads(exchange, asked)).start_more()
+
+
+def _drop_large_heads(exchange: Exchange, asked: list[InnerRequest]) -> set[int]:
+    """Remove the headers of the requests whose head is too large, and return their numbers."""
+    bytes_max, numbers = exchange.service.backend.limits.header_bytes_max, set()
+    if len(exchange.request.body) > bytes_max:
+        for number, each in enumerate(asked):
+            names, values = "".join(each.headers), "".join(each.headers.values())
+            if len(each.method) + len(each.target) + len(names) + len(values) > bytes_max:
+                each.headers = {}
+                numbers.add(number)
+    return numbers
 
 
 def _cut(parts: Iterable[bytes]) -> Iterator[memoryview]:
@@ -104,8 +117,9 @@ class _Inner(Request):
 class _Answers:
     """Collects the answers of the inner requests into one stream. Implements `http.messages.Sink`."""
 
-    def __init__(self, exchange: Exchange, asked: list[InnerRequest]) -> None:
+    def __init__(self, exchange: Exchange, asked: list[InnerRequest], too_large: set[int]) -> None:
         self._exchange = exchange
+        self._too_large = too_large
         self._runtime = exchange.service.backend.runtime
         self._stream: BodyStream | None = None
         self._unstarted = deque(enumerate(asked))
@@ -122,7 +136,10 @@ class _Answers:
             inner = _Inner(*self._unstarted.popleft(), self._exchange.request, self)
             self._running[inner] = None
             self._weight += inner.weight
-            self._dispatch(inner)
+            if inner.number in self._too_large:
+                self._fail(inner, headers_too_large(self._exchange.service.backend.limits.header_bytes_max))
+            else:
+                self._dispatch(inner)
             if self._unstarted and self._runtime.now() >= until:
                 self._runtime.call_soon(self.start_more)
                 return
@@ -136,7 +153,10 @@ class _Answers:
             if inner.is_answered:
                 log.exception("handler of %s failed", inner.method)
             else:
-                Exchange(self._exchange.port, inner, self._exchange.id, self._runtime.now()).fail(error)
+                self._fail(inner, error)
+
+    def _fail(self, inner: _Inner, error: Exception) -> None:
+        Exchange(self._exchange.port, inner, self._exchange.id, self._runtime.now()).fail(error)
 
     def answer(self, request: Request, response: Response) -> None:
         assert isinstance(request, _Inner)

@@ -231,3 +231,18 @@ def test_a_refused_request_lets_go_of_its_body_too(node: ApiNode, path: str, con
         assert sys.getrefcount(body) == holders
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize(
+    "large",
+    [
+        request("PUT", "/v1/kv/a?" + "&" * 40_000),
+        request("PUT", "/v1/kv/a", Accept="," * 40_000),
+        request("PUT", "/v1/kv/a", **{f"X-{number}": "" for number in range(8000)}),
+    ],
+    ids=["target", "value", "names"],
+)
+def test_a_request_whose_head_is_too_large_fails_alone(node: ApiNode, large: dict[str, Any]) -> None:
+    found = answers(ask(node, large, request("PUT", "/v1/kv/b", bytes(40_000), X_Note="x" * 30_000)))
+    assert (found[0][0], json.loads(found[0][2])["limit"]) == (431, "header_bytes_max")
+    assert (found[1][0], node.value("a")) == (201, None)
