@@ -480,6 +480,11 @@ GROUPS = {
             "ports.etcd.transport.json_messages:VALUES_MAX",
             "an error",
         ),
+        (
+            "fields of the messages that hold other messages, in a gRPC request above 128 KiB",
+            "ports.etcd.api.parsing:FIELDS_MAX",
+            "an error",
+        ),
         ("the nesting of a JSON body", "ports.etcd.transport.json_messages:DEPTH_MAX", "an error"),
         (
             "the metadata of a gRPC call",

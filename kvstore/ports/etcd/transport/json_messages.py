@@ -142,6 +142,7 @@ def _from_base64(text: bytes) -> bytes:
 
 
 def _expected(name: str, what: str, found: Any) -> Status:
+    found = found[:60] if isinstance(found, str) else found
     shown = type(found).__name__ if isinstance(found, list | dict) else f"{found!a:.60}"
     return _malformed(f"{name}: expected {what}, found {shown}")
 

@@ -18,12 +18,16 @@ from kvstore.base.config import Limits
 from kvstore.base.config.settings import EtcdSettings
 from kvstore.node.replication import admission
 from kvstore.ports.etcd import dispatch
+from kvstore.ports.etcd.api.encoding import varint
 from kvstore.ports.etcd.api.messages import pb
 from kvstore.ports.etcd.api.methods import METHODS, Handler
+from kvstore.ports.etcd.api.parsing import parse
+from kvstore.ports.etcd.api.status import Status
 from kvstore.ports.etcd.held_bytes import HeldBytes
 from kvstore.ports.etcd.transport import frame_meter, grpc, http2
 from kvstore.store import commands
 from kvstore.store.etcd import pages
+from kvstore.store.etcd.tree import PARTS_MAX
 from kvstore.store.kv.ops import CompactHistory
 from tests.support import http2_frames as wire
 from tests.support.etcd_calls import EtcdNode
@@ -62,6 +66,35 @@ def little_credit(monkeypatch):
 
 def renewal(number):
     return prefixed(pb.LeaseKeepAliveRequest(ID=number))
+
+
+def delimited(tag, content):
+    return tag + varint(len(content)) + content
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"\x0a\x00" * 70_000,
+        delimited(b"\x12", delimited(b"\x22", b"\x0a\x00" * 70_000)),
+        delimited(b"\x12", b"\x0a\x00\x12\x00" * 35_000),
+        b"\x78\x81\x01\x7d1234\x7912345678" + b"\x0a\x00" * 70_000 + b"\x12\x03\x22\x01\xff",
+    ],
+    ids=["compares", "nested", "one op many times", "among unknown and malformed fields"],
+)
+def test_a_txn_with_too_many_messages_is_refused_unparsed(node, content):
+    peer, packed = Peer(node), gzip.compress(content + b"\xff")  # The parser would refuse the last byte.
+    message = struct.pack(">BI", 1, len(packed)) + packed
+    peer.send(headers(1, "Txn", grpc_encoding="gzip") + data(1, message, ends=True))
+    assert peer.status(1) == (3, "etcdserver: too many operations in txn request")
+
+
+def test_the_largest_txn_and_values_that_look_like_messages_are_parsed():
+    put = {"request_put": {"key": b"a", "value": b"\x0a\x00" * 20, "prev_kv": True}}
+    txn = pb.TxnRequest(success=[put] * (PARTS_MAX - 1))
+    assert parse(pb.TxnRequest, txn.SerializeToString()) == txn
+    with pytest.raises(Status, match="more than 20000 fields"):
+        parse(pb.WatchRequest, b"\x12\x00\x0a\x00" * 35_000)
 
 
 def test_calls_are_answered_however_their_bytes_arrive(node):

@@ -1,5 +1,7 @@
 """Each spelling that protobuf's JSON mapping allows, in each field of each message."""
 
+import tracemalloc
+
 import pytest
 
 from kvstore.ports.etcd.api.messages import BYTES, INT, TABLE, UINT, pb
@@ -38,3 +40,14 @@ def test_no_number_is_rounded_or_expanded():
         for given in (text, f'"{text}"'):
             with pytest.raises(Status, match="TTL: expected an integer"):
                 from_json(pb.LeaseGrantRequest, f'{{"TTL": {given}}}'.encode())
+
+
+def test_an_error_does_not_escape_all_of_a_long_string():
+    body = ('{"key":"' + "\x7f" * 100_000 + '😀"}').encode()
+    tracemalloc.start()
+    try:
+        with pytest.raises(Status, match="expected base64"):
+            from_json(pb.PutRequest, body)
+        assert tracemalloc.get_traced_memory()[1] < 16 * len(body)
+    finally:
+        tracemalloc.stop()

@@ -161,6 +161,7 @@ def test_a_watch_of_the_future_holds_a_progress_request_back():
         ({"key": b"b" * 9_999}, "key_bytes_max"),
         ({"key": b"b", "range_end": b"c" * 9_999}, "key_bytes_max"),
         ({"key": b"b", "filters": [2]}, "the filter 2 is unknown"),
+        ({"key": b"b", "filters": [0, 9, 2]}, "the filter 9 is unknown"),
     ],
 )
 def test_a_refused_watch_is_one_message_and_the_stream_goes_on(create, reason):
