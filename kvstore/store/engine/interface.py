@@ -79,10 +79,6 @@ class Engine(Protocol):
         With `drops_overwritten` it also removes the old copies of records that were written again."""
         ...
 
-    def pause_compactions(self, is_paused: bool) -> None:
-        """Stops or resumes the rewrites that the engine begins by itself. Blocks, and never raises."""
-        ...
-
     def deleted_share(self) -> float:
         """The approximate share of the records in the files that only mark a deletion."""
         ...

@@ -78,9 +78,6 @@ class MemoryEngine:
         """Does nothing, because each flush rewrites the whole file."""
         return None
 
-    def pause_compactions(self, is_paused: bool) -> None:
-        """Does nothing, because there are none."""
-
     def deleted_share(self) -> float:
         return 0.0
 

@@ -132,7 +132,7 @@ def test_a_disk_that_other_files_fill_drops_history_only_if_that_helps(lacking_b
 def test_a_rewrite_waits_until_the_history_that_it_copies_fits(piece_bytes) -> None:
     script = _started(N1, nodes=1)
     _overwrite(script, COUNT // 2)
-    files, machine, pauses, rooms = script.cluster.machines[N1].files, _machine(script), [], []
+    files, machine, rooms = script.cluster.machines[N1].files, _machine(script), []
     free_bytes, files.capacity_bytes = machine.history_bytes() * 3 // 4, None
 
     def rewrite(*_, **__) -> None:
@@ -141,11 +141,9 @@ def test_a_rewrite_waits_until_the_history_that_it_copies_fits(piece_bytes) -> N
     with (
         patch.object(history_room, "PIECE_BYTES", piece_bytes),
         patch.object(files, "free_bytes", return_value=free_bytes),
-        patch.object(machine.engine, "pause_compactions", pauses.append),
         patch.object(machine.engine, "rewrite", rewrite),
     ):
         script.run(15.0)
-    assert pauses == [True, False]
     assert min(rooms) > 0
 
 
@@ -170,16 +168,12 @@ def test_rewrites_do_not_wait_for_history_that_a_majority_has_room_for() -> None
     script = _started(N1, N2, N3)
     _overwrite(script, COUNT // 2)
     script.run(10.0)
-    machine, pauses = script.replica(N3).machine, [False]
-    with (
-        patch.object(
-            script.cluster.machines[N3].files, "free_bytes", return_value=machine.history_bytes() // 2
-        ),
-        patch.object(machine.engine, "pause_compactions", pauses.append),
-    ):
+    replica, room = script.replica(N3), script.process(N3).node.disk.manual_compaction._room
+    machine, free_bytes = replica.machine, replica.machine.history_bytes() // 2
+    with patch.object(script.cluster.machines[N3].files, "free_bytes", return_value=free_bytes):
         script.run(15.0)
     assert machine.lowered_history_bytes_max
-    assert not pauses[-1]
+    assert not room.must_drop_more(replica, free_bytes)
 
 
 def _rewrites_under_light_load(live_count: int, spare_bytes: int, count: int) -> int:

@@ -5,7 +5,6 @@ import os
 import resource
 import shutil
 import threading
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
@@ -276,25 +275,6 @@ def test_a_rewrite_goes_in_pieces_and_drops_the_deleted_records(engines, tmp_pat
     assert len(list(engine.scan(b"", b"z"))) == 10
     engine.close()
     assert _table_bytes(tmp_path / "t") < 40_000
-
-
-def test_paused_compactions_resume_with_all_deletions(engines, tmp_path) -> None:
-    engine, names = engines.open(str(tmp_path / "t")), [b"%03d" % number for number in range(100)]
-    engine.pause_compactions(True)
-    engine.write({name: os.urandom(2000) for name in names})
-    engine.flush()
-    engine.write(dict.fromkeys(names[:50]))
-    engine.flush()
-    (options,) = sorted((tmp_path / "t").glob("OPTIONS-*"))[-1:]
-    assert "disable_auto_compactions=true" in options.read_text()
-    engine.write(dict.fromkeys(names[50:]))
-    engine.pause_compactions(False)
-    deadline = time.monotonic() + 60
-    while engine.byte_count() > 40_000:
-        assert time.monotonic() < deadline, "the deleted records keep their space"
-        time.sleep(0.01)
-    engine.close()
-    engine.pause_compactions(False)
 
 
 def test_a_rewrite_whose_compaction_fails_says_why(engines, tmp_path) -> None:
