@@ -25,6 +25,9 @@ import (
 
 var putDeadline = time.Second
 
+// closesEach makes every put open a connection of its own.
+var closesEach bool
+
 // atRate calls `start` perS times a second, however long the calls that it starts take.
 func atRate(perS int, seconds float64, start func(number int)) {
 	began := time.Now()
@@ -34,7 +37,7 @@ func atRate(perS int, seconds float64, start func(number int)) {
 	}
 }
 
-const batchPuts = 200
+const batchPuts, transactionPuts = 200, 8
 
 var batches sync.Map
 
@@ -52,6 +55,15 @@ func batchOf(prefix string, value []byte) []byte {
 	return body
 }
 
+// transactionOf returns a transaction of puts on keys that nobody else writes. It counts as one put.
+func transactionOf(value []byte) []byte {
+	body := []byte(`{"then":[`)
+	for range transactionPuts {
+		body = fmt.Appendf(body, `{"op":"put","key":"%x","value":"%s"},`, rand.Uint32(), value)
+	}
+	return append(body[:len(body)-1], "]}"...)
+}
+
 // plainPutter puts on a connection of its own, and replaces that after a timeout, as client libraries do.
 func plainPutter(api, address string, value []byte) func(key string) error {
 	var connection net.Conn
@@ -64,6 +76,10 @@ func plainPutter(api, address string, value []byte) func(key string) error {
 		} else if api == "batches" {
 			request[1] = batchOf(key, value)
 			head := "POST /v1/batch HTTP/1.1\r\nHost: %s\r\nKV-Timeout: %dms\r\nContent-Length: %d\r\n\r\n"
+			request[0] = fmt.Appendf(nil, head, address, putDeadline.Milliseconds(), len(request[1]))
+		} else if api == "transactions" {
+			request[1] = transactionOf(value)
+			head := "POST /v1/txn HTTP/1.1\r\nHost: %s\r\nKV-Timeout: %dms\r\nContent-Length: %d\r\n\r\n"
 			request[0] = fmt.Appendf(nil, head, address, putDeadline.Milliseconds(), len(request[1]))
 		} else {
 			head := "PUT /v1/kv/%s HTTP/1.1\r\nHost: %s\r\nKV-Timeout: %dms\r\nContent-Length: %d\r\n\r\n"
@@ -97,10 +113,11 @@ func plainPutter(api, address string, value []byte) func(key string) error {
 		}
 		must(connection.SetDeadline(deadline))
 		isDone, err := exchange(key)
-		if err != nil {
+		if err != nil || closesEach {
 			connection.Close()
 			connection = nil
-		} else if !isDone {
+		}
+		if err == nil && !isDone {
 			err = errors.New("refused")
 		}
 		return err
@@ -156,6 +173,9 @@ func burst(api, address string, callers, valueBytes int, seconds float64) {
 // offer starts perS puts a second, and holds back those that find all callers busy. If perS is 0, each caller
 // makes one put after another.
 func offer(api, address string, callers, keyCount, perS, valueBytes int, seconds float64) {
+	if api == "giving-up" {
+		api, closesEach = "batches", true
+	}
 	value := []byte(strings.Repeat("x", valueBytes))
 	newPutter := func() func(string) error { return plainPutter(api, address, value) }
 	if api == "etcd" {
